@@ -26,7 +26,7 @@ USERS, SECOND = 1000, 1_000_000_000
 def record(folder: Path, requests: int) -> dict[str, Any]:
     """Write a run of that many requests, as 1,000 users at 40,000 requests per second would make them."""
     from labkit.experiments.read_scaling.parameters import ReadScaling
-    from labkit.loadgen.generator.records import DTYPE, Recorder
+    from labkit.loadgen.generator.records import DTYPE, RequestRecorder
     from labkit.results import layout
     from labkit.results.schema import LoadBlock
     from labkit.results.store import RunStore
@@ -39,7 +39,7 @@ def record(folder: Path, requests: int) -> dict[str, Any]:
     for number, (workload, turn, arm) in enumerate(order):
         length = each * 25_000
         with run.writer("ops", number) as writer:
-            recorder = Recorder(writer, number, ["pg1", "pg2", "pg3"])
+            recorder = RequestRecorder(writer, number, ["pg1", "pg2", "pg3"])
             recorder.window = (now, now + length)
             view = np.frombuffer(recorder.buffer, dtype=DTYPE)
             for first in range(0, each, len(view)):
@@ -105,7 +105,7 @@ def read(folder: Path, _: int) -> dict[str, Any]:
 
     run = read_run(next(folder.glob("*/2*")))
     cells = TimedCells([run], variables={"run_id": str(run.path)})
-    for cell in catalogue.report_notebook(run)["cells"]:
+    for cell in catalogue.build_report_notebook(run)["cells"]:
         cells.execute(cell)
     return {"cpu_seconds": round(time.process_time(), 2), "cells": spent}
 

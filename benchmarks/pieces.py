@@ -19,7 +19,7 @@ import scipy
 
 from labkit.analysis.statistics import intervals
 from labkit.experiments.imported import run_writer
-from labkit.experiments.imported.recording import SECOND_NS, Recording, request_rows
+from labkit.experiments.imported.recording import SECOND_NS, RequestRecording, build_request_rows
 
 Vector = npt.NDArray[np.float64]
 Noise = Callable[[np.random.Generator], Vector]
@@ -53,7 +53,7 @@ def _pieces(rng: np.random.Generator, noise: Noise) -> tuple[Vector, float]:
     step = np.repeat(np.arange(STEPS), rng.poisson(PER_S * SECONDS / STEPS / slowness))
     end_ns = (step + rng.random(len(step))) * SECONDS / STEPS * SECOND_NS
     latency_ns = 5e6 * slowness[step] * rng.lognormal(0, 0.5, len(step))
-    cut = run_writer.split_into_segments({"": {0: Recording(request_rows(end_ns, latency_ns))}})
+    cut = run_writer.split_into_segments({"": {0: RequestRecording(build_request_rows(end_ns, latency_ns))}})
     figures = [
         [len(each.rows) * SECOND_NS / (each.to_ns - each.from_ns), *np.percentile(each.rows["latency_ns"], [50, 99])]
         for each in cut

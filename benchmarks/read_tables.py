@@ -11,7 +11,14 @@ import click
 import pandas as pd
 
 from labkit._internal import paths
-from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS, direct_arm, multiprocess_arm
+from labkit._internal.names import (
+    GET_USER,
+    PRIMARY_ONLY,
+    REPLICAS,
+    SEARCH_USERS,
+    direct_arm_name,
+    multiprocess_arm_name,
+)
 from labkit.analysis.formatting import (
     format_integer,
     format_interval,
@@ -93,13 +100,16 @@ def processes() -> str:
         _MISSES: rounds("service-processes", workload=SEARCH_USERS),
         _HITS: rounds("service-hits"),
     }
-    every, wider = loads.values(), multiprocess_arm(PRIMARY_ONLY)
+    every, wider = loads.values(), multiprocess_arm_name(PRIMARY_ONLY)
     rows = (
         ("one process, primary alone, requests/s", *map(_alone, every)),
         ("two processes", *(_times(blocks, wider) for blocks in every)),
-        ("no service", *(_times(blocks, direct_arm(PRIMARY_ONLY)) for blocks in every)),
+        ("no service", *(_times(blocks, direct_arm_name(PRIMARY_ONLY)) for blocks in every)),
         ("what replicas change behind one process", *map(_change, every)),
-        ("what replicas change behind two", *(_change(blocks, multiprocess_arm(REPLICAS), wider) for blocks in every)),
+        (
+            "what replicas change behind two",
+            *(_change(blocks, multiprocess_arm_name(REPLICAS), wider) for blocks in every),
+        ),
     )
     return _table(("", *loads), rows)
 

@@ -124,8 +124,8 @@ def shown(found: Spread, decimals: int = 0, unit: str = "") -> str:
 
 def facts() -> dict[str, Any]:
     """With what and where it was measured."""
-    commit = host_info.git_commit()
-    known = {"versions": host_info.software_versions(), "git": commit and commit.as_json()}
+    commit = host_info.read_git_commit()
+    known = {"versions": host_info.collect_software_versions(), "git": commit and commit.as_json()}
     return known | {"host": host_info.describe_host().as_json()}
 
 

@@ -209,7 +209,7 @@ class Shop:
 def open_shop(programs: Path | None = None) -> Iterator[Shop]:
     """With the PostgreSQL in that folder, or with labkit's own."""
     owner = account.choose_server_account()
-    programs = programs or account.accessible_binaries(binaries.find(), owner).folder
+    programs = programs or account.ensure_accessible_binaries(binaries.find(), owner).folder
     version = binaries.version(programs)
     formats = "stderr,csvlog" + ",jsonlog" * (int(version.split(".")[0]) >= 15)
     with tempfile.TemporaryDirectory(dir="/var/tmp") as made, owner.user_name_environment() as variables:

@@ -72,7 +72,7 @@ def measure(contenders: Mapping[str, Contender], start_s: float) -> Round:
 def _wait_for_idle_server() -> None:
     """The requests in flight belong to the turn that sent them."""
     until = time.monotonic() + _MAX_DRAIN_S
-    while procfs.AVAILABLE and procfs.runnable_tasks() and time.monotonic() < until:
+    while procfs.AVAILABLE and procfs.count_runnable_tasks() and time.monotonic() < until:
         time.sleep(0.0002)
 
 

@@ -23,13 +23,13 @@ FILES = (
 
 
 def public_names(stub: Path) -> str:
-    """The stub with the drive and the parameters of every experiment, in the order in which ruff has imports."""
+    """The stub with the runner and the parameters of every experiment, in the order in which ruff has imports."""
     head, _, imports = stub.read_text(encoding="utf-8").partition("\n\n")
     lines = [
-        line for line in imports.splitlines() if not re.match(r"from \.experiments\.\w+\.(drive|parameters) ", line)
+        line for line in imports.splitlines() if not re.match(r"from \.experiments\.\w+\.(runner|parameters) ", line)
     ]
     for each in experiments():
-        for module, name in (("drive", each.drive or folder(each)), ("parameters", each.parameters.__name__)):
+        for module, name in (("runner", each.entry_point or folder(each)), ("parameters", each.parameters.__name__)):
             lines.append(f"from .experiments.{folder(each)}.{module} import {name} as {name}")
     return "\n".join([head, "", *sorted(lines, key=lambda line: line.split()[1]), ""])
 

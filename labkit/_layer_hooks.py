@@ -10,11 +10,11 @@ from labkit.results import analysis_hook
 
 def register_layer_hooks() -> None:
     """Register the loaders. `labkit/__init__.py` calls this once."""
-    analysis_hook.register(_load_run_api)
+    analysis_hook.register_loader(_load_run_api)
     deprecation.register(_load_aliases)
 
 
-def _load_run_api() -> analysis_hook.RunApi:
+def _load_run_api() -> analysis_hook.RunAnalysisApi:
     from labkit.experiments import run_api
 
     return run_api

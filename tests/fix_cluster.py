@@ -30,9 +30,9 @@ from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.system import local_ports, processes, server_files
-from labkit.clusters.system.account import Account
-from labkit.clusters.system.binaries import Binaries
+from labkit.clusters.system import local_ports, processes, server_account_files
+from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST
 from labkit.course.exercises.on_servers.exercise import frozen_server
 
@@ -47,7 +47,7 @@ SMALL_REPLICAS = 3
 def own_ports() -> Iterator[None]:
     """Give each test worker its own port range, so that no other worker takes a port before its server listens."""
     number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    every = local_ports.port_range()
+    every = local_ports.read_port_range()
     each = len(every) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     first = every.start + number * each
     with pytest.MonkeyPatch.context() as patch:
@@ -132,9 +132,11 @@ def _put_cheap_login(connection: Connection, name: str, password: str, attribute
 
 def _cached_initdb(cache: Path) -> Callable[..., None]:
     """Return a stand-in for `creation.initdb` that runs initdb once per PostgreSQL build, and then copies its files."""
-    kept: dict[tuple[Path, Account, str], Path] = {}
+    kept: dict[tuple[Path, ServerAccount, str], Path] = {}
 
-    def initdb(node: NodeState, binaries: Binaries, user: Account, admin: str, password: str, *, sync: bool) -> None:
+    def initdb(
+        node: NodeState, binaries: PostgresBinaries, user: ServerAccount, admin: str, password: str, *, sync: bool
+    ) -> None:
         key = binaries.folder, user, admin
         if key not in kept:
             _INITDB(node, binaries, user, admin, password, sync=sync)
@@ -142,7 +144,7 @@ def _cached_initdb(cache: Path) -> Callable[..., None]:
             subprocess.run([*processes.COPY_COMMAND, node.data, copy], check=True)
             kept[key] = copy
             return
-        server_files.make_folder(node.folder, user)
+        server_account_files.make_folder(node.folder, user)
         subprocess.run([*processes.COPY_COMMAND, kept[key], node.data], check=True)
         single_user = [binaries.program("postgres"), "--single", "-F", "-D", str(node.data), "-c", "exit_on_error=on"]
         subprocess.run(

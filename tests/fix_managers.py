@@ -17,7 +17,7 @@ from fix_cli import invoke
 
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.interface import ClusterSpec
@@ -25,7 +25,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import up_down
 from labkit.ha.managers import manager_record
-from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedCluster
 
 SERVES_AGAIN_S = 60.0
@@ -130,7 +130,7 @@ def new_primary(cluster: ManagedCluster, old: str, deadline_s: float = 30.0) -> 
     """Wait until a node other than `old` is primary, and return its name."""
     others = [node for node in cluster.nodes if node.name != old]
     promoted = wait_until(
-        lambda: [node.name for node in others if role_or_none(node) == "primary"], deadline_s, "another primary"
+        lambda: [node.name for node in others if query_role_or_none(node) == "primary"], deadline_s, "another primary"
     )
     assert len(promoted) == 1
     return promoted[0]
@@ -142,7 +142,9 @@ def another_than(cluster: ManagedCluster, old: str) -> Node:
     def other() -> str | None:
         with contextlib.suppress(ClusterError):
             leader = cluster.leader()
-            return leader if leader and leader != old and role_or_none(cluster.node(leader)) == "primary" else None
+            return (
+                leader if leader and leader != old and query_role_or_none(cluster.node(leader)) == "primary" else None
+            )
         return None
 
     return cluster.node(wait_until(other, SERVES_AGAIN_S, f"another primary than {old}", interval_s=0.1) or "")

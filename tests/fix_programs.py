@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.report import pdf
 from labkit.clusters.providers.docker.provider import DEFAULT_IMAGE, IMAGE
 from labkit.errors import LabkitError, ProviderUnavailable
@@ -29,7 +29,7 @@ needs = pytest.mark.needs
 def on_path(program: str, package: str) -> Callable[[], object]:
     def look() -> None:
         if shutil.which(program) is None:
-            raise ProviderUnavailable(f"there is no {program} on PATH", remedy=text_remedy(f"install {package}"))
+            raise ProviderUnavailable(f"there is no {program} on PATH", remedy=make_text_remedy(f"install {package}"))
 
     return look
 
@@ -62,7 +62,7 @@ def postgres_19() -> Path:
     for folder in map(Path, ("/opt/labkit-postgres-19.0/bin", "/usr/lib/postgresql/19/bin")):
         if (folder / "postgres").is_file():
             return folder
-    raise ProviderUnavailable("there is no PostgreSQL 19", remedy=text_remedy("run .ci/postgres-19"))
+    raise ProviderUnavailable("there is no PostgreSQL 19", remedy=make_text_remedy("run .ci/postgres-19"))
 
 
 PROGRAMS: dict[str, Callable[[], object]] = {

@@ -10,7 +10,7 @@ import numpy as np
 from fix_records import a_host, a_host_cpu, a_load
 from fix_runs import SECOND
 
-from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct_arm, multiprocess_arm, pool_size_arm
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct_arm_name, multiprocess_arm_name, pool_size_arm_name
 from labkit.experiments.service.parameters import ThroughAService
 from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.schema import OUTCOMES, LoadBlock, PlanPosition
@@ -55,13 +55,13 @@ def build(root: Path, recipe: Served) -> Run:
                 cell = PlanPosition(workload=workload, arm=arm, round=turn, pools=pools, policy=ROUND_ROBIN)
                 cells.append((cell, recipe.through))
                 if recipe.several:
-                    cells.append((cell.changed(arm=multiprocess_arm(arm)), recipe.several))
-                cells.append((PlanPosition(workload=workload, arm=direct_arm(arm), round=turn), recipe.past))
+                    cells.append((cell.changed(arm=multiprocess_arm_name(arm)), recipe.several))
+                cells.append((PlanPosition(workload=workload, arm=direct_arm_name(arm), round=turn), recipe.past))
     behind = {"workload": recipe.workloads[0], "policy": ROUND_ROBIN}
     for turn in range(recipe.rounds):
         for size in recipe.pools:
             both = dict.fromkeys(POOLS[REPLICAS], size)
-            cell = PlanPosition(arm=pool_size_arm(size), round=turn, phase="pool size", pools=both, **behind)
+            cell = PlanPosition(arm=pool_size_arm_name(size), round=turn, phase="pool size", pools=both, **behind)
             cells.append((cell, recipe.through * min(1.0, size / 4)))
         for policy in recipe.policies:
             facts = behind | {"policy": policy, "pools": POOLS[REPLICAS]}
@@ -92,7 +92,7 @@ def _block(recipe: Served, number: int, cell: PlanPosition, now: int, rate: floa
     )
     facts = {"from_ns": now, "warm_until_ns": now + SECOND // 5, "to_ns": now + int((0.2 + recipe.block_s) * SECOND)}
     connections = {"service": recipe.vus} if cell.pools else nodes
-    if cell.arm in map(multiprocess_arm, POOLS):
+    if cell.arm in map(multiprocess_arm_name, POOLS):
         connections = {"service 1": recipe.vus // 2, "service 2": recipe.vus // 2}
     return a_load(
         block=number,

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from labkit.analysis.animation import Frame, ServerView, to_plain_text
 from labkit.course.playground import narration, orders
 from labkit.course.playground.engine import PlaygroundEngine
-from labkit.course.playground.settings import Settings
+from labkit.course.playground.settings import PlaygroundSettings
 
 
 def until(stage: PlaygroundEngine, holds: Callable[[Frame], object], deadline_s: float = 60.0) -> Frame:
@@ -52,10 +52,10 @@ def buttons(frame: Frame, *, urged: bool = False) -> list[tuple[str, str]]:
 def make_whole(stage: PlaygroundEngine) -> None:
     """Follow the repair hints, then assert that every server has at least the orders that its card shows."""
     for _ in range(12):
-        until(stage, lambda _: stage.situation.is_healthy or narration.next_repair_step(stage.situation).click)
+        until(stage, lambda _: stage.situation.is_healthy or narration.suggest_repair_step(stage.situation).click)
         if (now := stage.situation).is_healthy:
             break
-        if step := narration.next_repair_step(now).click:
+        if step := narration.suggest_repair_step(now).click:
             stage.act(*step)
             idle(stage)
     frame = until(
@@ -109,5 +109,5 @@ if __name__ == "__main__":
     first, walks, length = map(int, sys.argv[1:])
     for number in range(first, first + walks):
         print(f"walk {number}", flush=True)
-        with PlaygroundEngine(Settings.from_options(quests=())) as live:
+        with PlaygroundEngine(PlaygroundSettings.from_options(quests=())) as live:
             walk(live, number, length, lambda line: print(" ", line, flush=True))

@@ -68,7 +68,7 @@ class RunningLoad:
 @contextlib.contextmanager
 def _observed(spec: LoadSpec, on_record: Callable[[Sequence[Any], Path], None]) -> Iterator[LoadSpec]:
     """Yield the spec with a stop file and no warm-up. `on_record` gets the fields of each record, and that file."""
-    pack = records.Recorder.pack_into
+    pack = records.RequestRecorder.pack_into
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         stop = Path(folder, "stop")
 
@@ -76,7 +76,7 @@ def _observed(spec: LoadSpec, on_record: Callable[[Sequence[Any], Path], None]) 
             pack(*fields)
             on_record(fields[2:], stop)
 
-        patch.setattr(records.Recorder, "pack_into", staticmethod(observing))
+        patch.setattr(records.RequestRecorder, "pack_into", staticmethod(observing))
         patch.setattr(engine, "_READ_GRACE_NS", DEADLINE_S * 10**9)  # requests in flight at the stop get their timeout
         yield replace(spec, warmup_s=0, duration_s=4 * DEADLINE_S, stop_file=stop)
 
@@ -99,17 +99,17 @@ def drive_until(spec: LoadSpec, count: int) -> tuple[LoadStats, pd.DataFrame]:
 @contextlib.contextmanager
 def running_load(spec: LoadSpec) -> Iterator[RunningLoad]:
     """Run a load in a thread until the end of the with-block."""
-    load, add = RunningLoad(spec), records.Recorder.add
+    load, add = RunningLoad(spec), records.RequestRecorder.add
 
     def on_record(fields: Sequence[Any], _: Path) -> None:
         start_ns, _, _, _, ended, node, _ = fields
         load.requests.append(Request(start_ns, ended == records.SUCCESS_CODE, spec.targets[node].name))
 
-    def add_counted(recorder: records.Recorder, *fields: Any) -> None:
+    def add_counted(recorder: records.RequestRecorder, *fields: Any) -> None:
         add(recorder, *fields)
         load.sqlstates[fields[4]] += 1
 
-    with _observed(spec, on_record) as stoppable, mock.patch.object(records.Recorder, "add", add_counted):
+    with _observed(spec, on_record) as stoppable, mock.patch.object(records.RequestRecorder, "add", add_counted):
         ended = in_background(stoppable)
         try:
             yield load

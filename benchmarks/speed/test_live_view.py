@@ -7,8 +7,8 @@ import numpy as np
 
 from labkit.loadgen.generator import live_view
 from labkit.loadgen.generator.arrivals import ClosedLoop
-from labkit.loadgen.generator.live_stats import LiveWriter
-from labkit.loadgen.generator.records import OK, Recorder
+from labkit.loadgen.generator.live_stats import LiveStatsWriter
+from labkit.loadgen.generator.records import OK, RequestRecorder
 from labkit.results.parquet import PartWriter
 from labkit.results.schema import PlanPosition
 
@@ -21,8 +21,8 @@ def test_the_live_view_costs_less_than_two_percent_of_a_core(tmp_path: Path) -> 
     view = live_view.LiveView(tmp_path, lambda picture, **_: shown.append(picture) or FakeDisplayHandle(shown))
     spent = []
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
-        recorder = Recorder(writer, 0, ["pg1"], keep_fresh=True)
-        writes = LiveWriter(path, recorder)
+        recorder = RequestRecorder(writer, 0, ["pg1"], keep_fresh=True)
+        writes = LiveStatsWriter(path, recorder)
         view.begin(PlanPosition(workload="get-user", arm="primary-only", round=0), ClosedLoop(1000), [path])
         for second in range(1, 121):
             for latency in rng.gamma(20, 1e6, 400).astype(int).tolist() * 10:

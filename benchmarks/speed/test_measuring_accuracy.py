@@ -22,11 +22,11 @@ from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.statistics.intervals import max_count_by_chance
 from labkit.clusters.cluster import Cluster
 from labkit.experiments.max_throughput import findings as search_findings
-from labkit.experiments.max_throughput.drive import max_throughput
 from labkit.experiments.max_throughput.parameters import MaxThroughput
+from labkit.experiments.max_throughput.runner import max_throughput
 from labkit.experiments.measuring_honestly import findings
-from labkit.experiments.measuring_honestly.drive import measuring_honestly
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
+from labkit.experiments.measuring_honestly.runner import measuring_honestly
 from labkit.loadgen.generator import k6
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.blocks import BlockRunner, PlannedBlock

@@ -7,7 +7,7 @@ from collections.abc import Callable
 _stop_callbacks: list[Callable[[str], object]] = []
 
 
-def register(end: Callable[[str], object]) -> None:
+def register_stop_callback(end: Callable[[str], object]) -> None:
     """Register a callback that `stop_all` calls once, with the reason as a sentence."""
     _stop_callbacks.append(end)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
-from labkit._internal.remedies import env_variable_remedy
+from labkit._internal.remedies import make_env_variable_remedy
 from labkit.errors import BadInput, LabkitError
 
 _RETRY_INTERVAL_S = 0.05
@@ -89,7 +89,7 @@ def hold_lock(file: Path, refusal: Callable[[str], LabkitError], deadline_s: flo
         file.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     except OSError as error:
-        remedy = env_variable_remedy("LABKIT_DATA", "a writable folder")
+        remedy = make_env_variable_remedy("LABKIT_DATA", "a writable folder")
         raise LabkitError(f"the folder {file.parent} cannot be used ({error.strerror})", remedy=remedy) from error
     try:
         deadline = time.monotonic() + deadline_s

@@ -83,7 +83,7 @@ def run_cleanups(why: str) -> None:
         close(why)
 
 
-def signal_of(error: BaseException) -> signal.Signals:
+def find_interrupt_signal(error: BaseException) -> signal.Signals:
     """Return the signal behind an interrupt: SIGTERM if Terminated is in its exception chain, else SIGINT."""
     seen: BaseException | None = error
     while seen is not None and not isinstance(seen, Terminated):
@@ -91,14 +91,14 @@ def signal_of(error: BaseException) -> signal.Signals:
     return signal.SIGTERM if seen is not None else signal.SIGINT
 
 
-def describe(error: BaseException) -> str:
+def describe_interrupt(error: BaseException) -> str:
     """Describe an interrupt, for example `interrupted by Ctrl-C`."""
-    return f"interrupted by {'SIGTERM' if signal_of(error) is signal.SIGTERM else 'Ctrl-C'}"
+    return f"interrupted by {'SIGTERM' if find_interrupt_signal(error) is signal.SIGTERM else 'Ctrl-C'}"
 
 
 def exit_code(error: BaseException) -> int:
     """Return the shell's conventional exit code for an interrupt: 130 for Ctrl-C, 143 for SIGTERM."""
-    return 128 + signal_of(error)
+    return 128 + find_interrupt_signal(error)
 
 
 def _install_handler() -> None:

@@ -12,6 +12,6 @@ def parse_lsn(text: str) -> int:
     return (int(high, 16) << 32) | int(low, 16)
 
 
-def lsn_text(lsn: int) -> str:
+def format_lsn(lsn: int) -> str:
     """Format an LSN as PostgreSQL does: `16/B374D848`."""
     return f"{lsn >> 32:X}/{lsn & 0xFFFFFFFF:X}"

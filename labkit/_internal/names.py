@@ -84,31 +84,31 @@ Anomaly = Literal["stale-own-write", "older-than-before", "reply-before-original
 """A read anomaly that a single server would never show; see `labkit.results.checkers.consistency`."""
 
 
-def expectation_parameter(anomaly: Anomaly) -> str:
+def expectation_parameter_name(anomaly: Anomaly) -> str:
     """Return the parameter in which a student predicts the policies that show an anomaly: `expect_long_fork`."""
     return f"expect_{anomaly.replace('-', '_')}"
 
 
-def direct_arm(arm: str) -> str:
+def direct_arm_name(arm: str) -> str:
     """Return the name of the arm that queries the nodes directly, bypassing the HTTP service."""
     return f"{arm}-direct"
 
 
-def multiprocess_arm(arm: str) -> str:
+def multiprocess_arm_name(arm: str) -> str:
     """Return the name of the arm that runs the HTTP service in several processes."""
     return f"{arm}-several-processes"
 
 
-def health_checked_route(policy: Policy) -> str:
+def health_checked_route_name(policy: Policy) -> str:
     """Return the name of the route on which the policy skips hanging and lagging replicas."""
     return f"{policy}-watched"
 
 
-def pool_size_arm(connections: int) -> str:
+def pool_size_arm_name(connections: int) -> str:
     """Return the name of the arm whose service has this many connections to each node."""
     return f"pool of {connections}"
 
 
-def replica_count_arm(count: int) -> str:
+def replica_count_arm_name(count: int) -> str:
     """Return the name of the arm that reads from the first `count` replicas."""
     return f"{REPLICAS}-{count}"

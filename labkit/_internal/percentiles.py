@@ -15,7 +15,7 @@ Values = npt.NDArray[np.float64]
 Indices = npt.NDArray[np.int64]
 
 
-def neighbour_indices(count: int, percents: Sequence[float]) -> tuple[Indices, Values]:
+def find_neighbour_indices(count: int, percents: Sequence[float]) -> tuple[Indices, Values]:
     """Locate percentiles (0 to 100) among `count` sorted values; `count` is at least 1.
 
     Returns the indices of the lower neighbours followed by those of the upper ones, and the interpolation fractions.
@@ -25,8 +25,8 @@ def neighbour_indices(count: int, percents: Sequence[float]) -> tuple[Indices, V
     return np.concatenate([below, np.minimum(below + 1, count - 1)]), at - below
 
 
-def interpolate(neighbour_values: npt.NDArray[np.floating], share: Values) -> Values:
-    """Interpolate percentiles along the last axis, from the values and fractions of `neighbour_indices`."""
+def interpolate_percentiles(neighbour_values: npt.NDArray[np.floating], share: Values) -> Values:
+    """Interpolate percentiles along the last axis, from the values and fractions of `find_neighbour_indices`."""
     low, high = np.split(neighbour_values.astype(np.float64), 2, axis=-1)
     return np.asarray(low + (high - low) * share)
 
@@ -36,8 +36,8 @@ def percentiles(values: npt.ArrayLike, *percents: float) -> Values:
     array = np.asarray(values)
     if not array.shape[-1]:
         return np.full((*array.shape[:-1], len(percents)), np.nan)
-    indices, share = neighbour_indices(array.shape[-1], percents)
-    return interpolate(np.partition(array, indices, axis=-1)[..., indices], share)
+    indices, share = find_neighbour_indices(array.shape[-1], percents)
+    return interpolate_percentiles(np.partition(array, indices, axis=-1)[..., indices], share)
 
 
 def percentile(values: npt.ArrayLike, percent: float) -> float:

@@ -45,15 +45,15 @@ def print_outside_report(text: str) -> None:
 
 def is_interactive_notebook() -> bool:
     """Return whether a person is using this notebook. papermill and nbconvert run their kernels without stdin."""
-    return _kernel_accepts_input() and not in_report()
+    return _kernel_accepts_input() and not is_executing_report()
 
 
 def is_unattended_notebook() -> bool:
     """Return whether this is a notebook cell that runs unattended. It is False in a script."""
-    return in_report() or (_get_ipython_kernel() is not None and not _kernel_accepts_input())
+    return is_executing_report() or (_get_ipython_kernel() is not None and not _kernel_accepts_input())
 
 
-def in_report() -> bool:
+def is_executing_report() -> bool:
     """Return whether labkit itself is executing the current cell, as it does for a report."""
     return _IN_REPORT.get()
 

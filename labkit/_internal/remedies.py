@@ -88,11 +88,11 @@ class Remedy:
         return cls(plain["verb"], plain["effect"], **plain["arguments"])
 
 
-def text_remedy(words: str) -> Remedy:
+def make_text_remedy(words: str) -> Remedy:
     """Return a free-text remedy, such as `wait for its end`."""
     return Remedy("do", words=words)
 
 
-def env_variable_remedy(variable: str, to: str) -> Remedy:
+def make_env_variable_remedy(variable: str, to: str) -> Remedy:
     """Return the remedy of setting an environment variable; `to` describes the value."""
     return Remedy("set", variable=variable, to=to)

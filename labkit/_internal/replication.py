@@ -132,7 +132,7 @@ class Replication(str):
             raise BadInput(problems, subject="synchronous replication")
 
 
-def strictest(found: Sequence[Replication]) -> Replication:
+def choose_strictest_setting(found: Sequence[Replication]) -> Replication:
     """Return the first setting with the most guaranteed replicas, then the highest level; `off` if there is none.
 
     Listed replicas count even if commits do not wait for them: a session may raise its own synchronous_commit.

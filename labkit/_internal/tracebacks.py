@@ -17,7 +17,7 @@ from labkit._internal import paths
 from labkit.errors import caller_line
 
 
-def install_handler() -> None:
+def install_exception_handler() -> None:
     """Install the exception handler. Do nothing outside IPython, or if another custom handler is installed."""
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     if shell is not None and not shell.custom_exceptions:
@@ -26,7 +26,7 @@ def install_handler() -> None:
 
 def load_ipython_extension(_: Any) -> None:
     """Install the handler when IPython loads this module with `--ext`."""
-    install_handler()
+    install_exception_handler()
 
 
 def _show_exception(
@@ -48,7 +48,7 @@ def _format_short_message(error: BaseException) -> str:
     return "what was measured until then, if anything, is kept: `labkit runs` lists it." * in_labkit
 
 
-def notebook_code_cells() -> list[list[str]]:
+def read_notebook_code_cells() -> list[list[str]]:
     """Return the source of the code cells of each original notebook."""
     notebooks = (json.loads(path.read_text(encoding="utf-8")) for path in paths.notebooks().glob("[0-9]*.ipynb"))
     return [["".join(cell["source"]) for cell in each["cells"] if cell["cell_type"] == "code"] for each in notebooks]
@@ -56,6 +56,6 @@ def notebook_code_cells() -> list[list[str]]:
 
 def _find_names_defined_by_lessons() -> set[str]:
     """Return the names that the original notebooks assign or import."""
-    code = [cell for cells in notebook_code_cells() for cell in cells]
+    code = [cell for cells in read_notebook_code_cells() for cell in cells]
     lists = re.findall(r"^([\w, ]+) = |\bimport (.+)$", "\n".join(code), re.MULTILINE)
     return {name for assigned, imported in lists for name in (assigned or imported).split(", ")}

@@ -42,6 +42,6 @@ def format_names_or_count(some: Sequence[str], noun: str) -> str:
     return " and ".join(some) if len(some) < 3 else count(len(some), noun)
 
 
-def gib(size: float) -> str:
+def format_gib(size: float) -> str:
     """Format a number of bytes in GiB: `7.8 GiB`."""
     return f"{size / GIB:.1f} GiB"

@@ -133,18 +133,18 @@ _ARM_LABELS = {
     names.ALL_NODES: "all nodes",
     names.PRIMARY_ONLY_MORE: "primary alone with more connections",
     names.REPLICAS_MORE: "replicas with more connections",
-    names.replica_count_arm(1): "one replica",
-    names.direct_arm(names.PRIMARY_ONLY): "primary alone, direct",
-    names.direct_arm(names.REPLICAS): "replicas, direct",
-    names.multiprocess_arm(names.PRIMARY_ONLY): "primary alone, several processes",
-    names.multiprocess_arm(names.REPLICAS): "replicas, several processes",
+    names.replica_count_arm_name(1): "one replica",
+    names.direct_arm_name(names.PRIMARY_ONLY): "primary alone, direct",
+    names.direct_arm_name(names.REPLICAS): "replicas, direct",
+    names.multiprocess_arm_name(names.PRIMARY_ONLY): "primary alone, several processes",
+    names.multiprocess_arm_name(names.REPLICAS): "replicas, several processes",
 }
 """Arm name -> its label in tables, plots and sentences."""
 
 
 def arm_label(arm: str) -> str:
     """Return the label of an arm for tables and plots, such as `primary alone`."""
-    replica_count = arm.removeprefix(names.replica_count_arm(0).removesuffix("0"))
+    replica_count = arm.removeprefix(names.replica_count_arm_name(0).removesuffix("0"))
     return _ARM_LABELS.get(arm) or (f"{replica_count} replicas" if replica_count.isdecimal() else arm)
 
 

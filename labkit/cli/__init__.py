@@ -79,7 +79,7 @@ class _RootGroup(click.Group):
             )
             ctx.exit(2)
         except KeyboardInterrupt as error:
-            click.echo(f"{interrupts.describe(error)}; `labkit status` shows what is running", err=True)
+            click.echo(f"{interrupts.describe_interrupt(error)}; `labkit status` shows what is running", err=True)
             ctx.exit(interrupts.exit_code(error))
 
 

@@ -147,7 +147,7 @@ def _audit_trial(run: Run, number: int | None = None) -> audit.Audit:
     try:
         return audit.audit_run(run, number)
     except RunUnreadable as error:
-        return audit.unknown_audit(error_text.format_error(error))
+        return audit.make_unknown_audit(error_text.format_error(error))
 
 
 def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | None]) -> str:

@@ -10,7 +10,7 @@ import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import files, paths
-from labkit.cli.clusters import cluster_options, require_cluster
+from labkit.cli.clusters import add_cluster_options, require_cluster
 from labkit.clusters.node import SCRAM
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
@@ -24,7 +24,7 @@ _SHOWN_KEYS = ("host", "port", "dbname", "user", "application_name")
 
 @click.command("balancer")
 @click.argument("which", type=click.Choice(list(BALANCERS)))
-@cluster_options
+@add_cluster_options
 @click.option(
     "--mode", default="", help="Balancing or pooling mode, such as leastconn. An unknown mode prints the choices."
 )

@@ -13,11 +13,11 @@ from typing import Any, get_args
 import click
 
 from labkit._internal import names
-from labkit._internal.lsn import lsn_text
-from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, Verb, text_remedy
+from labkit._internal.lsn import format_lsn
+from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, Verb, make_text_remedy
 from labkit._internal.units import count
 from labkit.cli import doctor, error_text, manager_status
-from labkit.cli.options import as_json_option, older_than_option, print_result
+from labkit.cli.options import as_json_option, make_older_than_option, print_result
 from labkit.clusters import sql, stall_diagnosis
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
@@ -25,7 +25,7 @@ from labkit.clusters.providers import PROVIDERS, get_provider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderDeclaration
 from labkit.clusters.reservation import find_abandoning_run, hand_over_to_user, read_marker, reserve_cluster
-from labkit.course.exercises.on_servers.exercise import current_exercise, start_remedy
+from labkit.course.exercises.on_servers.exercise import build_start_exercise_remedy, read_current_exercise
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.parameters import parse_assignments
 from labkit.ha import up_down
@@ -44,7 +44,7 @@ provider_option = click.option(
 )
 
 
-def cluster_options(command: Callable[..., None]) -> Callable[..., None]:
+def add_cluster_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options --name and --provider to a command."""
     return cluster_name_option(provider_option(command))
 
@@ -59,7 +59,7 @@ def require_cluster(name: str, provider_name: str) -> Cluster:
 
 
 @contextlib.contextmanager
-def exclusive_cluster(name: str, provider_name: str) -> Iterator[Cluster]:
+def reserve_existing_cluster(name: str, provider_name: str) -> Iterator[Cluster]:
     """Reserve a cluster so that no experiment uses it while a command changes it.
 
     Raises BadInput if the cluster does not exist, and ClusterError if an experiment is using it.
@@ -140,7 +140,7 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
     source = get_provider(provider_name)
     names = source.names()
     if name is not None and name not in names:
-        known = text_remedy(f"there are: {', '.join(names)}")
+        known = make_text_remedy(f"there are: {', '.join(names)}")
         create = Remedy("up", "makes one", name=name, provider=provider_name)
         raise BadInput(f"there is no cluster {name!r}", remedy=known if names else create)
     described = []
@@ -159,7 +159,7 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
 @click.option("--name", default=None, help="Name of the cluster.  [default: lab]")
 @click.option("--all", "every", is_flag=True, help="Every cluster.")
 @click.option("--of-runs", is_flag=True, help="Every cluster that was created and used only by runs.")
-@older_than_option("Only stopped clusters that were last used more than AGE ago: 90m, 12h, 30d, 8w.")
+@make_older_than_option("Only stopped clusters that were last used more than AGE ago: 90m, 12h, 30d, 8w.")
 @click.option("--purge", is_flag=True, help="Delete the servers' data too.")
 @provider_option
 @as_json_option
@@ -212,7 +212,7 @@ def _matches_down_filters(name: str, declared: ProviderDeclaration, of_runs: boo
     if not declared.owns_servers or (of_runs and not read_marker(declared.name, name, "own")):
         return False
     with contextlib.suppress(OSError, ClusterError):  # an unreadable cluster has no known age
-        is_old = age is None or time.time() - up_down.last_used_at(name, declared.name) > age.total_seconds()
+        is_old = age is None or time.time() - up_down.read_last_use_time(name, declared.name) > age.total_seconds()
         return is_old and not up_down.was_started_by_user(name, declared.name)
     return False
 
@@ -238,7 +238,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
     problems: list[LabkitError] = []
     slots: list[sql.InactiveSlot] = []
     primaries: list[split_brain.CompetingPrimary] = []
-    interrupted_failover = journal.describe_unfinished(cluster)
+    interrupted_failover = journal.describe_unfinished_operation(cluster)
     if not any(node.control.running() for node in cluster.nodes):
         problems.append(cluster.stopped)
     else:
@@ -252,9 +252,11 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
         except ClusterError as error:
             with contextlib.suppress(ClusterError):  # a primary may have failed in the meantime
                 primaries = (
-                    split_brain.find_primaries(cluster) if PROVIDER_DECLARATIONS[cluster.provider].owns_servers else []
+                    split_brain.find_competing_primaries(cluster)
+                    if PROVIDER_DECLARATIONS[cluster.provider].owns_servers
+                    else []
                 )
-            problems.append(split_brain.build_error(cluster, primaries) if primaries else error)
+            problems.append(split_brain.build_split_brain_error(cluster, primaries) if primaries else error)
     if (run := find_abandoning_run(cluster.provider, cluster.name)) and any(
         node.control.running() for node in cluster.nodes
     ):
@@ -262,7 +264,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
         problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))
     if interrupted_failover:
         problems.append(interrupted_failover)
-    if problems and (task := current_exercise(cluster)):
+    if problems and (task := read_current_exercise(cluster)):
         problems = [_build_exercise_notice(cluster, task)]
     nodes = [_describe_node(node, lags.get(node.name)) for node in cluster.nodes]
     manager = None
@@ -303,7 +305,7 @@ def _build_exercise_notice(cluster: Cluster, task: str) -> ClusterError:
     """Return the problem to show for an exercise's cluster, without revealing the fault that the student must find."""
     if any(node.control.running() for node in cluster.nodes):
         return ClusterError(f"the exercise {task}: find out what is wrong here, and fix it")
-    return ClusterError(f"the exercise {task}, stopped", remedy=start_remedy(task, cluster.name))
+    return ClusterError(f"the exercise {task}, stopped", remedy=build_start_exercise_remedy(task, cluster.name))
 
 
 def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
@@ -315,7 +317,7 @@ def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
         except ClusterError:
             running = node.control.running()
         else:
-            role, lsn = position.role, lsn_text(position.furthest)
+            role, lsn = position.role, format_lsn(position.furthest)
     return {
         "name": node.name,
         "running": running,
@@ -356,7 +358,7 @@ def _format_cluster_status(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
         if cluster["problem"]:
             yield textwrap.indent(f"! {cluster['problem']}", "  ")
         if cluster["nodes"]:
-            yield from _format_node_table(cluster["nodes"], manager_status.member_states(cluster["manager"]))
+            yield from _format_node_table(cluster["nodes"], manager_status.format_member_states(cluster["manager"]))
         for slot in cluster["inactive_slots"]:
             retains = f"retains {count(slot['retained_wal_bytes'] or 0, 'byte')} of WAL on the primary"
             state = "has lost the WAL that it needs" if slot["wal_status"] == "lost" else retains

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from labkit._internal.units import count
-from labkit.cli.clusters import cluster_options, exclusive_cluster, require_cluster
+from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
 from labkit.cli.options import as_json_option, print_result
 
 
@@ -17,7 +17,7 @@ def dataset_group() -> None:
 @dataset_group.command()
 @click.option("--users", default=100_000, show_default=True, help="Number of rows in the table.")
 @click.option("--locale", default="en_US", show_default=True, help="Locale of the generated names.")
-@cluster_options
+@add_cluster_options
 @as_json_option
 def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) -> None:
     """Create the users table.
@@ -28,14 +28,14 @@ def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) 
     from labkit.loadgen import dataset  # imported late, because it loads numpy
 
     spec = dataset.DatasetSpec(users, locale)
-    with exclusive_cluster(name, provider_name) as cluster:
+    with reserve_existing_cluster(name, provider_name) as cluster:
         seeding = dataset.seed(cluster, spec)
     message = f"{count(users, 'user')} {'already existed' if seeding.already_there else 'seeded'}"
     print_result(as_json, seeding.model_dump(mode="json"), message)
 
 
 @dataset_group.command()
-@cluster_options
+@add_cluster_options
 @as_json_option
 def remove(name: str, provider_name: str, as_json: bool) -> None:
     """Drop the tables that seeding created.

@@ -17,8 +17,8 @@ import psutil
 import psycopg
 
 from labkit._internal import distribution, paths
-from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
-from labkit._internal.units import GIB, count, gib
+from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
+from labkit._internal.units import GIB, count, format_gib
 from labkit.clusters import resource_limits
 from labkit.clusters.providers import checks
 from labkit.clusters.system import account, binaries, local_ports
@@ -37,7 +37,7 @@ MIN_MEMORY_BYTES = 2 * GIB
 
 
 @dataclass(frozen=True)
-class CheckResult:
+class DoctorCheckResult:
     """The result of one check. `fail` means that the lab cannot run, `warn` that it runs with a limitation."""
 
     name: str
@@ -46,9 +46,9 @@ class CheckResult:
     remedies: Sequence[Remedy] = ()
 
 
-def run_checks() -> list[CheckResult]:
+def run_checks() -> list[DoctorCheckResult]:
     """Run all checks; nothing is changed, and no cluster is needed."""
-    check_functions: list[Callable[[], CheckResult]] = [
+    check_functions: list[Callable[[], DoctorCheckResult]] = [
         _check_python,
         _check_packages,
         _check_psycopg,
@@ -65,7 +65,7 @@ def run_checks() -> list[CheckResult]:
     return [*map(_run_check, check_functions), *_check_optional_programs()]
 
 
-def _check_optional_programs() -> list[CheckResult]:
+def _check_optional_programs() -> list[DoctorCheckResult]:
     """Check the optional third-party programs, HA managers and load balancers, and their dependencies."""
     programs: list[tuple[str, str, str | ProviderUnavailable]] = [
         (name, MANAGER_DECLARATIONS[name].title, result)
@@ -78,14 +78,14 @@ def _check_optional_programs() -> list[CheckResult]:
         except ProviderUnavailable as error:
             programs.append((name, declared.title, error))
     return [
-        CheckResult(name, "warn", f"{title} is unavailable: {result.reason}", result.remedies)
+        DoctorCheckResult(name, "warn", f"{title} is unavailable: {result.reason}", result.remedies)
         if isinstance(result, ProviderUnavailable)
-        else CheckResult(name, "ok", result)
+        else DoctorCheckResult(name, "ok", result)
         for name, title, result in programs
     ]
 
 
-def _check_docker() -> CheckResult:
+def _check_docker() -> DoctorCheckResult:
     # Imported late: slow to load, and only needed here.
     from labkit.clusters.providers.docker import compose_cli
     from labkit.clusters.providers.docker.engine import Engine
@@ -95,26 +95,26 @@ def _check_docker() -> CheckResult:
         capacity = engine.capacity()
         compose = compose_cli.version(compose_cli.find_command())
     except ProviderUnavailable as error:
-        return CheckResult("docker", "warn", f"provider docker is unavailable: {error.reason}", error.remedies)
-    resources = f"{count(capacity.cpus, 'CPU')}, {gib(capacity.memory_bytes)}"
-    return CheckResult("docker", "ok", f"{engine.described}, Compose {compose}, {resources}")
+        return DoctorCheckResult("docker", "warn", f"provider docker is unavailable: {error.reason}", error.remedies)
+    resources = f"{count(capacity.cpus, 'CPU')}, {format_gib(capacity.memory_bytes)}"
+    return DoctorCheckResult("docker", "ok", f"{engine.described}, Compose {compose}, {resources}")
 
 
-def _run_check(check: Callable[[], CheckResult]) -> CheckResult:
+def _run_check(check: Callable[[], DoctorCheckResult]) -> DoctorCheckResult:
     """Run a check. If it raises LabkitError, return a failure that is named after the check's function."""
     try:
         return check()
     except LabkitError as error:
-        return CheckResult(
+        return DoctorCheckResult(
             check.__name__.removeprefix("_check_").replace("_", " "), "fail", error.reason, error.remedies
         )
 
 
-def _check_python() -> CheckResult:
-    return CheckResult("python", "ok", f"{platform.python_version()} ({sys.executable})")
+def _check_python() -> DoctorCheckResult:
+    return DoctorCheckResult("python", "ok", f"{platform.python_version()} ({sys.executable})")
 
 
-def _check_packages() -> CheckResult:
+def _check_packages() -> DoctorCheckResult:
     missing, installed = [], distribution.find_installed()
     for requirement in (installed and installed.requires) or []:
         specifier, _, marker = requirement.partition(";")
@@ -127,15 +127,15 @@ def _check_packages() -> CheckResult:
             missing.append(specifier.strip())
     if missing:
         remedy = Remedy("install", packages=" ".join(name.replace(" ", "") for name in missing))
-        return CheckResult("packages", "fail", f"missing: {', '.join(missing)}", [remedy])
-    return CheckResult("packages", "ok", "all required packages are installed")
+        return DoctorCheckResult("packages", "fail", f"missing: {', '.join(missing)}", [remedy])
+    return DoctorCheckResult("packages", "ok", "all required packages are installed")
 
 
-def _check_psycopg() -> CheckResult:
+def _check_psycopg() -> DoctorCheckResult:
     found = f"{psycopg.__version__}, implementation {psycopg.pq.__impl__}, libpq {psycopg.pq.version()}"
     if psycopg.pq.__impl__ in ("c", "binary"):
-        return CheckResult("psycopg", "ok", found)
-    return CheckResult(
+        return DoctorCheckResult("psycopg", "ok", found)
+    return DoctorCheckResult(
         "psycopg", "warn", f"{found}: the load generator would be the bottleneck", [INSTALL_BINARY_PSYCOPG]
     )
 
@@ -143,99 +143,99 @@ def _check_psycopg() -> CheckResult:
 INSTALL_BINARY_PSYCOPG = Remedy("install", packages="psycopg[binary]")
 
 
-def _check_kernel() -> CheckResult:
+def _check_kernel() -> DoctorCheckResult:
     # Imported late: slow to load, and only needed here.
     from jupyter_client.kernelspec import KernelSpecManager
 
     kernels = KernelSpecManager().find_kernel_specs()
     if "python3" in kernels:
-        return CheckResult("jupyter kernel", "ok", kernels["python3"])
-    return CheckResult(
+        return DoctorCheckResult("jupyter kernel", "ok", kernels["python3"])
+    return DoctorCheckResult(
         "jupyter kernel", "fail", "there is no kernel named python3", [Remedy("install", kernel="python3")]
     )
 
 
-def _check_binaries() -> CheckResult:
+def _check_binaries() -> DoctorCheckResult:
     found = binaries.find()
     supported = f"{binaries.SUPPORTED_MAJORS[0]} to {binaries.SUPPORTED_MAJORS[-1]} are supported"
     description = f"PostgreSQL {found.version} in {found.folder} ({found.source}); {supported}"
     if not found.missing_programs:
-        return CheckResult("binaries", "ok", description)
+        return DoctorCheckResult("binaries", "ok", description)
     consequences = "; ".join(dict.fromkeys(binaries.OPTIONAL_PROGRAMS[name] for name in found.missing_programs))
-    remedy = env_variable_remedy("LABKIT_PG_BIN", "a folder that also contains these programs")
-    return CheckResult(
+    remedy = make_env_variable_remedy("LABKIT_PG_BIN", "a folder that also contains these programs")
+    return DoctorCheckResult(
         "binaries", "warn", f"{description}. It lacks {', '.join(found.missing_programs)}: {consequences}", [remedy]
     )
 
 
-def _check_account() -> CheckResult:
+def _check_account() -> DoctorCheckResult:
     user = account.choose_server_account()
     if not user.switch:
         with user.user_name_environment() as wrapper_environment:
             remark = "; nss_wrapper provides a user name for initdb" if wrapper_environment else ""
-        return CheckResult("account", "ok", f"servers run as {user.name}, the same user as labkit{remark}")
+        return DoctorCheckResult("account", "ok", f"servers run as {user.name}, the same user as labkit{remark}")
     found = f"labkit runs as root, servers run as {user.name}"
     nearest = paths.clusters()
     while not nearest.exists():
         nearest = nearest.parent
     if not user.can_access(nearest):
         found += f", who cannot reach {nearest}: their files go below {account.FALLBACK_ROOT}"
-    return CheckResult("account", "ok", found)
+    return DoctorCheckResult("account", "ok", found)
 
 
-def _check_ports() -> CheckResult:
+def _check_ports() -> DoctorCheckResult:
     free = local_ports.find_free_ports(3, 0, ["pg1", "pg2", "pg3"])
-    return CheckResult("ports", "ok", f"free on {local_ports.HOST}, {free} for example")
+    return DoctorCheckResult("ports", "ok", f"free on {local_ports.HOST}, {free} for example")
 
 
-def _check_disk() -> CheckResult:
+def _check_disk() -> DoctorCheckResult:
     folder = paths.data()
     while not folder.exists():
         folder = folder.parent
     free = psutil.disk_usage(str(folder)).free
-    found = f"{gib(free)} free for {paths.data()}"
+    found = f"{format_gib(free)} free for {paths.data()}"
     if not os.access(folder, os.W_OK):
-        return CheckResult(
-            "disk", "fail", f"{folder} is not writable", [env_variable_remedy("LABKIT_DATA", "a writable folder")]
+        return DoctorCheckResult(
+            "disk", "fail", f"{folder} is not writable", [make_env_variable_remedy("LABKIT_DATA", "a writable folder")]
         )
     if free < 3 * checks.NODE_BYTES:
-        return CheckResult("disk", "fail", found, checks.DISK_FULL_REMEDIES)
+        return DoctorCheckResult("disk", "fail", found, checks.DISK_FULL_REMEDIES)
     if free < MIN_DISK_BYTES:
         found += f"; a million users on three nodes take {MIN_DISK_BYTES // GIB} GiB"
-        return CheckResult("disk", "warn", found, checks.DISK_FULL_REMEDIES)
-    return CheckResult("disk", "ok", found)
+        return DoctorCheckResult("disk", "warn", found, checks.DISK_FULL_REMEDIES)
+    return DoctorCheckResult("disk", "ok", found)
 
 
-def _check_memory() -> CheckResult:
+def _check_memory() -> DoctorCheckResult:
     free = psutil.virtual_memory().available
-    free = min(free, resource_limits.current_limits().memory_bytes or free)
-    found = f"{gib(free)} available"
+    free = min(free, resource_limits.read_current_limits().memory_bytes or free)
+    found = f"{format_gib(free)} available"
     if free < MIN_MEMORY_BYTES:
         found += f"; with {MIN_MEMORY_BYTES // GIB} GiB, three servers can keep their data in memory"
-        return CheckResult("memory", "warn", found, [text_remedy("close other programs")])
-    return CheckResult("memory", "ok", found)
+        return DoctorCheckResult("memory", "warn", found, [make_text_remedy("close other programs")])
+    return DoctorCheckResult("memory", "ok", found)
 
 
-def _check_open_files() -> CheckResult:
+def _check_open_files() -> DoctorCheckResult:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     unlimited = resource.RLIM_INFINITY
     shown = f"{'unlimited' if soft == unlimited else soft} (hard: {'unlimited' if hard == unlimited else hard})"
     if soft != unlimited and soft < MIN_OPEN_FILES:
-        return CheckResult("open files", "warn", shown, [Remedy("open_files", number=MIN_OPEN_FILES)])
-    return CheckResult("open files", "ok", shown)
+        return DoctorCheckResult("open files", "warn", shown, [Remedy("open_files", number=MIN_OPEN_FILES)])
+    return DoctorCheckResult("open files", "ok", shown)
 
 
-def _check_cores() -> CheckResult:
+def _check_cores() -> DoctorCheckResult:
     count = psutil.cpu_count() or 1
     # macOS has no os.sched_getaffinity.
     with contextlib.suppress(AttributeError):
         count = len(os.sched_getaffinity(0))
-    if (given := resource_limits.current_limits().cores) and given < count:
+    if (given := resource_limits.read_current_limits().cores) and given < count:
         found = f"{given:g} of {count} cores are available to you, shared by the load generator and the servers"
-        return CheckResult("cores", "warn" if given < 2 else "ok", found)
+        return DoctorCheckResult("cores", "warn" if given < 2 else "ok", found)
     if count < 2:
         found = "1, shared by the load generator and the servers"
-        return CheckResult(
-            "cores", "warn", found, [text_remedy("use a machine with 2 or more cores for more meaningful results")]
+        return DoctorCheckResult(
+            "cores", "warn", found, [make_text_remedy("use a machine with 2 or more cores for more meaningful results")]
         )
-    return CheckResult("cores", "ok", f"{count}, shared by the load generator and the servers")
+    return DoctorCheckResult("cores", "ok", f"{count}, shared by the load generator and the servers")

@@ -12,17 +12,17 @@ import click
 
 from labkit._internal import paths
 from labkit._internal.error_text import escape_controls
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.cli.options import as_json_option, print_result
 from labkit.clusters.reservation import cancel_teardown, reserve_cluster
 from labkit.course import outline
 from labkit.course.exercises.on_servers.exercise import (
     REPLICAS,
     Exercise,
-    current_exercise,
+    build_start_exercise_remedy,
     mark_solved,
-    start_remedy,
-    unsolved_exercise,
+    read_current_exercise,
+    read_unsolved_exercise,
 )
 from labkit.course.exercises.rubric import RubricPoint
 from labkit.course.exercises.ui import registry, submissions
@@ -81,12 +81,15 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
 
 def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
     existing = up_down.find(name)
-    if existing is not None and not current_exercise(existing):
-        remedies = [Remedy("down", "deletes it", name=name, purge=True), text_remedy("choose another name")]
+    if existing is not None and not read_current_exercise(existing):
+        remedies = [Remedy("down", "deletes it", name=name, purge=True), make_text_remedy("choose another name")]
         raise BadInput(f"there is a cluster {name!r} already, which is not an exercise", remedy=remedies)
     # Raise instead of prompting: a prompt cannot be answered in a notebook cell.
-    if existing is not None and not discard and (unsolved := unsolved_exercise(existing)):
-        remedies = [start_remedy(task.name, name, discard=True), text_remedy("choose another name with --name")]
+    if existing is not None and not discard and (unsolved := read_unsolved_exercise(existing)):
+        remedies = [
+            build_start_exercise_remedy(task.name, name, discard=True),
+            make_text_remedy("choose another name with --name"),
+        ]
         raise BadInput(f"cluster {name} is the exercise {unsolved}, which is not solved yet", remedy=remedies)
     up_down.down(name, purge=True)
     cluster = up_down.up(name, REPLICAS)
@@ -154,7 +157,7 @@ def _check_submission(task: registry.Task, submission: Submission) -> tuple[str,
     if isinstance(task, Exercise):
         cluster = up_down.find(name)
         if cluster is None:
-            remedy = start_remedy(task.name, name)
+            remedy = build_start_exercise_remedy(task.name, name)
             raise BadInput(f"there is no cluster {name!r}: the exercise has not been started", remedy=remedy)
         task.require_prepared(cluster)
         with reserve_cluster(cluster.provider, name):
@@ -217,10 +220,10 @@ def _format_model_solution(task: registry.Task) -> Iterator[str]:
     yield f"\n{textwrap.fill(task.guide.explanation, 100)}"
     if task.caution:
         yield textwrap.fill(f"Note: {task.caution}", 100)
-    solution = task.guide.solution if registry.is_solved_by_code(task) else textwrap.fill(task.guide.solution, 96)
+    solution = task.guide.solution if registry.has_code_solution(task) else textwrap.fill(task.guide.solution, 96)
     yield f"\nA model solution:\n{textwrap.indent(solution, ' ' * 4)}\n"
     solved = submissions.solved_exercises() | {task.name}
-    following = registry.next_unsolved(task, solved)
+    following = registry.find_next_unsolved(task, solved)
     then = f" Next: labkit exercise {following.name} ({following.guide.tag})" if following else ""
     yield f"{registry.format_progress(solved)} solved.{then}"
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import click
 
-from labkit._internal.remedies import DEFAULT_PROVIDER, text_remedy
+from labkit._internal.remedies import DEFAULT_PROVIDER, make_text_remedy
 from labkit._internal.units import count
 from labkit.cli import error_text, manager_status
-from labkit.cli.clusters import cluster_name_option, cluster_options, exclusive_cluster
+from labkit.cli.clusters import add_cluster_options, cluster_name_option, reserve_existing_cluster
 from labkit.cli.options import as_json_option, print_result
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
@@ -25,7 +25,7 @@ from labkit.results.event_types import build_event
 
 
 @click.command()
-@cluster_options
+@add_cluster_options
 @click.option("--old", default=None, help="The primary that failed.  [default: the only unresponsive node]")
 @click.option(
     "--max-lag-bytes",
@@ -43,9 +43,9 @@ def failover(
 
     If rows could be lost, it says why and promotes nothing. Run it again to finish an interrupted failover.
     """
-    with exclusive_cluster(name, provider_name) as cluster:
+    with reserve_existing_cluster(name, provider_name) as cluster:
         if isinstance(cluster, ManagedCluster):
-            raise cluster.role_change_error("failed over")
+            raise cluster.build_role_change_error("failed over")
         refuse_during_exercise(cluster)
         _run_failover(cluster, old, Policy(max_lag_bytes, accept_data_loss), as_json)
 
@@ -136,8 +136,8 @@ def _format_rejoin_hint(cluster: Cluster, node: str) -> str:
 @as_json_option
 def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
     """Have a cluster's manager make another node the primary. All nodes must be running."""
-    with exclusive_cluster(name, DEFAULT_PROVIDER) as reserved_cluster:
-        cluster = manager_status.require_managed(reserved_cluster, name)
+    with reserve_existing_cluster(name, DEFAULT_PROVIDER) as reserved_cluster:
+        cluster = manager_status.require_managed_cluster(reserved_cluster, name)
         began = time.monotonic()
         old, new = cluster.leader(), cluster.switchover(to, deadline_s)
         took_s = time.monotonic() - began
@@ -154,7 +154,7 @@ def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
     metavar="DIR",
     help="First copy NODE's data to DIR, a new folder.",
 )
-@cluster_options
+@add_cluster_options
 @as_json_option
 def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json: bool) -> None:
     """Make NODE, an old primary, a replica of the new one.
@@ -162,7 +162,7 @@ def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json:
     This uses pg_rewind, or a base backup if that fails. Commits that only NODE has are discarded; the command says
     how many. If the cluster has a manager, the manager does the work.
     """
-    with exclusive_cluster(name, provider_name) as cluster:
+    with reserve_existing_cluster(name, provider_name) as cluster:
         if isinstance(cluster, ManagedCluster):
             if keep is not None:
                 raise BadInput(f"--keep: {cluster.title} rejoins its nodes itself, and keeps no copy")
@@ -173,14 +173,16 @@ def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json:
         old = cluster.node(node)
         roles = cluster.roles()
         if roles[node] == "primary" and list(roles.values()).count("primary") == 1:
-            raise BadInput(f"{node} is the primary", remedy=text_remedy("specify the former primary"))
-        with journal.failover_lock(cluster):
+            raise BadInput(f"{node} is the primary", remedy=make_text_remedy("specify the former primary"))
+        with journal.hold_failover_lock(cluster):
             _rejoin_without_manager(cluster, old, rejoining.find_source_primary(cluster, old), keep, as_json)
 
 
 def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> None:
     if cluster.node(node).name == cluster.leader():
-        raise BadInput(f"{cluster.title} reports {node} as primary", remedy=text_remedy("specify the former primary"))
+        raise BadInput(
+            f"{cluster.title} reports {node} as primary", remedy=make_text_remedy("specify the former primary")
+        )
     if agent := cluster.agents.get(node):
         agent.resume()
         if not agent.running():
@@ -212,10 +214,10 @@ def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path |
     node = old.name
     with new.session() as connection:
         before = sync_replication.read_setting(connection)
-        if not journal.read_rejoin(cluster, node).begun and _is_following_new_primary(old, new, connection):
+        if not journal.read_rejoin_state(cluster, node).begun and _is_following_new_primary(old, new, connection):
             remedy = cluster.remedy("rebuild", "copies its data again anyway", node=node)
             raise BadInput(f"{node} follows {new.name} already", remedy=remedy)
-    sync_setting = rejoining.sync_setting_before_failover(cluster, old, new)
+    sync_setting = rejoining.read_sync_setting_before_failover(cluster, old, new)
     discarded = rejoining.count_discarded_commits(cluster, old, new)
     if discarded != 0:
         confirm_discarding_commits(old, new, discarded, keep)

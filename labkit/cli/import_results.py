@@ -16,7 +16,7 @@ from labkit._internal.names import GET_USER
 from labkit.analysis.report import k6_comparison
 from labkit.analysis.report.run_summary import to_json_records
 from labkit.cli import summary_output, threshold_options
-from labkit.cli.options import as_json_option, full_option, label_options, no_report_option
+from labkit.cli.options import add_label_options, as_json_option, full_option, no_report_option
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.experiments.imported import findings, log_import, run_writer
@@ -49,7 +49,7 @@ _SUMMARY_OPTIONS = ("workload", "run_names")
     metavar="RUN",
     help="For a summary: show it beside this run; repeatable.  [default: the newest]",
 )
-@label_options
+@add_label_options
 @threshold_options.add_threshold_options
 @no_report_option
 @full_option
@@ -134,7 +134,7 @@ def _reject_inapplicable_options(misplaced: Callable[[str], bool], why: str) -> 
 def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
     tests = {escape_controls(str(Path(file))): k6_summary.read(paths.resolve_in_project(Path(file))) for file in files}
     runs = [*map(open_run, run_names)] or list(filter(None, [k6_comparison.newest_comparable_run(workload)]))
-    if error := next(filter(None, map(completeness.no_results_error, runs)), None):
+    if error := next(filter(None, map(completeness.make_no_results_error, runs)), None):
         raise error
     figures = k6_comparison.collect_results(tests, workload, runs)
     click.echo(

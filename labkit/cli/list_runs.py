@@ -22,7 +22,7 @@ from labkit._internal.remedies import Remedy
 from labkit._internal.units import UNKNOWN, count
 from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH, truncate
 from labkit.cli import error_text, short_run_names
-from labkit.cli.options import as_json_option, older_than_option, print_result
+from labkit.cli.options import as_json_option, make_older_than_option, print_result
 from labkit.clusters import private_folders
 from labkit.results import cleanup, layout, run_names
 
@@ -138,7 +138,7 @@ def runs_command(last: int, as_json: bool) -> None:
 def _read_run_row(form: str, path: Path) -> Row:
     from labkit.cli import run_list_rows  # imported late: cached rows need no pydantic, numpy or pyarrow
 
-    return run_list_rows.json_row(path) if form == "json" else run_list_rows.table_row(path)
+    return run_list_rows.build_json_row(path) if form == "json" else run_list_rows.build_table_row(path)
 
 
 def _build_run_table_line(path: Path, name: str, row: Row) -> _RunTableLine:
@@ -187,7 +187,7 @@ def _format_time(moment: dt.datetime | None, *, brief: bool) -> str:
 
 
 @click.command("clean")
-@older_than_option("In minutes, hours, days or weeks: 90m, 12h, 30d, 8w.", required=True)
+@make_older_than_option("In minutes, hours, days or weeks: 90m, 12h, 30d, 8w.", required=True)
 @click.option("--dry-run", is_flag=True, help="Only list what would be deleted.")
 @as_json_option
 def clean_command(age: dt.timedelta, dry_run: bool, as_json: bool) -> None:
@@ -196,8 +196,8 @@ def clean_command(age: dt.timedelta, dry_run: bool, as_json: bool) -> None:
     Runs that are running stay, and so do the samples. To keep a run, give its directory another name.
     """
     rows, total_bytes = [], 0
-    for path in cleanup.find_older_than(age):
-        run_id, size = escape_controls(f"{path.parent.name}/{path.name}"), cleanup.size_bytes(path)
+    for path in cleanup.find_runs_older_than(age):
+        run_id, size = escape_controls(f"{path.parent.name}/{path.name}"), cleanup.measure_run_bytes(path)
         if not dry_run:
             cleanup.delete(path)
         rows.append({"id": run_id, "bytes": size, "deleted": not dry_run})

@@ -10,7 +10,7 @@ import psutil
 
 from labkit._internal.remedies import Remedy
 from labkit._internal.units import count
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.managed_cluster import ManagedCluster
@@ -65,7 +65,7 @@ def describe_manager(
     return status, problems
 
 
-def _describe_agent_problem(agent: Agent) -> str:
+def _describe_agent_problem(agent: BackgroundAgent) -> str:
     """Return "has ended" or "is paused" for an agent process that is not working, and "" otherwise."""
     process = agent.process()
     if process is None:
@@ -83,12 +83,12 @@ def format_manager_line(status: Mapping[str, Any]) -> str:
     return f"manager {declared.title} ({settings}){primary_text}"
 
 
-def member_states(status: Mapping[str, Any] | None) -> dict[str, str]:
+def format_member_states(status: Mapping[str, Any] | None) -> dict[str, str]:
     """Return node name -> role and state as the manager reports them; empty without a manager."""
     return {member["node"]: f"{member['role']}, {member['state']}" for member in (status or {"members": []})["members"]}
 
 
-def require_managed(cluster: object, name: str) -> ManagedCluster:
+def require_managed_cluster(cluster: object, name: str) -> ManagedCluster:
     """Return the cluster as a ManagedCluster. Raises BadInput if it has no manager."""
     if isinstance(cluster, ManagedCluster):
         return cluster

@@ -10,7 +10,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.error_text import escape_controls
 from labkit._internal.remedies import Remedy
-from labkit.cli.clusters import cluster_options, exclusive_cluster, require_cluster
+from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
 from labkit.cli.failovers import confirm_discarding_commits
 from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.clusters.cluster import Cluster
@@ -32,7 +32,7 @@ def replicas() -> None:
 
 @replicas.command()
 @click.argument("node", required=False)
-@cluster_options
+@add_cluster_options
 def rebuild(node: str | None, name: str, provider_name: str) -> None:
     """Rebuild NODE, or all replicas.
 
@@ -40,7 +40,7 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
     old primary after a failover.
     """
     rebuilder = _require_provider_with_rebuild(provider_name)
-    with exclusive_cluster(name, provider_name) as cluster:
+    with reserve_existing_cluster(name, provider_name) as cluster:
         _check_has_no_manager(cluster, cluster.remedy("rejoin", "makes the manager rejoin a node", node=node or "NODE"))
         refuse_during_exercise(cluster)
         primary = cluster.source_for(node) if node else cluster.primary()
@@ -50,19 +50,19 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
             rejoining.check_can_rebuild(target, primary)
             if (discarded := rejoining.count_discarded_commits(cluster, target, primary)) != 0:
                 confirm_discarding_commits(target, primary, discarded)
-            with rejoining.restoring_sync_afterwards(cluster, target, primary):
+            with rejoining.restore_sync_replication_on_exit(cluster, target, primary):
                 rebuilder.rebuild(name, replica_name)
             click.echo(f"{replica_name} is a new replica of {primary.name}")
 
 
 @replicas.command()
-@cluster_options
+@add_cluster_options
 def stop(name: str, provider_name: str) -> None:
     """Stop every node but the primary.
 
     The primary keeps the WAL they will need. `labkit up` starts them again.
     """
-    with exclusive_cluster(name, provider_name) as cluster:
+    with reserve_existing_cluster(name, provider_name) as cluster:
         _check_has_no_manager(cluster, cluster.remedy("down", "stops all nodes"))
         primary = cluster.primary()
         for node in cluster.nodes:
@@ -73,14 +73,14 @@ def stop(name: str, provider_name: str) -> None:
 
 @replicas.command()
 @click.option("--purge", is_flag=True, help="Confirm that their data is to be deleted.")
-@cluster_options
+@add_cluster_options
 def clean(purge: bool, name: str, provider_name: str) -> None:
     """Remove every node but the primary.
 
     Their data and their slots are deleted. `labkit up` makes new replicas.
     """
     rebuilder = _require_provider_with_rebuild(provider_name)
-    with exclusive_cluster(name, provider_name) as cluster:
+    with reserve_existing_cluster(name, provider_name) as cluster:
         _check_has_no_manager(cluster, cluster.remedy("down", "removes all nodes", purge=True))
         refuse_during_exercise(cluster)
         primary = cluster.primary()
@@ -97,7 +97,7 @@ def clean(purge: bool, name: str, provider_name: str) -> None:
 @click.command()
 @click.argument("node")
 @click.option("-n", "--lines", default=50, show_default=True, type=click.IntRange(1, 100_000), help="Number of lines.")
-@cluster_options
+@add_cluster_options
 def logs(node: str, lines: int, name: str, provider_name: str) -> None:
     """Show the end of NODE's log, even if NODE is stopped."""
     text = require_cluster(name, provider_name).node(node).control.log_tail(lines)
@@ -109,7 +109,7 @@ def logs(node: str, lines: int, name: str, provider_name: str) -> None:
 @click.command(context_settings={"ignore_unknown_options": True})
 @click.argument("node")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-@cluster_options
+@add_cluster_options
 @click.pass_context
 def psql(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
     """Open psql on NODE as its administrator; ARGUMENTS go to psql, such as -c 'SELECT 1'."""

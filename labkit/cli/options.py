@@ -16,7 +16,7 @@ full_option = click.option("--full", is_flag=True, help="Print the full summary 
 _AGE_UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
 
-def label_options(command: Callable[..., None]) -> Callable[..., None]:
+def add_label_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add `--label` and `--note` to a command that creates a run."""
     label = click.option("--label", default="", help="A name for the run. Use the same name for repeated runs.")
     return label(click.option("--note", default="", help="A note to store with the run.")(command))
@@ -44,12 +44,14 @@ class _OutputFilePathType(click.Path):
         return file
 
 
-def output_option(help: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def make_output_option(help: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return the option `-o FILE` with the given help text."""
     return click.option("-o", "--output", type=_OutputFilePathType(), help=help)
 
 
-def older_than_option(help: str, *, required: bool = False) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def make_older_than_option(
+    help: str, *, required: bool = False
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return the option `--older-than AGE`, which the command receives as the timedelta `age`."""
     return click.option("--older-than", "age", required=required, metavar="AGE", callback=_parse_age, help=help)
 

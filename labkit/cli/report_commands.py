@@ -14,8 +14,8 @@ from labkit.analysis.report.run_summary import to_json_records
 from labkit.analysis.statistics import compare
 from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.cli import summary_output, threshold_options
-from labkit.cli.options import as_json_option, full_option, no_report_option, output_option, print_result
-from labkit.cli.short_run_names import make_run_namer, shortest_path
+from labkit.cli.options import as_json_option, full_option, make_output_option, no_report_option, print_result
+from labkit.cli.short_run_names import format_shortest_path, make_run_namer
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.results.checkers import completeness
@@ -31,7 +31,7 @@ def _import_renderer() -> Any:
 
 @click.command("report")
 @click.argument("run_name", metavar="RUN")
-@output_option("Write a copy of the report to this file.")
+@make_output_option("Write a copy of the report to this file.")
 @click.option("--pdf", "as_pdf", is_flag=True, help="Write the report as PDF; needs Chromium or Chrome.")
 @threshold_options.add_threshold_options
 @no_report_option
@@ -74,7 +74,7 @@ def report_command(
 
 def _require_measurements(recorded: Run) -> Run:
     """Return the run. Raises RunUnreadable if it has no finished block."""
-    if error := completeness.no_results_error(recorded):
+    if error := completeness.make_no_results_error(recorded):
         raise error
     return recorded
 
@@ -126,7 +126,7 @@ def _print_comparison(
     if verdicts is not None:
         answer = run_comparison.apply_threshold_verdict(verdicts.applied_to(answer), verdicts, a, b)
     page = None if no_report else _import_renderer().write_comparison(a, b, answer, verdicts)
-    report = {"report": shortest_path(page)} if page else {}
+    report = {"report": format_shortest_path(page)} if page else {}
     if as_json:
         ids = {name: [run.id for run in side] for name, side in (("a", a), ("b", b))}
         content: dict[str, Any] = {name: side if len(side) > 1 else side[0] for name, side in ids.items()}
@@ -168,7 +168,7 @@ def _print_each_run_result(a: list[Run], b: list[Run]) -> None:
     required=True,
     help="The format; see above.",
 )
-@output_option("The file to write.  [default: in the run's derived/]")
+@make_output_option("The file to write.  [default: in the run's derived/]")
 def export_command(run_name: str, name: str, output: Path | None) -> None:
     """Write a recorded RUN in a format for other tools.
 

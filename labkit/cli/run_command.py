@@ -14,7 +14,7 @@ import psutil
 
 from labkit._internal import interrupts, paths
 from labkit.cli import help_text, threshold_options
-from labkit.cli.options import as_json_option, full_option, label_options, no_report_option
+from labkit.cli.options import add_label_options, as_json_option, full_option, no_report_option
 from labkit.errors import BadInput, LabkitError, RunError
 from labkit.experiments import quick_preset
 from labkit.experiments.parameters import Parameters, parse_assignments, read_yaml
@@ -52,7 +52,7 @@ class _RunCommand(click.Command):
     is_flag=True,
     help="Only show which statements your script would send to which server. Each runs once, read-only.",
 )
-@label_options
+@add_label_options
 @threshold_options.add_threshold_options
 @no_report_option
 @full_option
@@ -97,7 +97,7 @@ def run(
         page = None if no_report else catalogue.report(recorded, verdicts)
     except KeyboardInterrupt as error:
         kept = "any measurements so far are kept: `labkit runs` lists the run"
-        click.echo(f"{interrupts.describe(error)}; {kept}", err=True)
+        click.echo(f"{interrupts.describe_interrupt(error)}; {kept}", err=True)
         click.get_current_context().exit(interrupts.exit_code(error))
     summary_output.print_run_result(recorded, page, as_json=as_json, full=full, judged=verdicts)
     # Raise an error if other programs disturbed the run and the parameter `fail_if` asks for that.
@@ -178,9 +178,9 @@ def _validate_arguments(
         experiment = catalogue.get_experiment(name)
         parameters = experiment.parameters.build(quick_preset.apply_preset(experiment.parameters, values))
         if expectations.thresholds:
-            from labkit.experiments.threshold_checks import problems_with_parameters
+            from labkit.experiments.threshold_checks import find_problems_with_parameters
 
-            problems += problems_with_parameters(expectations.thresholds, parameters)
+            problems += find_problems_with_parameters(expectations.thresholds, parameters)
     problems += [*expectations.problems, *labels.find_ignored_labels(values, label, note)]
     if problems:
         raise BadInput(problems, subject="command")

@@ -17,7 +17,7 @@ from labkit.results.store import Run, read_run
 _MEASURED_STATUSES = ("measured", "complete")
 
 
-def table_row(path: Path) -> dict[str, Any]:
+def build_table_row(path: Path) -> dict[str, Any]:
     """Return a run's row for the text table. If the run has no result, the row gives the reason."""
     when = label = ""
     try:
@@ -37,7 +37,7 @@ def table_row(path: Path) -> dict[str, Any]:
     return {"state": state, "when": when, "result": result, "note": note, "label": label}
 
 
-def json_row(path: Path) -> dict[str, Any]:
+def build_json_row(path: Path) -> dict[str, Any]:
     """Return a run's row for --json. An unreadable run is listed with the reason."""
     # Imported late: these load pandas, which the text table does not need for runs with a stored summary.
     from labkit.analysis.report.run_summary import to_json_records, was_disturbed
@@ -54,7 +54,7 @@ def json_row(path: Path) -> dict[str, Any]:
     row |= {"valid": False, "problems": [], "disturbed": None, "label": "", "note": ""}
     try:
         run = read_run(path)
-        experiment = catalogue.kind_of_run(run)
+        experiment = catalogue.get_run_kind(run)
         row |= {"status": run.status, "state": run.state, "when": run.record.epoch.utc}
         row |= {"problem": completeness.explain_incomplete(run) if run.state in ("cut off", "failed") else None}
         row |= {"label": run.label, "note": run.record.note}
@@ -88,4 +88,4 @@ def _load_or_compute_answer(run: Run) -> Answer | None:
     # Imported late, because it loads pandas.
     from labkit.experiments import catalogue
 
-    return None if completeness.no_results_error(run) else catalogue.build_answer(run)
+    return None if completeness.make_no_results_error(run) else catalogue.build_answer(run)

@@ -10,7 +10,7 @@ import click
 from labkit._internal import names
 from labkit._internal.remedies import Remedy
 from labkit._internal.units import count
-from labkit.cli.clusters import cluster_options, require_cluster
+from labkit.cli.clusters import add_cluster_options, require_cluster
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
@@ -23,7 +23,7 @@ _SEED_USERS = 10_000
 
 
 @click.command()
-@cluster_options
+@add_cluster_options
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on; loopback only.")
 @click.option("--port", default=8000, show_default=True, type=click.IntRange(0, 65535), help="0 picks a free port.")
 @click.option(

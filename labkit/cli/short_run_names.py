@@ -11,7 +11,7 @@ from labkit._internal import paths
 from labkit.results import layout
 
 
-def shortest_path(path: Path) -> str:
+def format_shortest_path(path: Path) -> str:
     """Return `path` relative to the current folder if that is shorter, and unchanged otherwise."""
     return min(str(path), os.path.relpath(path), key=len)
 
@@ -27,6 +27,6 @@ def make_run_namer() -> Callable[[Path], str]:
                 part
             ).is_dir():
                 return part
-        return shlex.quote(shortest_path(path))
+        return shlex.quote(format_shortest_path(path))
 
     return find_shortest_run_name

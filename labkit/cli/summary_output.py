@@ -13,7 +13,7 @@ import pandas as pd
 from labkit.analysis.answers import plain_text, wide_tables
 from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH
 from labkit.analysis.thresholds.results import ThresholdReport
-from labkit.cli.short_run_names import make_run_namer, shortest_path
+from labkit.cli.short_run_names import format_shortest_path, make_run_namer
 from labkit.experiments import catalogue
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
@@ -32,13 +32,13 @@ def print_run_result(
         click.echo(json.dumps(summary.as_json() | extra, ensure_ascii=False, indent=1))
         valid = summary.valid
     else:
-        answer, findings = catalogue.build_answer(run), catalogue.kind_of_run(run).findings
+        answer, findings = catalogue.build_answer(run), catalogue.get_run_kind(run).findings
         if judged is not None:
             answer = judged.applied_to(answer)
         # Keep `run` and `report` as the last two lines: users' scripts rely on that.
         footer = {"label": run.label, "note": " ".join(run.record.note.split()), "run": run.id}
         footer = {name: text for name, text in footer.items() if text} | (
-            {"report": shortest_path(page)} if page else {}
+            {"report": format_shortest_path(page)} if page else {}
         )
         if full:
             print_full_summary(answer, [findings.table(run)], footer, judged)

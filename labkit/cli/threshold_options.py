@@ -42,7 +42,7 @@ class ThresholdOptions:
         """Raise BadInput listing every invalid option and every threshold that does not apply to the runs."""
         from labkit.experiments import threshold_checks
 
-        unfit = threshold_checks.problems_with_runs(self.thresholds, runs, against) if self.thresholds else []
+        unfit = threshold_checks.find_problems_with_runs(self.thresholds, runs, against) if self.thresholds else []
         if problems := [*self.problems, *unfit]:
             raise BadInput(problems, subject="command")
 

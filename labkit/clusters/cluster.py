@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal import deprecation
-from labkit._internal.lsn import lsn_text
+from labkit._internal.lsn import format_lsn
 from labkit._internal.progress import log
-from labkit._internal.remedies import Argument, Remedy, Verb, text_remedy
+from labkit._internal.remedies import Argument, Remedy, Verb, make_text_remedy
 from labkit._internal.replication import Level, Mode, Replication
 from labkit.clusters import (
     connection_reuse,
@@ -23,7 +23,13 @@ from labkit.clusters import (
     sync_replication,
 )
 from labkit.clusters.capabilities import Network
-from labkit.clusters.node import Node, detached_reason, replay_is_paused, role_or_none, streaming_failure_reasons
+from labkit.clusters.node import (
+    Node,
+    explain_why_detached,
+    find_streaming_failures,
+    is_node_replay_paused,
+    query_role_or_none,
+)
 from labkit.clusters.operation_events import announce_operation
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.sql import Connection, Role
@@ -116,8 +122,8 @@ class Cluster(deprecation.Members):
         target, others = self.node(name), self.without(name)
         primaries = [node for node, role in others.roles().items() if role == "primary"]
         if not primaries:
-            if role_or_none(target) == "primary":
-                remedy = text_remedy("promote another node first")
+            if query_role_or_none(target) == "primary":
+                remedy = make_text_remedy("promote another node first")
                 raise ClusterError("it cannot become a replica: it is the primary itself", node=name, remedy=remedy)
             remedy = self.remedy("failover", "promotes one", old="NODE")
             raise ClusterError("it cannot become a replica: no other node is primary", node=name, remedy=remedy)
@@ -125,7 +131,7 @@ class Cluster(deprecation.Members):
 
     def roles(self) -> dict[str, Role | None]:
         """Return node name -> role as each server reports it, or None for an unresponsive server."""
-        return {node.name: role_or_none(node) for node in self.nodes}
+        return {node.name: query_role_or_none(node) for node in self.nodes}
 
     def primary(self) -> Node:
         """Return the node that is not in recovery. Raises ClusterError if there is none, or more than one."""
@@ -156,20 +162,20 @@ class Cluster(deprecation.Members):
     def replication(self) -> list[dict[str, Any]]:
         """Return the primary's pg_stat_replication, one dict per connected replica. Raises ClusterError."""
         with self.primary().session() as connection:
-            return sql.stat_replication(connection)
+            return sql.read_pg_stat_replication(connection)
 
     @connection_reuse.reuse_connections()
     def lag(self) -> list[ReplicaLag]:
         """Return the replay lag of every node but the primary, in node order. Raises ClusterError."""
         primary = self.primary()
         with primary.session() as connection:
-            connected = {row["application_name"]: row for row in sql.stat_replication(connection)}
-            written = sql.wal_position(connection).written or 0
+            connected = {row["application_name"]: row for row in sql.read_pg_stat_replication(connection)}
+            written = sql.read_wal_position(connection).written or 0
         if any(node is not primary and node.application_name not in connected for node in self.nodes):
             for replica in self.replicas():
                 with contextlib.suppress(ClusterError), replica.session() as connection:
                     connected = {
-                        row["application_name"]: row for row in sql.cascading_replica_lag(connection, written)
+                        row["application_name"]: row for row in sql.read_cascading_replica_lag(connection, written)
                     } | connected
         lags = []
         for node in self.nodes:
@@ -205,13 +211,15 @@ class Cluster(deprecation.Members):
             self.check_owned("configured")
         with self._operation(f"synchronous {wanted}"):
             if not wait:
-                pending_sync_config.record_pending(
+                pending_sync_config.record_pending_setting(
                     self, wanted, told=sync_replication.apply_without_waiting(self.nodes, wanted)
                 )
                 return {}
             primary = self.primary()
-            states = sync_replication.apply(self.nodes, primary, wanted, deadline_s, self.cut_from(primary))
-            pending_sync_config.record_pending(self, wanted, told={primary.name, *states})
+            states = sync_replication.apply_sync_setting(
+                self.nodes, primary, wanted, deadline_s, self.cut_from(primary)
+            )
+            pending_sync_config.record_pending_setting(self, wanted, told={primary.name, *states})
             return states
 
     @connection_reuse.reuse_connections()
@@ -222,11 +230,11 @@ class Cluster(deprecation.Members):
         """
         primary = self.primary()
         with primary.session() as connection:
-            since = sql.wal_position(connection).flushed or 0
+            since = sql.read_wal_position(connection).flushed or 0
             for node in [other for other in self.nodes if other is not primary]:
 
                 def is_streaming(name: str | None = node.application_name) -> bool:
-                    return name in sql.streaming_replicas(connection, since)
+                    return name in sql.list_streaming_replicas(connection, since)
 
                 what = f"streaming from {primary.name}"
                 grace_s = min(deadline_s, 2.0)  # a reloaded setting takes effect within this time
@@ -238,12 +246,12 @@ class Cluster(deprecation.Members):
                 try:
                     wait_until(is_streaming, deadline_s - grace_s, what, node)
                 except WaitTimeout as error:
-                    if node.control.running() and replay_is_paused(node):
+                    if node.control.running() and is_node_replay_paused(node):
                         with node.session() as replica:
-                            low_settings = replay_blockers.settings_too_low(node.control, replica)
+                            low_settings = replay_blockers.find_settings_too_low(node.control, replica)
                         error.reason += f": {replay_blockers.describe_pause(low_settings)}"
                         error.remedies = (
-                            replay_blockers.resume_remedy(low_settings, "lets it follow"),
+                            replay_blockers.make_resume_remedy(low_settings, "lets it follow"),
                             *error.remedies,
                         )
                     raise
@@ -259,10 +267,10 @@ class Cluster(deprecation.Members):
             return {}
         primary = next(node for node in self.nodes if roles[node.name] == "primary")
         others = [node for node in self.nodes if node is not primary]
-        reasons = {node.name: detached_reason(node, others) for node in others}
+        reasons = {node.name: explain_why_detached(node, others) for node in others}
         configured = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
         with contextlib.suppress(ClusterError):  # the primary has failed meanwhile
-            reasons |= streaming_failure_reasons(primary, configured)
+            reasons |= find_streaming_failures(primary, configured)
         return {
             name: ClusterError(reason, node=name, remedy=self.remedy("rejoin", "makes it a replica", node=name))
             for name, reason in reasons.items()
@@ -284,15 +292,15 @@ class Cluster(deprecation.Members):
             with node.session() as connection:
 
                 def has_caught_up(connection: Connection = connection) -> bool:
-                    return (sql.wal_position(connection).replayed or 0) >= target
+                    return (sql.read_wal_position(connection).replayed or 0) >= target
 
                 self._check_catches_up(node, connection, target, deadline_s)
                 try:
                     wait_until(
-                        has_caught_up, max(0.0, deadline - time.monotonic()), f"replay up to {lsn_text(target)}", node
+                        has_caught_up, max(0.0, deadline - time.monotonic()), f"replay up to {format_lsn(target)}", node
                     )
                 except WaitTimeout as error:
-                    if why := stall_diagnosis.lag_reason(connection, target, 0.0):
+                    if why := stall_diagnosis.explain_replica_lag(connection, target, 0.0):
                         error.reason += f": {why}"
                     raise
 
@@ -354,7 +362,7 @@ class Cluster(deprecation.Members):
     def check_connected(self, node: Node, consequence: str) -> None:
         """Raise ClusterError, ending with `consequence`, if `node` is partitioned."""
         if node.name in self.partitioned():
-            remedy = text_remedy(f"`cluster.heal({node.name!r})` ends that")
+            remedy = make_text_remedy(f"`cluster.heal({node.name!r})` ends that")
             raise ClusterError(f"the node is partitioned, so {consequence}", node=node.name, remedy=remedy)
 
     def _require_network(self, verb: str) -> Network:
@@ -400,7 +408,7 @@ class Cluster(deprecation.Members):
         successor, failed = self._resolve_node_name(to), self._resolve_node_name(old)
         policy = Policy(
             accept_data_loss=accept_data_loss,
-            priorities=switchover.priorities_for_successor(self, successor),
+            priorities=switchover.build_successor_priorities(self, successor),
             fences=fence,
         )
         with self._operation("failover"):

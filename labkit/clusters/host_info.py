@@ -16,7 +16,7 @@ from labkit.results.sanitize import anonymize_paths as anonymize_paths
 from labkit.results.schema import Git, Host, UpdatableRunFields
 
 
-def software_versions() -> dict[str, str]:
+def collect_software_versions() -> dict[str, str]:
     """Return the versions of the software that affects measurements. libpq's version is its integer form."""
     packages = ("psycopg", "numpy", "pandas", "pyarrow")
     package_versions = {"labkit": distribution.__version__} | {
@@ -29,7 +29,7 @@ def software_versions() -> dict[str, str]:
     }
 
 
-def git_commit() -> Git | None:
+def read_git_commit() -> Git | None:
     """Return the checkout's commit and whether it has uncommitted changes; None outside a git checkout."""
 
     def run_git(*arguments: str) -> str:
@@ -45,7 +45,7 @@ def describe_host() -> Host:
     """Describe the machine, without anything that identifies it."""
     return Host(
         cores=psutil.cpu_count() or 1,
-        cores_given=resource_limits.current_limits().cores,
+        cores_given=resource_limits.read_current_limits().cores,
         memory_bytes=psutil.virtual_memory().total,
         cpu=_read_cpu_model(),
         os=f"{platform.system()} {platform.release()} {platform.machine()}",
@@ -54,7 +54,7 @@ def describe_host() -> Host:
 
 def collect_run_environment() -> UpdatableRunFields:
     """Return the versions, commit and host for run.json."""
-    return {"versions": software_versions(), "git": git_commit(), "host": describe_host()}
+    return {"versions": collect_software_versions(), "git": read_git_commit(), "host": describe_host()}
 
 
 def _read_cpu_model() -> str:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import connection_reuse, promotion, replay_blockers, sql
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation
@@ -191,7 +191,7 @@ class Node:
         It requires SCRAM, so that a process which has taken a dead server's port gets no password. It also overrides
         this process's PG* variables, except that the `app` user, which runs the load, honours PGOPTIONS.
         """
-        own, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.builtin_defaults()
+        own, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.get_libpq_defaults()
         if user == "app":
             defaults.pop("options", None)
         return make_conninfo("", **defaults | conninfo_to_dict(own))
@@ -256,7 +256,7 @@ class Node:
     def lsn(self) -> WalPosition:
         """Return the server's WAL position. Raises ClusterError if the server is unreachable."""
         with self.session() as connection:
-            return sql.wal_position(connection)
+            return sql.read_wal_position(connection)
 
     def settings(self, names: Iterable[str]) -> dict[str, str]:
         """Return the current values of settings, as SHOW formats them. Raises ClusterError for an unknown name."""
@@ -281,7 +281,7 @@ class Node:
                 return
             with self.session() as connection:
                 sql.configure(connection, values)
-                pending = sql.pending_restart(connection, values)
+                pending = sql.list_pending_restart_settings(connection, values)
         if pending:
             problem = f"{self.name}: a change of {', '.join(pending)} takes effect only after a restart"
             warnings.warn(f"{problem}; pass restart=True", stacklevel=2)
@@ -292,7 +292,7 @@ class Node:
         with self.session() as connection:
             before, replicas = (
                 self.control.read_file(_AUTO_CONF, 0, 2**20).decode(),
-                sql.streaming_replicas(connection, 0),
+                sql.list_streaming_replicas(connection, 0),
             )
             sql.configure(connection, settings)
         self.stop()
@@ -306,7 +306,9 @@ class Node:
         finally:
             with contextlib.suppress(ClusterError, WaitTimeout), self.session() as connection:
                 wait_until(
-                    lambda: sql.streaming_replicas(connection, 0) >= replicas, _RECONNECT_S, "replicas to reconnect"
+                    lambda: sql.list_streaming_replicas(connection, 0) >= replicas,
+                    _RECONNECT_S,
+                    "replicas to reconnect",
                 )
 
     def reload(self) -> None:
@@ -338,10 +340,10 @@ class Node:
         Raises ClusterError, without promoting, if the preflight checks find a problem; also raises WaitTimeout.
         """
         with self.session() as connection:
-            if problems := promotion.preflight_problems(connection):
+            if problems := promotion.find_preflight_problems(connection):
                 raise ClusterError("; ".join(problems), node=self.name)
-            if required := replay_blockers.settings_too_low_for_pending_wal(self.control, connection):
-                remedy = replay_blockers.resume_remedy(required, "lets it be promoted")
+            if required := replay_blockers.find_settings_too_low_for_pending_wal(self.control, connection):
+                remedy = replay_blockers.make_resume_remedy(required, "lets it be promoted")
                 raise ClusterError(replay_blockers.describe_pause(required, yet=False), node=self.name, remedy=remedy)
             with announce_operation(self, f"promote {self.name}"):
                 promotion.promote(self, connection, deadline_s)
@@ -354,7 +356,7 @@ class Node:
         """
         with announce_operation(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
             if sql.role(connection) == "primary":
-                remedy = text_remedy("rewind it or rebuild it as a replica first")
+                remedy = make_text_remedy("rewind it or rebuild it as a replica first")
                 raise ClusterError("a primary cannot be repointed", remedy=remedy)
             self.follow(to, connection, source)
             self.wait_following(to, connection, deadline_s, source)
@@ -404,21 +406,21 @@ class Node:
         def is_streaming() -> bool:
             if check.is_streaming():
                 return True
-            if time.monotonic() >= diagnose_at and (problem := check.failure_reason(to.name)):
+            if time.monotonic() >= diagnose_at and (problem := check.explain_failure(to.name)):
                 raise ClusterError(problem, node=self.name, log_tail=self.control.log_tail())
             return False
 
         wait_until(is_streaming, deadline_s, f"WAL streaming from {to.name}", self)
 
 
-def replay_is_paused(node: Node) -> bool:
+def is_node_replay_paused(node: Node) -> bool:
     """Return whether `node` is a reachable replica whose WAL replay is paused."""
     with contextlib.suppress(ClusterError), node.session() as connection:
         return sql.role(connection) == "replica" and sql.is_replay_paused(connection)
     return False
 
 
-def detached_reason(node: Node, others: Iterable[Node]) -> str | None:
+def explain_why_detached(node: Node, others: Iterable[Node]) -> str | None:
     """Return why `node` does not follow the primary, or would not if it were started; None if there is no reason.
 
     `others` are the nodes that are not the primary. A running node is queried; for a stopped one, its files are read.
@@ -449,19 +451,19 @@ def find_upstream(primary_conninfo: str, nodes: Iterable[Node]) -> Node | None:
     return next((node for node in nodes if address in {(host, str(port)) for host, port in node.addresses}), None)
 
 
-def streaming_failure_reasons(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
+def find_streaming_failures(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
     """Return, by name, the reason for each replica that can never stream from `primary`. Raises ClusterError."""
     reasons = {}
     with primary.session() as source:
         for node in replicas:
             with contextlib.suppress(ClusterError), node.session() as connection:
                 check = StreamingCheck(node.name, connection, source, primary.addresses)
-                if problem := check.confirmed_failure_reason(primary.name):
+                if problem := check.explain_failure_after_recheck(primary.name):
                     reasons[node.name] = problem
     return reasons
 
 
-def role_or_none(node: Node) -> Role | None:
+def query_role_or_none(node: Node) -> Role | None:
     """Return the role that the server reports; None if it accepts no connection within two seconds."""
     try:
         with node.session(connect_timeout=2) as connection:  # a hung server uses up the whole timeout

@@ -20,27 +20,27 @@ if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
 
 
-def record_pending(cluster: Cluster, wanted: Replication, told: Collection[str]) -> None:
+def record_pending_setting(cluster: Cluster, wanted: Replication, told: Collection[str]) -> None:
     """Record `wanted` as pending for every node, except those in `told`, which have already applied it."""
     if not PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
         return
     for node in cluster.nodes:
         if node.name in told:
-            clear_pending(cluster, node.name)
+            clear_pending_setting(cluster, node.name)
         else:
             file = _pending_setting_path(cluster, node.name)
             file.parent.mkdir(parents=True, exist_ok=True)
             files.write_atomically(file, json.dumps(asdict(wanted)), durable=False)
 
 
-def read_pending(cluster: Cluster, node: str) -> Replication | None:
+def read_pending_setting(cluster: Cluster, node: str) -> Replication | None:
     """Return the synchronous replication setting that is pending for `node`; None if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
         return Replication(**json.loads(_pending_setting_path(cluster, node).read_text(encoding="utf-8")))
     return None
 
 
-def clear_pending(cluster: Cluster, node: str) -> None:
+def clear_pending_setting(cluster: Cluster, node: str) -> None:
     _pending_setting_path(cluster, node).unlink(missing_ok=True)
 
 

@@ -9,7 +9,7 @@ import time
 import psycopg
 
 from labkit._internal.progress import log
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import replay_blockers, sql
 from labkit.clusters.waiting import NodeWithLog, wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -40,7 +40,7 @@ _SLOW_S = 1.0
 _REPLAY_PAUSED = "its WAL replay is paused; SELECT pg_wal_replay_resume() resumes replay"
 
 
-def preflight_problems(connection: sql.Connection) -> list[str]:
+def find_preflight_problems(connection: sql.Connection) -> list[str]:
     """Return the problems that would make this replica's promotion fail or stall, one sentence each.
 
     The check runs a shell on the server's host, which every provider of labkit has.
@@ -68,7 +68,7 @@ def skip_timelines(connection: sql.Connection, newest: int) -> None:
     distinguished: pg_rewind would find nothing to do, and one server would follow the other while keeping its own
     diverged rows.
     """
-    for timeline in range(sql.newest_timeline(connection) + 1, newest + 1):
+    for timeline in range(sql.read_newest_timeline(connection) + 1, newest + 1):
         history = f"pg_wal/{timeline:08X}.history"
         connection.execute(f"COPY (SELECT) TO PROGRAM 'cat > /dev/null; test -e {history} || touch {history}'")
 
@@ -84,8 +84,8 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
         with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
             # A promotion does not end a replay pause that is caused by a setting lower than the old primary's.
             if sql.is_replay_paused(connection):
-                required = replay_blockers.settings_too_low(node.control, connection)
-                remedy = replay_blockers.resume_remedy(required, "lets it be promoted")
+                required = replay_blockers.find_settings_too_low(node.control, connection)
+                remedy = replay_blockers.make_resume_remedy(required, "lets it be promoted")
                 raise ClusterError(replay_blockers.describe_pause(required), node=node.name, remedy=remedy)
             sql.begin_promotion(connection)
         _wait_for_end_of_recovery(node, connection, deadline_s)
@@ -94,7 +94,7 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
         reason, remedies = f"{str(error).strip().splitlines()[0]}; the reason is in the log", []
         if full := _DISK_FULL.search(log_tail):
             reason = f"its disk is full ({full[1]})"
-            remedies.append(text_remedy(f"free some space on {node.name} before it starts"))
+            remedies.append(make_text_remedy(f"free some space on {node.name} before it starts"))
         raise ClusterError(
             f"the promotion failed: {reason}", node=node.name, remedy=remedies, log_tail=log_tail
         ) from error

@@ -39,7 +39,7 @@ ORDER BY reader.pid
 """
 
 
-def settings_too_low(control: NodeControl, connection: sql.Connection) -> dict[str, int]:
+def find_settings_too_low(control: NodeControl, connection: sql.Connection) -> dict[str, int]:
     """Return the replica's settings that are below the values in pg_control, each with its required value.
 
     Return an empty dict if pg_controldata cannot be run.
@@ -61,7 +61,7 @@ def settings_too_low(control: NodeControl, connection: sql.Connection) -> dict[s
     )
 
 
-def settings_too_low_for_pending_wal(
+def find_settings_too_low_for_pending_wal(
     control: NodeControl, connection: sql.Connection, min_lsn: int = 0, primary: NodeControl | None = None
 ) -> dict[str, int]:
     """Return the replica's settings that are too low for its unreplayed WAL, and so would stall a promotion.
@@ -69,15 +69,15 @@ def settings_too_low_for_pending_wal(
     The replica has WAL at least up to `min_lsn`. Its own WAL is the best source, because a change on the primary may
     never have reached it, or may since have been reverted. If that WAL cannot be read, use the pg_control of `primary`.
     """
-    position = sql.wal_position(connection)
+    position = sql.read_wal_position(connection)
     start, end = position.replayed or 0, max(min_lsn, position.received or 0)
     if position.role == "primary" or start >= end or not isinstance(control, SupportsOfflineFileAccess):
         return {}
     ((size,),) = connection.execute("SELECT setting::int FROM pg_settings WHERE name = 'wal_segment_size'")
     try:
-        text = wal.run_waldump(control, size, sql.newest_timeline(connection), (start, end), "--rmgr=XLOG")
+        text = wal.run_waldump(control, size, sql.read_newest_timeline(connection), (start, end), "--rmgr=XLOG")
     except ClusterError:
-        return settings_too_low(primary, connection) if primary else {}
+        return find_settings_too_low(primary, connection) if primary else {}
     changes = {
         name: re.findall(rf"PARAMETER_CHANGE.* {control_name}=(\d+)", text)
         for control_name, name in _REQUIRED_SETTINGS.items()
@@ -87,7 +87,7 @@ def settings_too_low_for_pending_wal(
     )
 
 
-def settings_lower_than_primary(primary: sql.Connection, replica: sql.Connection) -> dict[str, int]:
+def find_settings_lower_than_primary(primary: sql.Connection, replica: sql.Connection) -> dict[str, int]:
     """Return the replica's settings that are below the running primary's, and so will pause its replay later."""
     primary_values = sql.read_settings_fast(primary, _REQUIRED_SETTINGS.values())
     return _find_settings_below_required({name: int(value) for name, value in primary_values.items()}, replica)
@@ -101,17 +101,17 @@ def _find_settings_below_required(needed: Mapping[str, int], connection: sql.Con
 def describe_pause(required: Mapping[str, int], *, yet: bool = True) -> str:
     """Return a clause that explains why replay is paused, or why it would pause if `yet` is false.
 
-    `required` is the result of `settings_too_low`.
+    `required` is the result of `find_settings_too_low`.
     """
     needed = " and ".join(f"{name} = {value}" for name, value in required.items())
     clause = "its WAL replay is paused" if yet else "its WAL replay would pause"
     return clause + (f" until it has {needed}, as its primary had" if needed else "")
 
 
-def resume_remedy(required: Mapping[str, int], effect: str, node: str = "") -> Remedy:
+def make_resume_remedy(required: Mapping[str, int], effect: str, node: str = "") -> Remedy:
     """Return the remedy that resumes replay. If a setting is too low, pg_wal_replay_resume() would stop the server."""
     if not required:
-        return sql.resume_replay_remedy(effect, node)
+        return sql.make_resume_replay_remedy(effect, node)
     changes = "; ".join(f"ALTER SYSTEM SET {name} = {value}" for name, value in required.items())
     where = {"node": node} if node else {}
     return Remedy("sql", f"and a restart of the node {effect}", statement=changes, **where)

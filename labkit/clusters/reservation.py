@@ -23,7 +23,7 @@ from typing import Literal
 
 from labkit._internal import files, paths
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import private_folders, providers
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
@@ -56,7 +56,7 @@ def reserve_cluster(
         still = f", after {wait_s:g} s of waiting" if wait_s else ""
         return ClusterError(
             f"an experiment uses cluster {cluster} now (process {process}){still}",
-            remedy=[text_remedy("wait until it ends"), text_remedy(or_else)],
+            remedy=[make_text_remedy("wait until it ends"), make_text_remedy(or_else)],
         )
 
     if wait_s and files.is_locked(lock):
@@ -68,7 +68,7 @@ def reserve_cluster(
         yield
 
 
-def configured_wait_s() -> float:
+def read_wait_timeout_s() -> float:
     """Return $LABKIT_WAIT_S, the time that an experiment waits for a cluster that is in use. Raises BadInput."""
     value = os.environ.get("LABKIT_WAIT_S") or "0"
     if not value.isdecimal():
@@ -154,7 +154,7 @@ def remove_locks_and_markers(provider: ProviderName, cluster: str) -> None:
         file.unlink(missing_ok=True)
 
 
-def take_down_abandoned(provider: ProviderName) -> None:
+def take_down_abandoned_clusters(provider: ProviderName) -> None:
     """Delete temporary clusters whose guard was killed together with their run, as when a container stops."""
     for file in PROVIDER_DECLARATIONS[provider].root().glob(f".{TEMPORARY_PREFIX}*.run"):
         cluster = file.stem.removeprefix(".")
@@ -163,7 +163,9 @@ def take_down_abandoned(provider: ProviderName) -> None:
 
 
 def _lock_or_marker_path(provider: ProviderName, cluster: str, suffix: str) -> Path:
-    if problems := provider_metadata.cluster_name_problems(cluster):  # an invalid name could point outside the folder
+    if problems := provider_metadata.find_cluster_name_problems(
+        cluster
+    ):  # an invalid name could point outside the folder
         raise BadInput(problems, subject="cluster's name")
     return PROVIDER_DECLARATIONS[provider].root() / f".{cluster}.{suffix}"
 

@@ -26,7 +26,7 @@ class ResourceLimits:
     """The maximum number of processes and threads."""
 
 
-def current_limits() -> ResourceLimits:
+def read_current_limits() -> ResourceLimits:
     """Return the strictest limit of each kind, including JupyterHub's CPU_LIMIT and MEM_LIMIT even if unenforced."""
     quotas = [_read_number(folder / "cpu.max", as_ratio=True) for folder in _iter_cgroup_folders("cpu")]
     quotas += [

@@ -24,7 +24,7 @@ from psycopg.rows import class_row, dict_row
 from psycopg.sql import SQL, Identifier
 from psycopg.sql import Literal as Quoted
 
-from labkit._internal.lsn import lsn_text, parse_lsn
+from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit._internal.remedies import Remedy
 from labkit.clusters import connection_reuse
 from labkit.errors import ClusterError
@@ -37,7 +37,7 @@ _UNREPORTED_DEFAULTS = {"sslcertmode": "allow", "min_protocol_version": "3.0", "
 """Defaults of the keywords for which libpq reports no default and rejects an empty value."""
 
 
-def builtin_defaults() -> dict[str, str]:
+def get_libpq_defaults() -> dict[str, str]:
     """Return libpq's built-in default for each keyword that is set by a PG* variable or by the PGSERVICE entry."""
     if not any(name.startswith("PG") for name in list(os.environ)):
         return {}
@@ -88,7 +88,7 @@ class WalPosition:
             for name in ("written", "flushed", "received", "replayed")
             if getattr(self, name) is not None
         )
-        return " ".join(f"{name} {lsn_text(lsn)}" for name, lsn in known) or "nothing replayed yet"
+        return " ".join(f"{name} {format_lsn(lsn)}" for name, lsn in known) or "nothing replayed yet"
 
 
 def _fetch_row(connection: Connection, query: str, parameters: object = None) -> tuple[Any, ...]:
@@ -103,7 +103,7 @@ def role(connection: Connection) -> Role:
     return "replica" if _fetch_row(connection, "SELECT pg_is_in_recovery()")[0] else "primary"
 
 
-def wal_position(connection: Connection) -> WalPosition:
+def read_wal_position(connection: Connection) -> WalPosition:
     """Return the server's WAL position; which LSNs are set depends on its role."""
     if role(connection) == "primary":
         written, flushed = _fetch_row(connection, "SELECT pg_current_wal_lsn()::text, pg_current_wal_flush_lsn()::text")
@@ -186,7 +186,7 @@ def needs_restart(connection: Connection, names: Iterable[str]) -> bool:
     return connection.execute(query, (list(names),)).fetchone() is not None
 
 
-def pending_restart(connection: Connection, names: Iterable[str]) -> list[str]:
+def list_pending_restart_settings(connection: Connection, names: Iterable[str]) -> list[str]:
     """Return the settings among `names` that have changed in the configuration files, but need a restart."""
     if not needs_restart(connection, names := [name.lower() for name in names]):
         return []
@@ -208,13 +208,13 @@ FROM pg_stat_replication ORDER BY application_name, pid
 """
 
 
-def stat_replication(connection: Connection) -> list[dict[str, Any]]:
+def read_pg_stat_replication(connection: Connection) -> list[dict[str, Any]]:
     """Return pg_stat_replication as dicts, with LSNs as text and lags in bytes and seconds (None while idle)."""
     with connection.cursor(row_factory=dict_row) as cursor:
         return cursor.execute(_REPLICATION).fetchall()
 
 
-def cascading_replica_lag(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
+def read_cascading_replica_lag(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
     """Return a replica's own pg_stat_replication, with the lag behind the primary's LSN.
 
     The lag in seconds is unknown: a replica measures only the last hop.
@@ -225,7 +225,7 @@ def cascading_replica_lag(connection: Connection, primary_lsn: int) -> list[dict
         FROM pg_stat_replication
     """
     with connection.cursor(row_factory=dict_row) as cursor:
-        return cursor.execute(query, (lsn_text(primary_lsn),)).fetchall()
+        return cursor.execute(query, (format_lsn(primary_lsn),)).fetchall()
 
 
 @dataclass(frozen=True)
@@ -249,14 +249,14 @@ def inactive_slots(connection: Connection) -> list[InactiveSlot]:
         return cursor.execute(query).fetchall()
 
 
-def streaming_replicas(connection: Connection, since: int) -> set[str]:
+def list_streaming_replicas(connection: Connection, since: int) -> set[str]:
     """Return the application_name of each streaming replica that has been sent WAL up to LSN `since`.
 
     The state `streaming` is not enough. A replica that can never follow also streams briefly and repeatedly: up to the
     timeline fork, or until the server finds that the requested WAL is gone. But it is never sent newer WAL.
     """
     query = "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming' AND sent_lsn >= %s::pg_lsn"
-    return {str(name) for (name,) in connection.execute(query, (lsn_text(since),))}
+    return {str(name) for (name,) in connection.execute(query, (format_lsn(since),))}
 
 
 def create_slot(connection: Connection, name: str) -> None:
@@ -274,7 +274,7 @@ def create_slot(connection: Connection, name: str) -> None:
     )
 
 
-def physical_slots(connection: Connection) -> list[str]:
+def list_physical_slots(connection: Connection) -> list[str]:
     """Return the names of the physical replication slots."""
     query = "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' ORDER BY slot_name"
     return [str(row[0]) for row in connection.execute(query)]
@@ -297,13 +297,13 @@ def begin_promotion(connection: Connection) -> None:
     connection.execute("SELECT pg_promote(false)")
 
 
-def resume_replay_remedy(effect: str, node: str = "") -> Remedy:
+def make_resume_replay_remedy(effect: str, node: str = "") -> Remedy:
     """Return the remedy that calls pg_wal_replay_resume() on `node`, by default on the node that the error names."""
     where = {"node": node} if node else {}
     return Remedy("sql", effect, statement="SELECT pg_wal_replay_resume()", **where)
 
 
-def upstream_address(connection: Connection) -> tuple[str, int] | None:
+def read_upstream_address(connection: Connection) -> tuple[str, int] | None:
     """Return the host and port that this replica's WAL receiver streams from; None if it is not streaming."""
     row = connection.execute(
         "SELECT sender_host, sender_port FROM pg_stat_wal_receiver WHERE status = 'streaming'"
@@ -321,7 +321,7 @@ def has_wal_receiver(connection: Connection) -> bool:
     return connection.execute("SELECT FROM pg_stat_wal_receiver").fetchone() is not None
 
 
-def newest_timeline(connection: Connection) -> int:
+def read_newest_timeline(connection: Connection) -> int:
     """Return the newest timeline for which this server has WAL.
 
     pg_control has the timeline of the last restartpoint, which may be older.
@@ -330,7 +330,7 @@ def newest_timeline(connection: Connection) -> int:
     return int(_fetch_row(connection, query)[0], 16)
 
 
-def oldest_wal_lsn(connection: Connection) -> int:
+def read_oldest_wal_lsn(connection: Connection) -> int:
     """Return the LSN at which this server's oldest WAL segment begins."""
     query = """
         SELECT min(right(name, 16)), pg_size_bytes(current_setting('wal_segment_size'))

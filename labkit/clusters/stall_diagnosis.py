@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.replication import ASYNC
 from labkit._internal.units import count
 from labkit.clusters import sql, sync_replication
@@ -27,7 +27,7 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
         needed = sync_replication.read_setting(connection).guaranteed_replicas
 
         def count_standbys() -> int:  # a replica whose sync_state is hidden from this user counts too
-            return sum(row["sync_state"] != ASYNC for row in sql.stat_replication(connection))
+            return sum(row["sync_state"] != ASYNC for row in sql.read_pg_stat_replication(connection))
 
         with contextlib.suppress(WaitTimeout):
             wait_until(lambda: not needed or count_standbys() >= needed, deadline_s, "synchronous replicas")
@@ -38,8 +38,8 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
             f"and the primary has {count_standbys() or 'none'} of them, so commits hang until enough replicas "
             "follow it",
             remedy=[
-                text_remedy("start the replicas that are missing"),
-                text_remedy("change synchronous_standby_names"),
+                make_text_remedy("start the replicas that are missing"),
+                make_text_remedy("change synchronous_standby_names"),
             ],
         )
 
@@ -51,7 +51,9 @@ def _wait_for_replay(connection: sql.Connection, target: int, deadline_s: float)
     return False
 
 
-def lag_reason(connection: sql.Connection, target: int, deadline_s: float, oldest_s: float | None = None) -> str:
+def explain_replica_lag(
+    connection: sql.Connection, target: int, deadline_s: float, oldest_s: float | None = None
+) -> str:
     """Return why a replica will not reach LSN `target` by the deadline; empty if no reason appears within seconds.
 
     With `oldest_s`, a last replayed transaction that is older than that many seconds also counts as a reason.
@@ -72,4 +74,4 @@ def lag_reason(connection: sql.Connection, target: int, deadline_s: float, oldes
 
 
 def _read_replay_lsn(connection: sql.Connection) -> int:
-    return sql.wal_position(connection).replayed or 0
+    return sql.read_wal_position(connection).replayed or 0

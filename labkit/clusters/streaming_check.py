@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from labkit._internal.lsn import lsn_text
+from labkit._internal.lsn import format_lsn
 from labkit.clusters import sql, timeline_history
 from labkit.clusters.sql import Connection
 
@@ -20,47 +20,47 @@ class StreamingCheck:
 
     def __init__(self, name: str, replica: Connection, source: Connection, peer: set[tuple[str, int]]) -> None:
         self._name, self._replica, self._source, self._peer = name, replica, source, peer
-        start = sql.wal_position(source)
+        start = sql.read_wal_position(source)
         self._start_lsn = start.flushed or start.replayed or 0
         self._last_lsn, self._last_progress_at = -1, time.monotonic()
         self._needs_removed_wal = False
 
     def is_streaming(self) -> bool:
         """Return whether the replica streams, and has been sent all WAL that the upstream had when the check began."""
-        is_connected = sql.upstream_address(self._replica) in self._peer
+        is_connected = sql.read_upstream_address(self._replica) in self._peer
         return (
             is_connected
-            and self._name in sql.streaming_replicas(self._source, self._start_lsn)
+            and self._name in sql.list_streaming_replicas(self._source, self._start_lsn)
             and self._find_common_wal_end() != 0
         )
 
     def _find_common_wal_end(self) -> int | None:
-        return timeline_history.common_wal_end(self._source, self._replica)
+        return timeline_history.find_common_wal_end(self._source, self._replica)
 
-    def failure_reason(self, source: str) -> str:
+    def explain_failure(self, source: str) -> str:
         """Return why the replica can never stream from the upstream named `source`; empty if no reason is known."""
-        position = sql.wal_position(self._replica)  # read before the timeline, which may change meanwhile
+        position = sql.read_wal_position(self._replica)  # read before the timeline, which may change meanwhile
         if divergence := describe_divergence(position.replayed or 0, self._find_common_wal_end(), source):
             return divergence
         if position.furthest != self._last_lsn:
             self._last_lsn, self._last_progress_at = position.furthest, time.monotonic()
-        self._needs_removed_wal = self._last_lsn < sql.oldest_wal_lsn(self._source)
+        self._needs_removed_wal = self._last_lsn < sql.read_oldest_wal_lsn(self._source)
         if self._needs_removed_wal and time.monotonic() - self._last_progress_at >= _STALLED_S:
             return describe_missing_wal(self._last_lsn, source)
         return ""
 
-    def confirmed_failure_reason(self, source: str) -> str:
-        """Return the same as `failure_reason`, but recheck missing WAL: the replica may still be replaying its own."""
-        problem = self.failure_reason(source)
+    def explain_failure_after_recheck(self, source: str) -> str:
+        """Return the same as `explain_failure`, but recheck missing WAL: the replica may still be replaying its own."""
+        problem = self.explain_failure(source)
         if not problem and self._needs_removed_wal:
             time.sleep(_STALLED_S)
-            problem = self.failure_reason(source)
+            problem = self.explain_failure(source)
         return problem
 
 
 def describe_missing_wal(lsn: int, source: str) -> str:
     """Describe a replica that needs WAL from `lsn` on, which `source` has already removed."""
-    return f"it needs WAL from {lsn_text(lsn)} on, which {source} no longer has"
+    return f"it needs WAL from {format_lsn(lsn)} on, which {source} no longer has"
 
 
 def describe_divergence(replayed: int, common_end: int | None, source: str) -> str:

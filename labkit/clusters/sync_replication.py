@@ -12,7 +12,7 @@ from labkit._internal.progress import log
 from labkit._internal.replication import REMOTE_LEVELS, Replication
 from labkit._internal.units import count
 from labkit.clusters import sql
-from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
 
@@ -22,7 +22,7 @@ SYNC_STANDBY_LOG_LINE = re.compile(
 )
 
 
-def apply(
+def apply_sync_setting(
     nodes: Sequence[Node], primary: Node, wanted: Replication, deadline_s: float = 15.0, cut: Collection[str] = ()
 ) -> dict[str, str]:
     """Apply `wanted` to every node, so that it survives a failover, and wait until the primary enforces it.
@@ -37,7 +37,7 @@ def apply(
     Raises WaitTimeout, after restoring the previous settings, if the primary does not enforce the new ones in time.
     """
     # Skip hung servers: they are running, but can neither be configured nor acknowledge a commit.
-    running = [node for node in nodes if node is primary or role_or_none(node) is not None]
+    running = [node for node in nodes if node is primary or query_role_or_none(node) is not None]
     replicas = [node for node in running if node is not primary]
     names = [node.name for node in replicas if node.name not in cut]
     wanted.check(len(names), [node.name for node in nodes if node not in running], sorted(cut))
@@ -46,11 +46,11 @@ def apply(
     listed = sorted((node.name for node in nodes), key=lambda name: name in cut)
 
     def configure_node(node: Node, setting: Replication) -> None:
-        node.configure(node_settings(setting, [name for name in listed if name != node.name]))
+        node.configure(build_node_settings(setting, [name for name in listed if name != node.name]))
 
     with primary.session() as connection, restore_on_timeout(running) as previous:
-        before = {row["application_name"]: row["sync_state"] for row in sql.stat_replication(connection)}
-        since = sql.wal_position(connection).flushed or 0
+        before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
+        since = sql.read_wal_position(connection).flushed or 0
         # A failover trusts a replica's setting as a guarantee. So lower it before the primary's, and raise it only
         # after the primary enforces the new one.
         weaker = min(wanted, previous[primary.name], key=lambda setting: setting.guaranteed_replicas)
@@ -62,8 +62,8 @@ def apply(
             _warn_of_older_statements(primary, connection)
 
         def is_applied() -> bool:
-            following = sql.streaming_replicas(connection, since) & expected.keys()
-            rows = {row["application_name"]: row["sync_state"] for row in sql.stat_replication(connection)}
+            following = sql.list_streaming_replicas(connection, since) & expected.keys()
+            rows = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
             states = {name: state for name, state in rows.items() if name in following}
             return states == expected and sql.settings(connection, ["synchronous_commit"]) == {
                 "synchronous_commit": wanted.level
@@ -81,7 +81,7 @@ def apply(
         # The log line appears with the replica's next status report, within wal_receiver_status_interval. A replica
         # that is synchronous at two consecutive reports is not logged again, so an earlier line counts too.
         wait_until(
-            lambda: newly_synchronous <= set(logged_sync_standbys(primary)),
+            lambda: newly_synchronous <= set(read_logged_sync_standbys(primary)),
             max(0.0, deadline - time.monotonic()),
             f"the server log to report {', '.join(sorted(newly_synchronous))} as synchronous",
             primary,
@@ -116,11 +116,13 @@ def apply_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str
     BadInput, ClusterError.
     """
     wanted.check(len(nodes) - 1)
-    roles, configured = {node: role_or_none(node) for node in nodes}, set()
+    roles, configured = {node: query_role_or_none(node) for node in nodes}, set()
     for node in sorted((node for node in nodes if roles[node]), key=lambda node: roles[node] == "primary"):
         with node.session() as connection:
             if roles[node] == "primary" or read_setting(connection).guaranteed_replicas >= wanted.guaranteed_replicas:
-                sql.configure(connection, node_settings(wanted, [other.name for other in nodes if other is not node]))
+                sql.configure(
+                    connection, build_node_settings(wanted, [other.name for other in nodes if other is not node])
+                )
                 configured.add(node.name)
     return configured
 
@@ -135,14 +137,16 @@ def wait_until_enforced(primary: Node, connection: sql.Connection, setting: Repl
     deadline = time.monotonic() + deadline_s
 
     def is_enforced() -> bool:
-        synchronous = sum(row["sync_state"] in _SYNCHRONOUS_STATES for row in sql.stat_replication(connection))
+        synchronous = sum(row["sync_state"] in _SYNCHRONOUS_STATES for row in sql.read_pg_stat_replication(connection))
         return synchronous >= setting.k and read_setting(connection) == setting
 
     wait_until(is_enforced, deadline_s, f"commits to wait for {setting}", primary)
     flushed_lsn = sql.flush_wal(connection)
 
     def has_replicated() -> bool:
-        flushed = [parse_lsn(row["flush_lsn"]) for row in sql.stat_replication(connection) if _is_sync_candidate(row)]
+        flushed = [
+            parse_lsn(row["flush_lsn"]) for row in sql.read_pg_stat_replication(connection) if _is_sync_candidate(row)
+        ]
         return sum(lsn >= flushed_lsn for lsn in flushed) >= setting.k
 
     what = f"earlier commits to reach {count(setting.k, 'replica')}"
@@ -171,12 +175,12 @@ _SYNCHRONOUS_STATES = ("sync", "quorum")
 _SETTINGS = ("synchronous_standby_names", "synchronous_commit")
 
 
-def node_settings(wanted: Replication, others: Sequence[str]) -> Mapping[str, str | None]:
+def build_node_settings(wanted: Replication, others: Sequence[str]) -> Mapping[str, str | None]:
     """Return synchronous_standby_names and synchronous_commit for a node whose possible replicas are `others`."""
     return {"synchronous_standby_names": wanted.standby_names(others), "synchronous_commit": wanted.level}
 
 
-def logged_sync_standbys(node: Node) -> list[str]:
+def read_logged_sync_standbys(node: Node) -> list[str]:
     """Return the replicas that the node's log reports as synchronous standbys, in log order."""
     return [match[1] for match in SYNC_STANDBY_LOG_LINE.finditer(node.control.log_tail(2000))]
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 import psycopg
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.node import Node
 from labkit.clusters.sql import Connection
 from labkit.errors import ClusterError, Declined
@@ -71,7 +71,10 @@ def is_marked(connection: Connection, table: str) -> bool | None:
 def check_replaceable(connection: Connection, table: str) -> None:
     """Raise Declined if `table` exists and was created neither by labkit nor by a `setup` on labkit's servers."""
     if is_marked(connection, table) is False and not _is_created_by_setup(connection, table):
-        remedies = [text_remedy("rename it"), text_remedy("use another cluster, or a database for labkit alone")]
+        remedies = [
+            make_text_remedy("rename it"),
+            make_text_remedy("use another cluster, or a database for labkit alone"),
+        ]
         raise Declined(f"the table `{table}` was not made by labkit, and is not replaced", remedy=remedies)
 
 
@@ -86,7 +89,7 @@ def check_not_reserved(connection: Connection, table: str, content: str = "") ->
     """Raise Declined if another job has reserved `table`, unless it did so with the same `content`."""
     if row := connection.execute(_OTHER_LOCK_HOLDERS, {"table": table, "content": content}).fetchone():
         where = f"server process {row[0]} on {connection.info.host}:{connection.info.port}"
-        remedies = [text_remedy("wait until it ends"), text_remedy("attach another database")]
+        remedies = [make_text_remedy("wait until it ends"), make_text_remedy("attach another database")]
         raise Declined(f"another job of labkit uses the table {table} now ({where})", remedy=remedies)
 
 

@@ -72,7 +72,7 @@ class TimelineHistory:
             return None
         return next((fork.at for fork in self.forks.values() if fork.parent == other.timeline), 0)
 
-    def divergence_lsn(self, other: TimelineHistory) -> int | None:
+    def find_divergence_lsn(self, other: TimelineHistory) -> int | None:
         """Return the LSN at which the timeline histories of two servers diverge; None if they do not."""
         for ours, theirs in itertools.zip_longest(sorted(self.forks.items()), sorted(other.forks.items())):
             if ours is None or theirs is None or ours[0] != theirs[0] or not ours[1].is_same(theirs[1]):
@@ -80,7 +80,7 @@ class TimelineHistory:
         return None
 
 
-def common_wal_end(source: sql.Connection, replica: sql.Connection) -> int | None:
+def find_common_wal_end(source: sql.Connection, replica: sql.Connection) -> int | None:
     """Return `TimelineHistory.common_wal_end` for two running servers, given superuser connections to them."""
     return read_from_server(source).common_wal_end(read_from_server(replica))
 
@@ -128,7 +128,7 @@ def _read_promotion_checksum(segment: str, at: int, read: FileReader) -> int | N
         return None
     raw = read(f"pg_wal/{segment}", at - segment_start, _RECORD_HEADER.size + wal.LONG_HEADER_BYTES)
     left_in_page = -at % wal.PAGE_BYTES
-    record = raw[:left_in_page] + raw[left_in_page + wal.header_bytes(at + left_in_page, size) :]
+    record = raw[:left_in_page] + raw[left_in_page + wal.page_header_size(at + left_in_page, size) :]
     if len(record) < _RECORD_HEADER.size:
         return None
     kind, manager, checksum = _RECORD_HEADER.unpack_from(record)

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import re
 
-from labkit._internal.lsn import lsn_text
+from labkit._internal.lsn import format_lsn
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 
 PAGE_BYTES, HEADER_BYTES, LONG_HEADER_BYTES = 8192, 24, 40
 
 
-def header_bytes(page: int, segment_bytes: int) -> int:
+def page_header_size(page: int, segment_bytes: int) -> int:
     """Return the header size of the WAL page that begins at LSN `page`."""
     return HEADER_BYTES if page % segment_bytes else LONG_HEADER_BYTES
 
 
-def last_record_end(insert_lsn: int) -> int:
+def find_last_record_end(insert_lsn: int) -> int:
     """Return the LSN at which the last record ends, given the LSN at which the next one will be inserted.
 
     After a full page, the insert LSN is past the next page's header, which replay does not reach until more is written.
@@ -44,5 +44,5 @@ def run_waldump(
     start, end = limits
     parts = [divmod(lsn // segment_bytes, 2**32 // segment_bytes) for lsn in (start, end - 1)]
     names = [f"{timeline:08X}{high:08X}{low:08X}" for high, low in parts]
-    span = [f"--start={lsn_text(start)}", f"--end={lsn_text(end)}"]
+    span = [f"--start={format_lsn(start)}", f"--end={format_lsn(end)}"]
     return control.program("pg_waldump", f"--path={control.data}/pg_wal", *options, *span, *names)

@@ -11,8 +11,8 @@ import psutil
 
 from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.errors import ClusterError, LoadError
-from labkit.experiments.capacity_checks import connection_limit
-from labkit.experiments.cpu_quota import current_cpu_limit
+from labkit.experiments.capacity_checks import query_connection_limit
+from labkit.experiments.cpu_quota import get_cpu_limit
 from labkit.experiments.load_parameters import InterventionParameters
 from labkit.experiments.measured_rounds import run_block
 from labkit.experiments.paired_rounds import order_in_round
@@ -23,7 +23,7 @@ from labkit.loadgen.generator.blocks import PlannedBlock
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.routing import ServingNodes
 from labkit.results.checkers import offered_load
-from labkit.results.checkers.host_cpu import average_usage
+from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import Intervention, LoadBlock
 
 ROUNDS = 4
@@ -68,7 +68,7 @@ def _select_loads_to_examine(
 def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
     """Return whether the blocks were undisturbed, not failing, and not limited by the offered load."""
     known = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
-    disturbed = bool(known) and average_usage(known).disturbed
+    disturbed = bool(known) and compute_average_usage(known).disturbed
     return (
         not disturbed
         and not offered_load.has_too_many_errors(blocks)
@@ -122,7 +122,7 @@ def _plan_applicable_interventions(
     """Return the planned block for each applicable intervention, starting with the unchanged control."""
     changes: dict[Intervention, PlannedBlock[ServingNodes]] = {"nothing": planned}
     doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
-    if all(count <= connection_limit(node, provider) for node, count in doubled.by_node):
+    if all(count <= query_connection_limit(node, provider) for node, count in doubled.by_node):
         changes["connections doubled"] = dataclasses.replace(planned, serving=doubled)
     users = _count_users(planned.when)
     if users >= 2 * reads.generators.shards:
@@ -130,7 +130,7 @@ def _plan_applicable_interventions(
     if larger_pool is not None and _can_be_sharded(planned, larger_pool.shards):
         changes["one load generator more"] = planned
     planned.before()
-    if any(current_cpu_limit(node) for node in planned.serving.nodes):
+    if any(get_cpu_limit(node) for node in planned.serving.nodes):
         changes["CPU limit doubled"] = planned
     return changes
 
@@ -162,7 +162,7 @@ def _double_cpu_limits_temporarily(planned: PlannedBlock[ServingNodes]) -> Itera
             node.limit_cpu(min(2 * cpus, float(psutil.cpu_count() or 1)))
 
     planned.before()
-    limits = {node: cpus for node in planned.serving.nodes if (cpus := current_cpu_limit(node))}
+    limits = {node: cpus for node in planned.serving.nodes if (cpus := get_cpu_limit(node))}
     try:
         yield dataclasses.replace(planned, before=apply_doubled_limits)
     finally:

@@ -16,7 +16,7 @@ from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
     ReadLoadParameters,
     ScriptParameters,
-    connection_count_problems,
+    find_connection_count_problems,
 )
 from labkit.experiments.server_parameters import ServerParameters
 from labkit.loadgen.generator import server_limits
@@ -32,7 +32,7 @@ _SERVER_TASKS = 5
 
 def check_resource_limits(p: ServerParameters) -> None:
     """Raise BadInput if a run exceeds this user's CPU, memory or task limits: the system would kill it midway."""
-    allowed, values = resource_limits.current_limits(), p.as_dict()
+    allowed, values = resource_limits.read_current_limits(), p.as_dict()
     started = {name: values[name] for name in ("processes", "service_processes") if name in values}
     processes = sum(started.values())
     problems = [
@@ -74,7 +74,7 @@ def check_connections(p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes]) -
     """
     requested, provider = p.connections, p.provider
     per_arm = {arm: (arm_nodes.connections, len(arm_nodes.nodes)) for arm, arm_nodes in arms.items()}
-    problems = connection_count_problems(requested, per_arm, p.generators)
+    problems = find_connection_count_problems(requested, per_arm, p.generators)
     peak: dict[str, tuple[int, Arm, Node]] = {}
     for arm, arm_nodes in arms.items():
         for node, count in arm_nodes.by_node:
@@ -82,7 +82,7 @@ def check_connections(p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes]) -
                 peak[node.name] = count, arm, node
     for count, arm, node in peak.values():
         prefix = f"connections: {requested} means {count} to {node.name} in {arm}"
-        if count <= (limit := connection_limit(node, provider)):
+        if count <= (limit := query_connection_limit(node, provider)):
             continue
         if PROVIDER_DECLARATIONS[provider].owns_servers:
             problems.append(
@@ -93,23 +93,23 @@ def check_connections(p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes]) -
             hint = f"; use at most {fitting}" if (fitting := requested * limit // count) else ""
             problems.append(
                 f"{prefix}; on attached servers labkit uses at most half of the free connections, {limit} according to "
-                f"{server_limits.free_connections(node)[1]}{hint}"
+                f"{server_limits.count_free_connections(node)[1]}{hint}"
             )
     if problems:
         raise BadInput(problems)
 
 
-def connection_limit(node: Node, provider: ProviderName) -> int:
+def query_connection_limit(node: Node, provider: ProviderName) -> int:
     """Return how many connections a load may open to a node. On an attached server, that is half of the free ones."""
     if PROVIDER_DECLARATIONS[provider].owns_servers:
         return int(node.settings(["max_connections"])["max_connections"]) - SPARE_CONNECTIONS
-    return server_limits.free_connections(node)[0] // 2
+    return server_limits.count_free_connections(node)[0] // 2
 
 
 def check_sessions(p: ScriptParameters, cluster: Cluster) -> None:
     """Raise BadInput if all sessions together need more connections to a node than a load may open there."""
     sessions, connections, provider = p.asking, p.to_each_node, p.provider
-    node_limits = {node.name: connection_limit(node, provider) for node in cluster.nodes}
+    node_limits = {node.name: query_connection_limit(node, provider) for node in cluster.nodes}
     name, limit = min(node_limits.items(), key=lambda item: item[1])
     if connections > limit:
         why = (

@@ -64,7 +64,7 @@ def get_experiment(name: str) -> Experiment:
     raise BadInput(f"unknown experiment {name!r}; {hint}")
 
 
-def kind_of_run(run: Run) -> Experiment | RunKind:
+def get_run_kind(run: Run) -> Experiment | RunKind:
     """Return the Experiment or RunKind that analyses this run. Raises BadInput if its experiment is unknown."""
     return RUN_KINDS.get(run.experiment) or get_experiment(run.experiment)
 
@@ -74,15 +74,15 @@ def build_answer(run: Run) -> Answer:
 
     Raises RunUnreadable if no block of the run finished.
     """
-    if nothing := completeness.no_results_error(run):
+    if nothing := completeness.make_no_results_error(run):
         raise nothing
-    kind = kind_of_run(run)
-    return summaries.complete_answer(run, kind.findings, _build_with_cache(run, kind.answers.answer))
+    kind = get_run_kind(run)
+    return summaries.add_run_warnings(run, kind.findings, _build_with_cache(run, kind.answers.answer))
 
 
-def answer_chart(run: Run) -> Chart | None:
+def build_answer_chart(run: Run) -> Chart | None:
     """Return the chart that illustrates a run's answer, or None if there is nothing to plot."""
-    return _build_with_cache(run, kind_of_run(run).answers.picture)
+    return _build_with_cache(run, get_run_kind(run).answers.picture)
 
 
 def _build_with_cache(run: Run, build: Callable[[Run], T]) -> T:
@@ -111,27 +111,29 @@ def verdicts(run: Run, fail_if: FailIf = "never") -> Sentences:
         error = RunError(f"run {run.id} {', and '.join(reasons)} (fail_if is {fail_if})")
         error.exit_code = 1
         raise error
-    return plain_text.all_sentences(run_answer)
+    return plain_text.list_all_sentences(run_answer)
 
 
 def build_summary(run: Run) -> Summary:
     """Return the machine-readable summary of a run."""
-    return summaries.build_summary(run, kind_of_run(run).findings, build_answer(run))
+    return summaries.build_summary(run, get_run_kind(run).findings, build_answer(run))
 
 
-def mime_bundle(run: Run) -> dict[str, Any]:
+def build_mime_bundle(run: Run) -> dict[str, Any]:
     """Return a run's notebook representations by MIME type: its answer, or its state while it has no answer."""
     state = _format_status_line(run)
     if run.state == "running":
         return {"text/plain": state}
     try:
-        run_answer, figure = build_answer(run), answer_chart(run)
+        run_answer, figure = build_answer(run), build_answer_chart(run)
     except LabkitError:  # the cells that read the run will report the error
         return {"text/plain": state}
     return {
         "text/plain": f"{plain_text.render_summary(run_answer)}\n\n{state}",
         "text/html": html.render_for_notebook(run_answer, figure, state),
-        notebook_results.FIGURES_MIME: notebook_results.run_metadata_json(run, run_answer, changed_parameters(run)),
+        notebook_results.FIGURES_MIME: notebook_results.build_run_metadata(
+            run, run_answer, find_changed_parameters(run)
+        ),
     }
 
 
@@ -140,15 +142,15 @@ def display_run(run: Run, bundle: Mapping[str, Any]) -> None:
     if "text/html" not in bundle:  # the run has no answer
         display_outputs([CellOutput(bundle)])
         return
-    run_answer, figure = build_answer(run), answer_chart(run)
+    run_answer, figure = build_answer(run), build_answer_chart(run)
     question = CellOutput({**bundle, **html_output(tag("em", run_answer.question)).data})
     images = figure.outputs() if figure else []
     display_outputs(
         [
             question,
-            html.summary_output(run_answer),
+            html.build_summary_output(run_answer),
             *images,
-            html.follow_ups_output(run_answer, _format_status_line(run)),
+            html.build_follow_ups_output(run_answer, _format_status_line(run)),
         ]
     )
 
@@ -157,9 +159,9 @@ def _format_status_line(run: Run) -> str:
     return f"run {run.id}{f' ({run.label})' * bool(run.label)}: {run.state}"
 
 
-def changed_parameters(run: Run) -> dict[str, Scalar]:
+def find_changed_parameters(run: Run) -> dict[str, Scalar]:
     """Return the run's parameters that differ from their defaults, omitting any that labkit no longer has."""
-    default_values = {} if run.experiment in RUN_KINDS else default_parameters(run.experiment)
+    default_values = {} if run.experiment in RUN_KINDS else get_default_parameters(run.experiment)
     given = {name: value for name, value in run.parameters.items() if name in default_values and name != "run_id"}
     # labkit never records shell commands, so one in run.json is untrusted. Mask it: users paste the rerun command.
     given |= {
@@ -168,24 +170,24 @@ def changed_parameters(run: Run) -> dict[str, Scalar]:
     return {name: value for name, value in given.items() if value != default_values[name]}
 
 
-def default_parameters(name: str) -> dict[str, Scalar]:
+def get_default_parameters(name: str) -> dict[str, Scalar]:
     """Return the default value of each parameter of an experiment."""
     return {row["name"]: row["default"] for row in get_experiment(name).parameters.table()}
 
 
-def rerun_command(run: Run) -> str:
+def build_rerun_command(run: Run) -> str:
     """Return the shell command that repeats a run with the same parameters; empty for a load test or an import."""
     if run.experiment in RUN_KINDS:
         return ""
-    words = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in changed_parameters(run).items()]
+    words = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in find_changed_parameters(run).items()]
     return " ".join(["labkit run", run.experiment, *words, *[f"--label {shlex.quote(run.label)}"] * bool(run.label)])
 
 
-def report_notebook(run: Run) -> dict[str, Any]:
+def build_report_notebook(run: Run) -> dict[str, Any]:
     """Build the notebook of a run's report from its experiment's report.md, without executing it."""
     from labkit.analysis.report import template
 
-    kind = kind_of_run(run)
+    kind = get_run_kind(run)
     parameters = kind.parameters.table() if isinstance(kind, Experiment) else ()
     return template.build_run_notebook(kind.report_template, kind.question, parameters)
 
@@ -203,13 +205,13 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
     # Imported lazily, because listing the experiments does not need it.
     from labkit.analysis.report import report as pages
 
-    notebook = report_notebook(run)
+    notebook = build_report_notebook(run)
     try:
-        if nothing := completeness.no_results_error(run):
+        if nothing := completeness.make_no_results_error(run):
             raise nothing
         executed = pages.execute(notebook, {"run_id": run}, run.notebook)
         return notebook_results.LinkedPath(
-            pages.publish(executed, run, build_summary(run), answer_chart(run), rerun_command(run), judged)
+            pages.publish(executed, run, build_summary(run), build_answer_chart(run), build_rerun_command(run), judged)
         )
     except LabkitError as error:
         if missing := completeness.find_problems(run):
@@ -217,7 +219,7 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
             for problem in missing:
                 if problem != error.reason:
                     error.add_note(f"Not valid: {problem}.")
-            run.keep_summary(summaries.damaged_run_summary(run, error.reason))
+            run.keep_summary(summaries.build_damaged_run_summary(run, error.reason))
             run.page.unlink(missing_ok=True)  # an older page would still show results that are now unknown
         raise
 
@@ -229,14 +231,16 @@ def render_report_to(run: Run, html: Path) -> Path:
     """
     from labkit.analysis.report import report as pages
 
-    if nothing := completeness.no_results_error(run):
+    if nothing := completeness.make_no_results_error(run):
         raise nothing
     if html.is_dir():
         raise BadInput(f"path: {html} is a directory; specify a file, such as {html / 'report.html'}")
     with tempfile.TemporaryDirectory() as folder:
-        executed = pages.execute(report_notebook(run), {"run_id": run}, Path(folder) / "report.ipynb")
+        executed = pages.execute(build_report_notebook(run), {"run_id": run}, Path(folder) / "report.ipynb")
         try:
-            page = pages.export_run(executed.path, html, run, build_summary(run), answer_chart(run), rerun_command(run))
+            page = pages.export_run(
+                executed.path, html, run, build_summary(run), build_answer_chart(run), build_rerun_command(run)
+            )
         except OSError as error:
             raise BadInput(f"path: {html} cannot be written ({error.strerror}); specify another file") from error
     return notebook_results.LinkedPath(page)

@@ -24,7 +24,7 @@ _CONNECTIONS_PER_CPU = 16
 """Enough connections to keep a server at its CPU quota, and few enough to keep it efficient."""
 
 
-def current_cpu_limit(node: Node) -> float | None:
+def get_cpu_limit(node: Node) -> float | None:
     """Return the CPUs to which a node is limited; None if it may use all cores, or cannot be limited."""
     return node.control.cpu_limit() if isinstance(node.control, CpuLimitable) else None
 
@@ -32,11 +32,11 @@ def current_cpu_limit(node: Node) -> float | None:
 @contextlib.contextmanager
 def adjustable_cpu_limits(cluster: Cluster) -> Iterator[Callable[[float | None], None]]:
     """Yield a function that sets the CPU limit of every node. The earlier limits are restored afterwards."""
-    before = {node: current_cpu_limit(node) for node in cluster.nodes if isinstance(node.control, CpuLimitable)}
+    before = {node: get_cpu_limit(node) for node in cluster.nodes if isinstance(node.control, CpuLimitable)}
 
     def apply_cpu_limits(limits: Mapping[Node, float | None]) -> None:
         for node, cpus in limits.items():
-            if cpus != current_cpu_limit(node):
+            if cpus != get_cpu_limit(node):
                 node.limit_cpu(cpus)
 
     try:
@@ -48,7 +48,7 @@ def adjustable_cpu_limits(cluster: Cluster) -> Iterator[Callable[[float | None],
                     apply_cpu_limits({node: cpus})
 
 
-def connections_per_node(serving: Mapping[Arm, ServingNodes], cpus: float, generators: int) -> int | None:
+def choose_connections_per_node(serving: Mapping[Arm, ServingNodes], cpus: float, generators: int) -> int | None:
     """Choose the number of connections per node under a quota, or return None to leave the arms unchanged.
 
     A throttled server spends more CPU per request the more connections it has. If one total were divided among the
@@ -62,22 +62,22 @@ def connections_per_node(serving: Mapping[Arm, ServingNodes], cpus: float, gener
     return min(max(2, generators, math.ceil(_CONNECTIONS_PER_CPU * cpus)), available)
 
 
-def with_connections(serving: ServingNodes, per_node: int | None) -> ServingNodes:
+def set_connections_per_node(serving: ServingNodes, per_node: int | None) -> ServingNodes:
     return serving if per_node is None else dataclasses.replace(serving, connections=per_node * len(serving.nodes))
 
 
-def why_unavailable(provider: ProviderName, nodes: int, cpus: float) -> str:
+def explain_quota_unavailable(provider: ProviderName, nodes: int, cpus: float) -> str:
     """Explain why `nodes` nodes cannot each get a quota of `cpus` here, or return an empty string if they can."""
     if CpuLimitable not in PROVIDER_DECLARATIONS[provider].powers:
         return "labkit does not limit the CPU of attached servers"
     if provider == EMBEDDED.name and not procfs.can_list_children():
         return "embedded servers can be throttled only on Linux; use Docker"
-    cores = resource_limits.current_limits().cores or psutil.cpu_count() or 1
+    cores = resource_limits.read_current_limits().cores or psutil.cpu_count() or 1
     if (needed := nodes * cpus + 1) > cores:
         return f"the servers and the load generator would need {needed:g} cores, and this machine has {cores:g}"
     return ""
 
 
-def workload_label(workload: str, cpus: float | None) -> str:
+def format_workload_label(workload: str, cpus: float | None) -> str:
     """Return a workload's name with its CPU quota appended, as frames and charts show it."""
     return f"{workload}, CPU shared" if cpus is None else f"{workload}, {cpus:g} CPU each"

@@ -74,7 +74,7 @@ def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, tim
     if problems:
         raise BadInput(problems)
     nodes = primaries[0] if isinstance(cluster, str) else cluster.primary(), replicas[0]
-    timeout_s = server_limits.statement_timeout_ms(nodes, timeout_s) / 1000
+    timeout_s = server_limits.choose_statement_timeout_ms(nodes, timeout_s) / 1000
     sent = explains.BoundStatement(statement)
     return diagnose(explains.compare_executions(*nodes, sent, "the statement", seconds, timeout_s))
 
@@ -88,13 +88,13 @@ def read_buffer_counts(nodes: Iterable[Node]) -> BufferCounts:
     return counts
 
 
-def slowest_replica(run: Run, replicas: Sequence[Node]) -> Node:
+def find_slowest_replica(run: Run, replicas: Sequence[Node]) -> Node:
     """Return the replica with the highest mean latency in the last blocks, excluding the wait for a connection."""
     names = {node.name for node in replicas}
     blocks = [block for block in run.blocks_of(LoadBlock) if block.has_figures and names & set(block.nodes)]
     took_ns, responses = defaultdict[str, float](float), defaultdict[str, int](int)
     for block in blocks[-_RECENT_BLOCKS:] if len(names) > 1 else ():
-        for _, rows in run.tables.located_batches("ops", ("node", "latency_ns", "wait_ns"), block.block):
+        for _, rows in run.tables.iter_batches_with_location("ops", ("node", "latency_ns", "wait_ns"), block.block):
             for name in names:
                 node_rows = rows[rows["node"] == name]
                 took_ns[name] += float((node_rows["latency_ns"] - node_rows["wait_ns"]).sum())
@@ -151,7 +151,7 @@ def record_explain_results(
     run.
     """
     try:
-        timeout_s = server_limits.statement_timeout_ms([primary, replica], timeout_s) / 1000
+        timeout_s = server_limits.choose_statement_timeout_ms([primary, replica], timeout_s) / 1000
         statements = list(_select_statements_to_explain(load, primary, timeout_s))
     except (BadInput, ClusterError) as error:
         run.note(ExplainSkipped(why=error.reason))
@@ -195,5 +195,7 @@ def _select_statements_to_explain(
                 break
             if isinstance(step, Statement) and (values := validated.values.get((script.name, number))) is not None:
                 name = script.name if len(script.statements) == 1 else f"{script.name}, line {step.line}"
-                sent = explains.BoundStatement(step.sql, values, parameter_types.types_for_values(step.types, values))
+                sent = explains.BoundStatement(
+                    step.sql, values, parameter_types.choose_types_for_values(step.types, values)
+                )
                 yield name, sent, shares[script.name]

@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
-from labkit.experiments.capacity_checks import connection_limit
-from labkit.experiments.cpu_quota import current_cpu_limit
+from labkit.experiments.capacity_checks import query_connection_limit
+from labkit.experiments.cpu_quota import get_cpu_limit
 from labkit.experiments.measured_rounds import measure_rounds
 from labkit.experiments.paired_rounds import InterleavingParameters, order_in_round
 from labkit.experiments.read_load import ReadLoad
@@ -47,16 +47,16 @@ def run_interleaved_turns(
     first, run = arms[0], reads.run
     first.before()
     limits = {
-        current_cpu_limit(node) for arm in arms if isinstance(arm.serving, ServingNodes) for node in arm.serving.nodes
+        get_cpu_limit(node) for arm in arms if isinstance(arm.serving, ServingNodes) for node in arm.serving.nodes
     }
     node_cpus = min(filter(None, limits), default=None)
-    length_s, began, done_s = len(arms) * (reads.warmup_s + p.seconds_in_turns), time.monotonic(), reads.bar.done
+    length_s, began, done_s = len(arms) * (reads.warmup_s + p.interleaved_duration_s), time.monotonic(), reads.bar.done
     if reason := _explain_why_not_interleavable(reads, arms, p):
         result = InterleavedResult(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
     else:
         loads = {arm.cell.arm: _build_load_spec(reads, arm) for arm in arms}
         spec = InterleavedSpec(
-            first.cell.workload, loads, p.seconds_in_turns, p.seed, layout.new_stop_path(run.path), node_cpus
+            first.cell.workload, loads, p.interleaved_duration_s, p.seed, layout.new_stop_path(run.path), node_cpus
         )
         result = reads.generators.run_job(
             run_interleaved, spec, lambda: reads.bar.update(done_s + min(time.monotonic() - began, length_s))
@@ -89,7 +89,7 @@ def _explain_why_not_interleavable(
     servings = [arm.serving for arm in arms if isinstance(arm.serving, ServingNodes)]
     needed = sum((Counter(dict(serving.by_node)) for serving in servings), Counter())
     for node, connections in needed.items() if len(servings) > 1 else ():
-        if connections > (limit := connection_limit(node, p.provider)):
+        if connections > (limit := query_connection_limit(node, p.provider)):
             return f"all arms together need {connections} connections to {node.name}, which allows {limit}"
     return ""
 
@@ -98,7 +98,7 @@ def _add_fallback_rounds(
     reads: ReadLoad, arms: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
     """Measure extra paired rounds in the time that was planned for interleaving the arms."""
-    block_s = max(p.least_s, p.seconds_in_turns / _FALLBACK_ROUNDS)
+    block_s = max(p.least_s, p.interleaved_duration_s / _FALLBACK_ROUNDS)
     first = 1 + max(block.round for block in reads.run.record.blocks)
     plan = [
         dataclasses.replace(arm, cell=arm.cell.changed(round=number), duration_s=block_s)

@@ -12,7 +12,7 @@ from pydantic import Field
 
 from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.units import count
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
@@ -52,7 +52,7 @@ class ScriptParameters(ClusterParameters):
         timeout_s: float = 0.0
         seed: int = 0
     workload: str
-    define: str = param("", "variables for your own script, separated by commas, each as name=value like pgbench -D")
+    define: str = param("", "variables for your own script, separated by commas, each as for pgbench -D")
     setup: str = param(
         "",
         "tables for your own script: an SQL file, or a pgbench scale; none lets the script write to existing tables",
@@ -144,7 +144,9 @@ class ReadLoadParameters(ClusterParameters):
 
     def conflicts(self) -> list[str]:
         problems = (
-            super().conflicts() + replica_count_problems(self.replicas, self.measured) + self._find_confounded_arms()
+            super().conflicts()
+            + find_replica_count_problems(self.replicas, self.measured)
+            + self._find_confounded_arms()
         )
         # Skip the connection checks when reading a recorded run, which opens no connections.
         return problems if self.run_id else problems + self._find_connection_problems()
@@ -179,13 +181,13 @@ class ReadLoadParameters(ClusterParameters):
             # Skip arms that need more replicas than the cluster has.
             if arm.nodes(self.replicas) and arm.connections(1, self.replicas)
         }
-        problems = connection_count_problems(self.connections, per_arm, self.generators)
+        problems = find_connection_count_problems(self.connections, per_arm, self.generators)
         per_node = {arm: math.ceil(total / nodes) for arm, (total, nodes) in per_arm.items()}
         if (
             not per_node or not PROVIDER_DECLARATIONS[self.provider].owns_servers
         ):  # attached servers are queried for their limit later
             return problems
-        arm, allowed = max(per_node, key=per_node.__getitem__), configured_max_connections()
+        arm, allowed = max(per_node, key=per_node.__getitem__), read_configured_max_connections()
         needed = per_node[arm] + SPARE_CONNECTIONS
         if needed > allowed:
             problems.append(
@@ -289,7 +291,7 @@ def _check_setup(tables_from: str) -> None:
         read_setup(tables_from)
 
 
-def replica_count_problems(replicas: int, arms: Iterable[Arm]) -> list[str]:
+def find_replica_count_problems(replicas: int, arms: Iterable[Arm]) -> list[str]:
     """Return a problem for each arm that needs more replicas than the cluster has."""
     return [
         f"replicas: 0 leaves the arm {arm} without a server; choose another arm or add replicas"
@@ -300,7 +302,9 @@ def replica_count_problems(replicas: int, arms: Iterable[Arm]) -> list[str]:
     ]
 
 
-def connection_count_problems(requested: int, per_arm: Mapping[Arm, tuple[int, int]], generators: int) -> list[str]:
+def find_connection_count_problems(
+    requested: int, per_arm: Mapping[Arm, tuple[int, int]], generators: int
+) -> list[str]:
     """Return a problem if an arm has too few connections. Only the arm that needs the most is reported.
 
     Every load generator needs a connection to each node, or its requests to that node would wait. `requested` is the
@@ -315,7 +319,7 @@ def connection_count_problems(requested: int, per_arm: Mapping[Arm, tuple[int, i
     return [f"connections: {requested} do not give {arm} {requirement}; use at least {minimum}"]
 
 
-def process_count_problems(processes: int, **shared: int) -> list[str]:
+def find_process_count_problems(processes: int, **shared: int) -> list[str]:
     """Return a problem for each value in `shared` that is too small to divide among the generators; 0 is ignored."""
     return [
         f"processes: {processes} load generators cannot share {name}: {limit}; use at most {limit}"
@@ -324,11 +328,11 @@ def process_count_problems(processes: int, **shared: int) -> list[str]:
     ]
 
 
-def configured_max_connections() -> int:
+def read_configured_max_connections() -> int:
     """Return `max_connections` from labkit's postgresql.conf. Raises BadInput if the file does not set it."""
     file = paths.configs() / "postgresql" / "primary" / "postgresql.conf"
     match = re.search(r"^max_connections\s*=\s*(\d+)", file.read_text(encoding="utf-8"), re.MULTILINE)
     if not match:
-        remedy = text_remedy("set `max_connections = 300` in that file and in the replicas' configuration")
+        remedy = make_text_remedy("set `max_connections = 300` in that file and in the replicas' configuration")
         raise BadInput(f"{file} does not set max_connections", remedy=remedy)
     return int(match[1])

@@ -54,7 +54,7 @@ def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellP
     papermill only warns about an unknown parameter and Python accepts any name. A name that resembles no parameter may
     be the user's own variable, so it gets a warning instead of an error.
     """
-    tracebacks.install_handler()
+    tracebacks.install_exception_handler()
     sources = [source for source in reversed(namespace.get("In", ())) if isinstance(source, str)]
     injected = _parse_cell_assignments(next((source for source in sources if source.startswith(_PAPERMILL_HEADER)), ""))
     user_cells = [source for source in sources if not source.startswith(_PAPERMILL_HEADER)]
@@ -105,20 +105,20 @@ def _find_misspelt_parameters(source: str, namespace: Mapping[str, Any], known: 
     return misspelt
 
 
-def required_parameters(namespace: Mapping[str, Any], *names: str) -> list[str]:
+def read_required_parameters(namespace: Mapping[str, Any], *names: str) -> list[str]:
     """Return the values of `names` as strings, for a notebook that runs no experiment.
 
     Raises BadInput if one is unset or misspelt.
     """
     values = read_parameters(namespace, names).values
-    problems = [unknown_parameter_message(name, names) for name in values if name not in names]
+    problems = [describe_unknown_parameter(name, names) for name in values if name not in names]
     problems += [f"{name}: not set; run the parameter cell first" for name in names if values.get(name) is None]
     if problems:
         raise BadInput(problems)
     return [str(values[name]) for name in names]
 
 
-def unknown_parameter_message(name: str, known: Iterable[str]) -> str:
+def describe_unknown_parameter(name: str, known: Iterable[str]) -> str:
     """Return the error message for an unknown parameter name, with a suggestion."""
     near = difflib.get_close_matches(name, known, n=1)
     hint = f", did you mean {near[0]!r}?" if near else f"; there are: {', '.join(known)}"

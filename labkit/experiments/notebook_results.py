@@ -34,7 +34,7 @@ class LinkedPath(type(Path())):  # type: ignore[misc]  # Path cannot be subclass
         return link if self.suffix == ".html" else None
 
 
-def run_metadata_json(run: Run, answer: Answer, changed: Mapping[str, Scalar]) -> dict[str, Any]:
+def build_run_metadata(run: Run, answer: Answer, changed: Mapping[str, Scalar]) -> dict[str, Any]:
     """Return the JSON that a notebook stores with a displayed run. `changed` holds the non-default parameters."""
     return {
         "run": run.id,

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 from typing import Annotated
 
-from labkit.experiments.load_parameters import UNLIMITED_PACE, MultiProcessParameters, process_count_problems
+from labkit.experiments.load_parameters import UNLIMITED_PACE, MultiProcessParameters, find_process_count_problems
 from labkit.experiments.paired_rounds import InterleavingParameters
 from labkit.experiments.parameter_types import CommaSeparatedTuple, Parsed, TextForm, join_list
 from labkit.experiments.parameters import Adjustment, param
@@ -39,8 +39,8 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
     rounds: int = param(12, "paired rounds; order alternates A B, B A, …", low=1, high=1000)
 
     @property
-    def suits_turns(self) -> bool:
-        return super().suits_turns and not (self.rate or self.think_s or self.stages)
+    def can_be_interleaved(self) -> bool:
+        return super().can_be_interleaved and not (self.rate or self.think_s or self.stages)
 
     def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
@@ -59,7 +59,7 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
         if self.rate and self.think_s:
             problems.append(f"think_s: {self.think_s:g} s, but a load at a fixed rate has no think time; set it to 0")
         divided = {"max_in_flight": self.max_in_flight} if self.rate else {"vus": self.vus}
-        problems += process_count_problems(self.processes, **divided)
+        problems += find_process_count_problems(self.processes, **divided)
         if self._stages_after_warmup_s > self.block_s:
             problems.append(
                 f"stages: the stages take {self._stages_after_warmup_s + self.warmup_s:g} s, but a block ends after "

@@ -76,15 +76,15 @@ class InterleavingParameters(PairedRoundsParameters):
         if self.comparison == "rounds" or len(self.measured) < 2:
             return False
         has_default_rounds = self.rounds == type(self).model_fields["rounds"].default
-        return self.comparison == "turns" or bool(self.turns_s) or (has_default_rounds and self.suits_turns)
+        return self.comparison == "turns" or bool(self.turns_s) or (has_default_rounds and self.can_be_interleaved)
 
     @property
-    def suits_turns(self) -> bool:
+    def can_be_interleaved(self) -> bool:
         """Whether the other parameters describe a load that can be paused."""
         return self.generators == 1
 
     @property
-    def seconds_in_turns(self) -> float:
+    def interleaved_duration_s(self) -> float:
         return self.turns_s or min(self.duration_s, self.longest_default_turns_s)
 
     def model_post_init(self, context: object, /) -> None:

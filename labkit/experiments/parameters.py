@@ -344,7 +344,7 @@ def _translate_validation_error(
     """Translate one pydantic error into messages that begin with the parameter's name."""
     name, *place = map(str, error["loc"])
     if error["type"] == "extra_forbidden":
-        return [notebook_parameters.unknown_parameter_message(name, fields)]
+        return [notebook_parameters.describe_unknown_parameter(name, fields)]
     cause = error.get("ctx", {}).get("error")
     if isinstance(cause, ValueError):
         return [f"{name}: {problem}" for problem in cause.args]

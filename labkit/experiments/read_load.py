@@ -18,7 +18,7 @@ from labkit.experiments.run_sampling import ExtraSampling, sample_all_metrics
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.blocks import BlockRunner
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.live_view import create_view
+from labkit.loadgen.generator.live_view import create_live_view
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads import create_workload
@@ -47,7 +47,7 @@ class ReadLoad(BlockRunner):
     on_start: Callable[[int], None] | None = None
     """A callback that receives the monotonic time at which each block's measured part starts."""
 
-    def on_measuring(self, from_ns: int, to_ns: int) -> None:
+    def on_block_start(self, from_ns: int, to_ns: int) -> None:
         self.sampler.align(from_ns, to_ns)
         if self.on_start:
             self.on_start(from_ns)
@@ -115,7 +115,7 @@ def start_measurement(
         if not pids:  # the generators were still starting
             generators.wait_ready()
             pids += generators.pids
-        options, live = (p.warmup_s, p.timeout_s, p.seed), create_view(run.path)
+        options, live = (p.warmup_s, p.timeout_s, p.seed), create_live_view(run.path)
         try:
             yield ReadLoad(run, generators, bar, *options, live, serving, data, loads, sampler, pids, scripts)
         finally:

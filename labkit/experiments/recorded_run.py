@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from labkit._internal import paths
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput
 from labkit.experiments.server_parameters import ServerParameters
 from labkit.results.store import Run, RunStore, open_run
@@ -17,7 +17,7 @@ def open_recorded_run(p: ServerParameters) -> Run:
     run = open_run(p.run_id, p.experiment)
     if run.experiment != p.experiment:
         available = [name for root in (paths.sample_runs(), paths.runs()) for name in RunStore(root).ids(p.experiment)]
-        remedy = text_remedy(f"runs of that experiment: {', '.join(available[-5:])}")
+        remedy = make_text_remedy(f"runs of that experiment: {', '.join(available[-5:])}")
         message = f"run_id: {run.id} is a run of {run.experiment}, not of {p.experiment}"
         raise BadInput(message, remedy=remedy if available else ())
     return run

@@ -34,9 +34,9 @@ def answer(run: Run) -> Answer:
     except RunDamaged:
         raise
     except RunUnreadable as error:
-        conclusion = "Nothing was measured." if completeness.no_results_error(run) else "The result is unknown."
+        conclusion = "Nothing was measured." if completeness.make_no_results_error(run) else "The result is unknown."
         return Answer(
-            question=catalogue.kind_of_run(run).question,
+            question=catalogue.get_run_kind(run).question,
             says="The run is still running." if run.state == "running" else conclusion,
             short="no answer",
             problems=tuple(completeness.find_problems(run)) or (error.reason,),
@@ -97,7 +97,7 @@ def table(run: Run) -> pd.DataFrame:
     if frame.empty:
         warnings.warn(f"{run.id} has no figures: {problem(run)}", stacklevel=4)
     if "vus" not in frame:
-        users = block_timeline.timed_blocks(run).groupby(["workload", "arm"])["vus"].first().to_dict()
+        users = block_timeline.tabulate_block_times(run).groupby(["workload", "arm"])["vus"].first().to_dict()
         frame["vus"] = [users.get(key, float("nan")) for key in zip(frame["workload"], frame["arm"], strict=True)]
     if "verdict" in frame:  # with pandas' string dtype, the verdict "false" would be truthy
         frame["verdict"] = pd.Series([VerdictText(word) for word in frame["verdict"]], frame.index, dtype=object)
@@ -112,12 +112,12 @@ def _build_passed_column(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool
 
 
 def _build_experiment_headline(run: Run) -> pd.DataFrame:
-    return _compute_figures_or_block_medians(run, lambda run: catalogue.kind_of_run(run).findings.headline(run))
+    return _compute_figures_or_block_medians(run, lambda run: catalogue.get_run_kind(run).findings.headline(run))
 
 
 def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
     """Return `figures_of(run)`. If a required table is missing, warn and use the medians of the blocks in run.json."""
-    if completeness.no_results_error(run):
+    if completeness.make_no_results_error(run):
         return pd.DataFrame(columns=_HEADLINE_COLUMNS)
     try:
         frame = figures_of(run)
@@ -127,7 +127,7 @@ def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.D
         warnings.warn(f"{error.reason}; only the figures in its run.json are known", stacklevel=2)
         keys = ["workload", "arm", *["vus"] * (figures_of is sweep_steps)]
         frame = (
-            block_timeline.timed_blocks(run)
+            block_timeline.tabulate_block_times(run)
             .groupby(keys, sort=False)[block_timeline.METRIC_COLUMNS]
             .median()
             .reset_index()
@@ -175,7 +175,7 @@ def plot(run: Run, metrics: str | Sequence[str] | None, options: Mapping[str, An
 
 def mime_bundle(run: Run) -> dict[str, Any]:
     """Return the run's notebook representations, by MIME type."""
-    return catalogue.mime_bundle(run)
+    return catalogue.build_mime_bundle(run)
 
 
 def display(run: Run, bundle: Mapping[str, Any]) -> None:
@@ -187,7 +187,7 @@ def _warn_if_empty(run: Run, frame: pd.DataFrame) -> None:
     """Warn about an empty frame, because any assertion about all of its rows would pass silently."""
     if not frame.empty:
         return
-    if nothing := completeness.no_results_error(run):
+    if nothing := completeness.make_no_results_error(run):
         warnings.warn(nothing.reason, stacklevel=4)
         return
     available = [

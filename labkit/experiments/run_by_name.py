@@ -50,7 +50,7 @@ def run(
     else:
         raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
     thresholds, problems = parser.parse_thresholds([expect] if isinstance(expect, str) else expect)
-    problems += threshold_checks.problems_with_parameters(thresholds, checked) if thresholds else []
+    problems += threshold_checks.find_problems_with_parameters(thresholds, checked) if thresholds else []
     if problems := [
         *problems,
         *labels.find_problems(label, note),
@@ -67,15 +67,15 @@ def run(
 
 
 def _execute_experiment(parameters: ServerParameters, executor: Executor | None) -> Run:
-    """Import the experiment's drive.py and call its entry function."""
+    """Import the experiment's runner.py and call its entry function."""
     experiment = catalogue.get_experiment(parameters.experiment)
-    drive = getattr(
-        importlib.import_module(f"{experiment.package}.drive"),
-        experiment.drive or experiment.package.rpartition(".")[2],
+    runner = getattr(
+        importlib.import_module(f"{experiment.package}.runner"),
+        experiment.entry_point or experiment.package.rpartition(".")[2],
     )
-    if executor is not None and "executor" not in inspect.signature(drive).parameters:
+    if executor is not None and "executor" not in inspect.signature(runner).parameters:
         raise BadInput(f"executor: {experiment.name} runs its load on this machine; omit executor")
-    result: Run = drive(parameters) if executor is None else drive(parameters, executor=executor)
+    result: Run = runner(parameters) if executor is None else runner(parameters, executor=executor)
     return result
 
 

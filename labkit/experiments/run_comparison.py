@@ -116,7 +116,7 @@ def _check_comparable(before: Sequence[Run], after: Sequence[Run]) -> None:
 
 
 def _explain_why_not_comparable(run: Run) -> str | None:
-    if nothing := completeness.no_results_error(run):
+    if nothing := completeness.make_no_results_error(run):
         return nothing.reason
     if missing := completeness.find_problems(run):
         return f"{run.id} is not complete: {'; '.join(missing)}"
@@ -168,7 +168,7 @@ def _build_normalized_table(run: Run) -> pd.DataFrame:
 def _build_per_round_table(run: Run) -> pd.DataFrame:
     """Return the figures behind `run.table()`, with one row per round or trial."""
     if not isinstance(run.blocks[0], LoadBlock):
-        blocks = block_timeline.timed_blocks(run).assign(step=0.0)
+        blocks = block_timeline.tabulate_block_times(run).assign(step=0.0)
         return blocks[blocks["phase"].isin(blocks["phase"].head(1))]  # the table covers only the first scenario
     in_steps = block_timeline.is_sweep(run)
     rows = [

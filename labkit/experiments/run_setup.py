@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from labkit._internal import background_tasks, interrupts, paths
 from labkit._internal.progress import print_notice, show_waiting
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.units import count
 from labkit.clusters import connection_reuse, host_info, private_folders, providers, sync_replication
 from labkit.clusters.cluster import Cluster
@@ -78,10 +78,12 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
                 _discard_run(run)
                 raise
             interrupted = isinstance(error, KeyboardInterrupt)
-            run.mark("failed", interrupts.describe(error) if interrupted else f"{type(error).__name__}: {error}")
+            run.mark(
+                "failed", interrupts.describe_interrupt(error) if interrupted else f"{type(error).__name__}: {error}"
+            )
             kept_note = f"What was measured is kept in {run.path} (status: failed)."
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-                remedy = text_remedy("free some space and run again")
+                remedy = make_text_remedy("free some space and run again")
                 disk_full = RunError(f"the disk that holds {run.path} is full", remedy=remedy)
                 disk_full.add_note(kept_note)
                 raise disk_full from error
@@ -157,7 +159,7 @@ def _check_no_ha_manager_interferes(p: ServerParameters) -> None:
     if isinstance(cluster, ManagedCluster):
         needs = ", ".join(p.needs().values())
         reason = f"cluster: {cluster.title} manages {p.cluster} and would react when the run stops servers ({needs})"
-        raise BadInput(reason, remedy=text_remedy("choose another cluster with the parameter `cluster`"))
+        raise BadInput(reason, remedy=make_text_remedy("choose another cluster with the parameter `cluster`"))
 
 
 def _show_startup_progress(p: ServerParameters, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
@@ -231,7 +233,7 @@ def run_on_custom_clusters(
         interrupts.raise_on_sigterm(),
         cluster_leases.reserve_clusters(p.provider, p.cluster, *names),
         _manage_run_lifecycle(p, resumed) as run,
-        cluster_leases.disposable_clusters(p.provider, run.id, p.cluster, *names),
+        cluster_leases.lease_disposable_clusters(p.provider, run.id, p.cluster, *names),
     ):
         try:
             yield run, recreate

@@ -19,7 +19,7 @@ def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], l
     If `previous` and `latest` cannot be compared, use the newest two runs that can: the user's own, or else samples.
     Raises BadInput (also for a misspelt parameter), RunNotFound and RunUnreadable.
     """
-    names = notebook_parameters.required_parameters(namespace, a, b)
+    names = notebook_parameters.read_required_parameters(namespace, a, b)
     try:
         return compare.sides(*names)
     except (BadInput, RunError):

@@ -12,7 +12,7 @@ from labkit.clusters.providers.provider_metadata import (
     ATTACH,
     ProviderName,
     SupportsServerControl,
-    missing_capabilities,
+    describe_missing_capabilities,
 )
 from labkit.errors import BadInput
 from labkit.experiments.parameter_types import one_of
@@ -39,8 +39,8 @@ class ServerParameters(Parameters):
         return {}
 
     def conflicts(self) -> list[str]:
-        named = [f"cluster: {problem}" for problem in provider_metadata.cluster_name_problems(self.cluster)]
-        return named + missing_capabilities(self.provider, self.needs())
+        named = [f"cluster: {problem}" for problem in provider_metadata.find_cluster_name_problems(self.cluster)]
+        return named + describe_missing_capabilities(self.provider, self.needs())
 
 
 class ClusterParameters(ServerParameters):
@@ -53,9 +53,9 @@ class ClusterParameters(ServerParameters):
     def build(cls, values: Mapping[str, Any]) -> Self:
         """Parse the scalars. For attached servers, `replicas` defaults to the number of replicas in LABKIT_ATTACH."""
         if values.get("provider") == ATTACH.name and values.get("replicas") is None:
-            from labkit.clusters.providers.attach.connection_strings import replicas_parameter  # imports psycopg
+            from labkit.clusters.providers.attach.connection_strings import derive_replicas_parameter  # imports psycopg
 
-            values = {**values, **replicas_parameter(os.environ)}
+            values = {**values, **derive_replicas_parameter(os.environ)}
         return super().build(values)
 
     @property
@@ -69,7 +69,7 @@ class ClusterParameters(ServerParameters):
         return False
 
 
-def sync_mode_problems(name: str, modes: Iterable[Replication], replicas: int) -> list[str]:
+def find_sync_mode_problems(name: str, modes: Iterable[Replication], replicas: int) -> list[str]:
     """Return a problem for each mode that waits for more replicas than exist. `name` is the parameter's name."""
     problems = []
     for mode in modes:
@@ -80,7 +80,7 @@ def sync_mode_problems(name: str, modes: Iterable[Replication], replicas: int) -
     return problems
 
 
-def required_capabilities(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
+def list_required_capabilities(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
     """Return the capabilities that the faults require, each with "`name`: fault" for the first fault that needs it."""
     return {
         REQUIRED_CAPABILITY.get(fault.does, SupportsServerControl): f"{name}: {fault}" for fault in reversed(faults)

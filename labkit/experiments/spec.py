@@ -1,6 +1,6 @@
 """The declaration of an experiment, which each experiment's parameters.py assigns to `EXPERIMENT`.
 
-The same folder holds drive.py, findings.py, answer.py, report.md, and the presets quick.yaml and sample.yaml. `make
+The same folder holds runner.py, findings.py, answer.py, report.md, and the presets quick.yaml and sample.yaml. `make
 generated` writes every list of experiments from these declarations.
 """
 
@@ -33,8 +33,8 @@ class Experiment:
     key_parameters: tuple[str, ...]
     """The parameters that are shown in a list of runs."""
     blocks: type[Block] = LoadBlock
-    drive: str = ""
-    """The name of the function in drive.py that runs the experiment; empty if it is named like the folder."""
+    entry_point: str = ""
+    """The name of the function in runner.py that runs the experiment; empty if it is named like the folder."""
 
     @property
     def name(self) -> str:

@@ -12,7 +12,7 @@ from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.thresholds import evaluation, parser, subjects
 from labkit.analysis.thresholds.parser import Threshold
 from labkit.analysis.thresholds.results import ThresholdReport
-from labkit.analysis.thresholds.subjects import Subject
+from labkit.analysis.thresholds.subjects import ThresholdSubject
 from labkit.errors import BadInput, RunError
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
@@ -51,13 +51,15 @@ def expect(
     runs = [open_exact_run(run)] if isinstance(run, str) and not baseline_runs else resolve_runs(run, open_exact_run)
     problems += ["specify a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["specify a run"] * (not runs)
     if runs:
-        problems += problems_with_runs(parsed, runs, baseline_runs)
+        problems += find_problems_with_runs(parsed, runs, baseline_runs)
     if problems:
         raise BadInput(problems, subject="thresholds")
     return evaluation.evaluate_thresholds(parsed, runs, baseline_runs, strict=strict)
 
 
-def problems_with_runs(thresholds: Sequence[Threshold], runs: Sequence[Run], against: Sequence[Run] = ()) -> list[str]:
+def find_problems_with_runs(
+    thresholds: Sequence[Threshold], runs: Sequence[Run], against: Sequence[Run] = ()
+) -> list[str]:
     """Return the reasons why the thresholds cannot be evaluated on these recorded runs. Raises RunUnreadable."""
     all_runs = [*against, *runs]
     if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
@@ -67,11 +69,11 @@ def problems_with_runs(thresholds: Sequence[Threshold], runs: Sequence[Run], aga
     return duplicates + evaluation.find_inapplicable(thresholds, runs, against)
 
 
-def problems_with_parameters(thresholds: Sequence[Threshold], p: ServerParameters) -> list[str]:
+def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerParameters) -> list[str]:
     """Return the reasons, known in advance, why the thresholds will not apply to a run with these parameters."""
     if p.run_id:
         open_exact_run(p.run_id, p.experiment)
-        return problems_with_runs(thresholds, [open_recorded_run(p)])
+        return find_problems_with_runs(thresholds, [open_recorded_run(p)])
     if getattr(p, "resume", ""):
         return subjects.find_inapplicable(thresholds, p.experiment, None, None)
     planned, compared = _list_planned_subjects(p), None
@@ -90,19 +92,21 @@ def problems_with_parameters(thresholds: Sequence[Threshold], p: ServerParameter
     return problems
 
 
-def _list_planned_subjects(p: ServerParameters) -> list[Subject] | None:
+def _list_planned_subjects(p: ServerParameters) -> list[ThresholdSubject] | None:
     """Return the workloads, arms or trials that the run will measure, or None if that is known only at run time."""
     if isinstance(p, ConcurrencySweep):
-        return [Subject.for_load(name, str(arm), vus) for name in p.asked for arm in p.measured for vus in p.levels]
+        return [
+            ThresholdSubject.for_load(name, str(arm), vus) for name in p.asked for arm in p.measured for vus in p.levels
+        ]
     if type(p) is ReadScaling:
-        return [Subject.for_load(name, str(arm)) for name in p.asked for arm in p.measured]
+        return [ThresholdSubject.for_load(name, str(arm)) for name in p.asked for arm in p.measured]
     if isinstance(p, DurabilityMatrix):
-        return [Subject((str(mode), mode.level, str(fault))) for mode, fault in p.cells]
+        return [ThresholdSubject((str(mode), mode.level, str(fault))) for mode, fault in p.cells]
     if isinstance(p, Failover):
-        return [Subject((str(p.mode), p.level, str(p.fault)))]
+        return [ThresholdSubject((str(p.mode), p.level, str(p.fault)))]
     if isinstance(p, ManagedFailover) and "external" not in p.manager:
         tried = itertools.product(p.manager, p.presets, p.modes, [p.level], p.faults)
-        return [Subject(tuple(map(str, names))) for names in tried]
+        return [ThresholdSubject(tuple(map(str, names))) for names in tried]
     return None
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from labkit._internal.names import INSERT
 from labkit._internal.progress import print_notice, show_waiting
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import stall_diagnosis, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -83,7 +83,7 @@ def _add_safety_settings(
     p: ReadLoadParameters, cluster: Cluster, serving: Mapping[Arm, ServingNodes]
 ) -> Mapping[Arm, ServingNodes]:
     """Add a statement_timeout to each arm's connections, and make them read-only unless the workload inserts."""
-    settings = f"-c statement_timeout={server_limits.statement_timeout_ms(cluster.nodes, p.timeout_s)}"
+    settings = f"-c statement_timeout={server_limits.choose_statement_timeout_ms(cluster.nodes, p.timeout_s)}"
     if INSERT not in p.asked:
         settings = f"-c default_transaction_read_only=on {settings}"
     return {arm: replace(arm_nodes, settings=settings) for arm, arm_nodes in serving.items()}
@@ -93,7 +93,7 @@ def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
     """Print how much load attached servers are about to get."""
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         print_notice(f"sends the attached servers {p.pace}; Ctrl-C stops all load from this machine within a second")
-        for message in server_limits.timeout_warnings(cluster.nodes, p.timeout_s):
+        for message in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
             print_notice(message)
 
 
@@ -160,7 +160,7 @@ def validate_for_arms(
         arms = ", ".join(
             str(arm) for arm, arm_nodes in serving.items() if {node.name for node in arm_nodes.nodes} & {*replicas}
         )
-        raise BadInput(write_messages, remedy=text_remedy(f"omit arms with replicas, which are read-only: {arms}"))
+        raise BadInput(write_messages, remedy=make_text_remedy(f"omit arms with replicas, which are read-only: {arms}"))
     if replicas and write_messages:
         serving = {arm: _split_reads_and_writes(arm_nodes, primary) for arm, arm_nodes in serving.items()}
         check_connections(p, serving)
@@ -172,7 +172,8 @@ def validate_for_sessions(p: ScriptParameters, cluster: Cluster) -> ScriptWorklo
     load, write_messages = _validate_scripts(p, cluster.primary(), cluster.replicas())
     if all(load.writing):
         raise BadInput(
-            write_messages, remedy=text_remedy("add a script that only reads: a read policy does not affect writes")
+            write_messages,
+            remedy=make_text_remedy("add a script that only reads: a read policy does not affect writes"),
         )
     return load
 
@@ -184,7 +185,7 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
     variables = {"random_seed": p.seed, "default_seed": p.seed, **parse_variable_definitions(p.define)}
     if "scale" not in variables and any("scale" in script.uses for script in mix.scripts):
         variables["scale"] = pgbench.read_scale(primary) or 1
-    timeout_s = server_limits.statement_timeout_ms([primary, *replicas], p.timeout_s) / 1000
+    timeout_s = server_limits.choose_statement_timeout_ms([primary, *replicas], p.timeout_s) / 1000
     try:
         validated = validation.validate_scripts(mix.scripts, [primary, *replicas], variables, timeout_s)
     except BadInput as error:
@@ -192,7 +193,7 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
         raise BadInput([f"workload: {problem}" for problem in error.problems], remedy=remedy) from error
     write_messages = [f"workload: {message}" for messages in validated.refused for message in messages]
     if write_messages and not owned and not p.setup:
-        remedy = text_remedy("to let the script write to existing tables, set `setup` to none")
+        remedy = make_text_remedy("to let the script write to existing tables, set `setup` to none")
         raise BadInput(
             [f"{message}; without `setup` labkit only reads on attached servers" for message in write_messages],
             remedy=remedy,
@@ -205,7 +206,7 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
         mix.weights,
         tuple(variables.items()),
         writing=validated.writes,
-        first=safety_statements(primary, timeout_s, writes=owned or bool(write_messages)),
+        first=build_safety_statements(primary, timeout_s, writes=owned or bool(write_messages)),
     )
     return load, write_messages
 
@@ -215,9 +216,9 @@ def _suggest_missing_table_remedy(problems: Sequence[str], *, owned: bool) -> Re
     if any(", a replica, " in problem for problem in problems):  # the tables exist on the primary
         return ()
     if any('relation "pgbench_' in problem for problem in problems):
-        return text_remedy("to create pgbench's tables, set `setup` to a scale, such as 10")
+        return make_text_remedy("to create pgbench's tables, set `setup` to a scale, such as 10")
     if owned and any(': relation "' in problem for problem in problems):  # a missing table, not a missing column
-        return text_remedy("to create your tables, set `setup` to a file of SQL statements")
+        return make_text_remedy("to create your tables, set `setup` to a file of SQL statements")
     return ()
 
 
@@ -228,10 +229,10 @@ def _split_reads_and_writes(serving: ServingNodes, primary: Node) -> ServingNode
     return ReadWriteSplit(nodes, serving.connections, serving.policy, readers=names, writer=primary.name)
 
 
-def safety_statements(node: Node, timeout_s: float, *, writes: bool) -> tuple[str, ...]:
+def build_safety_statements(node: Node, timeout_s: float, *, writes: bool) -> tuple[str, ...]:
     """Return the statements that each load connection runs first: a timeout, and read-only mode unless `writes`."""
     with node.connect("app") as connection:
-        return validation.session_settings(connection, timeout_s, writes=writes)
+        return validation.build_session_settings(connection, timeout_s, writes=writes)
 
 
 def dry_run(p: ScriptParameters) -> str:

@@ -9,23 +9,23 @@ from collections.abc import Iterator
 
 from labkit._internal import interrupts, paths
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import providers, reservation
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.checks import TooManyReplicas
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.clusters.reservation import (
-    configured_wait_s,
     ensure_teardown_if_killed,
     read_marker,
+    read_wait_timeout_s,
     remove_markers,
     reserve_cluster,
     write_marker,
 )
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.ha import up_down
-from labkit.ha.failover.journal import describe_unfinished
+from labkit.ha.failover.journal import describe_unfinished_operation
 from labkit.ha.managers.managed_cluster import ManagedCluster
 
 _USE_ANOTHER_CLUSTER = "choose another cluster with the parameter `cluster`"
@@ -37,7 +37,7 @@ def reserve_clusters(provider: ProviderName, *names: str) -> Iterator[None]:
     with contextlib.ExitStack() as held:
         for name in names:
             held.enter_context(
-                reserve_cluster(provider, name, f"set LABKIT_WAIT_S, or {_USE_ANOTHER_CLUSTER}", configured_wait_s())
+                reserve_cluster(provider, name, f"set LABKIT_WAIT_S, or {_USE_ANOTHER_CLUSTER}", read_wait_timeout_s())
             )
         yield
 
@@ -93,7 +93,7 @@ def _start_healthy_cluster(provider: ProviderName, spec: ClusterSpec, run: str) 
     if is_new := name not in source.names():  # `find` misses a Docker cluster that has data but no containers
         write_marker(provider, name, "own", run)
         write_marker(provider, name, "unfinished", run)
-    elif existing and (interrupted := describe_unfinished(existing)):
+    elif existing and (interrupted := describe_unfinished_operation(existing)):
         raise ClusterError(f"cluster {name} is not healthy: {interrupted.reason}", remedy=interrupted.remedies)
     try:
         return source.up(spec)
@@ -112,7 +112,7 @@ def _start_healthy_cluster(provider: ProviderName, spec: ClusterSpec, run: str) 
 
 
 @contextlib.contextmanager
-def disposable_clusters(provider: ProviderName, run: str, *names: str) -> Iterator[None]:
+def lease_disposable_clusters(provider: ProviderName, run: str, *names: str) -> Iterator[None]:
     """Let a run create and delete clusters under these reserved names, and delete all of them afterwards.
 
     Raises ClusterError if the user has a cluster with one of the names.
@@ -122,7 +122,7 @@ def disposable_clusters(provider: ProviderName, run: str, *names: str) -> Iterat
         is_own = read_marker(provider, name, "own") and not up_down.was_started_by_user(name, provider)
         if not is_own and name in source.names():
             remedies = [
-                text_remedy(_USE_ANOTHER_CLUSTER),
+                make_text_remedy(_USE_ANOTHER_CLUSTER),
                 Remedy("down", "deletes it", purge=True, name=name, provider=provider),
             ]
             raise ClusterError(
@@ -142,20 +142,20 @@ def disposable_clusters(provider: ProviderName, run: str, *names: str) -> Iterat
                     teardown.callback(source.down, name, purge=True)
 
 
-def unique_name() -> str:
-    """Return a name for `reserve_temporary`: the process id, plus a random part, as ids repeat across containers."""
+def make_temporary_cluster_name() -> str:
+    """Return a unique cluster name: the process id, plus a random part, because ids repeat across containers."""
     return f"{reservation.TEMPORARY_PREFIX}{os.getpid()}-{secrets.token_hex(3)}"
 
 
 @contextlib.contextmanager
-def reserve_temporary(provider: ProviderName, name: str) -> Iterator[None]:
-    """Reserve a name from `unique_name`. Afterwards, remove the cluster, its locks and its marker files."""
+def reserve_temporary_cluster(provider: ProviderName, name: str) -> Iterator[None]:
+    """Reserve the name of a temporary cluster. Afterwards, remove the cluster, its locks and its marker files."""
     data, cleanup = paths.data(), contextlib.ExitStack()
-    reservation.take_down_abandoned(provider)
+    reservation.take_down_abandoned_clusters(provider)
     try:
         cleanup.callback(reservation.remove_locks_and_markers, provider, name)
         cleanup.enter_context(reserve_clusters(provider, name))
-        cleanup.enter_context(disposable_clusters(provider, name, name))
+        cleanup.enter_context(lease_disposable_clusters(provider, name, name))
         yield
     finally:
         with paths.override_data_folder(data):  # the environment or the current folder may have changed meanwhile

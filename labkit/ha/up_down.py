@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
 from labkit._internal import names, paths
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import private_folders, providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import checks
@@ -73,27 +73,27 @@ def up(
             for option, value in manager_options.items()
             if value is not None
         ]:
-            raise BadInput(problems, remedy=text_remedy("specify one with `manager`"))
+            raise BadInput(problems, remedy=make_text_remedy("specify one with `manager`"))
         cluster = source.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
         hand_over_to_user(cluster.provider, name)
         return cluster
     if provider != EMBEDDED.name:
         raise BadInput(f"manager: {manager} takes over clusters of provider {EMBEDDED.name}, not of {provider}")
     if base_port:
-        remedy = text_remedy("bring the cluster up there first, then have the manager take it over")
+        remedy = make_text_remedy("bring the cluster up there first, then have the manager take it over")
         raise BadInput("base_port: a manager keeps the ports that a cluster has", remedy=remedy)
     if manager_record and manager not in (None, manager_record.manager):
         raise ClusterError(
             f"cluster {name} has a manager already: {MANAGER_DECLARATIONS[manager_record.manager].title}",
             remedy=[
-                text_remedy("choose another name"),
+                make_text_remedy("choose another name"),
                 Remedy("recreate", "deletes its data", name=name, manager=manager),
             ],
         )
     if manager == "external":
-        from labkit.ha.managers import external
+        from labkit.ha.managers import external_cluster
 
-        return external.ExternalCluster(external.attach_cluster(name))
+        return external_cluster.ExternalCluster(external_cluster.attach_cluster(name))
     servers = state.read(paths.clusters(), name)
     spec = _build_current_cluster_spec(name, manager_record, servers)
     if preset is not None:
@@ -171,7 +171,7 @@ class _HasStopTime(Protocol):
     def ended_at(self) -> float: ...
 
 
-def last_used_at(name: str, provider: ProviderName) -> float:
+def read_last_use_time(name: str, provider: ProviderName) -> float:
     """Return when a stopped cluster was last used, in seconds since the epoch. Raises OSError, ClusterError.
 
     labkit writes to the cluster's lock file at every start and stop. For servers that a reboot ended, only the

@@ -41,7 +41,7 @@ class HostProbe(Probe):
             self.not_measured |= dict.fromkeys((BUSY, IDLE, STOLEN), NO_CPU_ACCOUNTING)
         self._cpu_before: tuple[float, float] | None = None
 
-    def restart_cpu_percent(self) -> None:
+    def reset_cpu_percent_baseline(self) -> None:
         """Omit `cpu_percent` from the next reading, because the value would cover the time before the block began."""
         self._cpu_before = None
 
@@ -59,7 +59,7 @@ class HostProbe(Probe):
             "sent_bytes_total": network.bytes_sent,
         }
         if procfs.AVAILABLE:
-            values["runnable"] = procfs.runnable_tasks()
+            values["runnable"] = procfs.count_runnable_tasks()
         values |= self._cpu(psutil.cpu_times())
         if "cached_bytes" not in self.not_measured:
             values["cached_bytes"] = memory.cached
@@ -126,7 +126,7 @@ class ProcessProbe(Probe):
         for pid in self._pids:
             try:
                 used_s, memory = self._read_process_usage(pid)
-                for child in procfs.children_of_all_threads(pid) if procfs.AVAILABLE else ():
+                for child in procfs.list_children_of_all_threads(pid) if procfs.AVAILABLE else ():
                     # The CPU time of a child that has exited is added to its parent's.
                     with contextlib.suppress(psutil.NoSuchProcess):
                         child_s, child_memory = self._read_process_usage(child)
@@ -166,7 +166,7 @@ class LabkitCpuProbe(Probe):
     async def read(self) -> list[Reading]:
         now: dict[int, int] = {}
         others = {pid for pids in self._others for pid in pids}
-        self._collect_cpu_ticks(procfs.children_of_all_threads(os.getpid()), others, now)
+        self._collect_cpu_ticks(procfs.list_children_of_all_threads(os.getpid()), others, now)
         # Track exited children here: this process's child counters would include the CPU time of every reaped server.
         self._ended_ticks += sum(ticks for pid, ticks in self._ticks.items() if now.get(pid, -1) < ticks)
         self._ticks = now
@@ -180,7 +180,7 @@ class LabkitCpuProbe(Probe):
                 command, fields = procfs.stat(pid)
                 if pid in others or command == "postgres":
                     continue
-                now[pid] = procfs.own_ticks(fields)
+                now[pid] = procfs.sum_own_cpu_ticks(fields)
                 self._collect_cpu_ticks(procfs.children(pid), others, now)
             except (OSError, psutil.NoSuchProcess):  # the process has exited meanwhile
                 continue
@@ -215,7 +215,7 @@ class KernelThreadProbe(Probe):
             now: dict[int, int] = {}
             for pid in [self._KTHREADD_PID, *procfs.children(self._KTHREADD_PID)]:
                 with contextlib.suppress(OSError):  # the thread has exited meanwhile
-                    now[pid] = procfs.own_ticks(procfs.stat(pid)[1])
+                    now[pid] = procfs.sum_own_cpu_ticks(procfs.stat(pid)[1])
             if self._due_s:
                 self._total += sum(max(ticks - self._ticks.get(pid, 0), 0) for pid, ticks in now.items())
             self._ticks = now

@@ -35,7 +35,12 @@ from labkit.metrics.host_probes import (
     is_local_host,
 )
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
-from labkit.metrics.server_probe import DiskProbe, ServerProbe, UsageProbe, unmeasurable_metrics
+from labkit.metrics.server_probe import (
+    DiskUsageProbe,
+    ResourceUsageProbe,
+    ServerStatisticsProbe,
+    explain_unmeasurable_metrics,
+)
 from labkit.results.checkers.host_cpu import COUNTERS, CpuCounters
 from labkit.results.schema import Event, SamplerOverhead
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered, SamplerFailed
@@ -145,12 +150,12 @@ class Sampler:
         self._disk_probes: list[Probe] = []
         for node in nodes:
             if not cpu_only:
-                self._every_tick.append(ServerProbe(node, [other for other in nodes if other is not node]))
+                self._every_tick.append(ServerStatisticsProbe(node, [other for other in nodes if other is not node]))
             if isinstance(node.control, SupportsUsageMetrics):
-                self._every_tick.append(UsageProbe(node.name, node.control, fresh=not cpu_only))
-                self._disk_probes += [] if cpu_only else [DiskProbe(node.name, node.control)]
+                self._every_tick.append(ResourceUsageProbe(node.name, node.control, fresh=not cpu_only))
+                self._disk_probes += [] if cpu_only else [DiskUsageProbe(node.name, node.control)]
             else:
-                self.not_measured[node.name] = unmeasurable_metrics(node)
+                self.not_measured[node.name] = explain_unmeasurable_metrics(node)
         self._every_tick += probes
         for probe in self._every_tick:
             if probe.not_measured:
@@ -258,7 +263,7 @@ class Sampler:
                 if with_disk := first_or_last or began >= disk_due:
                     disk_due = began + DISK_INTERVAL_S - self.interval_s / 2
                 if self._schedule.is_at_block_start:
-                    self._host.restart_cpu_percent()
+                    self._host.reset_cpu_percent_baseline()
                 await self._read_all_probes(with_disk, waits_for_all=first_or_last)
                 now = time.monotonic()
                 self._cpu_s, self._duration_s = time.thread_time() - start_cpu, now - start

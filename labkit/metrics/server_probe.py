@@ -56,7 +56,7 @@ DISK_METRICS = ("data_directory_bytes", "pg_wal_bytes")
 LAG_METRICS = ("lag_bytes", "lag_s")
 
 
-class UsageProbe(Probe):
+class ResourceUsageProbe(Probe):
     """A probe of a node's CPU, memory, storage and network use. Unmeasurable metrics are absent, never zero."""
 
     name = "usage"
@@ -77,7 +77,7 @@ class UsageProbe(Probe):
         return readings if usage.read_at_ns is None else TimestampedReadings(readings, usage.read_at_ns)
 
 
-class DiskProbe(Probe):
+class DiskUsageProbe(Probe):
     """A probe of the size of a node's data directory and of its pg_wal."""
 
     name = "disk"
@@ -91,7 +91,7 @@ class DiskProbe(Probe):
         return [(self.node, metric, float(value)) for metric, value in sizes.items()]
 
 
-def unmeasurable_metrics(node: Node) -> dict[str, str]:
+def explain_unmeasurable_metrics(node: Node) -> dict[str, str]:
     """Return metric name -> the reason why it is missing, for a node whose provider measures nothing."""
     reason = "labkit did not start this server: labkit can query it, but cannot see its processes and files"
     reasons = dict.fromkeys((*USAGE_METRICS.values(), *DISK_METRICS), reason)
@@ -101,7 +101,7 @@ def unmeasurable_metrics(node: Node) -> dict[str, str]:
     return reasons
 
 
-class ServerProbe(Probe):
+class ServerStatisticsProbe(Probe):
     """A probe of a server's role, its client connections by state (excluding the sampler's), and its replicas' lag.
 
     lag_bytes is the WAL that the primary has written and the replica has not replayed, as the primary sees both at one

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from labkit.results.schema.answer import Answer
 
 
-class RunApi(Protocol):
+class RunAnalysisApi(Protocol):
     """The analysis functions for a `Run`. The methods of `AnalysisMixin` document their results."""
 
     def answer(self, run: Any) -> Answer: ...
@@ -33,15 +33,15 @@ class RunApi(Protocol):
     def display(self, run: Any, bundle: Mapping[str, Any]) -> None: ...
 
 
-_load: Callable[[], RunApi]
+_load: Callable[[], RunAnalysisApi]
 
 
-def register(loader: Callable[[], RunApi]) -> None:
+def register_loader(loader: Callable[[], RunAnalysisApi]) -> None:
     """Set the function that imports the implementation when it is first needed."""
     global _load
     _load = loader
 
 
-def implementation() -> RunApi:
+def load_implementation() -> RunAnalysisApi:
     """Return the registered implementation."""
     return _load()

@@ -15,7 +15,7 @@ from labkit.results import layout, sanitize
 _RUN_NAME = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{6}")
 
 
-def find_older_than(age: dt.timedelta) -> list[Path]:
+def find_runs_older_than(age: dt.timedelta) -> list[Path]:
     """Return the user's runs that started more than `age` ago, oldest first.
 
     Runs that are in progress, are samples, are behind a symlink, or were renamed or moved are left out.
@@ -37,13 +37,13 @@ def find_older_than(age: dt.timedelta) -> list[Path]:
 def _read_experiment(run: Path) -> object:
     """Return the experiment named in run.json; None if the file cannot be read."""
     try:
-        sanitize.check_entry(run / layout.RECORD)
+        sanitize.check_directory_entry(run / layout.RECORD)
         return json.loads((run / layout.RECORD).read_bytes())["experiment"]
     except (OSError, ValueError, KeyError, TypeError, RunUnreadable):
         return None
 
 
-def size_bytes(run: Path) -> int:
+def measure_run_bytes(run: Path) -> int:
     """Return the number of bytes that deleting a run frees."""
     return sum(file.lstat().st_size for file in run.rglob("*"))
 

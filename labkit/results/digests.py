@@ -6,7 +6,7 @@ import hashlib
 import json
 from pathlib import Path
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import RunDamaged
 from labkit.results.schema import LinesDigest
 
@@ -20,7 +20,7 @@ def hash_file(file: Path) -> str:
         with file.open("rb") as opened:
             return f"{ALGORITHM}:{hashlib.file_digest(opened, ALGORITHM).hexdigest()}"
     except OSError as error:
-        raise damage_error(file, f"cannot be read: {error.strerror}") from error
+        raise make_damage_error(file, f"cannot be read: {error.strerror}") from error
 
 
 def hash_text(text: str) -> str:
@@ -39,11 +39,11 @@ def verify_lines(file: Path, known: LinesDigest, *, ended: bool) -> None:
     """Raise RunDamaged if the recorded lines have changed, or if lines were added after the run `ended`."""
     content = _read_bytes(file)
     if known.bytes and not file.exists():
-        raise damage_error(file, "is missing")
+        raise make_damage_error(file, "is missing")
     if len(content) < known.bytes or _hash_bytes(content[: known.bytes]) != known.digest:
-        raise damage_error(file, MISMATCH)
+        raise make_damage_error(file, MISMATCH)
     if ended and len(content) > known.bytes:
-        raise damage_error(file, "holds more than was recorded")
+        raise make_damage_error(file, "holds more than was recorded")
 
 
 def hash_record(content: str | bytes) -> str:
@@ -53,16 +53,16 @@ def hash_record(content: str | bytes) -> str:
     return _hash_bytes(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())
 
 
-def damage_error(file: Path, how: str, helps: str = "restore it from a copy of the run") -> RunDamaged:
+def make_damage_error(file: Path, how: str, helps: str = "restore it from a copy of the run") -> RunDamaged:
     """Build the RunDamaged error for a file; `how` describes the damage."""
-    return RunDamaged(f"{file} {how}; results that depend on this file are unknown", remedy=text_remedy(helps))
+    return RunDamaged(f"{file} {how}; results that depend on this file are unknown", remedy=make_text_remedy(helps))
 
 
 def _read_bytes(file: Path) -> bytes:
     try:
         return file.read_bytes() if file.exists() else b""
     except OSError as error:
-        raise damage_error(file, f"cannot be read: {error.strerror}") from error
+        raise make_damage_error(file, f"cannot be read: {error.strerror}") from error
 
 
 def _hash_bytes(content: bytes) -> str:

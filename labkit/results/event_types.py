@@ -21,11 +21,11 @@ def types_by_kind() -> dict[str, type[Event]]:
     return (
         _DECLARED_TYPES
         | failures
-        | {moment.default_kind(): moment for moment in failover_steps.event_classes() if not moment.fact}
+        | {moment.default_kind(): moment for moment in failover_steps.list_event_classes() if not moment.fact}
     )
 
 
-def type_for_kind(kind: str) -> type[Event]:
+def get_event_class(kind: str) -> type[Event]:
     """Return the class for an event kind. An unknown kind gets the base class Event, which keeps all fields."""
     return types_by_kind().get(kind, Event)
 
@@ -35,7 +35,7 @@ def build_event(kind: str, **details: Any) -> Event:
 
     Raises pydantic.ValidationError, and TypeError for a field that the event's class does not declare.
     """
-    event_type = type_for_kind(kind)
+    event_type = get_event_class(kind)
     built = event_type.model_validate({"kind": kind, **details})
     if built.model_extra and event_type not in (Event, trial_events.StepFailed):
         raise TypeError(f"an event of kind {kind} has no {', '.join(built.model_extra)}; see {event_type.__name__}")

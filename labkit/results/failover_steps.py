@@ -14,7 +14,7 @@ from labkit.results.schema import trial_events as events
 
 
 @dataclass(frozen=True)
-class Step:
+class StepDefinition:
     """One step. A failover step records an event of its own name when it ends; any step records `failed` on failure.
 
     Attributes:
@@ -27,7 +27,7 @@ class Step:
     name: str
     does: str
     moments: tuple[type[events.StepEvent], ...]
-    needs: tuple[Step, ...] = ()
+    needs: tuple[StepDefinition, ...] = ()
 
     @property
     def failed(self) -> str:
@@ -49,63 +49,63 @@ def event_time_ns(event: Event) -> int:
 
 # --- the table ----------------------------------------------------------------------------------------------------
 
-WRITE = Step(
+WRITE = StepDefinition(
     "write", "Start the writers, and wait for `before_s`.", (events.SyncReplicationConfigured, events.WritersStarted)
 )
-LOSE_PRIMARY = Step(
+LOSE_PRIMARY = StepDefinition(
     "lose_primary",
     "Hold replicas back if the fault requires it, inject the fault, and detect the primary's loss.",
     (events.ReplicasHeldBack, events.Fault, events.FailureDetected),
 )
-SURVEY = Step(
+SURVEY = StepDefinition(
     "survey", "Query each surviving replica's LSNs, once it can receive no more WAL.", (events.WalPositionsRead,)
 )
-DECIDE = Step(
+DECIDE = StepDefinition(
     "decide", "Choose the candidate, or refuse if rows could be lost.", (events.CandidateChosen,), needs=(SURVEY,)
 )
-PREFLIGHT = Step(
+PREFLIGHT = StepDefinition(
     "preflight",
     "Check for problems that would make the promotion crash or fail. Raises Refused if there are any.",
     (events.Preflight,),
     needs=(SURVEY, DECIDE),
 )
-FENCE = Step(
+FENCE = StepDefinition(
     "fence",
     "Make sure that the old primary cannot come back as a second primary.",
     (events.Fence,),
     needs=(SURVEY, DECIDE),
 )
-PROMOTE = Step(
+PROMOTE = StepDefinition(
     "promote",
     "Promote the candidate to primary.",
     (events.PromoteCalled, events.Promote),
     needs=(SURVEY, DECIDE, PREFLIGHT, FENCE),
 )
-REPAIR = Step(
+REPAIR = StepDefinition(
     "repair",
     "Change inherited settings that would block the new primary.",
     (events.SettingsRepaired,),
     needs=(PROMOTE,),
 )
-ROUTE = Step(
+ROUTE = StepDefinition(
     "route",
     "Send the writers to the new primary. With `hold_writes`, writes are served only after `repoint`.",
     (events.WritersRedirected,),
     needs=(PROMOTE,),
 )
-REPOINT = Step(
+REPOINT = StepDefinition(
     "repoint",
     "Have the other replicas follow the new primary, and wait for a row that it acknowledges.",
     (events.FirstWrite, events.Repoint, events.WritesResumed),
     needs=(PROMOTE,),
 )
-STOP_WRITING = Step("stop_writing", "Wait for `after_s`, and stop the writers.", (events.WritersStopped,))
-READ_BACK = Step(
+STOP_WRITING = StepDefinition("stop_writing", "Wait for `after_s`, and stop the writers.", (events.WritersStopped,))
+READ_BACK = StepDefinition(
     "read_back",
     "Read the rows of the new primary, and audit every row that was written.",
     (events.ReadBack, events.Audited),
 )
-REJOIN = Step(
+REJOIN = StepDefinition(
     "rejoin",
     "Read the old primary's unreplicated rows, and make it a replica. Needs the parameter `rejoin`.",
     (events.UnreplicatedRowsFound, events.RewindFailed, events.Rejoined),
@@ -117,6 +117,6 @@ TRIAL = (WRITE, LOSE_PRIMARY, *FAILOVER, STOP_WRITING, READ_BACK, REJOIN)
 """The steps of a trial: a failover, with the steps before and after it."""
 
 
-def event_classes() -> list[type[events.StepEvent]]:
+def list_event_classes() -> list[type[events.StepEvent]]:
     """Return the event classes of all steps of a trial, in order."""
     return [moment for step in TRIAL for moment in step.moments]

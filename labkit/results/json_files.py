@@ -13,10 +13,10 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails, from_json
 
 from labkit._internal import files
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import RunDamaged, RunError, RunUnreadable
 from labkit.results import digests, sanitize
-from labkit.results.event_types import type_for_kind
+from labkit.results.event_types import get_event_class
 from labkit.results.schema import SCHEMA_VERSION, Event, LinesDigest, RunRecord, Summary, record_class
 
 if TYPE_CHECKING:
@@ -35,14 +35,14 @@ def read_record(file: Path) -> RunRecord[Any]:
     schema, experiment = fields.get("schema"), fields.get("experiment")
     if isinstance(schema, int) and schema > SCHEMA_VERSION:
         reason = f"{file} has schema {schema}, this labkit reads up to {SCHEMA_VERSION}"
-        raise RunUnreadable(reason, remedy=text_remedy("update labkit"))
+        raise RunUnreadable(reason, remedy=make_text_remedy("update labkit"))
     record_type = record_class(experiment if isinstance(experiment, str) else "")
     try:
         parsed = record_type.model_validate_json(sanitize.escape_json(content, file), strict=True)
     except ValidationError as error:
         raise RunUnreadable(f"{file} cannot be read as a run: {format_validation_error(error)}") from error
     if parsed.seal is not None and parsed.seal != digests.hash_record(content):
-        raise digests.damage_error(file, digests.MISMATCH)
+        raise digests.make_damage_error(file, digests.MISMATCH)
     return parsed
 
 
@@ -67,12 +67,12 @@ def read_events(file: Path) -> list[Event]:
     return [_parse_event(line, f"{file}, line {number}") for number, line in enumerate(lines, start=1)]
 
 
-def is_torn(file: Path) -> bool:
+def has_truncated_last_line(file: Path) -> bool:
     """Return whether the last line of events.jsonl is truncated. Raises RunUnreadable."""
     return bool(_split_lines(file)[1])
 
 
-def repair_torn_line(file: Path) -> None:
+def remove_truncated_last_line(file: Path) -> None:
     """Remove a truncated last line, so that the next event starts on a new line. Raises RunUnreadable."""
     lines, _ = _split_lines(file)
     complete = b"".join(line + b"\n" for line in lines)
@@ -144,7 +144,7 @@ def _parse_event(line: bytes, where: str) -> Event:
     fields = _parse_object(line, where)
     kind, line = fields.get("kind"), sanitize.escape_json(line, where)
     try:
-        parsed = type_for_kind(kind if isinstance(kind, str) else "").model_validate_json(line, strict=True)
+        parsed = get_event_class(kind if isinstance(kind, str) else "").model_validate_json(line, strict=True)
     except ValidationError as error:
         raise RunUnreadable(f"{where} cannot be read as an event: {format_validation_error(error)}") from error
     if missing := {"kind", "t_ns"} - parsed.model_fields_set:
@@ -152,7 +152,7 @@ def _parse_event(line: bytes, where: str) -> Event:
     return parsed
 
 
-class RecordFile:
+class RunRecordWriter:
     """The writer of run.json. It replaces the file atomically, and adds a digest of the content."""
 
     def __init__(self, file: Path, record: RunRecord[Any]) -> None:
@@ -207,9 +207,9 @@ class EventLog:
     @property
     def is_torn(self) -> bool:
         """Whether the last event was only partly written. Readers skip such an event."""
-        return is_torn(self._file)
+        return has_truncated_last_line(self._file)
 
-    def current_digest(self) -> LinesDigest | None:
+    def compute_current_digest(self) -> LinesDigest | None:
         """Return the current length and digest for run.json. If the file is damaged, keep the recorded values."""
         return self._record.events if self.damaged() else digests.hash_lines(self._file)
 

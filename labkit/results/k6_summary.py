@@ -18,7 +18,7 @@ from typing import Any
 from pydantic_core import from_json
 
 from labkit._internal.input_files import read_text
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput
 from labkit.results.schema import GeneratorSummary
 
@@ -177,5 +177,5 @@ def _dict_or_empty(value: object) -> dict[str, Any]:
 
 
 def _make_bad_summary_error(file: Path, reason: str) -> BadInput:
-    remedy = text_remedy("export a summary from k6: k6 run --summary-export summary.json script.js")
+    remedy = make_text_remedy("export a summary from k6: k6 run --summary-export summary.json script.js")
     return BadInput(f"{file} cannot be read as a k6 summary: {reason}", remedy=remedy)

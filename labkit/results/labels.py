@@ -85,7 +85,7 @@ def current_label_and_note() -> UpdatableRunFields:
 def _read_start_time_if_labelled(path: Path, label: str) -> str:
     """Return a run's start time; "" if it lacks the label or is unreadable. This is faster than opening the run."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError, RunUnreadable):
-        sanitize.check_entry(file := path / layout.RECORD)
+        sanitize.check_directory_entry(file := path / layout.RECORD)
         if b'"label"' in (content := file.read_bytes()) and (record := json.loads(content))["label"] == label:
             return str(record["epoch"]["utc"])
     return ""

@@ -43,7 +43,7 @@ def block_prefix(block: int, view: View | None = None) -> str:
     return f"{_BLOCK}{block:05d}" + (f"-{view}" if view else "")
 
 
-def optional_prefix(block: int | str | None, view: View | None = None) -> str:
+def optional_block_prefix(block: int | str | None, view: View | None = None) -> str:
     """Return the file name prefix of a block; "" for None. A string is taken as the prefix itself."""
     return "" if block is None else block if isinstance(block, str) else block_prefix(block, view)
 
@@ -67,7 +67,7 @@ def list_tables(folder: Path) -> list[Table]:
     return [table for table in get_args(Table) if list_parts(folder, table)]
 
 
-def partial_path(path: Path) -> Path:
+def partial_part_path(path: Path) -> Path:
     """Return the temporary path of a part that is still being written."""
     return path.with_suffix(_PARTIAL)
 
@@ -93,12 +93,12 @@ def list_ledgers(folder: Path, begins: str = "") -> list[Path]:
     return sorted((folder / LEDGERS).glob(f"{begins}*{_LEDGER}"))
 
 
-def route_path(folder: Path, block: int) -> Path:
+def writer_route_path(folder: Path, block: int) -> Path:
     """Return the path of the file that tells a block's writers which node to use."""
     return folder / LEDGERS / f"{block_prefix(block)}{_ROUTE}"
 
 
-def block_number(path: Path) -> int | None:
+def parse_block_number(path: Path) -> int | None:
     """Return the block number in the name of a ledger or part; None if the name has none."""
     number = path.stem.removeprefix(_BLOCK).split("-")[0]
     return int(number) if number.isdecimal() and path.stem.startswith(_BLOCK) else None

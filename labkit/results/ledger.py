@@ -253,13 +253,13 @@ def read_writes(run: Run, block: int | None = None) -> pd.DataFrame:
     import pandas as pd  # imported late: load generators do not need it
 
     frames = [run.table("writes", block=block)] if run.has("writes", block) else []
-    for path in layout.list_ledgers(run.path, layout.optional_prefix(block)):
+    for path in layout.list_ledgers(run.path, layout.optional_block_prefix(block)):
         columns, _ = read(path)
         plain = {
             name: pd.Categorical.from_codes(value[0], value[1]) if isinstance(value, tuple) else value
             for name, value in columns.items()
         }
-        frames.append(pd.DataFrame({"block": layout.block_number(path), **plain}))
+        frames.append(pd.DataFrame({"block": layout.parse_block_number(path), **plain}))
     if not frames:
         what = "ledger of writes" if block is None else f"ledger of trial {block}"
         raise RunUnreadable(f"{run.id} holds no {what}, so there is nothing to audit")

@@ -173,7 +173,7 @@ class Tables:
 
     def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
         """Return whether a table, or one block or view of it, has a part on disk or listed in run.json."""
-        begins = layout.optional_prefix(block, view)
+        begins = layout.optional_block_prefix(block, view)
         kept = (self._folder / table).exists()
         return bool(
             layout.list_parts(self._folder, table, begins) or (kept and self._list_parts_with_digest(table, begins))
@@ -202,12 +202,12 @@ class Tables:
 
         Raises RunUnreadable if there are no parts, and RunDamaged if one differs from what was recorded.
         """
-        return (rows for _, rows in self.located_batches(table, columns, block))
+        return (rows for _, rows in self.iter_batches_with_location(table, columns, block))
 
-    def located_batches(
+    def iter_batches_with_location(
         self, table: Table, columns: Sequence[str], block: int | None = None
     ) -> Iterator[tuple[RowGroupLocation, pd.DataFrame]]:
-        """Yield the same frames as `batches`, each with its location for `read_at`."""
+        """Yield the same frames as `batches`, each with its location for `read_row_group_at`."""
         for part in self._list_verified_parts(table, block):
             with _open_part(part) as file:
                 _check_columns(part, table, file)
@@ -217,8 +217,8 @@ class Tables:
                         sanitize.check_text_columns(_read_row_group(file, group, columns), part),
                     )
 
-    def read_at(self, place: RowGroupLocation, columns: Sequence[str]) -> pd.DataFrame:
-        """Read the row group at a location from `located_batches`, which has verified the part. Raises RunDamaged."""
+    def read_row_group_at(self, place: RowGroupLocation, columns: Sequence[str]) -> pd.DataFrame:
+        """Read a row group that `iter_batches_with_location` has located and verified. Raises RunDamaged."""
         with _open_part(place.part) as file:
             return _read_row_group(file, place.group, columns)
 
@@ -247,7 +247,7 @@ class Tables:
             if not self._is_unfinished(part)
         ]
 
-    def unfinished_parts(self) -> list[Path]:
+    def list_unfinished_parts(self) -> list[Path]:
         """Return the parts that have no digest because their block did not finish. They are never read."""
         return [part for part in self._filter_parts_without_digest(self._list_all_parts()) if self._is_unfinished(part)]
 
@@ -283,10 +283,10 @@ class Tables:
         """Return whether an unlisted part belongs to an unfinished block. Digests are recorded when a block ends."""
         assert self._record is not None
         finished = {block.block for block in self._record.blocks}
-        return self._record.status != "complete" and layout.block_number(part) not in finished
+        return self._record.status != "complete" and layout.parse_block_number(part) not in finished
 
     def _list_verified_parts(self, table: Table, block: int | None, view: View | None = None) -> list[Path]:
-        begins = layout.optional_prefix(block, view)
+        begins = layout.optional_block_prefix(block, view)
         listed = self._list_parts_with_digest(table, begins)
         for name in listed:
             self._verify_part_digest(name)
@@ -297,7 +297,9 @@ class Tables:
                 raise _make_unlisted_part_error(part)
         parts = [part for part in parts if part not in unlisted]
         if unlisted and not parts:
-            raise digests.damage_error(unlisted[0], "is not listed in run.json, its block did not end", "measure again")
+            raise digests.make_damage_error(
+                unlisted[0], "is not listed in run.json, its block did not end", "measure again"
+            )
         if not parts:
             raise _make_missing_table_error(self._folder, table, self._record, was_noted=bool(listed))
         return parts
@@ -307,12 +309,12 @@ class Tables:
         part = self._folder / name
         if not part.exists():
             if part.parent.exists():
-                raise digests.damage_error(part, "is missing")
+                raise digests.make_damage_error(part, "is missing")
             return  # deleting a whole table to save space is allowed, and is not damage
         if name in self._verified:
             return
         if digests.hash_file(part) != self._digests[name]:
-            raise digests.damage_error(part, digests.MISMATCH)
+            raise digests.make_damage_error(part, digests.MISMATCH)
         self._verified.add(name)
 
 
@@ -329,7 +331,7 @@ def _open_part(part: Path) -> Iterator[pq.ParquetFile]:
         with pq.ParquetFile(part, page_checksum_verification=True) as file:
             yield file
     except (pa.ArrowException, OSError) as error:
-        raise digests.damage_error(part, f"cannot be read: {error}") from error
+        raise digests.make_damage_error(part, f"cannot be read: {error}") from error
 
 
 # Avoid `pa.array`: it imports pandas, which would cost every load generator most of a second and 40 MB.
@@ -381,7 +383,7 @@ def _make_missing_table_error(
 
 
 def _make_unlisted_part_error(part: Path) -> RunDamaged:
-    return digests.damage_error(part, "is not listed in run.json", "remove it from the run if it is a stray file")
+    return digests.make_damage_error(part, "is not listed in run.json", "remove it from the run if it is a stray file")
 
 
 def _check_columns(part: Path, table: Table, file: pq.ParquetFile) -> None:
@@ -395,7 +397,7 @@ def _check_columns(part: Path, table: Table, file: pq.ParquetFile) -> None:
         if actual.get(column.name) != _get_value_type(column.type)
     ]
     if problems:
-        raise digests.damage_error(part, f"cannot be read as a part of {table}: {'; '.join(problems)}")
+        raise digests.make_damage_error(part, f"cannot be read as a part of {table}: {'; '.join(problems)}")
 
 
 def _get_value_type(kind: pa.DataType) -> pa.DataType:
@@ -410,7 +412,7 @@ class PartWriter:
     """
 
     def __init__(self, path: Path, table: Table) -> None:
-        self.path, self._schema, self._partial = path, SCHEMAS[table], layout.partial_path(path)
+        self.path, self._schema, self._partial = path, SCHEMAS[table], layout.partial_part_path(path)
         path.parent.mkdir(parents=True, exist_ok=True)
         self._writer = pq.ParquetWriter(
             self._partial,

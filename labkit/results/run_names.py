@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from labkit._internal import paths
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import RunNotFound, RunUnreadable
 from labkit.results import labels, layout
 
@@ -52,7 +52,7 @@ def _matches_exactly(run_id: str, text: str) -> bool:
     return text in (run_id, run_id.rpartition("/")[2], run_id.rpartition("-")[2])
 
 
-def implied_experiment(name: str, experiment: str | None = None) -> str | None:
+def infer_experiment(name: str, experiment: str | None = None) -> str | None:
     """Return `experiment` if given, else the experiment that the run name starts with, else None."""
     from labkit.results.schema import BLOCKS  # imported late: it loads pydantic, which `labkit runs` avoids
 
@@ -60,7 +60,7 @@ def implied_experiment(name: str, experiment: str | None = None) -> str | None:
     return experiment or (prefix if prefix in BLOCKS else None)
 
 
-def not_found_error(
+def make_run_not_found_error(
     name: str, root: Path, experiment: str | None, own: Sequence[str], samples: Sequence[str] = ()
 ) -> RunNotFound:
     """Build the error for an unknown run name, listing the candidates.
@@ -72,21 +72,26 @@ def not_found_error(
         message = f"there is no run {name!r} in {root}; the newest{of}:{format_ids(own[-_MAX_LISTED:])}"
         return RunNotFound(
             message + (f"\nand among the samples:{format_ids(samples)}" if samples else ""),
-            remedy=numeric_id_remedies(name),
+            remedy=suggest_numeric_id_remedies(name),
         )
-    remedies = [*numeric_id_remedies(name), Remedy("run", "makes one", experiment=experiment or SUGGESTED_EXPERIMENT)]
+    remedies = [
+        *suggest_numeric_id_remedies(name),
+        Remedy("run", "makes one", experiment=experiment or SUGGESTED_EXPERIMENT),
+    ]
     if not samples:
         return RunNotFound(f"there is no run {name!r} in {root}, nor any other{of}", remedy=remedies)
     message = f"there is no run {name!r}; among the samples{of}:{format_ids(samples)}"
     return RunNotFound(f"{message}\nand in {root} there is none{of}", remedy=remedies)
 
 
-def numeric_id_remedies(name: str) -> list[Remedy]:
+def suggest_numeric_id_remedies(name: str) -> list[Remedy]:
     """Return the remedy for a name that may be a run id converted to a number, as 230e76 is to 2.3e+78."""
     if not re.fullmatch(r"\d+(?:\.\d+)?(?:e\+\d+)?|inf", name):
         return []
     return [
-        text_remedy("if the id was read as a number, pass it as text: `-r run_id ID` in papermill, in quotes in YAML")
+        make_text_remedy(
+            "if the id was read as a number, pass it as text: `-r run_id ID` in papermill, in quotes in YAML"
+        )
     ]
 
 

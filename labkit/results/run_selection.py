@@ -12,7 +12,7 @@ from pathlib import Path
 
 from labkit._internal import paths
 from labkit._internal.progress import log
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import RunNotFound, RunUnreadable
 from labkit.results import labels, layout, run_names, store
 from labkit.results.store import Run, RunStore, read_run
@@ -58,11 +58,11 @@ def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
         if (path := run_names.find(root, name, experiment, parts=False)) is not None:
             return read_run(path)
     accepted = "thresholds take a run's label, its name in the list of runs, its full id or its directory"
-    remedy = text_remedy("thresholds do not fall back to a sample run" if is_latest else accepted)
+    remedy = make_text_remedy("thresholds do not fall back to a sample run" if is_latest else accepted)
     of = f" of {experiment}" if experiment else ""
     raise RunNotFound(
         f"there is no run {str(name)!r}{of} in {paths.runs()}",
-        remedy=[*run_names.numeric_id_remedies(str(name)), remedy],
+        remedy=[*run_names.suggest_numeric_id_remedies(str(name)), remedy],
     )
 
 
@@ -70,12 +70,12 @@ def resolve_runs(
     given: RunReference | Sequence[RunReference], opened: Callable[[RunReference], Run] = open_run
 ) -> list[Run]:
     """Return a comparison's baseline or candidate runs, given as a run, a name, a sequence of these, or a label."""
-    if isinstance(given, str) and (repeated := labelled(given)):
+    if isinstance(given, str) and (repeated := open_labelled_runs(given)):
         return repeated
     return [opened(each) for each in ([given] if isinstance(given, RunReference) else given)]
 
 
-def labelled(label: str) -> list[Run]:
+def open_labelled_runs(label: str) -> list[Run]:
     """Return the runs that repeat one measurement under a label, oldest first; empty if no run has the label.
 
     These are the newest run and the earlier complete runs of the same experiment. The newest is included even if it

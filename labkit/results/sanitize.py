@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from labkit._internal import paths
 from labkit._internal.error_text import escape_controls
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.units import GIB, MIB
 from labkit.errors import RunUnreadable
 from labkit.results import layout
@@ -33,7 +33,7 @@ _NAME_FIELDS = frozenset({"experiment", "workload", "arm", "name", "node", "node
 _MAY_HOLD_CONTROL = re.compile(rb"\\|\x7f|\xc2[\x80-\x9f]")
 
 
-def check_folder(folder: Path) -> None:
+def check_run_folder(folder: Path) -> None:
     """Raise RunUnreadable if a run contains a symlink, a pipe, a device, sparse files, or an oversized JSON file.
 
     labkit creates none of these. A symlink could expose the reader's own files, and reading the others may never end.
@@ -49,7 +49,7 @@ def check_folder(folder: Path) -> None:
                         folders.append(Path(entry.path))
                         continue
                     if entry.name in _LOADED_INTO_MEMORY or not entry.is_file(follow_symlinks=False):
-                        check_entry(Path(entry.path))
+                        check_directory_entry(Path(entry.path))
                     with contextlib.suppress(FileNotFoundError):
                         info = entry.stat(follow_symlinks=False)
                         length, stored = length + info.st_size, stored + info.st_blocks * 512
@@ -59,7 +59,7 @@ def check_folder(folder: Path) -> None:
         raise RunUnreadable(f"{folder} holds sparse files: {length:,} bytes, of which {stored:,} are on disk")
 
 
-def check_entry(path: Path) -> None:
+def check_directory_entry(path: Path) -> None:
     """Raise RunUnreadable if the path is a symlink, a pipe or a device, or is too large. A missing path passes."""
     try:
         info = path.lstat()
@@ -68,7 +68,7 @@ def check_entry(path: Path) -> None:
     if stat.S_IFMT(info.st_mode) not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFSOCK):
         what = "a link, which is not followed in a run" if stat.S_ISLNK(info.st_mode) else "a pipe or a device"
         raise RunUnreadable(
-            f"{path} is {what}", remedy=text_remedy("remove it, or put a copy of the file in its place")
+            f"{path} is {what}", remedy=make_text_remedy("remove it, or put a copy of the file in its place")
         )
     if info.st_size > _MAX_MIB * MIB:
         raise RunUnreadable(f"{path} is larger than {_MAX_MIB} MiB, the limit for such a file")

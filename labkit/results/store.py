@@ -21,13 +21,13 @@ import numpy as np
 
 from labkit._internal import deprecation, files, paths
 from labkit._internal.progress import log
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.units import count
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
 from labkit.results import digests, json_files, labels, layout, run_names, sanitize
 from labkit.results.analysis_methods import RUN_MIME as RUN_MIME
 from labkit.results.analysis_methods import AnalysisMixin
-from labkit.results.json_files import EventLog, P, RecordFile
+from labkit.results.json_files import EventLog, P, RunRecordWriter
 from labkit.results.layout import Table, View
 from labkit.results.parquet import PartWriter, Tables
 from labkit.results.schema import (
@@ -63,7 +63,7 @@ class Run(AnalysisMixin, deprecation.Members):
 
     def __init__(self, path: Path, record: RunRecord[Any]) -> None:
         self.path, self.record, self.tables = path, record, Tables(path, record)
-        self._file, self._log = RecordFile(path / layout.RECORD, record), EventLog(path / layout.EVENTS, record)
+        self._file, self._log = RunRecordWriter(path / layout.RECORD, record), EventLog(path / layout.EVENTS, record)
         self._lock = threading.RLock()  # several threads may execute blocks of the same run
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -111,7 +111,7 @@ class Run(AnalysisMixin, deprecation.Members):
     @property
     def derived(self) -> Path:
         """The folder for files that can be regenerated, such as the report. It is created on first use."""
-        sanitize.check_entry(folder := self.path / layout.DERIVED)
+        sanitize.check_directory_entry(folder := self.path / layout.DERIVED)
         folder.mkdir(exist_ok=True)
         return folder
 
@@ -169,7 +169,7 @@ class Run(AnalysisMixin, deprecation.Members):
         with self._lock:
             if self.record.digests is not None:
                 self.record.digests = self.tables.collect_digests()
-                self.record.events = self._log.current_digest()
+                self.record.events = self._log.compute_current_digest()
 
     def _write_record(self) -> None:
         with self._lock:
@@ -178,11 +178,11 @@ class Run(AnalysisMixin, deprecation.Members):
     @contextlib.contextmanager
     def driven(self) -> Iterator[None]:
         """Lock the run for this process, until the with-block or the process ends. Raises RunError if it is locked."""
-        remedy = text_remedy("wait until it ends, or stop it")
+        remedy = make_text_remedy("wait until it ends, or stop it")
         busy = RunError(f"{self.id} is running in another process", remedy=remedy)
         with files.hold_lock(self.path / layout.LOCK_FILE, lambda _: busy):
             try:
-                json_files.repair_torn_line(self.path / layout.EVENTS)
+                json_files.remove_truncated_last_line(self.path / layout.EVENTS)
                 yield
             finally:
                 (self.path / layout.LOCK_FILE).unlink(missing_ok=True)
@@ -260,7 +260,7 @@ class Run(AnalysisMixin, deprecation.Members):
         Raises RunUnreadable if a recorded block has no `writes` data, and RunDamaged if a file is damaged.
         """
         finished = {recorded.block for recorded in self.blocks}
-        written = {file: layout.block_number(file) for file in layout.list_block_files(self.path)}
+        written = {file: layout.parse_block_number(file) for file in layout.list_block_files(self.path)}
         unfinished = [file for file, owner in written.items() if owner not in finished and block in (None, owner)]
         with self._lock:
             if self.record.digests is not None:
@@ -365,8 +365,8 @@ class RunStore:
         """
         if (path := self.find(name, experiment)) is not None:
             return read_run(path)
-        kind = run_names.implied_experiment(str(name), experiment)
-        raise run_names.not_found_error(str(name), self.root, kind, self.ids(kind))
+        kind = run_names.infer_experiment(str(name), experiment)
+        raise run_names.make_run_not_found_error(str(name), self.root, kind, self.ids(kind))
 
     def find(self, name: str | Path, experiment: str | None = None) -> Path | None:
         """Return the directory of the run that `open` would open; None if there is none.
@@ -378,7 +378,7 @@ class RunStore:
 
 def read_run(path: Path) -> Run:
     """Open the run in a directory. Raises RunUnreadable for a damaged or too new run.json, or a symlink in the run."""
-    sanitize.check_folder(path)
+    sanitize.check_run_folder(path)
     return Run(path, json_files.read_record(path / layout.RECORD))
 
 
@@ -392,8 +392,8 @@ def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
     for store in (own, samples):
         if (path := store.find(name, experiment)) is not None:
             return read_run(path)
-    kind = run_names.implied_experiment(str(name), experiment)
-    raise run_names.not_found_error(str(name), own.root, kind, own.ids(kind), samples.ids(kind))
+    kind = run_names.infer_experiment(str(name), experiment)
+    raise run_names.make_run_not_found_error(str(name), own.root, kind, own.ids(kind), samples.ids(kind))
 
 
 def runs() -> list[Path]:
@@ -420,7 +420,7 @@ def read_script(run: Run, name: str) -> str:
         raise RunError(f"{run.id} does not prove the text of {name}: no checksum was stored", remedy=remedy)
     file = layout.log_path(run.path, name)
     if digests.hash_file(file) != run.record.scripts[name]:
-        raise digests.damage_error(file, digests.MISMATCH)
+        raise digests.make_damage_error(file, digests.MISMATCH)
     return file.read_text(encoding="utf-8")
 
 

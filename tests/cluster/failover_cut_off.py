@@ -17,11 +17,11 @@ from labkit.cli import main
 from labkit.clusters import promotion, sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.ha.failover import FailoverSteps, candidates, faults, rejoining, survivors
+from labkit.ha.failover import FailoverSteps, candidates, faults, rejoining, surviving_replicas
 
 PLACES: dict[str, tuple[Any, str, bool]] = {
     # place: (owner of the patched function, its name, whether the original runs before the signal)
-    "survey": (survivors, "survey_node", True),
+    "survey": (surviving_replicas, "survey_node", True),
     "survey, one receiver stopped": (faults, "stop_receiving", True),
     "decide": (candidates, "decide", False),
     "preflight": (promotion, "_standby_signal_problems", True),

@@ -18,12 +18,12 @@ from load_conditions import running_load
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.ha.managers.external import TABLE, scratch_table
+from labkit.ha.managers.external_cluster import TABLE, create_scratch_table
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.generator.sessions.background import background_sessions
+from labkit.loadgen.generator.sessions.background import run_background_sessions
 from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.append_rows import AppendRows
@@ -147,7 +147,7 @@ def test_sessions_leave_no_blocked_commit_and_record_a_cancelled_wait_as_unknown
     registers.create_table(cluster, 4)
     with ThreadPoolExecutor(1) as here, blocked_commits(primary), primary.session() as operator:
         generators = GeneratorPool(1, here)
-        with background_sessions(cluster, run, generators, "primary-only", asked, 0, []) as load:
+        with run_background_sessions(cluster, run, generators, "primary-only", asked, 0, []) as load:
             first, *_ = wait_until(lambda: waiting(primary), 20, "a commit to wait")
             operator.execute("SELECT pg_cancel_backend(%s)", [first])
             done = f"SELECT sum(version) FROM {registers.TABLE}"
@@ -162,7 +162,7 @@ def test_sessions_leave_no_blocked_commit_and_record_a_cancelled_wait_as_unknown
 def test_scratch_table_is_dropped_despite_locks_of_a_killed_generator(cluster: Cluster) -> None:
     primary = cluster.primary()
     with contextlib.ExitStack() as afterwards, primary.session() as connection:
-        with scratch_table(cluster):
+        with create_scratch_table(cluster):
             afterwards.enter_context(blocked_commits(primary))
             with contextlib.closing(psycopg.connect(primary.conninfo())) as killed:
                 killed.pgconn.send_query(f"INSERT INTO {TABLE} VALUES (1, '')".encode())

@@ -9,14 +9,14 @@ import psutil
 import pytest
 
 from labkit.clusters.system import account, background_agents
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 
 
-def start_agent(folder: Path) -> tuple[Agent, psutil.Process, psutil.Process]:
+def start_agent(folder: Path) -> tuple[BackgroundAgent, psutil.Process, psutil.Process]:
     """Start an agent that has a child process, as pg_autoctl and Patroni do."""
-    agent = Agent("agent", folder)
-    agent.start(["sh", "-c", "sleep 600 & wait"], account.current_account())
+    agent = BackgroundAgent("agent", folder)
+    agent.start(["sh", "-c", "sleep 600 & wait"], account.get_current_account())
     process = agent.process()
     assert process is not None
     child = wait_until(process.children, 30, "its child")
@@ -33,7 +33,7 @@ def test_kill_all_kills_the_orphaned_child_of_a_killed_agent(tmp_path: Path) -> 
     process.kill()
     wait_until(lambda: not agent.running(), 30, "its end")
     assert alive(child)
-    background_agents.kill_all(tmp_path)
+    background_agents.kill_all_agents(tmp_path)
     assert not alive(child)
 
 
@@ -44,7 +44,7 @@ def test_kill_all_finds_an_agent_whose_pid_was_not_recorded(tmp_path: Path) -> N
         json.dumps({key: record[key] for key in record.keys() - {"pid", "created"}}), encoding="utf-8"
     )
     assert not agent.running()
-    background_agents.kill_all(tmp_path)
+    background_agents.kill_all_agents(tmp_path)
     assert not alive(process)
     assert not alive(child)
 
@@ -54,5 +54,5 @@ def test_agent_is_still_recognized_after_a_clock_adjustment(tmp_path: Path, monk
     boot_time = psutil.boot_time()
     monkeypatch.setattr("psutil._psplatform.boot_time", lambda: boot_time + 1)
     assert agent.running()
-    background_agents.kill_all(tmp_path)
+    background_agents.kill_all_agents(tmp_path)
     assert not alive(child)

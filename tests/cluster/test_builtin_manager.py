@@ -10,7 +10,7 @@ import pytest
 from fix_cluster import taken_port, write_wal
 from fix_managers import ManagedContract, folder_of, new_primary, rows, to_take_over
 
-from labkit.clusters.node import role_or_none
+from labkit.clusters.node import query_role_or_none
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.relays import control
 from labkit.clusters.system import background_agents
@@ -21,7 +21,7 @@ from labkit.ha.failover.faults import stop_receiving
 from labkit.ha.managers import find_managed_cluster, get_manager
 from labkit.ha.managers.builtin.cluster import BuiltinCluster
 from labkit.ha.managers.builtin.watcher import STATUS_FILE
-from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
 
 NAME = "healing"
@@ -74,7 +74,7 @@ def test_lost_primary_is_replaced_and_rejoins_as_a_replica(cluster: ManagedClust
         assert connection.execute("SELECT count(*) FROM healed").fetchone() == (50,)
     cluster.heal(fault, old)
     cluster.wait_healthy(HEALTHY_S)
-    assert role_or_none(old) == "replica"
+    assert query_role_or_none(old) == "replica"
     assert cluster.leader() == new
     assert [(entry.phase, entry.node) for entry in cluster.read_failover_log(began_s)] == [
         ("detected", old.name),
@@ -145,13 +145,13 @@ def test_partitioned_primary_is_fenced_before_another_is_promoted(cluster: Manag
         assert connection.execute("SELECT 1").fetchone() == (1,)
     try:
         new_primary(cluster, old.name)
-        assert role_or_none(old) != "primary"
+        assert query_role_or_none(old) != "primary"
         wait_for_checks(cluster, 3)  # the watcher leaves alone a node that it cannot reach
-        assert role_or_none(old) is None
+        assert query_role_or_none(old) is None
     finally:
         cluster.heal(fault, old)
     cluster.wait_healthy(HEALTHY_S)
-    assert role_or_none(old) == "replica"
+    assert query_role_or_none(old) == "replica"
 
 
 def test_partitioned_replica_triggers_no_failover(cluster: ManagedCluster) -> None:
@@ -208,7 +208,7 @@ def test_agent_faults_pause_or_kill_the_agent_but_not_its_server(
     with pytest.raises(BadInput, match="one watcher"):
         cluster.inject(ManagedFault.parse("agent-killed"), node)
     assert isinstance(node.control, EmbeddedServer)
-    agent = background_agents.Agent("agent", node.control.state.folder)
+    agent = background_agents.BackgroundAgent("agent", node.control.state.folder)
     agent.start(["sleep", "600"], node.control.account)
     monkeypatch.setattr(cluster, "manager", "patroni")
     monkeypatch.setattr(cluster, "agents", {node.name: agent})
@@ -224,7 +224,7 @@ def test_agent_faults_pause_or_kill_the_agent_but_not_its_server(
         wait_until(lambda state=state: status() == state, 20, f"the agent to be {state}")  # type: ignore[misc]
         cluster.heal(fault, node)
         wait_until(lambda: status() == "sleeping", 20, "the agent to go on")
-    assert role_or_none(node) == "primary", "the server kept running"
+    assert query_role_or_none(node) == "primary", "the server kept running"
     agent.kill()
 
 

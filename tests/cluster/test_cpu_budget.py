@@ -11,8 +11,8 @@ from fix_programs import needs
 from labkit.clusters.providers import get_provider
 from labkit.errors import BadInput
 from labkit.experiments.cpu_budget import figures, findings
-from labkit.experiments.cpu_budget.drive import cpu_budget
 from labkit.experiments.cpu_budget.parameters import CpuBudget
+from labkit.experiments.cpu_budget.runner import cpu_budget
 
 
 @needs("docker")

@@ -21,7 +21,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.system import procfs
 from labkit.experiments import bottleneck_interventions
 from labkit.experiments.bottleneck_interventions import MIN_ROUNDS, ROUNDS
-from labkit.results.checkers.host_cpu import average_usage
+from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import LoadBlock
 from labkit.results.schema import blocks as schema
 from labkit.results.store import Run
@@ -69,7 +69,7 @@ def check_cpu_adds_up(run: Run) -> None:
     assert len(accounts) == len(blocks)
     short = [each for each, block in zip(accounts, blocks, strict=True) if block.intervention]
     measured = [each for each, block in zip(accounts, blocks, strict=True) if not block.intervention]
-    for used in [*(account for account, _ in measured), *([average_usage(short)] if short else [])]:
+    for used in [*(account for account, _ in measured), *([compute_average_usage(short)] if short else [])]:
         assert used.servers is not None
         assert used.servers.keys() == {"pg1", "pg2", "pg3"}
         parts = [*used.servers.values(), used.generator, used.lab, used.kernel, used.others, used.idle, used.stolen]

@@ -85,7 +85,7 @@ def test_up_recovers_from_a_killed_up(labkit: Labkit, make_cluster: MakeCluster,
         member.pid
         for node in made.nodes
         if (postmaster := processes.find_postmaster(control(made, node.name).state.data))
-        for member in processes.process_tree(postmaster)
+        for member in processes.list_process_tree(postmaster)
     }
     assert {process.pid for process in programs() if process.is_running()} <= members
 
@@ -168,7 +168,7 @@ def test_kill_ends_the_process_tree_and_the_server_recovers_on_restart(make_clus
     idle = [node.connect() for _ in range(5)]
     postmaster = processes.find_postmaster(server.state.data)
     assert postmaster is not None
-    members = processes.process_tree(postmaster)
+    members = processes.list_process_tree(postmaster)
     assert len(members) > 8
     server.kill()
     assert [member.pid for member in members if psutil.pid_exists(member.pid) and not zombie(member)] == []
@@ -244,7 +244,7 @@ def test_up_revives_paused_and_killed_servers_and_down_stops_paused_ones(
     assert postmaster is not None
     standing = (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE)  # the paused postmaster reaps no backend
     wait_until(
-        lambda: all(member.status() in standing for member in processes.process_tree(postmaster)),
+        lambda: all(member.status() in standing for member in processes.list_process_tree(postmaster)),
         20,
         "the whole tree to be stopped",
     )
@@ -269,7 +269,7 @@ def test_kill_signals_the_process_tree_simultaneously_on_linux(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = control(make_cluster(replicas=0), "pg1")
-    members = processes.process_tree(psutil.Process(server.pid()))
+    members = processes.list_process_tree(psutil.Process(server.pid()))
     monkeypatch.setattr(processes, "_signal_sequentially", lambda *_: None)
     server.kill()
     assert all(zombie(member) for member in members)

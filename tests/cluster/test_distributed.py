@@ -13,10 +13,10 @@ import pytest
 from fix_load import DATA, with_connections
 from steady_generator import merge_despite_delay
 
-from labkit.experiments.read_scaling.drive import read_scaling
 from labkit.experiments.read_scaling.parameters import ReadScaling
+from labkit.experiments.read_scaling.runner import read_scaling
 from labkit.loadgen.generator.arrivals import ClosedLoop
-from labkit.loadgen.generator.clock_offsets import ClockOffset, host_id
+from labkit.loadgen.generator.clock_offsets import ClockOffset, read_host_id
 from labkit.loadgen.generator.generator_pool import _REMOTE_START_DELAY_NS, GeneratorPool, run_remote_shard
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.parquet import Tables
@@ -78,7 +78,7 @@ def test_remote_shard_timestamps_are_corrected_for_clock_offset(load: LoadSpec) 
     hour_ns = 3_600_000_000_000
     ahead = replace(load, epoch_ns=load.epoch_ns + hour_ns, start_ns=time.monotonic_ns() + hour_ns + 1_000_000_000)
     with ThreadPoolExecutor(1) as executor:
-        result, part = executor.submit(run_remote_shard, ahead, {host_id(): ClockOffset(-hour_ns, 1234)}).result(
+        result, part = executor.submit(run_remote_shard, ahead, {read_host_id(): ClockOffset(-hour_ns, 1234)}).result(
             timeout=30
         )
     load.part.parent.mkdir(parents=True)

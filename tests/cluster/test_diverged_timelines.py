@@ -62,7 +62,7 @@ def recycle_wal(node: Node) -> None:
 def test_node_on_a_diverged_timeline_is_not_promoted_despite_more_wal(own_cluster: Cluster, same_lsn: bool) -> None:
     _, pg2, pg3 = own_cluster.nodes
     fork_timeline_twice(own_cluster, same_lsn=same_lsn)
-    one, other = (offline_state.read_history(node).forks[2] for node in (pg2, pg3))
+    one, other = (offline_state.read_timeline_history(node).forks[2] for node in (pg2, pg3))
     assert (one.at == other.at, one.checksum == other.checksum) == (same_lsn, False)
     assert run_json("failover", "--old", "pg2")["lost"] is not None
     start(pg2)
@@ -121,7 +121,7 @@ def test_rebuilt_replica_is_no_longer_marked_diverged(make_cluster: MakeCluster)
     fork_timeline_twice(cluster)
     recycle_wal(cluster.node("pg3"))
     assert [run_json("rejoin", node)["discarded_commits"] for node in ("pg4", "pg2")] == [None, None]
-    assert divergence.refresh_diverged(cluster, cluster.node("pg3")) == set()
+    assert divergence.refresh_diverged_nodes(cluster, cluster.node("pg3")) == set()
 
 
 def test_loss_names_the_dead_one_of_two_manually_promoted_nodes(own_cluster: Cluster) -> None:

@@ -167,7 +167,7 @@ def test_run_does_not_claim_user_volumes_whose_containers_were_removed() -> None
         docker("rm", "--force", f"{name}-pg1")
         with (
             pytest.raises(ClusterError, match="data of yours"),
-            cluster_leases.disposable_clusters("docker", "run", name),
+            cluster_leases.lease_disposable_clusters("docker", "run", name),
         ):
             pass
         with cluster_leases.lease_cluster(

@@ -10,8 +10,8 @@ from labkit._internal import paths
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.system import procfs
 from labkit.errors import BadInput, ClusterError, LabkitError
-from labkit.experiments.durability_matrix import drive as failover
 from labkit.experiments.durability_matrix import findings as durability
+from labkit.experiments.durability_matrix import runner as failover
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.results.checkers import audit
 from labkit.results.store import RunStore

@@ -36,7 +36,7 @@ def test_rounds_stop_at_the_target_precision_and_report_a_widened_interval(
     assert cluster.nodes
     run = recorded(within_percent=100, time_limit_s=0)
     assert not completeness.find_problems(run)
-    rates = paired_changes.paired_values(frames.rounds(run), REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    rates = paired_changes.pair_values_by_round(frames.rounds(run), REPLICAS, PRIMARY_ONLY, "requests_per_s")
     before, after = (each.to_numpy() for each in rates)
     rounds = next(
         n for n in range(6, 21) if intervals.can_stop_early(before[:n], after[:n], 1.0)

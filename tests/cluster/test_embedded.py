@@ -98,7 +98,7 @@ def test_passwords_do_not_appear_in_state_logs_or_command_lines(cluster: Cluster
         seen.append(control.state.log.read_text(encoding="utf-8"))
         process = processes.find_postmaster(control.state.data)
         assert process is not None
-        for member in processes.process_tree(process):
+        for member in processes.list_process_tree(process):
             with contextlib.suppress(psutil.NoSuchProcess):  # a backend whose session has just ended
                 seen.append(" ".join(member.cmdline()))
         seen.append(repr(node))
@@ -153,7 +153,7 @@ def test_new_cluster_with_invalid_settings_is_removed(make_cluster: MakeCluster)
 
 
 def test_base_port_assigns_consecutive_ports(make_cluster: MakeCluster) -> None:
-    free = {*local_ports.find_free_ports(len(local_ports.port_range()) // 2, 0, [])}
+    free = {*local_ports.find_free_ports(len(local_ports.read_port_range()) // 2, 0, [])}
     base = next(port for port in sorted(free) if {port + 1, port + 2} <= free)
     assert [node.port for node in make_cluster(replicas=1, base_port=base).nodes] == [base, base + 1]
     assert [node.port for node in make_cluster(base_port=base).nodes] == [base, base + 1, base + 2]
@@ -211,7 +211,7 @@ def test_embedded_servers_admit_only_local_addresses(cluster: Cluster) -> None:
 def shared_memory(pid: int) -> list[Path]:
     """The files of a server's shared memory, as its processes have them mapped."""
     mapped: list[str] = []
-    for each in processes.process_tree(psutil.Process(pid)):
+    for each in processes.list_process_tree(psutil.Process(pid)):
         with contextlib.suppress(psutil.NoSuchProcess):  # of a connection that was just closed
             mapped += [found.path for found in each.memory_maps()]
     return [Path(path) for path in mapped if path.startswith("/dev/shm/PostgreSQL.")]

@@ -21,7 +21,7 @@ from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.course.exercises.on_servers import EXERCISES
-from labkit.course.exercises.on_servers.exercise import record_exercise, unsolved_exercise
+from labkit.course.exercises.on_servers.exercise import read_unsolved_exercise, record_exercise
 from labkit.errors import BadInput
 
 NAME = "classroom"
@@ -84,7 +84,7 @@ def test_bring_a_replica_back_requires_a_permanent_replication_slot(servers: Clu
     EXERCISES["bring-a-replica-back"].begin(servers)
     primary = servers.primary()
     with primary.session() as connection:
-        (left,) = sql.physical_slots(connection)
+        (left,) = sql.list_physical_slots(connection)
     (lost,) = [node for node in servers.replicas() if node.name != left]
     assert run_checks("bring-a-replica-back") == [False, False]
     alter_system(lost, primary_slot_name="''", wal_receiver_create_temp_slot="on")
@@ -235,9 +235,9 @@ def test_promote_by_hand_requires_one_primary_with_all_rows_and_a_follower(serve
     either = {"host": "127.0.0.1,127.0.0.1", "port": f"{lost.port},{best.port}", "target_session_attrs": "read-write"}
     behind.configure({"primary_conninfo": make_conninfo("", **source | either), "primary_slot_name": None})
     psql(best, "INSERT INTO exercise VALUES (1000, 'does it take writes?')")
-    assert unsolved_exercise(servers)
+    assert read_unsolved_exercise(servers)
     assert run_checks("promote-by-hand") == [True, True, True, True]
-    assert not unsolved_exercise(servers)
+    assert not read_unsolved_exercise(servers)
     psql(best, "DELETE FROM exercise WHERE id = 399")  # as if the other one had been promoted
     assert run_checks("promote-by-hand") == [True, True, False, True]
     psql(behind, "SELECT pg_promote()")

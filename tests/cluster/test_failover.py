@@ -172,7 +172,7 @@ def check_failover_under_load(
     other_keys, _ = others[0].read()
     assert set(other_keys.tolist()) <= set(keys.tolist())
 
-    own = unreplicated_rows.read_old_primary(old, deadline_s=30)
+    own = unreplicated_rows.read_old_primary_rows(old, deadline_s=30)
     unreplicated = unreplicated_rows.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
     assert (unreplicated.commit_lsns > 0).all(), "every row that only the dead primary has is in a commit of its WAL"
     how = rejoining.rejoin(cluster, old, new, Replication("ANY", 1, "on"), deadline_s=60)
@@ -218,7 +218,7 @@ def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
     assert found.verdict == "false"
     assert len(found.lost) > 0
     assert len(found.lost) % 3 == 0, "a transaction is lost as a whole"
-    own = unreplicated_rows.read_old_primary(old, deadline_s=30)
+    own = unreplicated_rows.read_old_primary_rows(old, deadline_s=30)
     unreplicated = unreplicated_rows.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
     assert set(found.lost.tolist()) <= set(unreplicated.keys.tolist())
     assert (unreplicated.commit_lsns > failover.decision.chosen.has).all()  # type: ignore[union-attr]

@@ -82,7 +82,7 @@ def primaries(cluster: Cluster) -> list[str]:
 
 def is_free(cluster: Cluster) -> bool:
     """Return True if the failover lock can be taken, and raise otherwise."""
-    with journal.failover_lock(cluster):
+    with journal.hold_failover_lock(cluster):
         return True
 
 
@@ -189,7 +189,7 @@ def test_purge_after_a_killed_failover_leaves_no_process_file_or_journal(
     assert "removed" in done.output
     assert not (paths.clusters() / "own").exists()
     assert processes.find_in_folder(paths.clusters() / "own") == []
-    assert journal.read_failover(own_cluster) is None
+    assert journal.read_failover_progress(own_cluster) is None
     assert is_free(own_cluster)
     EmbeddedProvider().up(ClusterSpec("own", replicas=0))
     assert problem() == "None"

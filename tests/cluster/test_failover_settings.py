@@ -11,7 +11,7 @@ from fix_cluster import MakeCluster, commits, insert, lose_disk, restart, rows
 from labkit._internal.replication import Level, Replication
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, detached_reason
+from labkit.clusters.node import Node, explain_why_detached
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
@@ -50,10 +50,10 @@ def test_stopped_replica_is_detached_unless_a_config_file_sets_primary_conninfo(
     pg1, pg2 = cluster.nodes
     pg2.configure({"primary_conninfo": None})
     pg2.control.stop("fast")
-    assert detached_reason(pg2, []) is not None
+    assert explain_why_detached(pg2, []) is not None
     assert isinstance(pg2.control, EmbeddedServer)
     pg2.control.put("../experiment.conf", f"primary_conninfo = 'host={pg1.host} port={pg1.port}'\n")
-    assert detached_reason(pg2, []) is None
+    assert explain_why_detached(pg2, []) is None
 
 
 def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(make_cluster: MakeCluster) -> None:

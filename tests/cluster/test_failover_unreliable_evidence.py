@@ -53,7 +53,7 @@ def test_async_failover_is_refused_when_a_lost_disk_leaves_the_lag_unknown(
     refused = on_own("failover")
     assert refused.exit_code == 2
     assert re.search("pg2 .*not known", refused.stderr)
-    assert journal.read_failover(own_cluster) is None
+    assert journal.read_failover_progress(own_cluster) is None
     done = on_own("failover", "--accept-data-loss")
     assert done.exit_code == 0, done.output
     assert "pg1 cannot be fenced" in done.output
@@ -112,7 +112,7 @@ def test_hanging_replica_does_not_block_configuration_failover_or_rejoin(make_cl
         assert back.exit_code == 0, back.output
     with new.session() as connection:
         assert str(sync_replication.read_setting(connection)) == "ANY 2"
-        assert {row["application_name"] for row in sql.stat_replication(connection)} == {"pg1", pg3.name, "pg4"}
+        assert {row["application_name"] for row in sql.read_pg_stat_replication(connection)} == {"pg1", pg3.name, "pg4"}
 
 
 def test_status_advises_a_rejoin_that_resolves_split_brain(own_cluster: Cluster) -> None:
@@ -135,11 +135,11 @@ def test_failover_steps_refuse_to_fail_over_from_a_responsive_node(cluster: Clus
         ):
             steps.run()
     assert {node.name: node.control.describe()["pid"] for node in cluster.nodes} == pids
-    assert journal.read_failover(cluster) is None
+    assert journal.read_failover_progress(cluster) is None
 
 
 def test_a_second_rejoin_is_refused_while_one_runs(cluster: Cluster) -> None:
-    with journal.failover_lock(cluster):
+    with journal.hold_failover_lock(cluster):
         done = invoke("rejoin", "pg2", "--name", cluster.name)
     assert done.exit_code == 2
     assert "in progress" in done.stderr

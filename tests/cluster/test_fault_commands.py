@@ -28,7 +28,7 @@ from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import rejoining
 from labkit.ha.failover.liveness import is_responding
 from labkit.ha.failover.steps import FailoverSteps
-from labkit.ha.managers.external import TABLE
+from labkit.ha.managers.external_cluster import TABLE
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import ClientSpec

@@ -28,7 +28,7 @@ from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool, LoadInterrupted
 from labkit.loadgen.generator.spec import LoadSpec, Target, merge_shard_results
-from labkit.loadgen.routing import nodes_for_arm
+from labkit.loadgen.routing import select_nodes_for_arm
 from labkit.loadgen.routing.arms import REPLICAS
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
@@ -84,7 +84,7 @@ def test_timestamps_are_consistent_and_users_queue_for_connections(load: LoadSpe
 
 
 def test_requests_are_spread_evenly_over_replicas(load: LoadSpec, seeded: Cluster) -> None:
-    replicas = nodes_for_arm(REPLICAS, seeded)
+    replicas = select_nodes_for_arm(REPLICAS, seeded)
     _, ops = drive_until(replace(load, targets=targets(replicas)), 200)
     share = ops["node"].value_counts(normalize=True)
     assert set(share.index) == {node.name for node in replicas}
@@ -250,7 +250,7 @@ def test_pure_python_libpq_wrapper_triggers_a_warning(monkeypatch: pytest.Monkey
 def test_thousand_users_survive_a_node_that_is_killed_paused_and_restarted(cluster: Cluster, load: LoadSpec) -> None:
     """On two replicas: no hang, no record lost, no socket left open."""
     slow = Ask("SELECT pg_sleep(0.01 + 0 * $1::int4)")  # by itself the load would take all of the machine
-    other, victim = replicas = nodes_for_arm(REPLICAS, cluster)
+    other, victim = replicas = select_nodes_for_arm(REPLICAS, cluster)
     assert isinstance(victim.control, Killable)
     spec = replace(load, workload=slow, targets=targets(replicas, 16), arrivals=ClosedLoop(1000), timeout_s=30)
     before = psutil.Process().num_fds()

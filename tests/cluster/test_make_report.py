@@ -89,7 +89,7 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
     assert shared.low < shared.change < shared.high
     assert shared.interleaved or "too long" in run.record.interleaved[0].skipped, "on a very busy machine"
     assert "reads" not in done.stderr
-    if cpu_quota.why_unavailable(run.record.provider, 2, 0.25):
+    if cpu_quota.explain_quota_unavailable(run.record.provider, 2, 0.25):
         assert "left out" in run.answer.heading
     else:
         assert (len(rows), len(rows[-1].rounds)) == (count_workloads(run) + 1, 10)

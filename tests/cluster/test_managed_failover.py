@@ -13,7 +13,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.waiting import wait_until
 from labkit.experiments.managed_failover import findings, tables
-from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.repmgr.manager import RepmgrManager
 from labkit.ha.managers.role_monitor import RoleMonitor

@@ -18,7 +18,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.experiments.managed_failover import findings
-from labkit.ha.managers.external import TABLE
+from labkit.ha.managers.external_cluster import TABLE
 from labkit.results.schema import ManagedBlock, trial_events
 from labkit.results.store import Run, RunStore
 

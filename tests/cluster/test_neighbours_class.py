@@ -46,7 +46,9 @@ def test_run_that_exceeds_cgroup_limits_is_refused(member_of, files, tmp_path, m
     monkeypatch.setattr(resource_limits, "PROC_SELF_CGROUP", tmp_path / "member_of")
     monkeypatch.setattr(psutil, "cpu_count", lambda: 8)
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
-    assert resource_limits.current_limits() == resource_limits.ResourceLimits(cores=1.5, memory_bytes=2**30, tasks=100)
+    assert resource_limits.read_current_limits() == resource_limits.ResourceLimits(
+        cores=1.5, memory_bytes=2**30, tasks=100
+    )
 
     done = invoke("run", "read-scaling", "-p", "processes=32", "-p", "connections=64")
     assert done.exit_code == 2

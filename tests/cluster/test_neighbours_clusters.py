@@ -63,7 +63,7 @@ def test_killed_server_restarts_on_a_new_port_and_leaves_no_shared_memory(studen
     def kill() -> set[str]:
         pid = int(next(student.data.rglob("postmaster.pid")).read_text().split()[0])
         mapped = Path(f"/proc/{pid}/maps").read_text(encoding="utf-8")
-        processes.signal_all(members := processes.process_tree(psutil.Process(pid)), signal.SIGKILL)
+        processes.signal_all(members := processes.list_process_tree(psutil.Process(pid)), signal.SIGKILL)
         processes.wait_for_exit(members, 30, "the server")
         return set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
 
@@ -90,7 +90,7 @@ def test_purge_removes_the_shared_memory_of_a_killed_server(make_cluster: MakeCl
     with contextlib.closing(primary.connect()) as connection:
         connection.execute("ANALYZE")  # statistics outgrow their first memory
         mapped = Path(f"/proc/{connection.info.backend_pid}/maps").read_text(encoding="utf-8")
-        members = processes.process_tree(psutil.Process(pid))
+        members = processes.list_process_tree(psutil.Process(pid))
         processes.signal_all(members, signal.SIGKILL)
     files = set(re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped))
     assert len(files) >= 2

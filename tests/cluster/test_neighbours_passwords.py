@@ -63,7 +63,7 @@ def test_listener_on_the_port_of_a_dead_server_receives_no_password(
     )
     replica.configure({"primary_conninfo": f"{conninfo} sslmode=disable gssencmode=disable"})
     wait_until(lambda: conninfo in replica.settings(["primary_conninfo"])["primary_conninfo"], 30, "the setting")
-    checks.start_all(cluster, 30)
+    checks.start_all_nodes(cluster, 30)
     cluster.wait_streaming(30)
     faults.inject(dead, "kill")
     passwords = [str(conninfo_to_dict(dead.conninfo(user))["password"]) for user in USERS]

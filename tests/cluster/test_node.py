@@ -9,7 +9,7 @@ import psycopg
 import pytest
 from fix_cluster import MakeCluster, paused
 
-from labkit._internal.lsn import lsn_text
+from labkit._internal.lsn import format_lsn
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
@@ -55,7 +55,7 @@ def test_lsn_reports_write_receive_and_replay_positions(cluster: Cluster) -> Non
         assert position.written is position.flushed is None
         assert (position.replayed or 0) >= before.written + 100_000
         assert (position.received or 0) >= (position.replayed or 0)
-        assert lsn_text(position.replayed or 0) in str(position)
+        assert format_lsn(position.replayed or 0) in str(position)
 
 
 def test_catching_up_includes_commits_that_are_not_yet_flushed(make_cluster: MakeCluster) -> None:

@@ -41,7 +41,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.connection_strings import connection_strings
 from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import background_agents, processes
 from labkit.clusters.waiting import wait_until
@@ -49,7 +49,7 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha import up_down
 from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
 from labkit.ha.managers import manager_record, takeover_undo
-from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.patroni import deployment, http
 from labkit.ha.managers.patroni.cluster import PatroniCluster
@@ -118,7 +118,7 @@ def test_takeover_keeps_rows_roles_and_settings(managed: PatroniCluster) -> None
         "synchronous_commit": "on",
         "max_connections": "300",
     }
-    assert "ready to accept connections" in server_of(managed.nodes[0]).log_tail(200)
+    assert "ready to accept connections" in get_embedded_server(managed.nodes[0]).log_tail(200)
 
 
 ALARM = """
@@ -144,13 +144,13 @@ def test_etcd_and_the_rest_api_reject_unauthenticated_changes(managed: PatroniCl
     anybody = ssl.create_default_context()
     anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
     for tls in (None, anybody):
-        with pytest.raises(http.NoResponse):
+        with pytest.raises(http.NoHttpResponse):
             http.request_json(known.ports["etcd1.client"], "/v3/maintenance/alarm", {"action": "GET"}, tls=tls)
-        with pytest.raises(http.NoResponse):
+        with pytest.raises(http.NoHttpResponse):
             http.request_json(known.ports["etcd1.peer"], "/members", tls=tls)
     with pytest.raises(http.HttpStatusError, match="401"):
         http.request_json(known.ports["pg1.rest"], "/config", {"ttl": 60}, method="PATCH")
-    assert server_of(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0
+    assert get_embedded_server(managed.nodes[0]).state.folder.stat().st_mode & 0o077 == 0
 
 
 def test_idle_connections_do_not_block_the_rest_api(cluster: PatroniCluster) -> None:
@@ -217,7 +217,7 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
     old, (behind, ahead) = managed.primary(), managed.replicas()
     receiver = next(
         process
-        for process in processes.process_tree(psutil.Process(server_of(behind).pid()))
+        for process in processes.list_process_tree(psutil.Process(get_embedded_server(behind).pid()))
         if "walreceiver" in " ".join(process.cmdline())
     )
     receiver.send_signal(signal.SIGSTOP)
@@ -288,8 +288,8 @@ def test_acknowledged_rows_survive_a_killed_node(managed: PatroniCluster) -> Non
 def test_up_recovers_after_all_processes_are_killed(managed: PatroniCluster) -> None:
     """Imitate a power loss that also kills labkit. Another cluster of the same name in etcd is refused."""
     before, leader = rows(managed), managed.leader()
-    servers = server_of(managed.nodes[0]).state.folder.parent
-    background_agents.kill_all(servers)
+    servers = get_embedded_server(managed.nodes[0]).state.folder.parent
+    background_agents.kill_all_agents(servers)
     processes.kill_in_folder(servers)
     with pytest.raises(ClusterError, match=r"Patroni.*labkit\.up"):
         managed.members()
@@ -379,7 +379,7 @@ def test_interrupted_takeover_restores_the_last_writable_server_as_primary(
             connection.execute("CREATE TABLE latest AS SELECT 1")
         for node in made.nodes:
             node.control.stop()
-            server_of(node).put("standby.signal", "")
+            get_embedded_server(node).put("standby.signal", "")
         raise KeyboardInterrupt
 
     monkeypatch.setattr(PatroniManager, "take_over", interrupted)
@@ -394,6 +394,6 @@ def test_interrupted_takeover_restores_the_last_writable_server_as_primary(
             connection.execute("INSERT INTO latest VALUES (2)")
         with again.replicas()[0].session() as connection:
             assert connection.execute("SELECT count(*) FROM latest").fetchone() == (2,)
-            assert sql.physical_slots(connection) == []
+            assert sql.list_physical_slots(connection) == []
     finally:
         embedded.down(name, purge=True)

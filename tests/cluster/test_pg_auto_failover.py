@@ -23,8 +23,8 @@ from labkit.clusters.system import binaries
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover.candidates import choose_candidate
-from labkit.ha.failover.survivors import survey_node
-from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.failover.surviving_replicas import survey_node
+from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET
 from labkit.ha.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
@@ -77,7 +77,7 @@ def test_failed_takeover_restores_the_unmanaged_cluster(plain: Cluster, monkeypa
     assert seen(again.primary()) == {"before"}
     assert [(lag.state, lag.sync_state) for lag in again.lag()] == [("streaming", "quorum")] * 2
     with again.primary().session() as connection:
-        assert sql.physical_slots(connection) == ["pg2", "pg3"]
+        assert sql.list_physical_slots(connection) == ["pg2", "pg3"]
 
 
 def test_takeover_keeps_rows_and_replicas(cluster: PgAutoFailoverCluster) -> None:

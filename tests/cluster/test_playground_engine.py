@@ -12,7 +12,7 @@ from fix_stage import audited, buttons, click, idle, make_whole, settled_price, 
 from labkit.analysis.animation import Frame, to_plain_text
 from labkit.course.playground import monitor, orders
 from labkit.course.playground.engine import PlaygroundEngine
-from labkit.course.playground.settings import QUESTS, Settings
+from labkit.course.playground.settings import QUESTS, PlaygroundSettings
 from labkit.ha.failover import readback
 from labkit.results import ledger
 
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 @pytest.fixture(scope="module")
 def stage() -> Iterator[PlaygroundEngine]:
     with folder_for_servers(in_memory()) as folder, data_in(folder):
-        with PlaygroundEngine(Settings.from_options(QUESTS)) as live:
+        with PlaygroundEngine(PlaygroundSettings.from_options(QUESTS)) as live:
             yield live
             live.act("kill", "pg2")  # shut down while an action is in progress
         assert not live.machines.links.folder.exists()

@@ -15,22 +15,22 @@ import pytest
 from fix_cluster import from_scratch
 from fix_programs import needs, postgres_19
 
-from labkit._internal.lsn import lsn_text, parse_lsn
+from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit.cli import doctor
 from labkit.clusters import sql, wal
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.system.server_files import make_folder
+from labkit.clusters.system.server_account_files import make_folder
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError
 from labkit.experiments.read_consistency import findings
-from labkit.experiments.read_consistency.drive import read_consistency
 from labkit.experiments.read_consistency.parameters import ReadConsistency
+from labkit.experiments.read_consistency.runner import read_consistency
 from labkit.ha import up_down
-from labkit.ha.failover import FailoverSteps, Policy, faults, readback, rejoining, survivors, unreplicated_rows
+from labkit.ha.failover import FailoverSteps, Policy, faults, readback, rejoining, surviving_replicas, unreplicated_rows
 from labkit.ha.managers.builtin.node_recovery import recover_node
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.sessions.node_connections import NodeConnections, NodeTracker
@@ -127,14 +127,14 @@ def test_wait_for_lsn_succeeds_when_a_commit_ends_at_a_page_boundary(nineteen: C
                 break
         else:
             pytest.fail("no commit ended at a page boundary")
-        wait = f"WAIT FOR LSN '{lsn_text(wal.last_record_end(token))}' WITH (TIMEOUT '10s')"
+        wait = f"WAIT FOR LSN '{format_lsn(wal.find_last_record_end(token))}' WITH (TIMEOUT '10s')"
         assert replica.execute(wait).fetchone() == ("success",)
-        assert wal.last_record_end(token) == token - wal.HEADER_BYTES
+        assert wal.find_last_record_end(token) == token - wal.HEADER_BYTES
         primary.execute("SELECT pg_switch_wal()")
         ((behind_switch,),) = primary.execute("SELECT pg_current_wal_insert_lsn()::text")
-        wait = f"WAIT FOR LSN '{lsn_text(wal.last_record_end(parse_lsn(behind_switch)))}' WITH (TIMEOUT '10s')"
+        wait = f"WAIT FOR LSN '{format_lsn(wal.find_last_record_end(parse_lsn(behind_switch)))}' WITH (TIMEOUT '10s')"
         assert replica.execute(wait).fetchone() == ("success",)
-        assert wal.last_record_end(2**24 + wal.LONG_HEADER_BYTES) == 2**24
+        assert wal.find_last_record_end(2**24 + wal.LONG_HEADER_BYTES) == 2**24
 
 
 def test_password_expiry_warning_is_not_mistaken_for_a_commit_warning(
@@ -183,7 +183,7 @@ def test_replica_rebuilt_during_writes_has_every_row(nineteen: Cluster) -> None:
 
 def test_base_backup_with_a_tablespace_is_refused_before_data_is_deleted(nineteen: Cluster) -> None:
     primary, (replica,) = nineteen.primary(), nineteen.replicas()
-    server = server_of(primary)
+    server = get_embedded_server(primary)
     make_folder(folder := server.state.folder / "space", server.account)
     with primary.session() as connection:
         connection.execute("SET synchronous_commit = local")
@@ -206,7 +206,7 @@ def test_base_backup_with_a_tablespace_is_refused_before_data_is_deleted(ninetee
 
 def test_a_restarted_replica_is_not_rebuilt_for_wal_that_it_has_yet_to_replay(nineteen: Cluster) -> None:
     primary, (replica,) = nineteen.primary(), nineteen.replicas()
-    replica.configure({survivors.APPLY_DELAY_SETTING: "1h"})
+    replica.configure({surviving_replicas.APPLY_DELAY_SETTING: "1h"})
     primary.configure({"wal_keep_size": "0"})
     try:
         with primary.session() as connection:
@@ -216,14 +216,14 @@ def test_a_restarted_replica_is_not_rebuilt_for_wal_that_it_has_yet_to_replay(ni
 
             def is_gone() -> bool:
                 connection.execute("SELECT pg_switch_wal(); CHECKPOINT")
-                return sql.oldest_wal_lsn(connection) > parse_lsn(held)
+                return sql.read_oldest_wal_lsn(connection) > parse_lsn(held)
 
             wait_until(is_gone, 30, "the primary to drop WAL that the replica has received", interval_s=0.2)
         replica.control.stop("fast")
         replica.start()
         assert recover_node(nineteen, replica, primary) == ""
     finally:
-        replica.configure({survivors.APPLY_DELAY_SETTING: None})
+        replica.configure({surviving_replicas.APPLY_DELAY_SETTING: None})
         primary.configure({"wal_keep_size": None})
     nineteen.wait_for_catchup(30)
 
@@ -250,7 +250,7 @@ def test_failover_keeps_replicated_rows_and_the_old_primary_rejoins(nineteen: Cl
     with closing(FailoverSteps(nineteen, policy=Policy(accept_data_loss=True))) as steps:
         assert steps.run().name == new.name
     assert unreplicated_rows.find(
-        old, unreplicated_rows.read_old_primary(old), readback.read_primary_rows(new)[0], has
+        old, unreplicated_rows.read_old_primary_rows(old), readback.read_primary_rows(new)[0], has
     ).keys.tolist() == [2]
     assert rejoining.rejoin(nineteen, old, new) == ("a copy" if lacks("pg_rewind") else "pg_rewind")
     nineteen.wait_for_catchup(30)

@@ -12,38 +12,38 @@ from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.course.exercises.on_servers import psql_console
 from labkit.course.exercises.ui import registry
-from labkit.course.exercises.ui.controller import CardController, Click
+from labkit.course.exercises.ui.controller import ButtonClick, ExerciseCardController
 from labkit.course.exercises.ui.workspaces import ClusterWorkspace
 
 
 @pytest.fixture
-def card(lab_data: Path) -> Iterator[CardController]:
+def card(lab_data: Path) -> Iterator[ExerciseCardController]:
     assert paths.data().is_relative_to(lab_data)
-    yield CardController(registry.get_exercise("promote-by-hand").lesson, None, lambda _: None)
+    yield ExerciseCardController(registry.get_exercise("promote-by-hand").lesson, None, lambda _: None)
     ClusterWorkspace.end()
 
 
 @pytest.mark.long
-def test_promote_by_hand_exercise_is_solved_within_the_card(card: CardController) -> None:
+def test_promote_by_hand_exercise_is_solved_within_the_card(card: ExerciseCardController) -> None:
     def typed(server: str, lines: str) -> str:
-        card.click(Click("sql", server, {"sql": lines}))
+        card.click(ButtonClick("sql", server, {"sql": lines}))
         return card.view().printed[0].text
 
     before = set(paths.clusters().glob("*tmp-of-*"))
-    card.click(Click("open", "promote-by-hand"))
-    card.click(Click("start"))
+    card.click(ButtonClick("open", "promote-by-hand"))
+    card.click(ButtonClick("start"))
     ports = {server.name: server.port for server in card.view().servers if server.is_running}
     assert "not running" in typed("pg1", "SELECT 1")
     behind, best = sorted(ports, key=lambda name: int(typed(name, "SELECT count(*) FROM exercise").split()[2]))
     typed(best, f"SELECT pg_promote();\nSELECT pg_create_physical_replication_slot('{behind}');")
-    card.click(Click("check"))
+    card.click(ButtonClick("check"))
     assert [remark.is_right for remark in card.view().remarks] == [True, True, True, False]
     conninfo = typed(behind, "SHOW primary_conninfo").splitlines()[2].strip()
     conninfo = re.sub(r"port=\d+", f"port={ports[best]}", re.sub(r"host=\S+", "host=127.0.0.1", conninfo))
     typed(behind, f"ALTER SYSTEM SET primary_conninfo = $${conninfo}$$;\nSELECT pg_reload_conf();")
-    card.click(Click("check"))
+    card.click(ButtonClick("check"))
     assert card.view().reward is not None, card.view()
-    card.click(Click("end"))
+    card.click(ButtonClick("end"))
     assert set(paths.clusters().glob("*tmp-of-*")) == before
 
 

@@ -9,8 +9,8 @@ import pytest
 from labkit.clusters.providers import get_provider
 from labkit.clusters.providers.interface import Provider
 from labkit.experiments.promotion_crash import findings as crash
-from labkit.experiments.promotion_crash.drive import promotion_crash
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
+from labkit.experiments.promotion_crash.runner import promotion_crash
 
 CRASHES = {
     "deleted": "No such file or directory",

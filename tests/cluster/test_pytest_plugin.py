@@ -160,8 +160,8 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         segment = int(user.stdout.readline())
         assert segment in shared_memory_segments()
         started = psutil.Process(user.pid).children()
-        with cluster_leases.reserve_temporary(
-            "embedded", cluster_leases.unique_name()
+        with cluster_leases.reserve_temporary_cluster(
+            "embedded", cluster_leases.make_temporary_cluster_name()
         ):  # a concurrent lease must not remove the cluster
             assert all(process.is_running() for process in started)
         if kill_guard:
@@ -170,8 +170,8 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         user.kill()
         user.wait()
         if kill_guard:
-            with cluster_leases.reserve_temporary(
-                "embedded", cluster_leases.unique_name()
+            with cluster_leases.reserve_temporary_cluster(
+                "embedded", cluster_leases.make_temporary_cluster_name()
             ):  # the next lease removes the orphaned cluster
                 pass
         wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")

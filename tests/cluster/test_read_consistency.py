@@ -23,14 +23,14 @@ from labkit.clusters.table_ownership import is_marked, mark_table
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, Declined
 from labkit.experiments import user_scripts
-from labkit.experiments.read_consistency import drive, fault_scenarios, findings
-from labkit.experiments.read_consistency.drive import read_consistency
-from labkit.experiments.read_consistency.guarantees import ruled_out_anomalies
+from labkit.experiments.read_consistency import fault_scenarios, findings, runner
+from labkit.experiments.read_consistency.guarantees import list_ruled_out_anomalies
 from labkit.experiments.read_consistency.parameters import ReadConsistency
+from labkit.experiments.read_consistency.runner import read_consistency
 from labkit.ha import up_down
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.generator.sessions.background import background_sessions
+from labkit.loadgen.generator.sessions.background import run_background_sessions
 from labkit.results.schema import ConsistencyBlock
 from labkit.results.store import Run
 
@@ -69,7 +69,7 @@ def sessions_that_progress(cluster: Cluster, run: Run, generators: GeneratorPool
 
     clock = SimpleNamespace(sleep=sleep, monotonic=time.monotonic)
     with (
-        background_sessions(cluster, run, generators, *rest) as load,
+        run_background_sessions(cluster, run, generators, *rest) as load,
         mock.patch.object(fault_scenarios, "time", clock),
     ):
         yield load
@@ -79,7 +79,7 @@ def sessions_that_progress(cluster: Cluster, run: Run, generators: GeneratorPool
 def steady_sessions(generators: GeneratorPool) -> Iterator[None]:
     """The runs of this file share a generator, and their blocks outlast a stall of the machine."""
     with mock.patch.multiple(
-        drive, GeneratorPool=lambda: contextlib.nullcontext(generators), background_sessions=sessions_that_progress
+        runner, GeneratorPool=lambda: contextlib.nullcontext(generators), run_background_sessions=sessions_that_progress
     ):
         yield
 
@@ -126,8 +126,8 @@ def test_report_percentiles_match_the_per_request_data(behind: Run) -> None:
 @pytest.mark.parametrize("policy", CONSISTENT_POLICIES)
 def test_policy_shows_no_anomaly_that_it_rules_out(behind: Run, policy: ReadPolicy) -> None:
     (block,) = (block for block in behind.blocks_of(ConsistencyBlock) if block.policy == policy)
-    assert "stale-own-write" in ruled_out_anomalies(block)
-    assert not seen(behind, policy) & ruled_out_anomalies(block)
+    assert "stale-own-write" in list_ruled_out_anomalies(block)
+    assert not seen(behind, policy) & list_ruled_out_anomalies(block)
     assert block.reads
     assert block.commits
     assert [(first.level, first.missed) for first in block.first_reads] == [(block.levels[0], 0)]
@@ -261,6 +261,6 @@ def test_register_table_owned_by_another_user_is_not_replaced(
         mark_table(connection, registers.TABLE, "registers of somebody else")
         try:
             with pytest.raises(BadInput, match="another user"):
-                registers.check_table(theirs)
+                registers.check_table_replaceable(theirs)
         finally:
             connection.execute(f"DROP TABLE {registers.TABLE}")

@@ -18,7 +18,7 @@ from labkit.loadgen import dataset
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
-from labkit.loadgen.routing.load_targets import WatchedNodes, replicas_via_libpq
+from labkit.loadgen.routing.load_targets import HealthCheckedNodes, route_to_replicas_via_libpq
 from labkit.loadgen.routing.replica_watcher import watch_replicas
 
 
@@ -26,7 +26,7 @@ def test_every_policy_and_libpq_spread_reads_over_all_replicas(load: LoadSpec, s
     replicas = seeded.replicas()
     short = replace(load, arrivals=ClosedLoop(20, think_s=0.01))
     routes = [ServingNodes(replicas, 8, policy) for policy in get_args(Policy)]
-    for number, route in enumerate([*routes, replicas_via_libpq(replicas, 20)]):
+    for number, route in enumerate([*routes, route_to_replicas_via_libpq(replicas, 20)]):
         spec = replace(short, targets=route.targets, part=load.part.with_name(f"{number}.parquet"))
         result, ops = drive_until(route.apply_routing(spec), 300)
         mine = ops[ops["start_ns"] >= result.from_ns]
@@ -40,7 +40,7 @@ def test_hung_or_lagging_replica_gets_no_reads_until_it_recovers(
     dataset.seed(own_cluster, DATA)
     own_cluster.wait_for_catchup(20)
     primary, replicas = own_cluster.primary(), own_cluster.replicas()
-    route = WatchedNodes(replicas, 8, route=tmp_path / "route")
+    route = HealthCheckedNodes(replicas, 8, route=tmp_path / "route")
     lagging, hanging = replicas
 
     spec = route.apply_routing(

@@ -61,7 +61,7 @@ def test_unreplicated_commits_of_the_old_primary_are_found_counted_and_kept(
     with new.session() as connection:
         forked_at = timeline_history.read_from_server(connection).forks[2].at
     found = unreplicated_rows.find(
-        old, unreplicated_rows.read_old_primary(old), readback.read_primary_rows(new)[0], forked_at
+        old, unreplicated_rows.read_old_primary_rows(old), readback.read_primary_rows(new)[0], forked_at
     )
     assert sorted(found.keys.tolist()) == [0, 1, 2]
     for utc in found.commit_utc:

@@ -118,7 +118,7 @@ def places(servers: dict[str, Echo]) -> tuple[dict[str, int], list[int], dict[st
 @pytest.fixture(scope="module")
 def running(folder: Path, servers: dict[str, Echo]) -> Iterator[Relays]:
     yield control.start_relays(folder, *places(servers))
-    background_agents.kill_all(folder)
+    background_agents.kill_all_agents(folder)
     assert not [agent for agent in background_agents.find_agents(folder) if agent.running()]
 
 
@@ -225,17 +225,17 @@ def test_blackhole_causes_a_tcp_timeout_and_loses_no_data_when_disabled() -> Non
         pairs = [(socket.create_connection(listener.getsockname()), listener.accept()[0]) for _ in range(2)]
     (impatient, to_impatient), (patient, to_patient) = pairs
     impatient.setsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_USER_TIMEOUT", 18), 300)
-    if not relay.is_supported():
+    if not relay.can_blackhole_sockets():
         pytest.skip("the system lets no filter be attached to a TCP socket here: it takes Linux and CAP_NET_ADMIN")
-    assert relay.enable(to_impatient)
-    assert relay.enable(to_patient)
+    assert relay.enable_blackhole(to_impatient)
+    assert relay.enable_blackhole(to_patient)
     for each in (impatient, patient):
         each.settimeout(SOON_S)
         each.sendall(b"sent")
     with pytest.raises(TimeoutError) as timed_out:
         impatient.recv(1)
     assert timed_out.value.errno == errno.ETIMEDOUT, "the system's timeout, not Python's"
-    relay.disable(to_patient)
+    relay.disable_blackhole(to_patient)
     to_patient.settimeout(SOON_S)
     assert to_patient.recv(10) == b"sent"
     for each in (impatient, to_impatient, patient, to_patient):

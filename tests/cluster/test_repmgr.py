@@ -20,15 +20,15 @@ from labkit.clusters.node import Node
 from labkit.clusters.system import binaries
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
-from labkit.ha.failover import survivors
+from labkit.ha.failover import surviving_replicas
 from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
 from labkit.ha.failover.faults import stop_receiving
-from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET
 from labkit.ha.managers.repmgr.cluster import RepmgrCluster
 from labkit.ha.managers.repmgr.manager import EXTENSION, RepmgrManager
-from labkit.ha.managers.repmgr.node_programs import DATABASE
+from labkit.ha.managers.repmgr.node_control import DATABASE
 
 pytestmark = needs("repmgr")
 NAME = "watched"
@@ -174,10 +174,10 @@ def set_priority(cluster: RepmgrCluster, node: Node, priority: int) -> None:
 def survey_replicas(cluster: RepmgrCluster, old: Node, priorities: dict[str, int]) -> list[SurveyedReplica]:
     """Survey the replicas as the built-in failover does."""
     replicas = [node for node in cluster.nodes if node is not old]
-    sessions: survivors.Sessions = {}
-    survivors.connect(replicas, sessions)
+    sessions: surviving_replicas.Sessions = {}
+    surviving_replicas.connect(replicas, sessions)
     try:
-        return [survivors.survey_node(node, sessions.get(node.name), priorities) for node in replicas]
+        return [surviving_replicas.survey_node(node, sessions.get(node.name), priorities) for node in replicas]
     finally:
         for session in sessions.values():
             session.close()

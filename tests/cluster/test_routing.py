@@ -20,12 +20,12 @@ from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
-from labkit.experiments.routing import drive, figures, findings, replica_conditions, route_setup, steady_state
 from labkit.experiments.routing import failure_trials as failures
-from labkit.experiments.routing.drive import routing
+from labkit.experiments.routing import figures, findings, replica_conditions, route_setup, runner, steady_state
 from labkit.experiments.routing.failure_stats import failure_summary
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_costs import cost_per_route
+from labkit.experiments.routing.runner import routing
 from labkit.loadgen.routing import replica_watcher
 
 SMALL = {"cluster": "routing", "users": 2000, "workloads": "get-user", "vus": 20, "connections": 8, "pool": 4}
@@ -70,7 +70,7 @@ def loads_outlast_failures(steady: SteadyGenerator, monkeypatch: pytest.MonkeyPa
 
         return happening
 
-    monkeypatch.setattr(drive, "run_trial", trial)
+    monkeypatch.setattr(runner, "run_trial", trial)
     monkeypatch.setattr(
         failures, "_FAULT_INJECTORS", {what: ending_the_hold(each) for what, each in failures._FAULT_INJECTORS.items()}
     )
@@ -121,9 +121,9 @@ def test_every_route_is_measured_in_steady_state_and_under_each_failure(steady: 
 @needs("patroni")
 def test_patroni_trials_are_skipped_if_their_cluster_name_is_taken(lab_data: Path, prepared: ClusterTemplate) -> None:
     assert paths.clusters().is_relative_to(lab_data)
-    assert drive.check_requirements(Routing.build({"cluster": "mine"})) == []
+    assert runner.check_patroni_requirements(Routing.build({"cluster": "mine"})) == []
     prepared.copy(paths.clusters(), "mine-patroni")
-    (left_out,) = drive.check_requirements(Routing.build({"cluster": "mine"}))
+    (left_out,) = runner.check_patroni_requirements(Routing.build({"cluster": "mine"}))
     assert "mine-patroni" in left_out.reason
     EmbeddedProvider().down("mine-patroni", purge=True)
 

@@ -17,7 +17,7 @@ from scipy import stats
 from labkit.clusters.cluster import Cluster
 from labkit.loadgen.workloads.script.evaluation import ExpressionCompiler
 from labkit.loadgen.workloads.script.expressions import ParseError, parse_expression
-from labkit.loadgen.workloads.script.values import ScriptError, encode_parameter, type_name
+from labkit.loadgen.workloads.script.values import ScriptError, encode_parameter, get_type_name
 
 KNOWN = {"scale": 3, "half": 0.5, "default_seed": 77, "nothing": "null", "word": "ye", "text": "-12"}
 Pgbench = Callable[..., str]
@@ -80,7 +80,7 @@ def _evaluate(text: str) -> str | None:
     except ScriptError:
         return None
     shown = encode_parameter(value)
-    return "null" if shown is None else f"{type_name(value).replace('integer', 'int')} {shown.decode()}"
+    return "null" if shown is None else f"{get_type_name(value).replace('integer', 'int')} {shown.decode()}"
 
 
 @settings(max_examples=3, **GENERATED)

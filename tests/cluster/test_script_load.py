@@ -291,7 +291,7 @@ def count_sleeping(node: Node) -> int:
 
 def test_stopping_a_load_ends_its_running_statements(accounts: Node, tmp_path: Path) -> None:
     spec = load(tmp_path, accounts, "SELECT pg_sleep(60);")
-    protected = replace(spec.workload, first=user_scripts.safety_statements(accounts, 60.0, writes=False))
+    protected = replace(spec.workload, first=user_scripts.build_safety_statements(accounts, 60.0, writes=False))
     stop = tmp_path / "stop"
     ended = in_background(replace(spec, workload=protected, duration_s=60, timeout_s=60, stop_file=stop))
 
@@ -345,7 +345,7 @@ SELECT 1 FROM towns WHERE name = :name AND name = {known};
                 there.execute("CREATE TABLE towns AS SELECT E'Z\\xfcrich' AS name")
             found = validation.validate_scripts([parse_script(script, "1.sql")], [node], {}, 5.0)
             spec = load(tmp_path, node, script)
-            first = user_scripts.safety_statements(node, 5.0, writes=False)
+            first = user_scripts.build_safety_statements(node, 5.0, writes=False)
             result, ops = drive(replace(spec, workload=replace(spec.workload, scripts=found.scripts, first=first)))
         finally:
             connection.execute("DROP DATABASE other WITH (FORCE)")

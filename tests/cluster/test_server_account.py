@@ -58,7 +58,7 @@ def test_servers_use_the_fallback_folder_when_the_data_folder_is_private(private
 
     # No permission was widened, and no other user can write or list what was made.
     assert stat.S_IMODE(private_checkout.stat().st_mode) == 0o700
-    assert stat.S_IMODE(account.fallback_folder().stat().st_mode) == 0o711
+    assert stat.S_IMODE(account.ensure_fallback_folder().stat().st_mode) == 0o711
     assert stat.S_IMODE(recorded.servers.stat().st_mode) == 0o711
 
     provider.down("lab")
@@ -84,7 +84,7 @@ def test_binaries_below_a_private_folder_are_copied_once(
 
     made = EmbeddedProvider().up(ClusterSpec("lab", 1))
     copy = Path(made.binaries)
-    assert copy.is_relative_to(account.fallback_folder())
+    assert copy.is_relative_to(account.ensure_fallback_folder())
     control = made.node("pg1").control
     assert isinstance(control, EmbeddedServer)
     pid = control.pid()
@@ -170,8 +170,8 @@ def test_world_writable_or_symlinked_fallback_folder_is_refused(
     folder.mkdir()
     folder.chmod(0o777)
     with pytest.raises(ClusterError, match=folder.name):
-        account.fallback_folder()
+        account.ensure_fallback_folder()
     folder.rmdir()
     folder.symlink_to(tmp_path)
     with pytest.raises(ClusterError, match=folder.name):
-        account.fallback_folder()
+        account.ensure_fallback_folder()

@@ -16,10 +16,10 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachedNode
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
-from labkit.experiments.capacity_checks import connection_limit
-from labkit.ha.managers.external import check_free_connections
+from labkit.experiments.capacity_checks import query_connection_limit
+from labkit.ha.managers.external_cluster import check_free_connections
 from labkit.loadgen.generator import server_limits
-from labkit.metrics.server_probe import ServerProbe
+from labkit.metrics.server_probe import ServerStatisticsProbe
 from labkit.results.store import Run
 
 Alter = Callable[[str], None]
@@ -54,11 +54,11 @@ def attached(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, 
 
 def test_lowest_connection_limit_is_detected_before_the_load(cluster: Cluster, alter: Alter) -> None:
     primary = cluster.primary()
-    assert server_limits.free_connections(primary)[1] == "max_connections"
+    assert server_limits.count_free_connections(primary)[1] == "max_connections"
     alter("ALTER DATABASE labkit CONNECTION LIMIT 40")
-    assert server_limits.free_connections(primary)[1].endswith("database labkit")
+    assert server_limits.count_free_connections(primary)[1].endswith("database labkit")
     alter("ALTER ROLE labkit_app CONNECTION LIMIT 9")
-    wait_until(lambda: connection_limit(primary, "attach") == 4, 20, "half of nine")
+    wait_until(lambda: query_connection_limit(primary, "attach") == 4, 20, "half of nine")
     with pytest.raises(BadInput, match=r"writers: 4 .*CONNECTION LIMIT.*role labkit_app"):
         check_free_connections(cluster, 4)
 
@@ -92,10 +92,10 @@ def test_blocks_without_any_response_are_reported_as_too_short(
 def test_sampler_reconnects_after_idle_session_timeout(cluster: Cluster, alter: Alter) -> None:
     alter("ALTER ROLE labkit_app SET idle_session_timeout = '3s'")
     primary = cluster.primary()
-    assert server_limits.timeout_warnings([primary], 30)[0].startswith("idle_session_timeout is 3 s on pg1")
+    assert server_limits.list_timeout_warnings([primary], 30)[0].startswith("idle_session_timeout is 3 s on pg1")
 
     async def samples() -> None:
-        probe = ServerProbe(AttachedNode("pg1", primary.conninfo("app")), [])
+        probe = ServerStatisticsProbe(AttachedNode("pg1", primary.conninfo("app")), [])
         assert await probe.read()
         with primary.session() as connection:
             there = "SELECT FROM pg_stat_activity WHERE application_name = 'labkit-sampler'"

@@ -13,7 +13,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.generator.sessions.background import background_sessions
+from labkit.loadgen.generator.sessions.background import run_background_sessions
 from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.results.store import Run, RunStore
 
@@ -33,7 +33,7 @@ def run_sessions(
     """Run sessions until 100 writes are committed, and return their operations in the order in which they began."""
     registers.create_table(cluster, WORKLOAD.registers + WORKLOAD.sessions)
     with (
-        background_sessions(
+        run_background_sessions(
             cluster, run, generators, policy, WORKLOAD, block, [node.name for node in cluster.nodes]
         ) as load,
         cluster.primary().session() as connection,

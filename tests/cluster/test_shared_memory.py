@@ -24,7 +24,7 @@ from fix_cluster import MakeCluster, server
 import labkit
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.system import account, external_commands, processes, procfs, shared_memory
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -91,7 +91,7 @@ def dynamic_memory_of(running: EmbeddedServer) -> set[Path]:
     if sys.platform != "linux":
         return set()
     mapped = ""
-    for process in processes.process_tree(psutil.Process(running.pid())):
+    for process in processes.list_process_tree(psutil.Process(running.pid())):
         with contextlib.suppress(OSError):  # a backend that has just exited
             mapped += Path(f"/proc/{process.pid}/maps").read_text()
     files = set(map(Path, re.findall(r"/dev/shm/PostgreSQL\.\d+", mapped)))
@@ -172,7 +172,7 @@ def test_killing_an_agent_that_is_a_server_frees_its_segment(make_cluster: MakeC
     assert isinstance(primary, EmbeddedServer)
     command = psutil.Process(primary.pid()).cmdline()
     primary.stop()
-    agent = Agent("monitor", primary.state.folder)
+    agent = BackgroundAgent("monitor", primary.state.folder)
     agent.start(command, primary.account)
     wait_until(primary.running, 30, "the server's pid file")
     node.wait_ready(30)
@@ -183,9 +183,9 @@ def test_killing_an_agent_that_is_a_server_frees_its_segment(make_cluster: MakeC
 
 def test_killing_an_agent_frees_its_private_segment(tmp_path: Path) -> None:
     """Pgpool-II creates such segments."""
-    agent = Agent("agent", tmp_path)
+    agent = BackgroundAgent("agent", tmp_path)
     program = "import ctypes, time; print(ctypes.CDLL(None).shmget(0, 4096, 0o600), flush=True); time.sleep(60)"
-    agent.start([sys.executable, "-c", program], account.current_account())
+    agent.start([sys.executable, "-c", program], account.get_current_account())
     segment = int(wait_until(agent.log_tail, 20, "the id of its segment"))
     assert exists(segment)
     agent.kill()

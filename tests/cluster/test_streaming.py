@@ -9,8 +9,8 @@ import pytest
 from labkit.clusters.providers.interface import Provider
 from labkit.clusters.system import procfs
 from labkit.experiments.streaming_replication import findings as replication
-from labkit.experiments.streaming_replication.drive import streaming_replication
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
+from labkit.experiments.streaming_replication.runner import streaming_replication
 from labkit.results.store import Run
 
 

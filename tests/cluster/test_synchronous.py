@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.sync_replication import logged_sync_standbys
+from labkit.clusters.sync_replication import read_logged_sync_standbys
 from labkit.errors import BadInput, WaitTimeout
 from labkit.ha.failover import faults
 
@@ -25,9 +25,9 @@ def replicated(cluster: Cluster) -> Iterator[Cluster]:
 
 def test_each_replication_mode_change_is_reflected_in_sync_state(replicated: Cluster) -> None:
     assert replicated.synchronous("FIRST", 1, "on", deadline_s=15) == {"pg2": "sync", "pg3": "potential"}
-    assert "pg2" in logged_sync_standbys(replicated.primary())
+    assert "pg2" in read_logged_sync_standbys(replicated.primary())
     assert replicated.synchronous("ANY", 1, "remote_apply", deadline_s=15) == {"pg2": "quorum", "pg3": "quorum"}
-    assert "pg3" in logged_sync_standbys(replicated.primary())
+    assert "pg3" in read_logged_sync_standbys(replicated.primary())
     assert replicated.node("pg2").settings(["synchronous_standby_names"]) == {
         "synchronous_standby_names": "ANY 1 (pg1, pg3)"
     }

@@ -253,7 +253,7 @@ def test_rejoin_ignores_partitioned_replicas_and_restores_the_quorum_on_timeout(
         with pytest.raises(WaitTimeout, match="were restored"):
             temporary.rejoin("pg3")
     wait_until(lambda: query(temporary.url, STANDBY_NAMES) == ["ANY 1 (pg1, pg3)"], 20, "the reload")
-    assert not journal.read_rejoin(temporary, "pg3").raising
+    assert not journal.read_rejoin_state(temporary, "pg3").raising
     temporary.rejoin("pg3")
     assert query(temporary.url, STANDBY_NAMES) == ["ANY 2 (pg1, pg3)"]
 
@@ -385,8 +385,8 @@ def test_reset_restores_the_snapshot_after_changes_faults_or_a_partial_failover(
         damage(temporary, left_open)
         temporary.reset()
         assert [query(url, each) for each in seen] == before
-    assert (temporary.roles(), journal.describe_unfinished(temporary)) == (HEALTHY_ROLES, None)
-    assert journal.read_rejoin(temporary, "pg1") == journal.RejoinState()
+    assert (temporary.roles(), journal.describe_unfinished_operation(temporary)) == (HEALTHY_ROLES, None)
+    assert journal.read_rejoin_state(temporary, "pg1") == journal.RejoinState()
     query(temporary.url, ORDER)
     temporary.wait_for_catchup(4)
     assert [query(node.url, ORDERS) for node in temporary.nodes] == [[1], [1], [1]]

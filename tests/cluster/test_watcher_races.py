@@ -17,7 +17,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.ha.failover import FailoverSteps, Refused, faults, rejoining
 from labkit.ha.failover.failure_detector import FailureDetector
-from labkit.ha.managers.builtin.watcher import Watcher
+from labkit.ha.managers.builtin.watcher import FailoverWatcher
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 TIMINGS = {"interval_ms": 20, "patience_ms": 1000}
@@ -28,13 +28,13 @@ def guaranteed_replicas(node: Node) -> int:
         return sync_replication.read_setting(connection).guaranteed_replicas
 
 
-def watch_until_failover(watcher: Watcher, primary: Node, between_polls: Callable[[], object]) -> Node:
+def watch_until_failover(watcher: FailoverWatcher, primary: Node, between_polls: Callable[[], object]) -> Node:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(watcher, "_look", lambda *_: between_polls())
         return watcher._watch(primary)
 
 
-def find_primary(watcher: Watcher) -> Node:
+def find_primary(watcher: FailoverWatcher) -> Node:
     """Take up to four turns of `Watcher.run`, which continues after an error: a turn may only start a server."""
     for _ in range(3):
         with contextlib.suppress(ClusterError):
@@ -45,7 +45,7 @@ def find_primary(watcher: Watcher) -> Node:
 def test_watcher_counts_a_node_that_rejoined_since_its_last_poll(own_cluster: Cluster, tmp_path: Path) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    watcher = Watcher(own_cluster, TIMINGS, tmp_path)
+    watcher = FailoverWatcher(own_cluster, TIMINGS, tmp_path)
     assert watch_until_failover(watcher, pg1, lambda: pg1.control.stop("fast")) is pg2
     insert(pg2)
 
@@ -64,7 +64,7 @@ def test_watcher_completes_an_interrupted_rejoin(make_cluster: MakeCluster, tmp_
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    first = Watcher(cluster, TIMINGS, tmp_path)
+    first = FailoverWatcher(cluster, TIMINGS, tmp_path)
     watch_until_failover(first, pg1, lambda: pg1.control.stop("fast"))
 
     def ended(*_: object) -> None:
@@ -74,7 +74,7 @@ def test_watcher_completes_an_interrupted_rejoin(make_cluster: MakeCluster, tmp_
         patch.setattr(rejoining, "restore_sync_replication", ended)
         first._bring_back(pg1, pg2)
     assert guaranteed_replicas(pg2) == 0
-    second = Watcher(cluster, TIMINGS, tmp_path)
+    second = FailoverWatcher(cluster, TIMINGS, tmp_path)
     with FailureDetector(pg2) as watch:
         second._look(watch, watch.streaming_replicas() or set())
     if second._returning is not None:
@@ -88,13 +88,13 @@ def test_the_watcher_starts_a_new_primary_that_died_in_the_failover(own_cluster:
     pg1.control.stop("fast")
     with contextlib.closing(FailoverSteps(own_cluster, pg1)) as steps, pytest.raises(ClusterError):
         steps.run(lambda new: faults.inject(new, "kill"))
-    assert commits(find_primary(Watcher(own_cluster, TIMINGS, tmp_path)))
+    assert commits(find_primary(FailoverWatcher(own_cluster, TIMINGS, tmp_path)))
 
 
 def test_watcher_replaces_a_diskless_primary_once_the_quorum_is_back(own_cluster: Cluster, tmp_path: Path) -> None:
     pg1, _, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    watcher = Watcher(own_cluster, TIMINGS, tmp_path)
+    watcher = FailoverWatcher(own_cluster, TIMINGS, tmp_path)
 
     def both_die() -> None:
         for node in (pg3, pg1):
@@ -125,6 +125,6 @@ def test_watcher_reports_commits_lost_between_decide_and_fence(
         fence(steps)
 
     monkeypatch.setattr(FailoverSteps, "fence", served_meanwhile)
-    watch_until_failover(Watcher(cluster, TIMINGS, tmp_path), pg1, lambda: faults.inject(pg1, "pause"))
+    watch_until_failover(FailoverWatcher(cluster, TIMINGS, tmp_path), pg1, lambda: faults.inject(pg1, "pause"))
     assert rows(pg2) == 1
     assert "20 commits" in capsys.readouterr().out

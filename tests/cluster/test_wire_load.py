@@ -24,7 +24,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen.generator import postgres, records, wire_protocol
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
-from labkit.loadgen.generator.client_pools import build_pools
+from labkit.loadgen.generator.client_pools import build_connection_pools
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.generator.transports import create_transport
 from labkit.loadgen.routing.balancers import balancer
@@ -179,7 +179,7 @@ def test_open_loop_scripts_rotate_over_only_the_warmed_up_connections(
     spec = a_spec(load, [Target("pg1", "", 32)], OpenLoop(rate), tmp_path, warmup_s=0.5)
     transport = create_transport(spec)
     with contextlib.closing(transport.poller()) as poller:
-        (pool,) = build_pools(spec, transport, poller)
+        (pool,) = build_connection_pools(spec, transport, poller)
     pool.idle.extend(pool.slots)
     asked = set()
     for _ in range(100):

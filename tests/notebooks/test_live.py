@@ -14,8 +14,8 @@ from jupyter_client.kernelspec import KernelSpec, KernelSpecManager
 from jupyter_client.manager import KernelManager
 
 from labkit.clusters.cluster import Cluster
-from labkit.loadgen.generator.live_stats import LiveReader, LiveWriter
-from labkit.loadgen.generator.records import FAIL, OK, Recorder
+from labkit.loadgen.generator.live_stats import LiveStatsReader, LiveStatsWriter
+from labkit.loadgen.generator.records import FAIL, OK, RequestRecorder
 from labkit.results.parquet import PartWriter
 
 RUN = """
@@ -85,13 +85,13 @@ def test_interactive_notebook_shows_one_live_figure_updated_in_place(cluster: Cl
 def test_live_percentiles_are_computed_over_all_shards(tmp_path: Path) -> None:
     for shard, (latency_ms, outcome) in enumerate([(1, OK), (100, OK), (5, FAIL)]):
         with PartWriter(tmp_path / f"{shard}.parquet", "ops") as writer:
-            recorder = Recorder(writer, 0, ["pg1"], keep_fresh=True)
-            writes = LiveWriter(tmp_path / f"{shard}.jsonl", recorder)
+            recorder = RequestRecorder(writer, 0, ["pg1"], keep_fresh=True)
+            writes = LiveStatsWriter(tmp_path / f"{shard}.jsonl", recorder)
             writes.tick(10**9)
             for _ in range(50):
                 recorder.add(0, 0, latency_ms * 1_000_000, 1, "", 0, outcome)
             writes.tick(2 * 10**9)
-    reader = LiveReader(tmp_path / f"{shard}.jsonl" for shard in range(4))  # one has written nothing
+    reader = LiveStatsReader(tmp_path / f"{shard}.jsonl" for shard in range(4))  # one has written nothing
     (second,) = reader.seconds().values()
     assert (second.ok, second.errors) == (100, 50)
     assert second.percentile_ms(0.5) == pytest.approx(1, rel=0.02)

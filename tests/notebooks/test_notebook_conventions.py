@@ -15,7 +15,7 @@ from labkit._internal import paths
 from labkit.analysis.report.template import read_cells
 from labkit.course import outline
 from labkit.course.runtime.lesson_spec import load_lesson
-from labkit.experiments.catalogue import EXPERIMENTS, default_parameters
+from labkit.experiments.catalogue import EXPERIMENTS, get_default_parameters
 from labkit.loadgen.generator.sessions import registers
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.loadgen.workloads.get_user import GetUser
@@ -87,7 +87,7 @@ def test_parameter_cell_matches_the_experiment_defaults(path: Path) -> None:
     } == lesson.cell_values()
     assert outline.parameter_defaults(path) == {
         "quick": None,
-        **default_parameters(lesson.experiment),
+        **get_default_parameters(lesson.experiment),
         **lesson.defaults,
     }
 

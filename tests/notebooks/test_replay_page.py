@@ -27,7 +27,7 @@ def export_report(run: Run, folder: Path, *shown: str) -> Path:
     cells = [{"cell_type": "code", "metadata": {}, "source": "", "outputs": outputs}]
     (notebook := folder / "notebook.ipynb").write_text(json.dumps({"cells": cells, "metadata": {}}), encoding="utf-8")
     return report.export_run(
-        notebook, folder / "report.html", run, catalogue.build_summary(run), catalogue.answer_chart(run)
+        notebook, folder / "report.html", run, catalogue.build_summary(run), catalogue.build_answer_chart(run)
     )
 
 

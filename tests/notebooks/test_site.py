@@ -381,7 +381,7 @@ def test_site_refuses_an_unrelated_output_folder_and_an_unknown_own_machine(tmp_
 @pytest.mark.parametrize("sample", list(RunStore(paths.sample_runs()).paths()), ids=lambda path: path.parent.name)
 def test_rerun_command_reproduces_the_parameters_of_a_run(sample: Path) -> None:
     run = read_run(sample)
-    words = re.findall(r"-p ('[^']+'|\S+)", catalogue.rerun_command(run))
+    words = re.findall(r"-p ('[^']+'|\S+)", catalogue.build_rerun_command(run))
     given = dict(word.strip("'").split("=", 1) for word in words)
     kind = EXPERIMENTS[run.experiment].parameters
     known = {name: value for name, value in run.parameters.items() if name in kind.model_fields and name != "run_id"}

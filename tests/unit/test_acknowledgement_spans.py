@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit.results.checkers.outages import acknowledgement_spans
+from labkit.results.checkers.outages import find_acknowledgement_spans
 from labkit.results.schema import AcknowledgementSpan
 
 SECOND = 1_000_000_000
@@ -24,7 +24,7 @@ def test_pause_splits_acknowledgement_spans_and_failed_writes_are_excluded() -> 
     written = ledger(
         ("pg1", 2.0, "ok"), ("pg1", 1.2, "ok"), ("pg2", 1.5, "ok"), ("pg1", 1.6, "fail"), ("pg1", 9.0, "ok")
     )
-    first, second, third = acknowledgement_spans(written, np.array([0, 4, 5, 8, 9]))
+    first, second, third = find_acknowledgement_spans(written, np.array([0, 4, 5, 8, 9]))
     assert first == AcknowledgementSpan(node="pg1", from_ns=int(1.2 * SECOND), to_ns=2 * SECOND, rows=4, survived=1)
     assert second == AcknowledgementSpan(
         node="pg2", from_ns=int(1.5 * SECOND), to_ns=int(1.5 * SECOND), rows=2, survived=2
@@ -33,10 +33,10 @@ def test_pause_splits_acknowledgement_spans_and_failed_writes_are_excluded() -> 
 
 
 def test_survivor_count_is_unknown_when_rows_were_not_read_back() -> None:
-    (span,) = acknowledgement_spans(ledger(("pg1", 1.0, "ok"), ("pg1", 1.1, "unknown")), None)
+    (span,) = find_acknowledgement_spans(ledger(("pg1", 1.0, "ok"), ("pg1", 1.1, "unknown")), None)
     assert (span.rows, span.survived) == (2, None)
 
 
 def test_ledger_without_acknowledged_writes_has_no_spans() -> None:
-    assert acknowledgement_spans(ledger(("pg1", 1.0, "fail")), None) == []
-    assert acknowledgement_spans(ledger(), np.array([1])) == []
+    assert find_acknowledgement_spans(ledger(("pg1", 1.0, "fail")), None) == []
+    assert find_acknowledgement_spans(ledger(), np.array([1])) == []

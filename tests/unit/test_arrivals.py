@@ -14,7 +14,7 @@ from labkit.errors import BadInput
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop, Schedule
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.generator.targets import even_share
+from labkit.loadgen.generator.targets import compute_even_share
 from labkit.loadgen.workloads.get_user import GetUser
 
 values = st.floats(0, 1000)
@@ -112,7 +112,7 @@ def test_connections_are_split_evenly_between_shards(counts: list[int], n: int) 
 
 @given(total=counts, n=shards)
 def test_even_share_gives_the_remainder_to_the_first_shards(total: int, n: int) -> None:
-    shares = [even_share(total, i, n) for i in range(n)]
+    shares = [compute_even_share(total, i, n) for i in range(n)]
     assert sum(shares) == total
     assert sorted(shares, reverse=True) == shares
     assert shares[0] - shares[-1] <= 1

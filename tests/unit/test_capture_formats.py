@@ -15,7 +15,7 @@ import pytest
 from fix_cli import invoke
 
 from labkit.loadgen.capture.log_entries import parse_entries
-from labkit.loadgen.capture.log_reader import join_calls
+from labkit.loadgen.capture.log_reader import assemble_logged_calls
 
 LONG = f"SELECT '{'x' * 2000}', '{'é word ' * 12_000}' FROM t"
 CALLS = [
@@ -123,7 +123,7 @@ def capture(log: str, *options: str) -> dict[str, Any]:
 @pytest.mark.parametrize("name", LOGS)
 def test_every_log_format_yields_the_original_calls(name: str) -> None:
     tally = Counter[str]()
-    calls = list(join_calls(parse_entries(iter(LOGS[name]().splitlines(keepends=True)), tally), tally))
+    calls = list(assemble_logged_calls(parse_entries(iter(LOGS[name]().splitlines(keepends=True)), tally), tally))
     assert sorted((call.sql.strip(), call.detail.strip()) for call in calls) == sorted(CALLS)
     assert {(call.database, call.time_ms, call.is_complete) for call in calls} == {("app", 0.1, True)}
     assert capture(LOGS[name](), "--database", "app")["calls"] == 3

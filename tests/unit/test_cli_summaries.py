@@ -133,7 +133,7 @@ def test_help_descriptions_are_not_truncated() -> None:
 def test_the_help_of_run_lists_the_experiments_and_the_parameters_of_one(experiment: str) -> None:
     assert re.search(rf"(?m)^  {experiment}  +[A-Z]", invoke("run", "--help").stdout)
     listed = re.findall(r"(?m)^  (\w+)=", invoke("run", experiment, "--help").stdout)
-    assert sorted(listed) == sorted(catalogue.default_parameters(experiment))
+    assert sorted(listed) == sorted(catalogue.get_default_parameters(experiment))
 
 
 def test_compare_output_identifies_runs_a_and_b(tmp_path: Path) -> None:

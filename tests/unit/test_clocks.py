@@ -11,7 +11,7 @@ import pytest
 
 from labkit.errors import LoadError
 from labkit.loadgen.generator import clock_offsets, generator_pool
-from labkit.loadgen.generator.clock_offsets import ClockOffset, host_id, measure_offsets, read_clock
+from labkit.loadgen.generator.clock_offsets import ClockOffset, measure_clock_offsets, read_clock, read_host_id
 
 HOUR_NS = 3_600_000_000_000
 
@@ -25,13 +25,13 @@ def test_remote_clock_offset_is_within_the_error_bound() -> None:
         return "elsewhere", reading
 
     with ThreadPoolExecutor(2) as executor:
-        clock = measure_offsets(executor, 2, read)["elsewhere"]
+        clock = measure_clock_offsets(executor, 2, read)["elsewhere"]
     assert abs(clock.offset_ns - HOUR_NS) <= clock.bound_ns < 1_000_000_000
 
 
 def test_local_workers_have_zero_clock_offset() -> None:
     with ThreadPoolExecutor(2) as executor:
-        assert measure_offsets(executor, 2, read_clock) == {host_id(): ClockOffset(0, 0)}
+        assert measure_clock_offsets(executor, 2, read_clock) == {read_host_id(): ClockOffset(0, 0)}
 
 
 def test_unresponsive_workers_fail_the_clock_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -45,7 +45,7 @@ def test_unresponsive_workers_fail_the_clock_measurement(monkeypatch: pytest.Mon
 
     with ThreadPoolExecutor(1) as executor:
         with pytest.raises(LoadError, match="workers responded within"):
-            measure_offsets(executor, 2, read)
+            measure_clock_offsets(executor, 2, read)
         released.set()
 
 

@@ -37,7 +37,7 @@ def test_all_cluster_spec_problems_are_reported_together() -> None:
 
 @given(st.text(max_size=50))
 def test_valid_cluster_name_is_a_single_path_component(name: str) -> None:
-    if not provider_metadata.cluster_name_problems(name):
+    if not provider_metadata.find_cluster_name_problems(name):
         assert Path(name).name == name
         assert not name.startswith((".", "-"))
 
@@ -59,7 +59,7 @@ def test_port_in_use_error_names_the_node_and_the_process() -> None:
 
 
 def test_free_ports_are_distinct_and_avoid_those_of_other_nodes() -> None:
-    taken = list(local_ports.port_range())[: len(local_ports.port_range()) - 40]
+    taken = list(local_ports.read_port_range())[: len(local_ports.read_port_range()) - 40]
     ports = local_ports.find_free_ports(8, 0, [], taken)
     assert len(set(ports)) == 8
     assert not set(ports) & set(taken)

@@ -281,7 +281,7 @@ def test_headline_table_shows_the_same_values_as_the_summary(name: str) -> None:
         assert f"{formatting.number(row.before)} → {formatting.number(row.value)}" in cells
     assert "all requests" in table._repr_html_()
     assert all(cell in table._repr_html_() for cell in table.to_numpy().flat), "pandas cuts long cells"
-    assert "typical round" in catalogue.answer_chart(run).html()
+    assert "typical round" in catalogue.build_answer_chart(run).html()
 
 
 def test_parameter_warning_precedes_cpu_warning_and_lists_load_parameters_first(make_run: MakeRun) -> None:

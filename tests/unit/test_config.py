@@ -13,7 +13,7 @@ from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS, get_experiment
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.failover.parameters import Failover
-from labkit.experiments.load_parameters import SPARE_CONNECTIONS, configured_max_connections
+from labkit.experiments.load_parameters import SPARE_CONNECTIONS, read_configured_max_connections
 from labkit.experiments.parameters import parse_assignments
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_consistency.parameters import ReadConsistency
@@ -208,10 +208,10 @@ def test_every_config_file_loads_for_the_experiment_named_in_its_header(file: Pa
 )
 def test_connections_above_max_connections_are_refused_before_servers_start(name: str) -> None:
     terms = get_experiment(name).parameters
-    most = configured_max_connections() - SPARE_CONNECTIONS
+    most = read_configured_max_connections() - SPARE_CONNECTIONS
     alone = {"arms": "primary-only"} if "arms" in terms.model_fields else {}
     assert terms.build(alone | {"connections": most}).connections == most
-    with pytest.raises(BadInput, match=rf"max_connections .* {configured_max_connections() + 1}"):
+    with pytest.raises(BadInput, match=rf"max_connections .* {read_configured_max_connections() + 1}"):
         terms.build(alone | {"connections": most + 1})
     # Attached servers are queried for their limit; a recorded run needs no server.
     assert ReadScaling.build({"connections": most + 1, "provider": "attach"})
@@ -220,7 +220,7 @@ def test_connections_above_max_connections_are_refused_before_servers_start(name
 
 def test_connection_limit_is_checked_per_node() -> None:
     """Two replicas share the connections; the more-connections arm gives the primary twice as many."""
-    most = configured_max_connections() - SPARE_CONNECTIONS
+    most = read_configured_max_connections() - SPARE_CONNECTIONS
     assert ReadScaling.build({"arms": "replicas-round-robin", "connections": 2 * most})
     with pytest.raises(BadInput, match=f"{most + 1} .* replicas-round-robin"):
         ReadScaling.build({"arms": "replicas-round-robin", "connections": 2 * most + 1})

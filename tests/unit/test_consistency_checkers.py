@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit.results.checkers import consistency, session_guarantees
-from labkit.results.checkers.session_guarantees import Operations, StaleReads
+from labkit.results.checkers.session_guarantees import SessionOperations, StaleReads
 from labkit.results.schema import AnomalySummary, ConsistencyResult
 
 MS = 1_000_000
@@ -68,9 +68,9 @@ def unseen(due: Operation, read: Operation) -> bool:
     return due.op == "write" and due.key == read.key
 
 
-DEFINITIONS: dict[Callable[[Operations], StaleReads], Callable[[Operation, Operation], bool]] = {
-    session_guarantees.stale_own_writes: stale,
-    session_guarantees.non_monotonic_reads: older,
+DEFINITIONS: dict[Callable[[SessionOperations], StaleReads], Callable[[Operation, Operation], bool]] = {
+    session_guarantees.find_read_your_writes_violations: stale,
+    session_guarantees.find_non_monotonic_reads: older,
     session_guarantees.find_bounded_staleness_violations: unseen,
 }
 histories = st.lists(
@@ -93,7 +93,7 @@ histories = st.lists(
 @pytest.mark.parametrize("checker", DEFINITIONS, ids=lambda each: each.__name__)
 @given(history=histories)
 def test_session_checkers_match_brute_force_definitions(
-    checker: Callable[[Operations], StaleReads], history: list[Operation]
+    checker: Callable[[SessionOperations], StaleReads], history: list[Operation]
 ) -> None:
     answered = [(place, each) for place, each in enumerate(history) if each.outcome == "ok"]
     expected, chances = {}, 0
@@ -103,7 +103,7 @@ def test_session_checkers_match_brute_force_definitions(
         if missed := [each for each in due if each.version > read.version]:
             newest = max(each.version for each in missed)
             expected[place] = (newest - read.version, read.start_ns - min(each.end_ns for each in missed))
-    result = checker(Operations(rows(*history)))
+    result = checker(SessionOperations(rows(*history)))
     assert result.chances == chances
     by_read = zip(result.versions.tolist(), result.for_ns.tolist(), strict=True)
     assert dict(zip(result.reads.tolist(), by_read, strict=True)) == expected
@@ -120,7 +120,7 @@ def test_session_checkers_match_brute_force_definitions(
 )
 def test_long_fork_checker_finds_exactly_the_incomparable_snapshots(seen: list[tuple[int, list[int]]]) -> None:
     versions = np.array([each for _, each in seen], dtype=np.int32).reshape(len(seen), len(seen[0][1]))
-    result = consistency.find_conflicts(versions, np.array([node for node, _ in seen], dtype=np.int64))
+    result = consistency.find_snapshot_conflicts(versions, np.array([node for node, _ in seen], dtype=np.int64))
 
     def contradict(one: int, other: int) -> bool:
         return bool((versions[one] > versions[other]).any() and (versions[one] < versions[other]).any())

@@ -18,7 +18,7 @@ from labkit._internal.names import ReadPolicy
 from labkit.analysis.export import export_run
 from labkit.experiments.read_consistency import figures, findings, tables
 from labkit.experiments.read_consistency.answer import answer, picture
-from labkit.experiments.read_consistency.guarantees import ANOMALIES, POLICIES, ruled_out_anomalies
+from labkit.experiments.read_consistency.guarantees import ANOMALIES, POLICIES, list_ruled_out_anomalies
 from labkit.loadgen.generator.records import DEADLINE
 from labkit.results.schema import AnomalySummary, ConsistencyBlock, ReadsAfterWrite, ServingSpan
 
@@ -251,12 +251,12 @@ def test_witness_labels_nodes_with_their_role_at_the_time(consistency_run: MakeR
 def test_policy_guarantees_depend_on_replication_mode_and_scenario() -> None:
     for policy in POLICIES:
         lost = a_policy(policy, scenario="failover")  # some writers commit with `off`
-        assert not ruled_out_anomalies(lost), policy
-    assert not ruled_out_anomalies(a_policy("remote-apply"))
-    assert ruled_out_anomalies(a_policy("remote-apply", mode="ANY 2")) == {"stale-own-write", "unseen-write"}
-    assert "older-than-before" in ruled_out_anomalies(a_policy("token-wait").changed(on_primary=0))
-    assert ruled_out_anomalies(a_policy("token-wait").changed(on_primary=0.01)) == {"stale-own-write"}
-    alike = {policy for policy in POLICIES if "long-fork" in ruled_out_anomalies(a_policy(policy))}
+        assert not list_ruled_out_anomalies(lost), policy
+    assert not list_ruled_out_anomalies(a_policy("remote-apply"))
+    assert list_ruled_out_anomalies(a_policy("remote-apply", mode="ANY 2")) == {"stale-own-write", "unseen-write"}
+    assert "older-than-before" in list_ruled_out_anomalies(a_policy("token-wait").changed(on_primary=0))
+    assert list_ruled_out_anomalies(a_policy("token-wait").changed(on_primary=0.01)) == {"stale-own-write"}
+    alike = {policy for policy in POLICIES if "long-fork" in list_ruled_out_anomalies(a_policy(policy))}
     assert alike == {"primary-only", "sticky-replica"}, "all others read from the primary and from replicas"
 
 

@@ -38,7 +38,7 @@ def test_each_budget_claims_only_changes_supported_by_its_interval(
 ) -> None:
     labels = findings.speedup(sample)["workload"].unique()
     rows = [
-        paired_changes.paired_row(label, "requests/s", "more", np.ones(len(ratios)), ratios)
+        paired_changes.build_paired_row(label, "requests/s", "more", np.ones(len(ratios)), ratios)
         for label, ratios in zip(labels, (shared, limited), strict=True)
     ]
     with pytest.MonkeyPatch.context() as patch:

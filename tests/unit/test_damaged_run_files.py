@@ -123,7 +123,7 @@ def test_resumed_run_records_new_digests_for_repeated_blocks(tmp_path: Path) -> 
     assert run.record.digests == {}
     readback.record_rows(run, 0, "promoted", "pg2", keys + 1, keys)
     run.note_block(a_trial())
-    assert audit.present_keys(run, "promoted", 0).tolist() == [1, 2, 3]  # type: ignore[union-attr]
+    assert audit.read_present_keys(run, "promoted", 0).tolist() == [1, 2, 3]  # type: ignore[union-attr]
 
 
 def test_each_file_is_hashed_once_per_opened_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from labkit.clusters.providers.docker import compose_cli, limits, stats
 from labkit.clusters.providers.docker.engine import Engine
-from labkit.clusters.providers.docker.limits import Capacity
+from labkit.clusters.providers.docker.limits import EngineCapacity
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
 
 GIB = 2**30
@@ -80,16 +80,16 @@ def test_stopped_container_has_no_statistics() -> None:
 def test_all_invalid_resource_limits_are_reported_together() -> None:
     wrong = {limits.CPUS_VARIABLE: "3", limits.MEMORY_VARIABLE: "64m"}
     with pytest.raises(BadInput) as refused:
-        limits.check(wrong, Capacity(cpus=2, memory_bytes=8 * GIB))
+        limits.check(wrong, EngineCapacity(cpus=2, memory_bytes=8 * GIB))
     assert [problem.split(":")[0] for problem in refused.value.problems] == [
         limits.CPUS_VARIABLE,
         limits.MEMORY_VARIABLE,
     ]
     with pytest.raises(BadInput, match="CFS quota"):
-        limits.check({limits.CPUS_VARIABLE: "1"}, Capacity(2, GIB, limits_cpus=False))
+        limits.check({limits.CPUS_VARIABLE: "1"}, EngineCapacity(2, GIB, limits_cpus=False))
     for words in ("a lot", "1x", "nan", "-1g"):
         with pytest.raises(BadInput):
-            limits.check({limits.MEMORY_VARIABLE: words}, Capacity(2, 8 * GIB))
+            limits.check({limits.MEMORY_VARIABLE: words}, EngineCapacity(2, 8 * GIB))
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_all_invalid_resource_limits_are_reported_together() -> None:
     ],
 )
 def test_valid_resource_limits_are_accepted(fine: dict[str, str]) -> None:
-    limits.check(fine, Capacity(cpus=2, memory_bytes=8 * GIB))
+    limits.check(fine, EngineCapacity(cpus=2, memory_bytes=8 * GIB))
 
 
 @given(st.integers(0, 2**40))

@@ -17,7 +17,7 @@ import pytest
 import labkit
 from labkit import errors
 from labkit._internal import error_text
-from labkit._internal.remedies import VERBS, Remedy, env_variable_remedy, text_remedy
+from labkit._internal.remedies import VERBS, Remedy, make_env_variable_remedy, make_text_remedy
 from labkit._internal.replication import Replication
 from labkit.cli import error_text as cli_error_text
 from labkit.cli import main
@@ -122,7 +122,7 @@ def test_remedies_are_formatted_as_python_calls() -> None:
         (Remedy("up", name="own", provider="docker"), '`labkit.up("own", provider="docker")`'),
         (Remedy("recreate", name="own"), '`labkit.down("own", purge=True)`, then `labkit.up("own")`'),
         (Remedy("again", accept_data_loss=True), "`accept_data_loss=True`"),
-        (env_variable_remedy("LABKIT_DATA", "a larger disk"), "set LABKIT_DATA to a larger disk"),
+        (make_env_variable_remedy("LABKIT_DATA", "a larger disk"), "set LABKIT_DATA to a larger disk"),
         (Remedy("add_account", user="postgres"), "`useradd --system postgres` in a shell"),
         (Remedy("report", run="latest"), '`labkit.report(labkit.open_run("latest"))`'),
     ):
@@ -130,7 +130,7 @@ def test_remedies_are_formatted_as_python_calls() -> None:
 
 
 def test_several_remedies_are_joined_as_alternatives() -> None:
-    one, two, three = (text_remedy(words) for words in ("wait", "try again", "give up"))
+    one, two, three = (make_text_remedy(words) for words in ("wait", "try again", "give up"))
     assert error_text.format_remedies([one]) == "wait"
     assert error_text.format_remedies([one, two]) == "wait, or try again"
     assert error_text.format_remedies([one, two, three]) == "wait, try again, or give up"
@@ -138,7 +138,7 @@ def test_several_remedies_are_joined_as_alternatives() -> None:
 
 
 def test_error_text_has_reason_remedies_and_log_tail() -> None:
-    error = ClusterError("it hangs", node="pg1", remedy=[REJOIN, text_remedy("wait")], log_tail="one\ntwo\n")
+    error = ClusterError("it hangs", node="pg1", remedy=[REJOIN, make_text_remedy("wait")], log_tail="one\ntwo\n")
     error.add_note("What was measured is kept.")
     for text, command, notes in (
         (str(error), 'labkit.command("rejoin pg1 --name own")', []),
@@ -156,7 +156,7 @@ def test_error_text_has_reason_remedies_and_log_tail() -> None:
     "error",
     [
         WaitTimeout("timed out", node="pg2", remedy=REJOIN, log_tail="line"),
-        BadInput(["one", "two"], subject="limits", remedy=text_remedy("think")),
+        BadInput(["one", "two"], subject="limits", remedy=make_text_remedy("think")),
         BadInput("alone"),
         Refused(["the quorum cannot be proven"], None, overridable=True),
         *(getattr(errors, name)("x", remedy=REJOIN) for name in ("LoadError", "RunNotFound", "ProviderUnavailable")),

@@ -30,7 +30,7 @@ FORMATTING_ERRORS = re.compile(
 
 def checked(run: Run) -> Answer:
     """Return the run's summary after checking its length, its formatting, and that CIs support its claims."""
-    answer, picture = run.answer, catalogue.answer_chart(run)
+    answer, picture = run.answer, catalogue.build_answer_chart(run)
     assert not FORMATTING_ERRORS.findall(
         f"{catalogue.verdicts(run)} {plain_text.render_summary(answer)} {picture.html() if picture else ''}"
     )

@@ -16,7 +16,7 @@ from labkit._internal import paths
 from labkit.course import outline
 from labkit.course.exercises.on_runs import RUN_EXERCISES
 from labkit.course.exercises.ui import registry, run_process, submissions
-from labkit.course.exercises.ui.controller import CardController, Click
+from labkit.course.exercises.ui.controller import ButtonClick, ExerciseCardController
 from labkit.course.exercises.ui.view import CardView
 from labkit.errors import BadInput
 from labkit.results.store import open_run
@@ -27,8 +27,8 @@ def _own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
 
 
-def click(controller: CardController, verb: str, target: str = "", **filled: str) -> CardView:
-    controller.click(Click(verb, target, filled))
+def click(controller: ExerciseCardController, verb: str, target: str = "", **filled: str) -> CardView:
+    controller.click(ButtonClick(verb, target, filled))
     return controller.view()
 
 
@@ -40,7 +40,7 @@ def test_every_lesson_has_exercises_with_three_sentence_explanations() -> None:
 
 @shares_samples
 def test_card_checks_answers_gives_hints_and_rewards_a_correct_answer() -> None:
-    controller = CardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
+    controller = ExerciseCardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
     view = click(controller, "open", "find-the-queue")
     assert view.worksheet is not None
     users, connections = (int(cell) for cell in view.worksheet.rows[0][1:3])
@@ -69,7 +69,7 @@ def test_worksheet_has_rows_that_match_its_headers(name: str) -> None:
 
 
 def test_card_offers_no_check_when_the_run_cannot_decide_the_exercise() -> None:
-    controller = CardController(
+    controller = ExerciseCardController(
         outline.LESSONS[11], open_run(min((paths.sample_runs() / "failover").iterdir())), lambda _: None
     )
     view = click(controller, "open", "promote-the-other")
@@ -85,7 +85,7 @@ def test_the_run_of_every_exercise_has_valid_parameters() -> None:
             for blank in task.blanks
             if blank.parameter
         } | {blank.parameter: blank.choices[0] for blank in task.blanks if blank.choices}
-        with run_process.run_parameters(task, filled) as values:
+        with run_process.prepare_run_parameters(task, filled) as values:
             assert values.keys() >= filled.keys()
 
 
@@ -98,9 +98,9 @@ def test_the_run_of_every_exercise_has_valid_parameters() -> None:
     ],
 )
 def test_invalid_input_is_reported_and_starts_no_run(name: str, filled: dict[str, str], message: str) -> None:
-    controller = CardController(RUN_EXERCISES[name].lesson, None, lambda _: None)
+    controller = ExerciseCardController(RUN_EXERCISES[name].lesson, None, lambda _: None)
     click(controller, "open", name)
-    controller.click(Click("make", "", filled))
+    controller.click(ButtonClick("make", "", filled))
     assert message in controller.view().problem
     assert not paths.runs().exists()
 
@@ -123,13 +123,13 @@ def test_progress_survives_concurrent_writers_and_a_corrupt_log() -> None:
         list(pool.map(lambda name: submissions.append_submission(name, submissions.Submission([]), solved=True), names))
     submissions.append_submission(names[0], submissions.Submission([]), solved=False)
     assert submissions.solved_exercises() == set(names)
-    assert registry.next_unsolved(registry.get_exercise(names[0]), submissions.solved_exercises()) is None
+    assert registry.find_next_unsolved(registry.get_exercise(names[0]), submissions.solved_exercises()) is None
 
 
 @shares_samples
 def test_correct_answer_is_rewarded_even_if_progress_cannot_be_saved() -> None:
     os.mkfifo(submissions.log_path())
-    controller = CardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
+    controller = ExerciseCardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
     click(controller, "open", "more-or-not")
     view = click(controller, "check", ANSWER="unknown")
     assert view.reward is not None

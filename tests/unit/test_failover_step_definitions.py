@@ -13,7 +13,7 @@ from labkit.experiments.failover import findings
 from labkit.experiments.failover.answer import answer
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.parameters import Failover
-from labkit.experiments.failover.trial import TrialSteps
+from labkit.experiments.failover.trial import FailoverTrialSteps
 from labkit.ha.failover import FailoverSteps
 from labkit.results import failover_steps
 from labkit.results.event_types import build_event
@@ -24,13 +24,13 @@ def test_each_step_depends_only_on_earlier_steps_and_has_a_completion_event() ->
     for place, step in enumerate(failover_steps.FAILOVER):
         assert set(step.needs) <= set(failover_steps.FAILOVER[:place])
         assert step.name in [moment.default_kind() for moment in step.moments]
-    kinds = [moment.default_kind() for moment in failover_steps.event_classes()]
+    kinds = [moment.default_kind() for moment in failover_steps.list_event_classes()]
     assert len(set(kinds)) == len(kinds)
 
 
 def test_each_step_has_an_implementation_and_a_documented_drill_method() -> None:
     for step in failover_steps.TRIAL:
-        assert hasattr(FailoverSteps if step in failover_steps.FAILOVER else TrialSteps, step.name)
+        assert hasattr(FailoverSteps if step in failover_steps.FAILOVER else FailoverTrialSteps, step.name)
         assert step.name in dir(FailoverDrill)
         verb = getattr(FailoverDrill, step.name)
         assert (verb.__name__, verb.__qualname__) == (step.name, f"FailoverDrill.{step.name}")

@@ -16,7 +16,7 @@ from labkit.analysis.answers import paired_changes, plain_text
 from labkit.experiments import catalogue
 from labkit.experiments.durability_matrix import findings as durability
 from labkit.experiments.quorum_commit import findings as quorum
-from labkit.experiments.quorum_commit.answer import describe_cost
+from labkit.experiments.quorum_commit.answer import describe_sync_commit_cost
 from labkit.results.schema import Block, PromotionAttemptBlock, QuorumCommitBlock, RowCounts, TrialBlock
 from labkit.results.store import Run
 
@@ -42,7 +42,7 @@ def matrix(*facts: dict[str, Any], **parameters: Any) -> Run:
 
 
 def answer_text(run: Run) -> str:
-    return str(plain_text.all_sentences(run.answer))
+    return str(plain_text.list_all_sentences(run.answer))
 
 
 def picture_html(run: Run) -> str:
@@ -199,10 +199,10 @@ def test_disturbed_run_reports_blocked_commits_but_does_not_judge_the_guess() ->
 )
 def test_cost_is_claimed_only_when_its_interval_excludes_zero(settings: list[tuple[float, list[float]]]) -> None:
     rows = [
-        paired_changes.paired_row("a", "ms", "less", [1] * len(noise), [by * n for n in noise])
+        paired_changes.build_paired_row("a", "ms", "less", [1] * len(noise), [by * n for n in noise])
         for by, noise in settings
     ]
-    says, adds, _ = describe_cost(rows)
+    says, adds, _ = describe_sync_commit_cost(rows)
     slower = [row for row in rows if row.shows == "worse"]
     assert ("longer" in says) == (bool(slower) and all(row.low is not None for row in rows))
     if says.endswith("longer."):

@@ -37,7 +37,7 @@ from labkit.results.checkers.host_cpu import (
     SPEED_UNITS,
     STOLEN,
     CpuCounters,
-    average_usage,
+    compute_average_usage,
 )
 from labkit.results.schema.answer import Caveat
 
@@ -73,7 +73,7 @@ def test_http_service_cpu_is_counted_apart_from_servers_and_other_programs() -> 
     assert used is not None
     assert (used.servers, used.service) == (pytest.approx({"pg1": 0.3}), pytest.approx(0.9))
     assert used.others == pytest.approx(0.1)
-    assert average_usage([(used, 1.0), (used.changed(service=0.7), 1.0)]).service == pytest.approx(0.8)
+    assert compute_average_usage([(used, 1.0), (used.changed(service=0.7), 1.0)]).service == pytest.approx(0.8)
 
 
 def test_service_cpu_column_appears_only_in_runs_with_a_service(make_run: MakeRun) -> None:
@@ -205,9 +205,9 @@ def test_cpu_usage_is_unknown_without_host_samples() -> None:
 
 
 def test_average_cpu_usage_is_weighted_by_duration() -> None:
-    one = average_usage([(a_host_cpu(others=0.0, idle=0.5), 1.0), (a_host_cpu(others=0.4, idle=0.1), 3.0)])
+    one = compute_average_usage([(a_host_cpu(others=0.0, idle=0.5), 1.0), (a_host_cpu(others=0.4, idle=0.1), 3.0)])
     assert (one.others, one.idle, one.servers) == pytest.approx((0.3, 0.2, {"pg1": 0.8, "pg2": 0.05, "pg3": 0.05}))
-    assert average_usage([(a_host_cpu(), 1.0), (a_host_cpu(others=None), 1.0)]).disturbed is None
+    assert compute_average_usage([(a_host_cpu(), 1.0), (a_host_cpu(others=None), 1.0)]).disturbed is None
 
 
 def test_host_cpu_is_reported_as_unmeasured_without_procfs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -259,8 +259,8 @@ def test_neighbour_on_the_same_core_lowers_only_the_measured_speed() -> None:
     assert slow is not None
     assert (fast.speed, slow.speed) == pytest.approx((1000, 500))
     assert fast.changed(speed=None) == slow.changed(speed=None)
-    assert average_usage([(fast, 1.0), (slow, 1.0)]).speed == pytest.approx(750)
-    assert average_usage([(fast, 1.0), (slow.changed(speed=None), 1.0)]).speed is None
+    assert compute_average_usage([(fast, 1.0), (slow, 1.0)]).speed == pytest.approx(750)
+    assert compute_average_usage([(fast, 1.0), (slow.changed(speed=None), 1.0)]).speed is None
 
 
 def test_speed_probe_measures_cpu_time_of_one_work_unit_per_read() -> None:

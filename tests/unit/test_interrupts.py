@@ -35,7 +35,7 @@ def test_sigterm_raises_once_and_a_second_one_does_not_interrupt_cleanup() -> No
     with pytest.raises(KeyboardInterrupt) as caught:
         run_until_terminated()
     assert done == ["tidied up"]
-    assert interrupts.describe(caught.value) == "interrupted by SIGTERM"
+    assert interrupts.describe_interrupt(caught.value) == "interrupted by SIGTERM"
     assert interrupts.exit_code(caught.value) == 143
 
 

@@ -11,7 +11,7 @@ from labkit.analysis.animation import ReaderStats, WriterStats
 from labkit.course.lessons import durability_matrix, your_own_queries
 from labkit.course.playground.cluster_state import ClusterState, ServerState
 from labkit.course.playground.quests import QuestBoard
-from labkit.course.playground.settings import Settings
+from labkit.course.playground.settings import PlaygroundSettings
 from labkit.course.runtime.guesses import GuessResult
 from labkit.course.runtime.lesson_spec import RunAnswer
 from labkit.experiments.durability_matrix import findings
@@ -60,7 +60,7 @@ def test_fresh_reads_quest_needs_a_guarantee_rather_than_luck(
                 time_s,
                 servers,
                 servers[:1],
-                {**Settings().switches, **switches},
+                {**PlaygroundSettings().switches, **switches},
                 WriterStats(9, 9),
                 ReaderStats(ask, 0),
             )

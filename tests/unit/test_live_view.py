@@ -13,14 +13,14 @@ import pytest
 
 from labkit.loadgen.generator import live_view as live
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop, Stage
-from labkit.loadgen.generator.live_stats import _LOG_BUCKET_WIDTH, SecondStats
+from labkit.loadgen.generator.live_stats import _LOG_BUCKET_WIDTH, PerSecondStats
 from labkit.results.schema import PlanPosition
 
 USERS = ClosedLoop(1000)
 
 
-def second(per_s: int, latency_ms: float) -> SecondStats:
-    return SecondStats(ok=per_s, classes=Counter({int(math.log(latency_ms * 1e6) / _LOG_BUCKET_WIDTH): per_s}))
+def second(per_s: int, latency_ms: float) -> PerSecondStats:
+    return PerSecondStats(ok=per_s, classes=Counter({int(math.log(latency_ms * 1e6) / _LOG_BUCKET_WIDTH): per_s}))
 
 
 class Load:
@@ -34,7 +34,7 @@ class Load:
     def update(self, picture: Any) -> None:
         self.pictures.append(picture)
 
-    def block(self, seconds: list[SecondStats], when: Arrivals = USERS, **cell: Any) -> ElementTree.Element:
+    def block(self, seconds: list[PerSecondStats], when: Arrivals = USERS, **cell: Any) -> ElementTree.Element:
         names = {"workload": "get-user", "arm": "primary-only", "round": 0} | cell
         self.view.begin(PlanPosition(**names), when, [])
         times = range(self.at, self.at + len(seconds))
@@ -45,10 +45,10 @@ class Load:
 
 
 class FakeReader:
-    def __init__(self, seconds: dict[int, SecondStats]) -> None:
+    def __init__(self, seconds: dict[int, PerSecondStats]) -> None:
         self._seconds = seconds
 
-    def seconds(self) -> dict[int, SecondStats]:
+    def seconds(self) -> dict[int, PerSecondStats]:
         return self._seconds
 
 

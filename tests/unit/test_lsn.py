@@ -6,21 +6,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit._internal.lsn import lsn_text, parse_lsn
+from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit.clusters.sql import WalPosition
-from labkit.ha.failover.offline_state import segment_range
+from labkit.ha.failover.offline_state import find_wal_segment_range
 
 lsns = st.integers(0, 2**64 - 1)
 
 
 def test_lsn_text_matches_the_example_in_the_postgresql_manual() -> None:
     assert parse_lsn("16/B374D848") == 0x16B374D848
-    assert lsn_text(0x16B374D848) == "16/B374D848"
+    assert format_lsn(0x16B374D848) == "16/B374D848"
 
 
 @given(lsns)
 def test_lsn_round_trips_through_text(lsn: int) -> None:
-    assert parse_lsn(lsn_text(lsn)) == lsn
+    assert parse_lsn(format_lsn(lsn)) == lsn
 
 
 @pytest.mark.parametrize("text", ["", "12", "0/", "x/y", "1/2/3"])
@@ -50,11 +50,11 @@ def test_wal_ends_within_the_last_segment_of_the_newest_timeline(
     names = [segment(timeline, lsn, segment_bytes) for lsn in lsns]
     others = ["archive_status", f"{timeline:08X}.history", names[0] + ".partial", segment(timeline - 1, 2**62, 2**24)]
     for known in range(1, timeline + 1):  # the control file may not know of a promotion yet
-        found = segment_range([*others, *names], known, segment_bytes)
+        found = find_wal_segment_range([*others, *names], known, segment_bytes)
         assert found is not None
         newest, first, end = found
         assert newest == timeline
         assert first <= min(lsns) < first + segment_bytes
         assert max(lsns) < end <= max(lsns) + segment_bytes
-    assert segment_range(names, timeline + 1, segment_bytes) is None
-    assert segment_range(["archive_status"], timeline, segment_bytes) is None
+    assert find_wal_segment_range(names, timeline + 1, segment_bytes) is None
+    assert find_wal_segment_range(["archive_status"], timeline, segment_bytes) is None

@@ -8,7 +8,7 @@ import pytest
 
 from labkit._internal import names
 from labkit.errors import BadInput
-from labkit.ha.managers.fault import FAULT_TYPES, ManagedFault
+from labkit.ha.managers.fault_types import FAULT_TYPES, ManagedFault
 
 
 @pytest.mark.parametrize("text", ["node-killed", "agent-paused-10s", "slow-link-2.5ms", "lossy-link-30%"])

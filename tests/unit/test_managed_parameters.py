@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from labkit.errors import BadInput
-from labkit.experiments.managed_failover import drive
+from labkit.experiments.managed_failover import runner
 from labkit.experiments.managed_failover.parameters import ManagedFailover
 
 
@@ -81,6 +81,6 @@ def test_external_manager_must_be_alone_and_attached_and_is_watched_longer() -> 
 
 def test_manager_description_records_documented_outage_and_phase_times() -> None:
     """Patroni's documentation says when it begins a failover from a dead node, and not how long that takes."""
-    description = drive._describe_manager("patroni", "fastest", "4.1.5")
+    description = runner._describe_manager("patroni", "fastest", "4.1.5")
     assert description.promises == {"postgres-killed": (0, 1)}
     assert description.phases == {"node-killed": {"detected": (19, 20)}}

@@ -9,10 +9,10 @@ from typing import Any, NoReturn
 import pytest
 
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.experiments.managed_failover import drive
-from labkit.experiments.managed_failover.drive import TrialQueue, TrialWorker
+from labkit.experiments.managed_failover import runner
 from labkit.experiments.managed_failover.parameters import ManagedFailover
-from labkit.experiments.managed_failover.trial import is_abandoned
+from labkit.experiments.managed_failover.runner import TrialQueue, TrialWorker
+from labkit.experiments.managed_failover.trial import is_down_without_supervisor
 from labkit.results.schema import events
 from labkit.results.store import Run, RunStore
 
@@ -45,7 +45,7 @@ def test_failed_cluster_setup_is_retried_unless_the_lane_has_ended(run: Run, end
     lane, recreate = a_lane(), FailingRecreate()
     lane.ended = ended
     with pytest.raises(ClusterError, match="to be healthy"):
-        drive._run_trial(P, 0, P.cells[0], run, lane, recreate)
+        runner._run_trial(P, 0, P.cells[0], run, lane, recreate)
     assert recreate.asked == attempts
     assert len(run.events_of(events.TrialSetupFailed)) == attempts - 1
 
@@ -74,7 +74,7 @@ def test_failed_removal_of_one_cluster_does_not_stop_removal_of_the_others(monke
     monkeypatch.setattr("labkit.clusters.providers.get_provider", lambda _: Provider())
     both = [TrialWorker("one", made[0]), TrialWorker("two", made[1])]
     with pytest.raises(ClusterError, match="it broke"):
-        drive.run_trial_workers(both, work, TrialQueue([], 1))
+        runner.run_trial_workers(both, work, TrialQueue([], 1))
     assert removed == ["one", "two"]
     assert all(lane.ended for lane in both)
 
@@ -100,4 +100,4 @@ def test_node_is_abandoned_when_down_with_no_agent_to_restart_it(
     agents = {} if agent is None else {"pg1": a_program(runs=agent)}
     cluster: Any = SimpleNamespace(agents=agents, stores=[a_program(runs=watcher)])
     node: Any = SimpleNamespace(name="pg1", control=a_program(runs=server))
-    assert is_abandoned(cluster, node) is abandoned
+    assert is_down_without_supervisor(cluster, node) is abandoned

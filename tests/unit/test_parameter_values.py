@@ -23,7 +23,7 @@ from labkit.experiments.parameters import Parameters
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.ha.failover.fault_spec import PrimaryFault
-from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, first_replicas_arm
+from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, make_first_replicas_arm
 
 KINDS = {name: experiment.parameters for name, experiment in EXPERIMENTS.items()}
 WORDS = st.text("abcdefghijklmnopqrstuvwxyz0123456789-_./", max_size=20)
@@ -107,7 +107,7 @@ def test_text_parameters_are_parsed_into_typed_values() -> None:
     assert reads.arms == (REPLICAS, PRIMARY_ONLY)
     assert reads.workloads == ("get-user", "search-users")
     assert [(stage.value, stage.seconds) for stage in reads.stages] == [(100, 1), (0, 0.5)]
-    assert CpuBudget().arms == (PRIMARY_ONLY, first_replicas_arm(1), REPLICAS, ALL_NODES)
+    assert CpuBudget().arms == (PRIMARY_ONLY, make_first_replicas_arm(1), REPLICAS, ALL_NODES)
     assert ConcurrencySweep.build({"levels": "1,2,4,8"}).levels == (1, 2, 4, 8)
     lost = Failover.build({"mode": "first  2", "level": "remote_apply", "fault": "kill-one-behind"})
     assert lost.replication == Replication("FIRST", 2, "remote_apply")

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from labkit.ha.managers.patroni.http import HttpStatusError, NoResponse, request_json
+from labkit.ha.managers.patroni.http import HttpStatusError, NoHttpResponse, request_json
 
 ServeOnce = Callable[[bytes], int]
 
@@ -46,5 +46,5 @@ def test_json_response_is_parsed_and_http_error_includes_the_body(serve_once: Se
 def test_response_that_stalls_midway_times_out(serve_once: ServeOnce, status: str) -> None:
     """Like a paused agent, the server sends the status line but never completes the body."""
     port = serve_once(f"HTTP/1.0 {status}\r\nContent-Length: 9\r\n\r\nno".encode())
-    with pytest.raises(NoResponse, match="timed out"):
+    with pytest.raises(NoHttpResponse, match="timed out"):
         request_json(port, "/", timeout_s=0.1)

@@ -159,8 +159,8 @@ def test_wrapper_sends_postgres_stderr_to_the_server_log(tmp_path: Path) -> None
     node.folder.mkdir()
     server = tmp_path / "postgres"
     server.write_text('#!/bin/sh\necho "$@"; echo a line >&2\n', encoding="utf-8")
-    starter = configuration.wrapper_path(node.folder)
-    starter.write_text(configuration.render_wrapper(node, tmp_path), encoding="utf-8")
+    starter = configuration.get_wrapper_script_path(node.folder)
+    starter.write_text(configuration.render_wrapper_script(node, tmp_path), encoding="utf-8")
     for file in (server, starter):
         file.chmod(file.stat().st_mode | stat.S_IXUSR)
     for _ in range(2):

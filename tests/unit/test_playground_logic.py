@@ -14,7 +14,7 @@ from labkit.analysis.animation import ReaderStats, WriterStats, to_plain_text
 from labkit.course.playground import actions, frame_builder, narration
 from labkit.course.playground.cluster_state import ClusterState, ServerState
 from labkit.course.playground.quests import QUEST_SPECS, QuestBoard
-from labkit.course.playground.settings import QUESTS, Settings
+from labkit.course.playground.settings import QUESTS, PlaygroundSettings
 from labkit.errors import RunUnreadable
 from labkit.results.ledger import INTENT, OK, Ledger, LedgerTail
 
@@ -56,8 +56,8 @@ def test_ledger_tail_waits_for_the_rest_of_a_partial_record(tmp_path: Path) -> N
 
 def test_all_invalid_settings_are_reported_together() -> None:
     with pytest.raises(BadInput, match=r"(?s)'moon'.*colour.*'win'"):
-        Settings.from_options("lose, win", distance="moon", colour="red")
-    assert Settings.from_options(confirm=None) == Settings()
+        PlaygroundSettings.from_options("lose, win", distance="moon", colour="red")
+    assert PlaygroundSettings.from_options(confirm=None) == PlaygroundSettings()
 
 
 def test_each_quest_has_a_lesson() -> None:
@@ -83,7 +83,13 @@ def test_hint_suggests_an_available_action_in_every_cluster_state(manager: str) 
             for name, (state, cut), is_primary in zip(("pg1", "pg2", "pg3"), states, (leads, rival, False), strict=True)
         )
         now = ClusterState(
-            0, servers, servers[: 1 + rival], Settings().switches, WriterStats(9, 9), ReaderStats((), 0), manager
+            0,
+            servers,
+            servers[: 1 + rival],
+            PlaygroundSettings().switches,
+            WriterStats(9, 9),
+            ReaderStats((), 0),
+            manager,
         )
         for names in ((), *((name,) for name in QUESTS)):
             move = QuestBoard(names, managed=bool(manager)).next_step(now)
@@ -97,7 +103,7 @@ def test_hint_suggests_an_available_action_in_every_cluster_state(manager: str) 
 def test_hint_mentions_the_lease_only_while_the_manager_waits_for_it() -> None:
     def after(old: ServerState, vacant_s: float = 0.0) -> ClusterState:
         servers = (old, ServerState("pg2", "up", follows="pg1"), ServerState("pg3", "up", follows="pg1"))
-        switches, readers = Settings().switches, ReaderStats((), 0)
+        switches, readers = PlaygroundSettings().switches, ReaderStats((), 0)
         return ClusterState(0, servers, servers[:1], switches, WriterStats(9, 0), readers, "Patroni", vacant_s=vacant_s)
 
     killed, unplugged, cut = (
@@ -106,11 +112,11 @@ def test_hint_mentions_the_lease_only_while_the_manager_waits_for_it() -> None:
         ServerState("pg1", "up", True, True),
     )
     waits = [
-        "waits until the lease" in to_plain_text(narration.next_repair_step(now).hint)
+        "waits until the lease" in to_plain_text(narration.suggest_repair_step(now).hint)
         for now in map(after, (killed, unplugged, cut))
     ]
     assert waits == [False, True, True]
-    assert re.search("Nobody.*lease", to_plain_text(narration.next_repair_step(after(unplugged, 1)).hint))
-    assert narration.next_repair_step(after(unplugged, 30)).click == ("start", "pg1")
+    assert re.search("Nobody.*lease", to_plain_text(narration.suggest_repair_step(after(unplugged, 1)).hint))
+    assert narration.suggest_repair_step(after(unplugged, 30)).click == ("start", "pg1")
     assert re.search("pg1.*partitioned.*Patroni", actions.switch_refusal_reason(after(cut), "confirm"))
     assert not actions.switch_refusal_reason(after(cut), "distance")

@@ -14,10 +14,10 @@ from fix_records import a_load
 from fix_runs import SECOND, requests
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
-from labkit._internal.names import pool_size_arm
+from labkit._internal.names import pool_size_arm_name
 from labkit.analysis.statistics import intervals, queueing
 from labkit.experiments.service import pool_size
-from labkit.experiments.service.answer import pool_size_follow_up
+from labkit.experiments.service.answer import build_pool_size_follow_up
 from labkit.experiments.service.pool_size_figure import pool_size as figure
 from labkit.results.store import Run, RunStore
 
@@ -46,7 +46,7 @@ def sweep(tmp_path: Path) -> Sweep:
             latency_ns = rng.integers(SECOND // 10, SECOND, number)
             with run.writer("ops", len(blocks)) as ops:
                 ops.write(requests(len(blocks), start + SECOND - latency_ns // 2, latency_ns))
-            where = {"block": len(blocks), "arm": pool_size_arm(size), "round": turn, "vus": 1000}
+            where = {"block": len(blocks), "arm": pool_size_arm_name(size), "round": turn, "vus": 1000}
             when = {"from_ns": start, "warm_until_ns": start, "to_ns": start + 2 * SECOND}
             blocks.append(a_load(**where, **when, pools={"pg2": size, "pg3": size}))
         run.update(blocks=blocks)
@@ -63,7 +63,7 @@ def theory_of(run: Run) -> list[str]:
 
 def test_smallest_sufficient_pool_size_is_reported_and_matches_queueing_theory(sweep: Sweep) -> None:
     run = sweep(a_pool())
-    assert re.search("4 per node.*64.*10 %", pool_size_follow_up(run).answer)
+    assert re.search("4 per node.*64.*10 %", build_pool_size_follow_up(run).answer)
     fits, *_, enough, busy, _ = theory_of(run)
     assert (fits, enough, busy[0]) == ("yes", "3", "5")
     table = pool_size.table(run)
@@ -75,13 +75,13 @@ def test_smallest_sufficient_pool_size_is_reported_and_matches_queueing_theory(s
 
 
 def test_throughput_loss_of_an_oversized_pool_is_reported(sweep: Sweep) -> None:
-    assert re.search(r"With 64 there are 3\d % fewer", pool_size_follow_up(sweep(a_pool(crowding=0.004))).answer)
+    assert re.search(r"With 64 there are 3\d % fewer", build_pool_size_follow_up(sweep(a_pool(crowding=0.004))).answer)
 
 
 def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> None:
     run = sweep(a_pool(), noise=0.2)
     assert pool_size.find_sufficient_size(pool_size.rates_by_round(run)).shown is None
-    assert pool_size_follow_up(run).answer.startswith("Inconclusive after 4 rounds")
+    assert build_pool_size_follow_up(run).answer.startswith("Inconclusive after 4 rounds")
     (fits,) = theory_of(run)
     assert fits.startswith("unknown")
 
@@ -89,7 +89,7 @@ def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> Non
 def test_largest_tried_size_is_reported_only_as_a_lower_bound(sweep: Sweep) -> None:
     run = sweep({size: 20.0 * size for size in (1, 2, 4, 8)})
     assert pool_size.find_sufficient_size(pool_size.rates_by_round(run)).shown is None
-    assert pool_size_follow_up(run).answer.startswith("At least 8")
+    assert build_pool_size_follow_up(run).answer.startswith("At least 8")
 
 
 def test_wrong_size_is_called_sufficient_within_the_stated_error_rate() -> None:
@@ -103,14 +103,14 @@ def test_wrong_size_is_called_sufficient_within_the_stated_error_rate() -> None:
 
 def test_poorly_fitting_queueing_model_gives_no_prediction(sweep: Sweep) -> None:
     run = sweep(dict(zip(SIZES, (90, 150, 80, 190, 190, 100, 190), strict=True)))
-    assert pool_size_follow_up(run).answer.startswith("8 per node")
+    assert build_pool_size_follow_up(run).answer.startswith("8 per node")
     fits, _largest_error, _allowed = theory_of(run)
     assert fits == "no"
     assert not any(name.startswith("theory") for name in pool_size.table(run))
 
 
 def test_run_without_a_pool_size_sweep_reports_no_result(recorded_run: Run) -> None:
-    assert pool_size_follow_up(recorded_run).command
+    assert build_pool_size_follow_up(recorded_run).command
     assert theory_of(recorded_run)[0].startswith("not fitted")
     assert "none" in pool_size.table(recorded_run).to_string()
     assert "No pool sizes" in figure(recorded_run).alt

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from labkit._internal.error_text import format_remedies
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.replication import Replication
 from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
 
@@ -103,7 +103,7 @@ def test_unprovable_quorum_is_refused_with_reason_and_remedy() -> None:
     decision = choose_candidate([SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)], ANY_1)
     assert "quorum cannot" in decision.refusals[0]
     assert "pg3 does not respond" in decision.refusals[0]
-    assert decision.remedies == (text_remedy("start pg3"),)
+    assert decision.remedies == (make_text_remedy("start pg3"),)
     assert decision.choices["pg_auto_failover"] is None
 
 

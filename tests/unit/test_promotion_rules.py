@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit._internal.replication import Replication, strictest
+from labkit._internal.replication import Replication, choose_strictest_setting
 from labkit.ha.failover import rules
-from labkit.ha.failover.candidates import PrimaryEvidence, choose_candidate
+from labkit.ha.failover.candidates import FailedPrimaryEvidence, choose_candidate
 from labkit.ha.failover.rules import SurveyedReplica, UnreplicatedWal
 
 ANY_1, ANY_2, ASYNC = Replication("ANY", 1), Replication("ANY", 2), Replication("off")
@@ -18,14 +18,17 @@ def test_replica_on_an_outdated_timeline_is_not_promoted() -> None:
     """The newer timeline may be known from the primary or from an unresponsive node."""
     old = SurveyedReplica("pg2", received=900, timeline=1)
     newer = [
-        choose_candidate([old], ASYNC, 100, evidence=PrimaryEvidence(timeline=2)),
+        choose_candidate([old], ASYNC, 100, evidence=FailedPrimaryEvidence(timeline=2)),
         choose_candidate(
-            [old, SurveyedReplica("pg3", answers=False, timeline=2)], ASYNC, 100, evidence=PrimaryEvidence(timeline=1)
+            [old, SurveyedReplica("pg3", answers=False, timeline=2)],
+            ASYNC,
+            100,
+            evidence=FailedPrimaryEvidence(timeline=1),
         ),
     ]
     for decision in newer:
         assert "rule 1" in decision.refusals[0]
-    assert not choose_candidate([old], ASYNC, 100, evidence=PrimaryEvidence(timeline=1)).refusals
+    assert not choose_candidate([old], ASYNC, 100, evidence=FailedPrimaryEvidence(timeline=1)).refusals
 
 
 def test_candidate_choice_counts_wal_on_disk() -> None:
@@ -38,7 +41,7 @@ def test_candidate_choice_counts_wal_on_disk() -> None:
 
 def test_a_restarted_replica_whose_wal_cannot_be_read_proves_no_quorum() -> None:
     """This happens without pg_waldump. The replica may be the one that acknowledged the last commit."""
-    other, unread = SurveyedReplica("pg2", received=100), PrimaryEvidence(is_end=False)
+    other, unread = SurveyedReplica("pg2", received=100), FailedPrimaryEvidence(is_end=False)
     behind, ahead = (SurveyedReplica("pg3", replayed=lsn, may_have_more=True) for lsn in (90, 110))
     assert "on pg3" in choose_candidate([other, behind], ANY_1, evidence=unread).refusals[0]
     assert not choose_candidate([other, behind], ANY_2, evidence=unread).refusals
@@ -51,9 +54,9 @@ def test_quorum_proof_uses_the_weakest_synchronous_setting() -> None:
         SurveyedReplica("pg3", received=100),
         SurveyedReplica("pg4", answers=False),
     ]
-    assert not choose_candidate(survivors, ANY_2, evidence=PrimaryEvidence([ANY_2], is_end=False)).refusals
-    assert choose_candidate(survivors, ANY_2, evidence=PrimaryEvidence([ANY_2, ANY_1], is_end=False)).refusals
-    assert not choose_candidate(survivors, ANY_2, 100, evidence=PrimaryEvidence([ANY_2, ANY_1])).refusals, (
+    assert not choose_candidate(survivors, ANY_2, evidence=FailedPrimaryEvidence([ANY_2], is_end=False)).refusals
+    assert choose_candidate(survivors, ANY_2, evidence=FailedPrimaryEvidence([ANY_2, ANY_1], is_end=False)).refusals
+    assert not choose_candidate(survivors, ANY_2, 100, evidence=FailedPrimaryEvidence([ANY_2, ANY_1])).refusals, (
         "the candidate has all of the primary's WAL"
     )
 
@@ -62,7 +65,7 @@ def test_wal_without_a_commit_is_no_loss() -> None:
     """Examples are a checkpoint and an unfinished transaction."""
     survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)]
     for commits, refused in ((0, False), (1, True), (None, True)):
-        evidence = PrimaryEvidence(lacks=lambda _, commits=commits: UnreplicatedWal(20, commits))  # type: ignore[misc]
+        evidence = FailedPrimaryEvidence(lacks=lambda _, commits=commits: UnreplicatedWal(20, commits))  # type: ignore[misc]
         assert bool(choose_candidate(survivors, ANY_1, 120, evidence=evidence).refusals) == refused
 
 
@@ -79,7 +82,11 @@ def test_accepted_promotion_loses_no_acknowledged_commit(
     survivors = [SurveyedReplica(f"pg{i + 2}", answers=i not in lost, received=lsn) for i, lsn in enumerate(received)]
     promised = [given_by_primary, *others]
     decision = choose_candidate(
-        survivors, strictest(promised), end if is_read else None, 0, PrimaryEvidence(promised, is_end=is_read)
+        survivors,
+        choose_strictest_setting(promised),
+        end if is_read else None,
+        0,
+        FailedPrimaryEvidence(promised, is_end=is_read),
     )
     if decision.chosen is not None and not decision.refusals:
         assert decision.chosen.has >= acknowledged
@@ -98,4 +105,4 @@ def test_strictest_setting_keeps_the_standby_count_and_the_commit_level() -> Non
         (ANY_2.with_level("local"), ANY_1, ANY_1),
         (ANY_1.with_level("off"), ASYNC, ANY_1.with_level("local")),
     ]:
-        assert strictest([one, other]) == strictest([other, one]) == expected
+        assert choose_strictest_setting([one, other]) == choose_strictest_setting([other, one]) == expected

@@ -20,7 +20,7 @@ from labkit.clusters.providers.provider_metadata import (
     PROVIDER_DECLARATIONS,
     ProviderName,
     SupportsServerControl,
-    missing_capabilities,
+    describe_missing_capabilities,
 )
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.ha.failover import faults, journal
@@ -66,9 +66,9 @@ def test_clusters_of_the_same_name_have_a_separate_folder_per_provider(
     assert len({declared.root() for declared in PROVIDER_DECLARATIONS.values()}) == len(PROVIDER_DECLARATIONS)
     for name, declared in PROVIDER_DECLARATIONS.items():
         cluster = Cluster("own", name, [], binaries="", version="")
-        assert journal.read_failover(cluster) is None
+        assert journal.read_failover_progress(cluster) is None
         journal.write_failover(cluster, journal.FailoverProgress("pg1", "survey"))
-        assert journal.read_failover(cluster) == journal.FailoverProgress("pg1", "survey")
+        assert journal.read_failover_progress(cluster) == journal.FailoverProgress("pg1", "survey")
         assert (declared.root() / "own" / "failover.json").is_relative_to(tmp_path)
 
 
@@ -82,12 +82,14 @@ def test_unhandled_fault_raises_without_touching_the_node(monkeypatch: pytest.Mo
 
 
 def test_missing_capability_error_names_the_providers_that_have_it() -> None:
-    assert missing_capabilities("docker", dict.fromkeys([*NODE_CAPABILITIES, SupportsServerControl], "all")) == []
-    (message,) = missing_capabilities(
+    assert (
+        describe_missing_capabilities("docker", dict.fromkeys([*NODE_CAPABILITIES, SupportsServerControl], "all")) == []
+    )
+    (message,) = describe_missing_capabilities(
         "embedded", {capabilities.Isolatable: "fault: isolate", SupportsServerControl: "fault: switchover"}
     )
     assert re.search("fault: isolate.*provider docker; embedded cannot", message)
-    (message,) = missing_capabilities("attach", {capabilities.Killable: "fault: kill"})
+    (message,) = describe_missing_capabilities("attach", {capabilities.Killable: "fault: kill"})
     assert re.search("fault: kill.*embedded or docker; attach cannot.*attached servers", message)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.read_tables import TABLES, ratio, rounds
 from labkit._internal import paths
-from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct_arm, multiprocess_arm
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct_arm_name, multiprocess_arm_name
 from labkit.analysis.formatting import format_small_percent
 from labkit.experiments.read_consistency import waiting
 
@@ -84,9 +84,11 @@ def test_published_envoy_and_haproxy_comparison_matches_the_trials() -> None:
 
 def test_published_service_figures_match_the_reference_rounds() -> None:
     loads = [blocks for step in ("service-processes", "service-hits") for _, blocks in rounds(step).groupby("workload")]
-    _, misses, hits = (100 * (ratio(blocks, multiprocess_arm(PRIMARY_ONLY), PRIMARY_ONLY)[0] - 1) for blocks in loads)
+    _, misses, hits = (
+        100 * (ratio(blocks, multiprocess_arm_name(PRIMARY_ONLY), PRIMARY_ONLY)[0] - 1) for blocks in loads
+    )
     assert f"{misses:.0f} to {hits:.0f} % more searches" in RESULTS
-    past = [ratio(blocks, direct_arm(PRIMARY_ONLY), PRIMARY_ONLY)[0] for blocks in loads]
+    past = [ratio(blocks, direct_arm_name(PRIMARY_ONLY), PRIMARY_ONLY)[0] for blocks in loads]
     assert f"{min(past):.1f} to {max(past):.1f} times" in RESULTS
-    for pair in ((REPLICAS, PRIMARY_ONLY), (multiprocess_arm(REPLICAS), multiprocess_arm(PRIMARY_ONLY))):
+    for pair in ((REPLICAS, PRIMARY_ONLY), (multiprocess_arm_name(REPLICAS), multiprocess_arm_name(PRIMARY_ONLY))):
         assert all(ratio(blocks, *pair)[1] < 1 for blocks in loads), "no significant gain from replicas"

@@ -20,7 +20,7 @@ from labkit.clusters.relays.relay import (
     ROUTES_FILE,
     RULES_FILE,
     RelayedConnection,
-    Route,
+    RelayRoute,
     TrafficRules,
 )
 from labkit.clusters.system import local_ports
@@ -41,7 +41,7 @@ def backend() -> Iterator[socket.socket]:
 def client(backend: socket.socket, tmp_path: Path) -> Iterator[socket.socket]:
     """A client socket that is connected through the relay."""
     front = ("127.0.0.1", local_ports.find_free_ports(1, 0, [])[0])
-    (tmp_path / ROUTES_FILE).write_text(json.dumps([asdict(Route("pg1", "server", front, backend.getsockname()))]))
+    (tmp_path / ROUTES_FILE).write_text(json.dumps([asdict(RelayRoute("pg1", "server", front, backend.getsockname()))]))
     (tmp_path / RULES_FILE).write_text(json.dumps(asdict(TrafficRules())))
     relay = subprocess.Popen([sys.executable, "-m", "labkit.clusters.relays.relay"], cwd=tmp_path)
     try:
@@ -78,7 +78,7 @@ def test_reset_does_not_overtake_data_in_flight_on_a_delayed_link(backend: socke
         with socket.create_server(("127.0.0.1", 0)) as front, socket.create_connection(front.getsockname()) as near:
             near.setblocking(False)
             connection = RelayedConnection(
-                Route("pg1", "server", front.getsockname(), backend.getsockname()),
+                RelayRoute("pg1", "server", front.getsockname(), backend.getsockname()),
                 *front.accept(),
                 closed=lambda _: None,
             )
@@ -107,7 +107,7 @@ def test_rule_change_during_connect_does_not_abort_the_connection() -> None:
                 (caller := socket.socket()).setblocking(False)
                 caller.connect_ex(busy.getsockname())
             with socket.create_connection(front.getsockname()) as near:
-                route = Route("pg1", "server", front.getsockname(), busy.getsockname())
+                route = RelayRoute("pg1", "server", front.getsockname(), busy.getsockname())
                 connection = RelayedConnection(route, *front.accept(), closed=lambda _: None)
                 for _ in range(2):
                     connection.apply_rules(TrafficRules())

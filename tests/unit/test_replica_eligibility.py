@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from labkit.loadgen.routing.node_polling import NodeStatus
-from labkit.loadgen.routing.replica_watcher import eligible_replicas
+from labkit.loadgen.routing.replica_watcher import select_eligible_replicas
 
 REPLICAS = ["pg2", "pg3", "pg4"]
 SEEN = st.builds(NodeStatus, at_s=st.floats(0, 10), is_replica=st.booleans(), lsn=st.integers(0, 100))
@@ -16,7 +16,7 @@ SEEN = st.builds(NodeStatus, at_s=st.floats(0, 10), is_replica=st.booleans(), ls
 def test_ineligible_replicas_are_used_only_when_none_is_eligible(
     seen: dict[str, NodeStatus], limit: int | None
 ) -> None:
-    found = eligible_replicas(seen, REPLICAS, now_s=10, silent_s=5, max_lag_bytes=limit)
+    found = select_eligible_replicas(seen, REPLICAS, now_s=10, silent_s=5, max_lag_bytes=limit)
     assert found
     assert set(found) <= set(REPLICAS)
     answering = [name for name in REPLICAS if name in seen and seen[name].is_replica and seen[name].at_s >= 5]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from labkit.ha.managers.managed_cluster import Member
+from labkit.ha.managers.managed_cluster import ClusterMember
 from labkit.ha.managers.repmgr import cluster
 from labkit.ha.managers.repmgr.cluster import collect_rejoin_logs, parse_cluster_show
 
@@ -56,9 +56,9 @@ def test_detection_without_a_promotion_is_dated_to_the_end_of_its_second() -> No
 
 def test_cluster_show_lists_a_failed_primary_as_old_primary() -> None:
     assert parse_cluster_show(NODES) == [
-        Member("pg1", "old primary", "- failed"),
-        Member("pg2", "primary", "* running", timeline=4),
-        Member("pg3", "replica", "running", timeline=1),
+        ClusterMember("pg1", "old primary", "- failed"),
+        ClusterMember("pg2", "primary", "* running", timeline=4),
+        ClusterMember("pg3", "replica", "running", timeline=1),
     ]
 
 

@@ -33,7 +33,7 @@ def test_records_round_trip_regardless_of_flush_points(
 ) -> None:
     folder = tmp_path_factory.mktemp("run")
     with PartWriter(folder / "ops" / "part.parquet", "ops") as writer:
-        recorder = records.Recorder(writer, block=7, nodes=NODES)
+        recorder = records.RequestRecorder(writer, block=7, nodes=NODES)
         for i, row in enumerate(rows):
             recorder.add(*row)
             if i in flushes:
@@ -53,7 +53,7 @@ def test_records_round_trip_regardless_of_flush_points(
 
 def test_full_buffer_flushes_automatically_and_counts_the_measured_window(tmp_path: Path) -> None:
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
-        recorder = records.Recorder(writer, block=0, nodes=NODES)
+        recorder = records.RequestRecorder(writer, block=0, nodes=NODES)
         recorder.window = (1000, 2000)
         n = recorder.limit // recorder.size
         for i in range(n):
@@ -65,7 +65,7 @@ def test_full_buffer_flushes_automatically_and_counts_the_measured_window(tmp_pa
 
 def test_connection_busy_time_is_clipped_to_the_measured_window(tmp_path: Path) -> None:
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
-        recorder = records.Recorder(writer, block=0, nodes=NODES)
+        recorder = records.RequestRecorder(writer, block=0, nodes=NODES)
         recorder.window = (1000, 2000)
         for start, wait, latency in ((0, 0, 500), (900, 50, 250), (1500, 400, 800), (800, 0, 5000), (1990, 100, 200)):
             recorder.add(start, wait, latency, 1, "", 0, records.OK)
@@ -75,7 +75,7 @@ def test_connection_busy_time_is_clipped_to_the_measured_window(tmp_path: Path) 
 
 def test_take_new_records_returns_each_record_once(tmp_path: Path) -> None:
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
-        recorder = records.Recorder(writer, block=0, nodes=NODES, keep_fresh=True)
+        recorder = records.RequestRecorder(writer, block=0, nodes=NODES, keep_fresh=True)
         seen: list[np.ndarray] = []
         for i in range(10):
             recorder.add(i, 0, 1, 1, "", 0, records.OK)
@@ -89,7 +89,7 @@ def test_take_new_records_returns_each_record_once(tmp_path: Path) -> None:
 
 def test_part_is_invisible_to_readers_until_its_writer_closes(tmp_path: Path) -> None:
     writer = PartWriter(tmp_path / "ops" / "part.parquet", "ops")
-    recorder = records.Recorder(writer, block=0, nodes=NODES)
+    recorder = records.RequestRecorder(writer, block=0, nodes=NODES)
     recorder.add(1, 0, 1, 1, "", 0, records.OK)
     recorder.flush()
     assert not Tables(tmp_path).has("ops")

@@ -122,7 +122,7 @@ def test_verdict_is_falsy_for_lost_rows_and_still_compares_as_a_string() -> None
         for verdict in (trial.verdict, trial["verdict"], copied.verdict, audit.audit_run(run, 0).verdict):
             assert (verdict, bool(verdict), json.dumps(verdict)) == (word, word == "true", f'"{word}"')
         assert json.loads(trial.model_dump_json())["verdict"] == word
-    assert not audit.unknown_audit("nothing was read back").verdict
+    assert not audit.make_unknown_audit("nothing was read back").verdict
 
 
 @pytest.mark.parametrize("experiment", ["read-scaling", "failover"])

@@ -270,10 +270,10 @@ def test_anomaly_predictions_are_graded_per_policy(expect: Callable[..., None]) 
     run = open_run(sample("read-consistency"))
     found = anomalies(run).query("scenario == 'steady' and verdict == 'seen'")
     where = ("--run", str(run.path))
-    expect(**{names.expectation_parameter(anomaly): "primary-only" for anomaly in ANOMALIES})
+    expect(**{names.expectation_parameter_name(anomaly): "primary-only" for anomaly in ANOMALIES})
     assert judged("foresee-the-anomalies", *where) == [False] * len(ANOMALIES)
     right = {
-        names.expectation_parameter(anomaly): ",".join(found["policy"][found["anomaly"] == anomaly])
+        names.expectation_parameter_name(anomaly): ",".join(found["policy"][found["anomaly"] == anomaly])
         for anomaly in ANOMALIES
     }
     expect(**right)

@@ -10,8 +10,8 @@ from labkit.loadgen.workloads.script.parser import parse_script, parse_setup
 from labkit.loadgen.workloads.script.steps import (
     ExpectedNotNull,
     ExpectedRows,
-    Jump,
-    Pipeline,
+    JumpStep,
+    PipelineCommand,
     SetVariable,
     Sleep,
     Statement,
@@ -43,8 +43,20 @@ END
 
 def test_script_is_parsed_into_steps() -> None:
     steps = parse_script(GOOD.replace(":aid; $$", "; $$"), "good.sql").steps
-    kinds = [ValuesFromQuery, SetVariable, Statement, Statement, Jump, Statement, Jump, Jump, Statement, Jump, Sleep]
-    assert [type(step) for step in steps] == [*kinds, Pipeline, Statement, Pipeline, Statement]
+    kinds = [
+        ValuesFromQuery,
+        SetVariable,
+        Statement,
+        Statement,
+        JumpStep,
+        Statement,
+        JumpStep,
+        JumpStep,
+        Statement,
+        JumpStep,
+        Sleep,
+    ]
+    assert [type(step) for step in steps] == [*kinds, PipelineCommand, Statement, PipelineCommand, Statement]
     assert steps[0] == ValuesFromQuery(("id", "city"), "SELECT id, city FROM users LIMIT 10", 1, 25)
     balance = steps[3]
     assert isinstance(balance, Statement)
@@ -52,7 +64,7 @@ def test_script_is_parsed_into_steps() -> None:
     assert (balance.variables, balance.line) == (("aid", "aid"), 6)
     assert balance.expects == (ExpectedRows("=", 1), ExpectedNotNull("balance"))
     # \if jumps to \elif, and \elif to \else; every branch but the last jumps to the end.
-    assert [step.to for step in steps if isinstance(step, Jump)] == [7, 11, 10, 11]
+    assert [step.to for step in steps if isinstance(step, JumpStep)] == [7, 11, 10, 11]
 
 
 def test_directive_comments_are_recognized_in_variant_spellings() -> None:

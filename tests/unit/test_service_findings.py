@@ -69,7 +69,7 @@ def test_bottleneck_is_unknown_when_other_programs_used_the_cpu(make_service_run
 
 
 def test_latency_parts_sum_to_the_total_latency(service_run: Run) -> None:
-    parts = http_service.latency_parts(service_run)
+    parts = http_service.latency_breakdown_by_block(service_run)
     assert parts["added_up"].to_numpy() == pytest.approx(1, abs=0.05)
     shares = attribution.latency_breakdown(service_run).groupby("part")["share"].mean()
     assert shares.to_dict() == pytest.approx({name: share for name, share in PARTS.items() if name != "wait"}, abs=1e-3)

@@ -69,15 +69,15 @@ def test_service_is_compared_with_direct_access_at_equal_nodes_and_connections()
     for arm, pool in pools.items():
         asked: dict[str, Any] = {"nodes": list(pool), "vus": 100.0}
         blocks.append(a_load(arm=arm, connections={"service": 100}, pools=pool, policy="round-robin", **asked))
-        blocks.append(a_load(arm=names.direct_arm(arm), connections=pool, **asked))
+        blocks.append(a_load(arm=names.direct_arm_name(arm), connections=pool, **asked))
     for policy in ("round-robin", "round-robin-locked"):
         blocks.append(a_load(arm=policy, nodes=["pg2", "pg3"], pools=pools[names.REPLICAS], policy=policy))
     found = {(pair.against, pair.arm): pair.in_words for pair in list_comparisons("service", blocks)}
     assert {pair: difference.rpartition(": ")[2] for pair, difference in found.items()} == {
         (names.PRIMARY_ONLY, names.REPLICAS): "pg1 → pg2, pg3",
-        (names.direct_arm(names.PRIMARY_ONLY), names.direct_arm(names.REPLICAS)): "pg1 → pg2, pg3",
-        (names.direct_arm(names.PRIMARY_ONLY), names.PRIMARY_ONLY): "direct → through the service",
-        (names.direct_arm(names.REPLICAS), names.REPLICAS): "direct → through the service",
+        (names.direct_arm_name(names.PRIMARY_ONLY), names.direct_arm_name(names.REPLICAS)): "pg1 → pg2, pg3",
+        (names.direct_arm_name(names.PRIMARY_ONLY), names.PRIMARY_ONLY): "direct → through the service",
+        (names.direct_arm_name(names.REPLICAS), names.REPLICAS): "direct → through the service",
         ("round-robin", "round-robin-locked"): "round-robin → round-robin-locked",
     }
     assert all(difference.count("→") == 1 for difference in found.values())

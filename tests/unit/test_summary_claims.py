@@ -73,9 +73,9 @@ def test_gain_verdict_agrees_with_all_confidence_intervals(rows):
 @settings(max_examples=150)
 @given(st.tuples(SHARES, SHARES).map(sorted), st.tuples(st.floats(0, 1e7), st.floats(1e-6, 1e7)).map(sorted))
 def test_formatted_interval_contains_the_exact_interval(change, value):
-    low, high = numbers(formatting.change_interval(*change))
+    low, high = numbers(formatting.format_change_interval(*change))
     assert low - 1e-6 <= 100 * change[0] <= 100 * change[1] <= high + 1e-6
-    *lower, upper = numbers(formatting.value_interval(*value))
+    *lower, upper = numbers(formatting.format_value_interval(*value))
     assert sum(lower) <= value[0] * (1 + 1e-6)
     assert value[1] <= upper * (1 + 1e-6)
 
@@ -86,7 +86,9 @@ def test_false_gains_and_wrong_upper_bounds_occur_in_at_most_5_percent_of_runs()
     for _ in range(400):
         speed, noise = rng.uniform(1, 2, 12), rng.lognormal(0, 0.1, (3, 12))
         same, better = (
-            paired_changes.assess_gain([paired_changes.paired_row("a", "m", "more", speed * noise[0], speed * side)])
+            paired_changes.assess_gain(
+                [paired_changes.build_paired_row("a", "m", "more", speed * noise[0], speed * side)]
+            )
             for side in (noise[1], 1.05 * noise[2])
         )
         claimed += same.shown == "gain"
@@ -98,7 +100,7 @@ def test_false_gains_and_wrong_upper_bounds_occur_in_at_most_5_percent_of_runs()
 
 @given(st.lists(st.tuples(st.floats(1, 1e5), st.floats(1, 1e5)), max_size=8))
 def test_paired_row_values_agree_with_their_relative_change(rounds):
-    row = paired_changes.paired_row("a", "m", "more", [a for a, _ in rounds], [b for _, b in rounds])
+    row = paired_changes.build_paired_row("a", "m", "more", [a for a, _ in rounds], [b for _, b in rounds])
     if len(rounds) < 3:
         assert (row.change, row.low, paired_changes.assess_gain([row]).says) == (None, None, "Inconclusive.")
     elif row.change is not None:
@@ -116,8 +118,8 @@ def test_paired_row_values_agree_with_their_relative_change(rounds):
         (formatting.duration(20_400), "20 s"),
         (formatting.percent(0.9996), "over 99 %"),
         (formatting.percent(1e-11), "below 0.001 %"),
-        (formatting.value_interval(0.0000000011, 0.54), "below 0.54"),
-        (formatting.change_interval(-0.057, 0.109), "−6 … +11"),
+        (formatting.format_value_interval(0.0000000011, 0.54), "below 0.54"),
+        (formatting.format_change_interval(-0.057, 0.109), "−6 … +11"),
     ],
 )
 def test_figures_are_rounded_to_a_few_significant_digits(said, expected):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from labkit.experiments.managed_failover.drive import TrialQueue
 from labkit.experiments.managed_failover.parameters import ManagedFailover
+from labkit.experiments.managed_failover.runner import TrialQueue
 
 PARAMETERS = ManagedFailover.build({"manager": "labkit,patroni", "modes": "async", "trials": 2})
 CELLS = PARAMETERS.cells

@@ -74,7 +74,7 @@ def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: R
     found = collect.collect([str(path.parent)])[-1]
     assert isinstance(found, collect.UnreadableRun)
     assert "unreadable" in listed
-    for text in (refused, gallery.unreadable_card(found).heading):
+    for text in (refused, gallery.build_unreadable_run_card(found).heading):
         assert r"\x1b[2J'" in text
         assert "control character" in text
         assert "\x1b" not in text

@@ -16,7 +16,7 @@ from labkit.course.runtime import session
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import catalogue
 from labkit.experiments.managed_failover.parameters import ManagedFailover
-from labkit.ha.managers.user_commands import UserCommand
+from labkit.ha.managers.user_commands import UserShellCommand
 from labkit.results.store import RunStore
 
 EXTERNAL = {"manager": "external", "provider": "attach"}
@@ -49,7 +49,7 @@ def test_run_records_no_secret_and_rerun_command_omits_user_commands(tmp_path: P
     with pytest.raises(BadInput, match="not record commands"):
         ManagedFailover.build(p.as_dict())
     edited = RunStore(tmp_path).create("managed-failover", p.as_dict() | {"fault_command": "echo theirs"})
-    assert "theirs" not in catalogue.rerun_command(edited)
+    assert "theirs" not in catalogue.build_rerun_command(edited)
 
 
 def test_invalid_commands_and_address_are_reported_at_once_without_secrets() -> None:
@@ -59,7 +59,7 @@ def test_invalid_commands_and_address_are_reported_at_once_without_secrets() -> 
     assert "ter2" not in str(error.value)
     with pytest.raises(BadInput, match=r"fault_command.*manager=external"):
         ManagedFailover.build({"fault_command": "true"})
-    assert UserCommand("fault_command", "echo 'open", 1).problems()
+    assert UserShellCommand("fault_command", "echo 'open", 1).problems()
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_commands_without_secrets_are_not_masked(text: str) -> None:
 
 def test_hanging_command_is_killed_with_its_children(tmp_path: Path) -> None:
     with pytest.raises(ClusterError, match="within 1 s"):
-        UserCommand("fault_command", 'sleep 60 & echo $! >"$FILE"; wait', 1).run({"FILE": str(tmp_path / "pid")})
+        UserShellCommand("fault_command", 'sleep 60 & echo $! >"$FILE"; wait', 1).run({"FILE": str(tmp_path / "pid")})
     pid = int((tmp_path / "pid").read_text())
 
     def gone() -> bool:

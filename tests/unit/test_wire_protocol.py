@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from labkit.loadgen.generator.wire_protocol import MAX_ROWS, ONE_ROW_SUFFIX, SimpleResponse, is_unencrypted
+from labkit.loadgen.generator.wire_protocol import MAX_ROWS, ONE_ROW_SUFFIX, SimpleResponseParser, is_unencrypted
 
 Rows = list[list[bytes | None]]
 
@@ -54,7 +54,7 @@ OTHERS = [
 
 @pytest.mark.parametrize("seed", range(4))
 def test_only_a_complete_plain_response_is_parsed(seed: int) -> None:
-    rng, found = Random(seed), SimpleResponse()
+    rng, found = Random(seed), SimpleResponseParser()
     for _ in range(50):
         rows, columns = some_rows(rng)
         messages = response(rows, columns)
@@ -71,13 +71,13 @@ def test_only_a_complete_plain_response_is_parsed(seed: int) -> None:
 
 
 def test_responses_above_the_row_limit_are_left_to_libpq() -> None:
-    assert SimpleResponse().read(b"".join(response([[b"1"]] * MAX_ROWS, 1)))
-    assert not SimpleResponse().read(b"".join(response([[b"1"]] * (MAX_ROWS + 1), 1)))
+    assert SimpleResponseParser().read(b"".join(response([[b"1"]] * MAX_ROWS, 1)))
+    assert not SimpleResponseParser().read(b"".join(response([[b"1"]] * (MAX_ROWS + 1), 1)))
 
 
 @pytest.mark.parametrize("key", [b"", b"key"])
 def test_truncated_longer_response_does_not_match_the_single_row_frame(key: bytes) -> None:
-    found, whole = SimpleResponse(), b"".join(response([[b"key", b"12345"]], 2))
+    found, whole = SimpleResponseParser(), b"".join(response([[b"key", b"12345"]], 2))
     assert found.read(whole)
     begins = found.row_prefix(key) + key
     assert whole.startswith(begins)

@@ -104,7 +104,7 @@ class World:
     def streaming(self, since: int = 0) -> set[str]:
         """Return the streaming replicas that were sent WAL up to LSN `since`; none if the primary is unresponsive."""
         with contextlib.suppress(ClusterError), self.leader.session() as connection:
-            return sql.streaming_replicas(connection, since)
+            return sql.list_streaming_replicas(connection, since)
         return set()
 
     def left_behind(self, nodes: Collection[str], deadline_s: float = SOON_S) -> set[str]:
@@ -138,7 +138,7 @@ class World:
 
     def unfinished(self) -> bool:
         """Return whether a failover was interrupted."""
-        return journal.read_failover(self.cluster) is not None
+        return journal.read_failover_progress(self.cluster) is not None
 
     # --- doing ----------------------------------------------------------------------------------------------------
 
@@ -183,7 +183,7 @@ class World:
         source = self.leader
         with node.session() as replica, source.session() as other, self.writers.transaction(source):
             there = sql.flush_wal(other)
-            wait_until(lambda: (sql.wal_position(replica).received or 0) >= there, SOON_S, "its WAL", node)
+            wait_until(lambda: (sql.read_wal_position(replica).received or 0) >= there, SOON_S, "its WAL", node)
             faults.stop_receiving(node)
 
     def hear(self, node: Node) -> None:

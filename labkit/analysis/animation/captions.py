@@ -39,7 +39,7 @@ def describe_promotion_loss(server: ServerView, noun: str) -> RichText:
     ) if server.price.rows else text if server.price.at_least else success_span(text)
 
 
-def server_caption(server: ServerView, frame: Frame) -> str:
+def describe_role_and_state(server: ServerView, frame: Frame) -> str:
     """Describe the server's current role and state."""
     role = "primary" if server.role == "primary" else "replica"
     if server.state in ("dead", "starting"):

@@ -24,7 +24,7 @@ from functools import cache
 from html import escape
 from pathlib import Path
 
-from labkit._internal.lsn import lsn_text
+from labkit._internal.lsn import format_lsn
 from labkit.analysis.animation import captions
 from labkit.analysis.animation.frame import Frame, ServerView
 
@@ -130,10 +130,10 @@ def _encode_server(server: ServerView, frame: Frame) -> dict[str, object]:
     # JavaScript's numbers cannot hold every LSN.
     known = server.wal_lsn is not None and server.replayed_lsn is not None
     return _encode_dataclass(server) | {
-        "wal_lsn": None if server.wal_lsn is None else lsn_text(server.wal_lsn),
+        "wal_lsn": None if server.wal_lsn is None else format_lsn(server.wal_lsn),
         "replayed_lsn": None,
         "unreplayed_bytes": max(0, (server.wal_lsn or 0) - (server.replayed_lsn or 0)) if known else None,
-        "caption": server.caption or captions.server_caption(server, frame),
+        "caption": server.caption or captions.describe_role_and_state(server, frame),
         "holds": _encode_value(server.holds or captions.describe_rows(server, frame)),
         "forecast": _encode_value(captions.describe_promotion_loss(server, frame.noun)),
     }

@@ -50,13 +50,13 @@ def _warn_about_cpu_quota(run: Run) -> list[Caveat]:
     return [Caveat(phrase=phrase, tag="CPU quota")]
 
 
-def unknown_cpu_use(run: Run) -> list[Caveat]:
+def warn_about_unknown_cpu_use(run: Run) -> list[Caveat]:
     """Warn if other programs' CPU use was not measured, unless some block already shows that they used CPU."""
     phrase = "The run did not record whether other programs used the machine"
     return [Caveat(phrase=phrase, tag="")] if frames.unaccounted(run) and summarize_disturbance(run) is None else []
 
 
-def noisy_machine(run: Run) -> list[Caveat]:
+def warn_about_noisy_machine(run: Run) -> list[Caveat]:
     """Warn if the machine's speed varied between rounds."""
     if (speed := slowest_relative_speed(run)) >= MIN_STEADY_SPEED:
         return []
@@ -64,12 +64,12 @@ def noisy_machine(run: Run) -> list[Caveat]:
     return [Caveat(phrase=f"The machine's speed changed by a factor of {times} between rounds", tag="noisy")]
 
 
-def too_few_rounds(rounds: int) -> Caveat:
+def warn_about_too_few_rounds(rounds: int) -> Caveat:
     """Return the warning that this number of rounds gives no confidence interval."""
     return Caveat(phrase=paired_changes.explain_no_interval(rounds).removesuffix("."), tag=count(rounds, "round"))
 
 
-def confounded_arms(run: Run) -> list[Caveat]:
+def warn_about_confounded_arms(run: Run) -> list[Caveat]:
     """Warn about the first comparison whose arms differ in more than one factor."""
     return [
         Caveat(
@@ -81,7 +81,7 @@ def confounded_arms(run: Run) -> list[Caveat]:
     ][:1]
 
 
-def load_warnings(run: Run) -> list[Caveat]:
+def collect_load_warnings(run: Run) -> list[Caveat]:
     """Warn about a growing request queue, a violation of Little's law, errors and a saturated load generator."""
     warnings = [
         Caveat(
@@ -100,10 +100,10 @@ def load_warnings(run: Run) -> list[Caveat]:
         for row in iter_rows(frames.littles_law(run))
         if not row.ok and formatting.finite_or_none(row.deviation_percent) is not None
     ][:1]
-    return warnings + failed_requests(run) + generator_busy(run)
+    return warnings + warn_about_failed_requests(run) + generator_busy(run)
 
 
-def failed_requests(run: Run) -> list[Caveat]:
+def warn_about_failed_requests(run: Run) -> list[Caveat]:
     """Warn if some requests failed, but too few to make the run invalid."""
     loads = [load for load in iter_rows(frames.headline(run)) if load.errors > 0]
     if not loads or any(load.errors > ERROR_LIMIT * load.requests for load in loads):
@@ -120,7 +120,7 @@ def generator_busy(run: Run) -> list[Caveat]:
     return [Caveat(phrase=phrase, tag="busy generator")] if block_stats.generator_busy(run) else []
 
 
-def unflushed_commits(run: Run) -> list[Caveat]:
+def warn_about_unflushed_commits(run: Run) -> list[Caveat]:
     """Warn if labkit's servers ran on macOS with a `wal_sync_method` other than `fsync_writethrough`."""
     record = run.record
     if record.host is None or not record.host.os.startswith("Darwin") or record.provider == "attach":

@@ -91,7 +91,7 @@ class Explanation(Chart):
         for side, role, tone in sides:
             took_ms, small = (
                 _estimate_typical_ms(side.took_ms),
-                f"{scan_types(side)}, {count(side.hit + side.read, 'page')}",
+                f"{list_scan_types(side)}, {count(side.hit + side.read, 'page')}",
             )
             bars.append(Bar(f"{side.node}, {role}", took_ms, formatting.duration(took_ms), small, tone=tone))
         turns = count(len(self.measured.primary.took_ms), "turn")
@@ -140,7 +140,7 @@ def diagnose(measured: StatementExplained) -> Explanation:
     return Explanation(measured, ratio, low, high, cause, says, because, tuple(also), bool(held_up))
 
 
-def scan_types(side: StatementTimings) -> str:
+def list_scan_types(side: StatementTimings) -> str:
     """List the scan types in the plan, such as `Seq Scan`."""
     kinds = [line.strip().partition(" Scan")[0] + " Scan" for line in side.plan if " Scan" in line]
     return " + ".join(dict.fromkeys(kinds)) or "no scan"

@@ -54,13 +54,13 @@ def percent(share: float, rounding: Rounding = round) -> str:
     return f"{number(max(size, _MIN_PERCENT) if size > 0 else size, 3 if size >= 100 else 2, rounding)} %"
 
 
-def abs_percent(share: float, rounding: Rounding = round) -> str:
+def format_abs_percent(share: float, rounding: Rounding = round) -> str:
     """Format the size of a relative change in percent, without sign or unit: `2`, `46`, `0.5`."""
     size = abs(100 * float(share))
     return number(size, 1 if size < 10 else 2 if size < 100 else 3, rounding)
 
 
-def min_to_max(values: Iterable[float], words: Callable[[float], str] = number) -> str:
+def format_min_to_max(values: Iterable[float], words: Callable[[float], str] = number) -> str:
     """Format the minimum and maximum, `0.79 to 1.1`, or one number if both round to the same text."""
     ordered = sorted(values)
     return " to ".join(dict.fromkeys(words(end) for end in (ordered[0], ordered[-1])))
@@ -75,10 +75,10 @@ def change(share: float | None) -> str:
     """Format a relative change: `+2 %`, `−0.5 %`. A change smaller than 0.05 % is `0 %`."""
     if share is None:
         return UNKNOWN
-    return "0 %" if abs(share) < 0.0005 else f"{_format_sign(share)}{abs_percent(share)} %"
+    return "0 %" if abs(share) < 0.0005 else f"{_format_sign(share)}{format_abs_percent(share)} %"
 
 
-def change_interval(low: float, high: float) -> str:
+def format_change_interval(low: float, high: float) -> str:
     """Format the confidence interval of a relative change, in percent: `−6 … +11`."""
     return f"{_format_limit(low, outwards=low < 0)} … {_format_limit(high, outwards=high > 0)}"
 
@@ -86,28 +86,28 @@ def change_interval(low: float, high: float) -> str:
 def _format_limit(share: float, *, outwards: bool) -> str:
     if abs(share) < 0.001:
         return f"{_format_sign(share)}0.1" if outwards else "0"
-    return f"{_format_sign(share)}{abs_percent(share, math.ceil if outwards else math.floor)}"
+    return f"{_format_sign(share)}{format_abs_percent(share, math.ceil if outwards else math.floor)}"
 
 
 def _format_sign(share: float) -> str:
     return "−" if share < 0 else "+"
 
 
-def value_interval(low: float, high: float) -> str:
+def format_value_interval(low: float, high: float) -> str:
     """Format the confidence interval of a value: `1.3 … 2.8`, or `below 0.5` if the lower limit is almost zero."""
     digits = 2 if high < 100 and high - low > high / 10 else 3
     upper = number(float(high), digits, math.ceil)
     return f"below {upper}" if 0 <= low < high / 100 else f"{number(float(low), digits, math.floor)} … {upper}"
 
 
-def row_interval(row: KeyFigure) -> str:
+def format_row_interval(row: KeyFigure) -> str:
     """Format the row's 95 % confidence interval; empty if it has none."""
     if row.low is None or row.high is None:
         return ""
-    return value_interval(row.low, row.high) if row.before is None else change_interval(row.low, row.high)
+    return format_value_interval(row.low, row.high) if row.before is None else format_change_interval(row.low, row.high)
 
 
-def drift_note(rows: Sequence[KeyFigure]) -> list[str]:
+def explain_machine_drift(rows: Sequence[KeyFigure]) -> list[str]:
     """Return a note if a row's change, measured with interleaved arms, disagrees with the two rates that it shows."""
     names = dict.fromkeys(
         row.label.partition(",")[0]

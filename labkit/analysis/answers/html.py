@@ -46,7 +46,7 @@ def render_for_notebook(answer: Answer, picture: Chart | None, below: str = "") 
     )
 
 
-def summary_output(answer: Answer) -> CellOutput:
+def build_summary_output(answer: Answer) -> CellOutput:
     """Return the answer's sentence and its most serious warning, as a notebook shows them above the figure."""
     return html_output(
         *(tag("strong", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)),
@@ -61,7 +61,7 @@ def summary_output(answer: Answer) -> CellOutput:
     )
 
 
-def follow_ups_output(answer: Answer, below: str) -> CellOutput:
+def build_follow_ups_output(answer: Answer, below: str) -> CellOutput:
     """Return the further questions and their answers, as a notebook shows them below the figure."""
     items = [
         tag(

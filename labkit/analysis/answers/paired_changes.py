@@ -31,7 +31,7 @@ MEASURES: dict[str, tuple[str, Better]] = {
 }
 
 
-def paired_row(
+def build_paired_row(
     label: str, measure: str, better: Better, before: npt.ArrayLike, after: npt.ArrayLike, widened_by: float = 1.0
 ) -> KeyFigure:
     """Build a row from paired measurements. Its values are geometric means, so that they agree with its change."""
@@ -75,15 +75,15 @@ def arm_rows(run: Run, arm: str, against: str, metric: str) -> list[KeyFigure]:
     rounds, rows = frames.rounds(run), []
     widened_by = widening_factor(run)
     for workload, blocks in rounds.groupby("workload", sort=False):
-        before, after = paired_values(blocks, arm, against, metric)
+        before, after = pair_values_by_round(blocks, arm, against, metric)
         if not len(before):
             continue
         label = search_hit_ratio.workload_label(run, str(workload))
         if metric == "requests_per_s" and (rates := interleaved_turns.paired_rates(run, str(workload), arm, against)):
-            row = paired_row(label, *MEASURES[metric], *rates)
+            row = build_paired_row(label, *MEASURES[metric], *rates)
             rows.append(row.changed(before=geometric_mean(before), value=geometric_mean(after), interleaved=True))
         else:
-            rows.append(paired_row(label, *MEASURES[metric], before, after, widened_by))
+            rows.append(build_paired_row(label, *MEASURES[metric], before, after, widened_by))
     return rows
 
 
@@ -97,7 +97,7 @@ def rows_to_plot(rows: Sequence[KeyFigure]) -> Sequence[KeyFigure]:
     return [row for row in rows if row.low is not None] if any(row.interleaved for row in rows) else rows
 
 
-def paired_values(
+def pair_values_by_round(
     blocks: pd.DataFrame, arm: str, against: str, metric: str
 ) -> tuple[pd.Series[float], pd.Series[float]]:
     """Return the metric of the arms `against` and `arm` in the rounds that both completed.
@@ -165,7 +165,9 @@ def describe_no_effect(
 
     `what` names the effect, such as "gain". `most` is the largest effect that any of the confidence intervals allows.
     """
-    limits = formatting.change_interval(min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows))
+    limits = formatting.format_change_interval(
+        min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows)
+    )
     if most >= INCONCLUSIVE_GAIN:
         between = limits.replace("…", "and")
         return "Inconclusive.", f"The change{of} is between {between} %.", f"inconclusive ({limits} %)"
@@ -177,7 +179,11 @@ def list_changes(rows: Sequence[KeyFigure]) -> str:
     """List each row's change and confidence interval: `get-user +2 % (−6 … +11), search-users …`."""
     return ", ".join(
         f"{_format_workload_names([row])} "
-        + (f"{formatting.change(row.change)} ({formatting.row_interval(row)})" if row.low is not None else "no CI")
+        + (
+            f"{formatting.change(row.change)} ({formatting.format_row_interval(row)})"
+            if row.low is not None
+            else "no CI"
+        )
         for row in rows
     )
 
@@ -205,12 +211,12 @@ def _get_gain_bounds(row: KeyFigure) -> tuple[float, float]:
 
 
 def _format_effect_size(share: float, rounding: formatting.Rounding) -> str:
-    return f"{formatting.abs_percent(share, rounding)} %"
+    return f"{formatting.format_abs_percent(share, rounding)} %"
 
 
 def _describe_change(rows: Sequence[KeyFigure], what: str) -> str:
     """Describe rows that changed in one direction: `12 % more reads`, `3 to 7 % lower p99 latency`."""
-    sizes = formatting.min_to_max((abs(row.change or 0.0) for row in rows), formatting.abs_percent)
+    sizes = formatting.format_min_to_max((abs(row.change or 0.0) for row in rows), formatting.format_abs_percent)
     up, down = ("more", "fewer") if rows[0].better == "more" else ("higher", "lower")
     return f"{sizes} % {up if (rows[0].change or 0) > 0 else down} {what}"
 

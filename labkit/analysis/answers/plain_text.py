@@ -23,7 +23,7 @@ Column = tuple[list[str], str]
 """A table column: its header followed by its cells, and its alignment character."""
 
 
-def all_sentences(answer: Answer) -> Sentences:
+def list_all_sentences(answer: Answer) -> Sentences:
     """Return all sentences of an Answer: validity problems, heading, warnings, follow-up questions and notes."""
     doubts = [f"{doubt.phrase}." for doubt in answer.doubts]
     follow_ups = [f"{item.question} {item.answer}" for item in answer.next]
@@ -45,7 +45,9 @@ def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, 
     doubt = wrap_lines(f"! {answer.doubt}.", width, "  ") if answer.doubt else []
     rows = render_table(answer.rows, answer.sides, width)
     follow_up = [line for item in answer.next[:1] for line in wrap_lines(f"{item.question} {item.answer}", width)]
-    rows_and_note = rows + [line for note in formatting.drift_note(answer.rows) for line in wrap_lines(note, width)]
+    rows_and_note = rows + [
+        line for note in formatting.explain_machine_drift(answer.rows) for line in wrap_lines(note, width)
+    ]
     layouts = (
         [head, rows_and_note, doubt + follow_up],
         [head, rows_and_note, doubt],
@@ -71,7 +73,7 @@ def render_full(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style = str) 
     follow_ups = [line for item in answer.next for line in _format_follow_up(item, width)]
     notes = [
         line
-        for note in (*formatting.drift_note(answer.rows), *answer.notes)
+        for note in (*formatting.explain_machine_drift(answer.rows), *answer.notes)
         for line in wrap_lines(f"- {note}", width, "  ")
     ]
     return _join_paragraphs(
@@ -129,7 +131,7 @@ def render_table(
     before = [sides[0], *("" if row.before is None else formatting.number(row.before) for row in rows)]
     value = [sides[1], *(formatting.number(row.value) for row in rows)]
     change = ["change", *("" if row.change is None else formatting.change(row.change) for row in rows)]
-    intervals = ["95 % CI", *map(formatting.row_interval, rows)]
+    intervals = ["95 % CI", *map(formatting.format_row_interval, rows)]
     columns = [
         (label, "<"),
         (measure, "<"),

@@ -69,11 +69,11 @@ def describe_load(run: Run) -> str:
     return loads.pop() if len(loads) == 1 else ""
 
 
-def precision_follow_up(rows: Sequence[KeyFigure], section: str) -> FollowUp:
+def build_precision_follow_up(rows: Sequence[KeyFigure], section: str) -> FollowUp:
     """Build the follow-up question about precision: the number of rounds and the margin of error."""
     n = min((len(row.rounds) for row in rows), default=0)
     widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
-    margin = f"The change is known to about ± {formatting.abs_percent(max(widths))} %." if widths else ""
+    margin = f"The change is known to about ± {formatting.format_abs_percent(max(widths))} %." if widths else ""
     text = (
         f"{count(n, 'round')} per arm, interleaved. "
         f"{margin or f'A confidence interval needs {MIN_ROUNDS} that differ.'}"
@@ -85,7 +85,7 @@ def precision_follow_up(rows: Sequence[KeyFigure], section: str) -> FollowUp:
     )
 
 
-def early_stopping_notes(run: Run) -> list[str]:
+def explain_early_stopping(run: Run) -> list[str]:
     """Explain why a run with early stopping ended, and how much its intervals were widened; empty for other runs."""
     notes = []
     for event in run.events_of(RoundsEnded):
@@ -101,14 +101,16 @@ def early_stopping_notes(run: Run) -> list[str]:
     return [" ".join(notes)] if notes else []
 
 
-def skipped_turns_notes(run: Run) -> list[str]:
+def explain_skipped_interleaving(run: Run) -> list[str]:
     """Explain why workloads were compared in whole rounds although the user asked for finely interleaved arms."""
     workloads = {block.workload for block in counted_blocks(run)}
     skipped = (result for result in run.record.interleaved if result.skipped and result.workload in workloads)
     return [f"{result.workload} was compared in rounds, not in turns: {result.skipped}." for result in skipped]
 
 
-def bottleneck_follow_up(run: Run, arm: str, question: str, section: str = "What was the bottleneck?") -> FollowUp:
+def build_bottleneck_follow_up(
+    run: Run, arm: str, question: str, section: str = "What was the bottleneck?"
+) -> FollowUp:
     """Build the follow-up question about an arm's bottleneck.
 
     A bottleneck is stated only if changing one factor has confirmed it. Otherwise saturated CPU is named as probable.
@@ -141,7 +143,7 @@ def describe_original_report_gain(run: Run) -> str:
     return " and ".join(f"{formatting.change(row.relative)} for {row.workload}" for row in iter_rows(original))
 
 
-def throughput_bars(rows: Sequence[KeyFigure]) -> Chart | None:
+def build_throughput_bar_chart(rows: Sequence[KeyFigure]) -> Chart | None:
     """Return a bar chart of requests per second, for rows that have no baseline."""
     bars = [Bar(row.label, row.value) for row in rows if row.measure == "requests/s"]
     return BarChart("Requests per second", bars) if bars else None

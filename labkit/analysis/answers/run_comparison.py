@@ -228,7 +228,7 @@ def _describe_difference(measure: _MetricWording, rows: Sequence[KeyFigure]) -> 
     up, loads = sum(change > 0 for change in moved), count(len(rows), "load")
     if 0 < up < len(moved):
         return f"{measure.up} {measure.noun} in {up} of {loads}, {measure.down} in {len(moved) - up}"
-    sizes = formatting.min_to_max(map(abs, moved), formatting.abs_percent)
+    sizes = formatting.format_min_to_max(map(abs, moved), formatting.format_abs_percent)
     where = "" if len(moved) == len(rows) else f" in {len(moved)} of {loads}"
     return f"{sizes} % {measure.up if up else measure.down} {measure.noun}{where}"
 

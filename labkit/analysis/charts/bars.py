@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.answers.formatting import finite_or_none, number, value_interval
+from labkit.analysis.answers.formatting import finite_or_none, format_value_interval, number
 from labkit.analysis.charts.markup import Chart, Tone, css_position, render_legend, tag, titled_figure
 from labkit.analysis.charts.scales import Axis, Scale
 
@@ -66,7 +66,7 @@ def _render_bar(bar: Bar, scale: Scale) -> Markup:
         start += part.value
     if low is not None and high is not None:
         position = css_position(left=scale.fraction(low), width=scale.fraction(high) - scale.fraction(low))
-        shapes.append(tag("u", style=position, title=value_interval(low, high)))
+        shapes.append(tag("u", style=position, title=format_value_interval(low, high)))
     value_label = tag(
         "span.value", tag("b", bar.text or number(bar.value)), " ", tag("small", bar.small) if bar.small else ""
     )

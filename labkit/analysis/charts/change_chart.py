@@ -59,7 +59,7 @@ class ChangeChart(Chart):
             "figure.changes",
             parts,
             render_legend(keys),
-            [tag("small", note) for note in formatting.drift_note(self.rows)],
+            [tag("small", note) for note in formatting.explain_machine_drift(self.rows)],
         )
 
     def scale(self) -> Scale:
@@ -104,5 +104,5 @@ def _render_row(row: KeyFigure, scale: Scale) -> Markup:
         tag("span.n.before", formatting.number(row.before)),
         tag("span.n", formatting.number(row.value)),
         tag("span.track", shapes),
-        tag("span.n.change", formatting.change(row.change), tag("small", formatting.row_interval(row))),
+        tag("span.n.change", formatting.change(row.change), tag("small", formatting.format_row_interval(row))),
     )

@@ -8,7 +8,7 @@ from typing import cast
 
 from markupsafe import Markup
 
-from labkit.analysis.answers.formatting import drift_note
+from labkit.analysis.answers.formatting import explain_machine_drift
 from labkit.analysis.charts.bars import Bar, BarChart, PhaseChart
 from labkit.analysis.charts.change_chart import ChangeChart
 from labkit.analysis.charts.grid_chart import GridChart, Legend
@@ -29,7 +29,7 @@ def convert_chart(chart: Chart) -> Iterator[CellOutput]:
             yield from (output for child in chart.charts for output in child.outputs())
         case ChangeChart():
             yield render_image([chart])
-            yield from map(html_output, drift_note(chart.rows))
+            yield from map(html_output, explain_machine_drift(chart.rows))
         case PhaseChart():
             bars = [Bar(part.name, part.value, part.text, tone=part.tone) for part in chart.parts]
             yield render_image([BarChart(chart.title, bars)])

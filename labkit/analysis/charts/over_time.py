@@ -219,7 +219,7 @@ class _LoadTimeSeries:
 def _read_resources_with_pool_waits(run: Run) -> pd.DataFrame:
     usage = frames.resources(run)
     pooled = (usage["metric"] == "pool_acquires_per_s").any()
-    return pd.concat([usage, http_service.acquire_times(usage)], ignore_index=True) if pooled else usage
+    return pd.concat([usage, http_service.pool_wait_over_time(usage)], ignore_index=True) if pooled else usage
 
 
 def _select_metric_rows(frame: pd.DataFrame, metric: Metric) -> pd.DataFrame:

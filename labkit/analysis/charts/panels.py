@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from markupsafe import Markup
 
 from labkit.analysis.charts.markup import Chart, tag, titled_figure
-from labkit.analysis.charts.xy_plot import Plot, series_legend
+from labkit.analysis.charts.xy_plot import Plot, render_series_legend
 
 TABS_OPENING_TAG = '<form class="views choice"'
 """The start of a tabbed chart's HTML, by which a report recognises it."""
@@ -28,7 +28,7 @@ class Panels(Chart):
     def html(self) -> Markup:
         plots = [plot for row in self.rows.values() for plot in row]
         series = [line for plot in plots for line in plot.series if line.name]
-        foot = tag("div.foot", series_legend(series), tag("span.axis", plots[0].x.label))
+        foot = tag("div.foot", render_series_legend(series), tag("span.axis", plots[0].x.label))
         rows = [_render_row(name, row) for name, row in self.rows.items()]
         return titled_figure(
             "panels", self.title, rows, foot, tag("small", self.note) if self.note else "", hint=self.hint
@@ -47,7 +47,7 @@ class Overview(Chart):
         end = max((x for _, plots in rows for plot in plots for line in plot.series for x in line.x), default=1.0)
         drawn = []
         for metric, plots in rows:
-            legend = series_legend(line for plot in plots for line in plot.series if line.name)
+            legend = render_series_legend(line for plot in plots for line in plot.series if line.name)
             note = tag("small", metric.note) if metric.note else ""
             drawn.append(
                 titled_figure(

@@ -66,7 +66,9 @@ class Plot(Chart):
 
     def html(self) -> Markup:
         below = tag(
-            "div.foot", series_legend(self.series) if len(self.series) > 1 else "", tag("span.axis", self.x.label)
+            "div.foot",
+            render_series_legend(self.series) if len(self.series) > 1 else "",
+            tag("span.axis", self.x.label),
         )
         return titled_figure("plot", self.title, self.render_area(), below, hint=self.hint)
 
@@ -123,7 +125,7 @@ class Plot(Chart):
         return tag(f"i.dot.{series.tone}", style=position, title=" ".join(tooltip.split()), data_name=series.name)
 
 
-def series_legend(series: Iterable[Series]) -> Markup:
+def render_series_legend(series: Iterable[Series]) -> Markup:
     """Render the legend of these series."""
     return render_legend((line.name, f"{line.tone}.{_get_shape_css_class(line.shape)}") for line in series)
 

@@ -26,7 +26,7 @@ _LOAD_COLUMNS = ["vus", "offered_per_s"]
 METRIC_COLUMNS = ["requests_per_s", "p50_ms", "p99_ms", "rto_ms"]
 
 
-def timed_blocks(run: Run) -> pd.DataFrame:
+def tabulate_block_times(run: Run) -> pd.DataFrame:
     """Return one row per measured block, in the order they ran, indexed by block number.
 
     - workload, arm (str): as in the experiment's headline. phase (str).
@@ -68,7 +68,7 @@ def faults(run: Run) -> pd.DataFrame:
 
     workload, arm: str. second: float, when it began, on the time axis of `per_second`. what: str, such as `kill pg1`.
     """
-    timed = timed_blocks(run).reset_index()
+    timed = tabulate_block_times(run).reset_index()
     # An operation during the warm-up, or in the very first moment, is placed at the start.
     moments = [(max(event.at_ns, timed["from_ns"].min()), event.what, None) for event in run.events_of(UserOperation)]
     moments += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(Stall)]

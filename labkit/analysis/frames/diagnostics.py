@@ -194,7 +194,7 @@ def validity(run: Run) -> list[str]:
     These are the `validity_problems`, an error rate above 1 %, and a workload without a successful response on some
     arm.
     """
-    problems, failing = validity_problems(run), error_rate_problems(run)
+    problems, failing = validity_problems(run), find_error_rate_problems(run)
     for row in iter_rows(headline(run)):
         where = f"{row.workload}, {row.arm}"
         blocks = [block for block in counted_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
@@ -214,7 +214,7 @@ def validity(run: Run) -> list[str]:
     return problems + interleaved_turns.describe_failures(run)
 
 
-def error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
+def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
     """Map each (workload, arm) with an error rate above 1 % to the sentence that `validity` reports for it."""
     problems = {}
     for row in iter_rows(headline(run)):

@@ -53,11 +53,11 @@ def summarize_by_cell(
     """Group trials by `key`, keeping their order; each row has `summarize_data_loss` and the columns from `more`."""
     groups = trials.groupby(key, sort=False)
     return pd.DataFrame(
-        [dict(zip(key, names, strict=True)) | loss_statistics(group) | more(group) for names, group in groups]
+        [dict(zip(key, names, strict=True)) | summarize_data_loss(group) | more(group) for names, group in groups]
     )
 
 
-def loss_statistics(trials: pd.DataFrame) -> dict[str, Any]:
+def summarize_data_loss(trials: pd.DataFrame) -> dict[str, Any]:
     """Summarize the data loss of some trials.
 
     - trials, judged, unknown: the number of all trials, of those with a verdict, and of those without.
@@ -99,7 +99,7 @@ def is_synchronous(rows: pd.DataFrame) -> npt.NDArray[np.bool_]:
     )
 
 
-def trial_problems(trials: pd.DataFrame) -> list[str]:
+def list_trial_validity_problems(trials: pd.DataFrame) -> list[str]:
     """List the problems that invalidate these trials: unexpected rows, and missing verdicts with their reasons."""
     messages = []
     if wrong := int(trials["wrong"].sum()):

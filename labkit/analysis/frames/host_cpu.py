@@ -11,7 +11,7 @@ from labkit._internal.units import count
 from labkit.analysis.formatting import cores, number
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.results.checkers import host_cpu as checker
-from labkit.results.checkers.host_cpu import BUSY, HOST, IDLE, PROCESSES, CpuCounters, Series, average_usage
+from labkit.results.checkers.host_cpu import BUSY, HOST, IDLE, PROCESSES, CpuCounters, Series, compute_average_usage
 from labkit.results.schema import IMPORTED, Block, HostCpu, LoadBlock
 from labkit.results.store import Run
 
@@ -77,7 +77,7 @@ def pooled_cpu_usage(run: Run, blocks: Iterable[LoadBlock]) -> HostCpu | None:
     usage_by_block = _compute_cpu_usage_of_blocks(run, [block for block in run.blocks if block.block in numbers])
     usages = [(usage_by_block[number], seconds) for number, seconds in lengths]
     known = [(usage, seconds) for usage, seconds in usages if usage is not None]
-    return average_usage(known) if known and len(known) == len(usages) else None
+    return compute_average_usage(known) if known and len(known) == len(usages) else None
 
 
 def disturbances(run: Run) -> list[str]:
@@ -99,7 +99,7 @@ def summarize_disturbance(run: Run) -> tuple[int, int, HostCpu] | None:
     """Return (disturbed blocks, all measured blocks, CPU usage of the disturbed ones); None if none is disturbed."""
     numbers, blocks = disturbed_blocks(run), _measured_blocks_with_usage(run)
     disturbed = [(usage, block.measured_s) for block, usage in blocks if usage and block.block in numbers]
-    return (len(disturbed), len(blocks), average_usage(disturbed)) if disturbed else None
+    return (len(disturbed), len(blocks), compute_average_usage(disturbed)) if disturbed else None
 
 
 def disturbed_blocks(run: Run) -> frozenset[int]:

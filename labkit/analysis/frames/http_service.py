@@ -21,7 +21,7 @@ _KEY_COLUMNS = ("workload", "arm", "phase", "block", "round")
 
 
 @once_a_run
-def latency_parts(run: Run) -> pd.DataFrame:
+def latency_breakdown_by_block(run: Run) -> pd.DataFrame:
     """Return the mean latency and its breakdown, in ms, for each block that ran through the service.
 
     - workload, arm, phase (str); block, round (int).
@@ -110,7 +110,7 @@ def pools(run: Run) -> pd.DataFrame:
     )
 
 
-def acquire_times(usage: pd.DataFrame) -> pd.DataFrame:
+def pool_wait_over_time(usage: pd.DataFrame) -> pd.DataFrame:
     """Return each pool's mean wait for a connection over time, as `resources` rows with the metric acquire_ms."""
     keys = ["workload", "arm", "round", "second", "node"]
     rates = {

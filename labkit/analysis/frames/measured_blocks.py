@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal.percentiles import interpolate, neighbour_indices
+from labkit._internal.percentiles import find_neighbour_indices, interpolate_percentiles
 from labkit.analysis.frames import percentile_algorithms
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelector
@@ -202,7 +202,7 @@ class MeasuredBlock:
     def _read_chunk(self, chunk: _RequestChunk) -> RequestArrays:
         if chunk.rows is not None:
             return chunk.rows
-        table = Tables(chunk.place.part.parents[1]).read_at(chunk.place, _TIME_COLUMNS)
+        table = Tables(chunk.place.part.parents[1]).read_row_group_at(chunk.place, _TIME_COLUMNS)
         return _select_requests(OpsRowGroup(table), self.facts)[0]
 
     def _take(self, batch: OpsRowGroup, place: RowGroupLocation, *, keep: bool) -> None:
@@ -262,7 +262,7 @@ def _select_requests(batch: OpsRowGroup, facts: LoadBlock) -> tuple[RequestArray
     return rows, selected
 
 
-def block_offsets(blocks: Sequence[LoadBlock]) -> list[float]:
+def compute_block_offsets(blocks: Sequence[LoadBlock]) -> list[float]:
     """Return the start of each block's measured part in seconds, with the rounds of a workload and arm joined."""
     ends: dict[tuple[str, str], float] = {}
     begins = []
@@ -273,7 +273,7 @@ def block_offsets(blocks: Sequence[LoadBlock]) -> list[float]:
     return begins
 
 
-def bin_widths(blocks: Sequence[LoadBlock]) -> list[float]:
+def choose_time_bin_widths(blocks: Sequence[LoadBlock]) -> list[float]:
     """Return each block's time bin width: 1 s, or more if its arm would otherwise exceed `MAX_TIME_BINS` bins."""
     arms = group_by(blocks, lambda facts: (facts.workload, facts.arm))
     seconds = {arm: sum(facts.measured_s for facts in arm_blocks) for arm, arm_blocks in arms.items()}
@@ -287,7 +287,7 @@ def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
     if not facts:
         raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
     has_requests = any(block.reported is None for block in facts)
-    return _read_blocks(facts, run.tables.located_batches("ops", _COLUMNS) if has_requests else ())
+    return _read_blocks(facts, run.tables.iter_batches_with_location("ops", _COLUMNS) if has_requests else ())
 
 
 def counted_blocks(run: Run) -> list[LoadBlock]:
@@ -309,7 +309,12 @@ def read_intervention_blocks(run: Run) -> list[MeasuredBlock]:
     facts = intervention_blocks(run)
     numbers = [block.block for block in facts if block.reported is None]
     return _read_blocks(
-        facts, (row_group for number in numbers for row_group in run.tables.located_batches("ops", _COLUMNS, number))
+        facts,
+        (
+            row_group
+            for number in numbers
+            for row_group in run.tables.iter_batches_with_location("ops", _COLUMNS, number)
+        ),
     )
 
 
@@ -338,7 +343,8 @@ def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
         for number, (start, end) in enumerate(itertools.pairwise(edges))
     ]
     return [
-        _read_blocks([segment], run.tables.located_batches("ops", _COLUMNS, facts.block))[0] for segment in segments
+        _read_blocks([segment], run.tables.iter_batches_with_location("ops", _COLUMNS, facts.block))[0]
+        for segment in segments
     ]
 
 
@@ -347,7 +353,7 @@ def _read_blocks(
 ) -> list[MeasuredBlock]:
     blocks = {
         load_block.block: MeasuredBlock(load_block, begins_s)
-        for load_block, begins_s in zip(facts, block_offsets(facts), strict=True)
+        for load_block, begins_s in zip(facts, compute_block_offsets(facts), strict=True)
     }
     for block in blocks.values():
         if block.facts.reported is not None:
@@ -377,7 +383,7 @@ def generator_summaries(blocks: Sequence[MeasuredBlock]) -> list[GeneratorSummar
     return [block.facts.reported for block in blocks if block.facts.reported is not None]
 
 
-def order_statistics(
+def select_latencies_at_ranks(
     blocks: Sequence[MeasuredBlock], wanted: dict[LatencyKind, npt.NDArray[np.int64]]
 ) -> dict[LatencyKind, Float32Array]:
     """Return the latencies at the `wanted` ranks (from 0, ascending) among the successful requests of some blocks."""
@@ -414,9 +420,9 @@ def pooled_percentiles(
         return unknown
     waits = all(block.facts.has_wait_times for block in blocks)
     neighbour_ranks = {
-        name: neighbour_indices(count, percents) for name, percents in wanted.items() if waits or name == "latency"
+        name: find_neighbour_indices(count, percents) for name, percents in wanted.items() if waits or name == "latency"
     }
-    latencies = order_statistics(blocks, {name: ranks for name, (ranks, _) in neighbour_ranks.items()})
+    latencies = select_latencies_at_ranks(blocks, {name: ranks for name, (ranks, _) in neighbour_ranks.items()})
     return unknown | {
-        name: interpolate(latencies[name], share).tolist() for name, (_, share) in neighbour_ranks.items()
+        name: interpolate_percentiles(latencies[name], share).tolist() for name, (_, share) in neighbour_ranks.items()
     }

@@ -40,7 +40,7 @@ _MAX_SAMPLE_DISTANCE = 1.5
 @once_a_run
 def by_node(run: Run) -> pd.DataFrame:
     """Return one row per node and second, with the node's role and metrics. `Run.resources` lists the columns."""
-    blocks = block_timeline.timed_blocks(run)
+    blocks = block_timeline.tabulate_block_times(run)
     is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
     samples = (
         resources(run) if is_load else resources_during(run, [_to_load_block(block) for block in iter_rows(blocks)])

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.percentiles import interpolate, neighbour_indices, percentiles
+from labkit._internal.percentiles import find_neighbour_indices, interpolate_percentiles, percentiles
 from labkit.analysis.frames.measured_blocks import (
     LatencyKind,
     MeasuredBlock,
     RequestArrays,
-    bin_widths,
+    choose_time_bin_widths,
     counted_blocks,
     groups,
     pooled_percentiles,
@@ -166,7 +166,9 @@ def per_second(run: Run) -> pd.DataFrame:
     """
     rows = []
     for workload, arm, blocks in groups(run):
-        for block, target_width_s in zip(blocks, bin_widths([block.facts for block in blocks]), strict=True):
+        for block, target_width_s in zip(
+            blocks, choose_time_bin_widths([block.facts for block in blocks]), strict=True
+        ):
             if block.facts.reported is not None:
                 continue
             bins = max(1, round(block.measured_s / target_width_s))
@@ -257,7 +259,7 @@ def scripts(run: Run) -> pd.DataFrame:
         new_counts = BucketCounts.from_values(latency_ms)
         counts[key] = BucketCounts.merge([counts[key], new_counts]) if key in counts else new_counts
     successes = {key: int(histogram.counts.sum()) for key, histogram in counts.items()}
-    ranks = {key: neighbour_indices(count, _SCRIPT_PERCENTILES) for key, count in successes.items() if count}
+    ranks = {key: find_neighbour_indices(count, _SCRIPT_PERCENTILES) for key, count in successes.items() if count}
     selectors = {key: RankSelector(counts[key], indexes) for key, (indexes, _) in ranks.items()}
     for key, _, _, latency_ms in _read_script_chunks(run):
         if key in selectors:
@@ -266,7 +268,9 @@ def scripts(run: Run) -> pd.DataFrame:
     rows = []
     for key, count in requests.items():
         latencies = (
-            interpolate(selectors[key].values(), ranks[key][1]) if key in selectors else np.full(len(names), np.nan)
+            interpolate_percentiles(selectors[key].values(), ranks[key][1])
+            if key in selectors
+            else np.full(len(names), np.nan)
         )
         seconds = sum(block.measured_s for block in counted_blocks(run) if (block.workload, block.arm) == key[:2])
         error_share = 1 - successes[key] / count if count else np.nan

@@ -53,7 +53,7 @@ _PER_SECOND_COLUMNS = [
 
 def requests(run: Run) -> pd.DataFrame:
     """Return one row per measured request. `Run.requests` lists the columns. Raises RunDamaged."""
-    blocks = block_timeline.timed_blocks(run)
+    blocks = block_timeline.tabulate_block_times(run)
     rows = None if blocks.empty else _read_measured_requests(run, blocks)
     if rows is None:
         return pd.DataFrame(columns=list(_COLUMNS)).astype(_COLUMNS)
@@ -82,7 +82,7 @@ def _is_counted_in_result_table(run: Run, rows: pd.DataFrame, blocks: pd.DataFra
 
 def explain_missing_requests(run: Run) -> str:
     """Explain why a run with finished blocks has no individual requests."""
-    if block_timeline.timed_blocks(run).empty:
+    if block_timeline.tabulate_block_times(run).empty:
         return f"{run.experiment} generates no load"
     if any(isinstance(block, LoadBlock) and block.reported is not None for block in run.blocks):
         return "its load generator reports only a summary"
@@ -155,7 +155,7 @@ def per_second(run: Run) -> pd.DataFrame:
     """Return one row per second of measured time. `Run.per_second` lists the columns. Raises RunDamaged."""
     if run.has("ops") and any(isinstance(block, LoadBlock) and block.has_figures for block in run.blocks):
         return load_per_second(run)
-    blocks = {block.block: block for block in iter_rows(block_timeline.timed_blocks(run).reset_index())}
+    blocks = {block.block: block for block in iter_rows(block_timeline.tabulate_block_times(run).reset_index())}
     bins: list[dict[str, Any]] = []
     for (number, workload), rows in requests(run).groupby(["block", "workload"], observed=True):
         block = blocks[number]

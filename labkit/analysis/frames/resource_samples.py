@@ -7,7 +7,12 @@ from collections.abc import Sequence
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.frames.measured_blocks import BoolArray, bin_widths, block_offsets, counted_blocks
+from labkit.analysis.frames.measured_blocks import (
+    BoolArray,
+    choose_time_bin_widths,
+    compute_block_offsets,
+    counted_blocks,
+)
 from labkit.analysis.frames.per_run_cache import cache_per_run, once_a_run
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
@@ -77,7 +82,9 @@ def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     metrics = metrics[metrics["t_ns"] >= warm_ns[metrics["place"]]]
     block_index = metrics["place"].to_numpy()
     facts = pd.DataFrame([{"workload": b.workload, "arm": b.arm, "round": b.round} for b in blocks])
-    second = np.array(block_offsets(blocks))[block_index] + (metrics["t_ns"].to_numpy() - warm_ns[block_index]) / 1e9
+    second = (
+        np.array(compute_block_offsets(blocks))[block_index] + (metrics["t_ns"].to_numpy() - warm_ns[block_index]) / 1e9
+    )
     joined = pd.concat([facts.iloc[block_index].reset_index(drop=True), metrics.reset_index(drop=True)], axis=1)
     return joined.assign(second=second)[_COLUMNS]
 
@@ -97,9 +104,9 @@ def _read_downsampled(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     """Read the samples in time order. For a long run, read in chunks and keep only each series' last sample per bin."""
     spans_s = [
         min(width_s, facts.measured_s / _MIN_SAMPLES_PER_BLOCK)
-        for facts, width_s in zip(blocks, bin_widths(blocks), strict=True)
+        for facts, width_s in zip(blocks, choose_time_bin_widths(blocks), strict=True)
     ]
-    if max(bin_widths(blocks)) == 1:
+    if max(choose_time_bin_widths(blocks)) == 1:
         return run.table("samples", _SAMPLE_COLUMNS).sort_values("t_ns", kind="stable")
     begins = np.array([facts.from_ns for facts in blocks])
     spans_ns = np.array(spans_s) * 1e9

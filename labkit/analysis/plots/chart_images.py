@@ -119,7 +119,7 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
             handles[f"one {unit}"] = ax.scatter(rounds, [place] * len(rounds), 9, "black", alpha=0.5, clip_on=False)
         if row.change is not None:
             ax.plot(row.change, place, color=colour, marker="|", markersize=14, markeredgewidth=2.5)
-        interval = f" ({formatting.row_interval(row)})" if formatting.row_interval(row) else ""
+        interval = f" ({formatting.format_row_interval(row)})" if formatting.format_row_interval(row) else ""
         values = (
             f"{formatting.number(row.before)} → {formatting.number(row.value)}, "
             f"{formatting.change(row.change)}{interval}"

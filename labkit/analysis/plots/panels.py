@@ -16,8 +16,8 @@ from labkit.analysis.plots.panel_grid import DrawFunction, Panel
 from labkit.analysis.plots.style import (
     PLAIN_FORMATTER,
     arm_colour,
-    count_formatter,
     darken_for_text,
+    make_count_tick_formatter,
     node_style,
     set_log_axis,
 )
@@ -66,7 +66,7 @@ def _find_largest_axis_limit(limits: Iterable[float]) -> float:
 def draw_throughput(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw the correct responses per second. `frame`: the `per_second` rows of one workload and arm."""
     _draw_line(frame, ax, "requests_per_s", color=arm_colour(frame["arm"].iloc[0]))
-    ax.yaxis.set_major_formatter(count_formatter())
+    ax.yaxis.set_major_formatter(make_count_tick_formatter())
     return _finish_axes(frame, ax, "requests/s")
 
 

@@ -30,8 +30,8 @@ _ARM_COLOURS = {
     names.ALL_NODES: BLACK,
     names.PRIMARY_ONLY_MORE: GREEN,
     names.REPLICAS_MORE: PURPLE,
-    names.direct_arm(names.PRIMARY_ONLY): SKY,
-    names.direct_arm(names.REPLICAS): ORANGE,
+    names.direct_arm_name(names.PRIMARY_ONLY): SKY,
+    names.direct_arm_name(names.REPLICAS): ORANGE,
 }
 _NON_SERVER_STYLES = {
     "host": (BLACK, "-"),
@@ -162,7 +162,7 @@ def draw_message(ax: Axes, text: str) -> None:
     ax.text(0.5, 0.5, wrap_text(text, 68), ha="center", va="center", color=GREY, transform=ax.transAxes)
 
 
-def message_figure(words: str) -> Sheet:
+def make_message_figure(words: str) -> Sheet:
     """Return a Sheet that contains only a message, such as why there is nothing to draw."""
     with new_figure(0.8) as sheet:
         draw_message(sheet.subplots(), words)
@@ -173,7 +173,7 @@ def message_figure(words: str) -> Sheet:
 PLAIN_FORMATTER = FuncFormatter(lambda value, _: f"{value:g}".replace("-", "−"))
 
 
-def count_formatter() -> Formatter:
+def make_count_tick_formatter() -> Formatter:
     """Return a formatter for ticks such as 500, 10k and 2M. Each axis needs its own instance."""
     return EngFormatter(sep="")
 

@@ -15,9 +15,9 @@ from labkit.analysis.plots.style import (
     BLACK,
     Sheet,
     arm_colour,
-    count_formatter,
     darken_for_text,
     draw_message,
+    make_count_tick_formatter,
     new_figure,
     set_tooltip,
     sort_arms,
@@ -51,7 +51,7 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
     ax.set_xticks(range(len(arms)), [wrap_arm_label(arm, 12) for arm in arms])
     ax.set_ylim(0, top * 1.18 or 1)
     ax.grid(visible=False, axis="x")
-    ax.yaxis.set_major_formatter(count_formatter())
+    ax.yaxis.set_major_formatter(make_count_tick_formatter())
     ax.set_ylabel("requests/s")
     return ax
 

@@ -140,7 +140,7 @@ def _find_promotion_times(samples: Sequence[NodeSample]) -> list[int]:
 
 
 @dataclass(frozen=True, slots=True)
-class RowBounds:
+class RowCountBounds:
     """The lower and upper bound of a row count. `most` is None if only a lower bound is known."""
 
     least: int
@@ -203,7 +203,7 @@ class LossEstimator:
         earlier = samples[place - 1].wal_end if place and samples[place - 1].role == "replica" else 0
         return NodeObservation(following, following.wal_end if prompt else min(earlier, following.wal_end))
 
-    def potential_losses(self, at_ns: int) -> dict[str, RowBounds]:
+    def potential_losses(self, at_ns: int) -> dict[str, RowCountBounds]:
         """Bound the number of the newest primary's rows that each other node is missing. Omit nodes without data."""
         tenure = self.tenure_at(at_ns)
         others = [node for node in self.record.nodes if node != tenure.node]
@@ -218,14 +218,14 @@ class LossEstimator:
         }
         return {node: bounds for node, bounds in by_node.items() if bounds}
 
-    def lost_rows(self, tenure: PrimaryTenure, at_ns: int) -> RowBounds | None:
+    def lost_rows(self, tenure: PrimaryTenure, at_ns: int) -> RowCountBounds | None:
         """Bound the number of rows that other primaries acknowledged by `at_ns` and that this primary is missing."""
         before = self.previous_tenure(tenure)
         if before is None:
-            return RowBounds(0, 0)
+            return RowCountBounds(0, 0)
         if tenure.node == self.record.new and (missed := self.record.missed.get(tenure.node)):
             rows = sum(missed.count_until(at_ns, node) for node in missed.rows if node != tenure.node)
-            return RowBounds(rows, rows)
+            return RowCountBounds(rows, rows)
         return (
             self._bound_missing_rows(before, tenure.fork_lsns[1], tenure.fork_lsns[0], at_ns)
             if tenure.fork_lsns
@@ -234,21 +234,21 @@ class LossEstimator:
 
     def _bound_loss_from_sample(
         self, tenure: PrimaryTenure, state: NodeObservation, at_ns: int, *, safe: bool
-    ) -> RowBounds | None:
+    ) -> RowCountBounds | None:
         sample, before = state.sample, self.previous_tenure(tenure)
         if sample.role == "primary" and before is not None and not tenure.is_followed_by(sample):
-            return RowBounds(rows := tenure.confirmed.count_until(at_ns), rows)
+            return RowCountBounds(rows := tenure.confirmed.count_until(at_ns), rows)
         if sample.wal_end < 0:
             return None
         if sample.role == "primary" or tenure.is_followed_by(sample):
             if before and sample.timeline is None and sample.streams and self._is_primary(before.node, at_ns):
                 return None  # there are two primaries, and the sample does not show which one the replica follows
             own = self._bound_missing_rows(tenure, sample.wal_end, state.surely, at_ns)
-            own = RowBounds(0, 0) if safe and not own.least else own
+            own = RowCountBounds(0, 0) if safe and not own.least else own
         elif before is not None and any(
             earlier.is_followed_by(sample) for earlier in self.tenures[: self.tenures.index(tenure)]
         ):
-            own = RowBounds(rows := tenure.confirmed.count_until(at_ns), rows)
+            own = RowCountBounds(rows := tenure.confirmed.count_until(at_ns), rows)
         else:
             return None
         lost = self.lost_rows(tenure, at_ns)
@@ -258,13 +258,13 @@ class LossEstimator:
         assert own.most is not None
         assert older.most is not None
         assert lost.most is not None
-        return RowBounds(own.least + max(0, older.least - lost.most), own.most + max(0, older.most - lost.least))
+        return RowCountBounds(own.least + max(0, older.least - lost.most), own.most + max(0, older.most - lost.least))
 
     def _is_primary(self, node: str, at_ns: int) -> bool:
         state = self.observe(node, at_ns)
         return state is not None and state.sample.role == "primary"
 
-    def _bound_missing_rows(self, tenure: PrimaryTenure, at_most: int, at_least: int, at_ns: int) -> RowBounds:
+    def _bound_missing_rows(self, tenure: PrimaryTenure, at_most: int, at_least: int, at_ns: int) -> RowCountBounds:
         """Bound the number of a primary's rows missing on a node whose WAL ends between `at_least` and `at_most`."""
         least, most = tenure.min_rows_after(at_most, at_ns), tenure.max_rows_after(at_least, at_ns)
         if tenure is self.tenures[0] and len(self.tenures) == 2:
@@ -277,7 +277,7 @@ class LossEstimator:
                     least = max(least, rows)
                 if ends and at_least >= min(ends):
                     most = min(most, rows)
-        return RowBounds(least, max(least, most))
+        return RowCountBounds(least, max(least, most))
 
     def _find_synchronous_replicas(
         self, tenure: PrimaryTenure, states: Mapping[str, NodeObservation], at_ns: int
@@ -300,7 +300,7 @@ class LossEstimator:
         ]
         return {node for node, lsn in following.items() if top_lsns and lsn >= top_lsns[-1]}
 
-    def _bound_loss_from_audit(self, tenure: PrimaryTenure, node: str, at_ns: int) -> RowBounds | None:
+    def _bound_loss_from_audit(self, tenure: PrimaryTenure, node: str, at_ns: int) -> RowCountBounds | None:
         """Bound a node's missing rows from the audit alone, without WAL positions.
 
         A row that was missing at the end had been missing ever since it was acknowledged.
@@ -312,9 +312,9 @@ class LossEstimator:
             and self.record.replication
             and self.record.replication.guaranteed_replicas >= len(self.record.nodes) - 1
         ):
-            return RowBounds(0, 0)
+            return RowCountBounds(0, 0)
         if (missed := self.record.missed.get(node)) is None:
             return None
         rows = missed.count_until(at_ns, tenure.node)
         promoted_ns = next((later.from_ns for later in self.tenures[1:2] if later.node == node), NEVER)
-        return RowBounds(rows, rows if at_ns >= min(missed.since_ns, promoted_ns - MS) else None)
+        return RowCountBounds(rows, rows if at_ns >= min(missed.since_ns, promoted_ns - MS) else None)

@@ -17,7 +17,7 @@ from labkit.analysis.animation import (
 )
 from labkit.analysis.answers.formatting import duration
 from labkit.analysis.replay.failover_record import MS, NEVER, FailoverRecord
-from labkit.analysis.replay.loss_bounds import RowBounds
+from labkit.analysis.replay.loss_bounds import RowCountBounds
 from labkit.analysis.replay.server_views import ServerViewBuilder
 
 
@@ -37,7 +37,7 @@ def narrate(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int)
         )
         return (failure_span(f"{join_and(serving)} are primaries at the same time."),), (hint,)
     if serving == [record.new] == [record.old] != [tenure.node]:
-        lost = _describe_loss(None if record.lost is None else RowBounds(record.lost, record.lost))
+        lost = _describe_loss(None if record.lost is None else RowCountBounds(record.lost, record.lost))
         return (f"{record.old} is the only primary again. ", lost), (f"{tenure.node} was a primary for a while.",)
     if tenure is not views.losses.tenures[0]:
         when = (
@@ -90,7 +90,7 @@ def _failure_time_ns(record: FailoverRecord) -> int:
     return int(before[-1]) if len(before) else record.fault_ns
 
 
-def _describe_loss(lost_rows: RowBounds | None) -> TextSpan | str:
+def _describe_loss(lost_rows: RowCountBounds | None) -> TextSpan | str:
     if lost_rows is None or lost_rows.most is None:
         return "The number of lost rows is not known."
     if not lost_rows.most:
@@ -117,10 +117,10 @@ def _describe_state_after_promotion(views: ServerViewBuilder, servers: Sequence[
 def _describe_state_without_promotion(record: FailoverRecord) -> str:
     if record.new not in (None, record.old) or record.lost is None:
         return "No replica has taken over."
-    return f"No replica took over. {to_plain_text((_describe_loss(RowBounds(record.lost, record.lost)),))}"
+    return f"No replica took over. {to_plain_text((_describe_loss(RowCountBounds(record.lost, record.lost)),))}"
 
 
-def event_marks(views: ServerViewBuilder, zero_ns: int) -> list[EventMark]:
+def build_event_marks(views: ServerViewBuilder, zero_ns: int) -> list[EventMark]:
     """Return the event marks for the time slider, in seconds since `zero_ns`."""
     record = views.record
     events = [EventMark(record.fault_ns, record.harm.sign, record.harm.words.format(record.victim))]
@@ -135,7 +135,7 @@ def event_marks(views: ServerViewBuilder, zero_ns: int) -> list[EventMark]:
     return sorted(marks, key=lambda mark: mark.time_s)
 
 
-def precision_note(views: ServerViewBuilder) -> str:
+def explain_row_count_precision(views: ServerViewBuilder) -> str:
     """Return the note below the time slider, which explains how the row counts were obtained."""
     record = views.record
     if record.samples:

@@ -122,7 +122,7 @@ def _read_audited_trial(
         views["other"] = next(others, None), block.other_lost
     missed = {}
     for view, (node, rows) in views.items():
-        present = None if writes is None else audit.present_keys(run, view, block.block)
+        present = None if writes is None else audit.read_present_keys(run, view, block.block)
         if node and writes is not None and present is not None:
             read = run.table("survivors", ["node"], block.block, view)["node"]
             missed[str(read.iloc[0]) if len(read) else node] = MissingRows(_group_acknowledged_rows(writes, present))

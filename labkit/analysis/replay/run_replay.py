@@ -42,7 +42,7 @@ def build_clip(record: FailoverRecord, label: str, about: str = "") -> Clip:
     views = ServerViewBuilder(LossEstimator(record))
     times = choose_frame_times(views)
     marks = tuple(
-        mark for mark in narration.event_marks(views, times[0]) if mark.time_s <= (times[-1] - times[0]) / 1e9
+        mark for mark in narration.build_event_marks(views, times[0]) if mark.time_s <= (times[-1] - times[0]) / 1e9
     )
     frames = []
     for before_ns, at_ns in zip([times[0], *times], times, strict=False):
@@ -67,7 +67,10 @@ def build_clip(record: FailoverRecord, label: str, about: str = "") -> Clip:
         frame for frame in frames if any(server.alone for server in frame.servers if server.name != record.new)
     ]
     return Clip(
-        label, frames, (split_brain or [opening])[-1].time_s, f"{about} {narration.precision_note(views)}".strip()
+        label,
+        frames,
+        (split_brain or [opening])[-1].time_s,
+        f"{about} {narration.explain_row_count_precision(views)}".strip(),
     )
 
 

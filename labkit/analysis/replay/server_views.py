@@ -7,7 +7,7 @@ import itertools
 
 from labkit.analysis.animation import PotentialLoss, RichText, ServerView, failure_span, format_count
 from labkit.analysis.replay.failover_record import MS, NEVER, FailoverRecord
-from labkit.analysis.replay.loss_bounds import LossEstimator, RowBounds
+from labkit.analysis.replay.loss_bounds import LossEstimator, RowCountBounds
 
 _DEMOTED_CAPTION = "no longer the primary"
 _OUTAGE_GAP_NS = 300 * MS
@@ -133,7 +133,7 @@ class ServerViewBuilder:
             )
         return dataclasses.replace(view, has=rows, lacks=0, alone=alone, holds=holds)
 
-    def _with_replica_rows(self, view: ServerView, rows: int, bounds: RowBounds | None) -> ServerView:
+    def _with_replica_rows(self, view: ServerView, rows: int, bounds: RowCountBounds | None) -> ServerView:
         if bounds is None or view.state != "up":
             return view
         view = dataclasses.replace(view, has=max(0, rows - bounds.least), lacks=bounds.least)

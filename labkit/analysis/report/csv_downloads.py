@@ -32,7 +32,7 @@ class Download:
         return f"data:text/csv;charset=utf-8,{quote(self.text, safe=',:/')}"
 
 
-def run_downloads(run: Run, summary: Summary) -> list[Download]:
+def build_run_downloads(run: Run, summary: Summary) -> list[Download]:
     """Return CSV files of a run's results, and of the blocks, trials or seconds that they are computed from."""
     csv_files = _frame_to_download("headline", "the results", pd.DataFrame(summary.headline))
     csv_files += _frame_to_download(
@@ -50,7 +50,7 @@ def run_downloads(run: Run, summary: Summary) -> list[Download]:
     )
 
 
-def comparison_downloads(a: Sequence[Run], b: Sequence[Run]) -> list[Download]:
+def build_comparison_downloads(a: Sequence[Run], b: Sequence[Run]) -> list[Download]:
     """Return CSV files of the results of baseline and candidate, and of their differences."""
     sides = _frame_to_download("headline", "the results of baseline and candidate", compare.pooled(a, b))
     return sides + _frame_to_download(

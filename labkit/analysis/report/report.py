@@ -68,7 +68,7 @@ def export_run(
         command=command,
         over_time=overview_chart(run) if timed else None,
         every_metric=(lambda: over_time(run)) if timed else None,
-        downloads=csv_downloads.run_downloads(run, summary),
+        downloads=csv_downloads.build_run_downloads(run, summary),
         footer=f"Recorded with labkit as {run.id} ({run.state})",
         home=home,
         replay=_load_replay(run),
@@ -97,7 +97,7 @@ def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged:
         ],
         command=f"labkit compare {ids[0]} {ids[1]}",
         over_time=over_time(a, b, metrics=_MAIN_METRICS) if all(map(has_time_series, (*a, *b))) else None,
-        downloads=csv_downloads.comparison_downloads(a, b),
+        downloads=csv_downloads.build_comparison_downloads(a, b),
         footer=f"A {ids[0]}; B {ids[1]}".replace(",", ", "),
         judged=judged,
     )

@@ -67,7 +67,7 @@ def was_disturbed(run: Run) -> bool | None:
     return True if disturbed_blocks(run) else None if unknown else False
 
 
-def complete_answer(run: Run, findings: Findings, answer: Answer) -> Answer:
+def add_run_warnings(run: Run, findings: Findings, answer: Answer) -> Answer:
     """Add the run's outages, validity problems and warnings about the machine to an experiment's Answer."""
     if down := node_outages.describe_down_nodes(run):
         # Describe only injected outages here. The others are listed, with their duration, among the problems.
@@ -79,8 +79,8 @@ def complete_answer(run: Run, findings: Findings, answer: Answer) -> Answer:
         "problems": validity_problems(run, findings),
         "doubts": [
             *caveats.add_cpu_warnings(run, answer.doubts),
-            *caveats.unknown_cpu_use(run),
-            *(caveats.noisy_machine(run) * has_timings),
+            *caveats.warn_about_unknown_cpu_use(run),
+            *(caveats.warn_about_noisy_machine(run) * has_timings),
         ],
         "notes": [*answer.notes, *search_hit_ratio.describe_hit_ratio(run)],
     }
@@ -99,11 +99,11 @@ def build_summary(run: Run, findings: Findings, answer: Answer) -> Summary:
         answer=Answer.model_validate(answer.model_dump()),  # include defaults, so that the JSON has every key
         headline=to_json_records(findings.headline(run)),
         differences=to_json_records(findings.differences(run)) if isinstance(findings, FindingsWithDifferences) else [],
-        verdicts=list(plain_text.all_sentences(answer)),
+        verdicts=list(plain_text.list_all_sentences(answer)),
     )
 
 
-def damaged_run_summary(run: Run, reason: str) -> Summary:
+def build_damaged_run_summary(run: Run, reason: str) -> Summary:
     """Build the summary of a run whose results cannot be computed because data is damaged. It lists only problems."""
     return Summary(
         id=run.id,

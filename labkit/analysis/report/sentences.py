@@ -15,4 +15,4 @@ deprecation.names(__name__)
 
 def two_runs(a: Side, b: Side, metrics: Sequence[str] = ()) -> Sentences:
     """Describe whether the runs B differ from the runs A. `metrics` is a subset of `compare.METRICS`."""
-    return plain_text.all_sentences(build_answer(a, b, metrics))
+    return plain_text.list_all_sentences(build_answer(a, b, metrics))

@@ -11,7 +11,7 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.units import MIB, count, gib
+from labkit._internal.units import MIB, count, format_gib
 from labkit.analysis import frames
 from labkit.analysis.answers import paired_changes
 from labkit.analysis.formatting import (
@@ -143,7 +143,7 @@ def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> st
         return " → ".join(number(paired_changes.geometric_mean(side)) for side in rates)
     if run.record.interleaved and comparison.n == 1:  # One round would repeat the arms' own columns.
         return ""
-    sides = paired_changes.paired_values(
+    sides = paired_changes.pair_values_by_round(
         rounds[rounds["workload"] == comparison.workload], comparison.arm, comparison.against, comparison.metric
     )
     return " → ".join(number(paired_changes.geometric_mean(side)) for side in sides)
@@ -365,7 +365,7 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
         "run": run.id,
         "status": run.state,
         "when": record.epoch.utc,
-        "host": host and f"{count(host.cores, 'core')} ({host.cpu}), {gib(host.memory_bytes)}, {host.os}",
+        "host": host and f"{count(host.cores, 'core')} ({host.cpu}), {format_gib(host.memory_bytes)}, {host.os}",
         "PostgreSQL": record.postgresql and record.postgresql.version,
         "labkit": f"{version}, commit {git.commit[:10]}{' + changes' * git.dirty}" if git else version,
         "servers": f"{servers}, {record.provider}",

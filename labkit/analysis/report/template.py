@@ -20,7 +20,7 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import progress
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.charts import Chart
 from labkit.analysis.report import notebook_json
 from labkit.analysis.report.notebook_json import ExecutedNotebook
@@ -78,7 +78,7 @@ def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Pat
         remedies = []
         with contextlib.suppress(OSError, RunError):  # If writing fails too, report the cell's error.
             notebook_json.write(notebook, output)
-            remedies.append(text_remedy(f"see the executed notebook, {output}"))
+            remedies.append(make_text_remedy(f"see the executed notebook, {output}"))
         if isinstance(error, LabkitError):
             error.remedies = (*error.remedies, *remedies)
             raise

@@ -32,7 +32,7 @@ from labkit.analysis.statistics import intervals
 from labkit.errors import BadInput, RunUnreadable
 from labkit.results.checkers.comparisons import list_comparisons as of_blocks
 from labkit.results.labels import PREVIOUS
-from labkit.results.run_selection import labelled
+from labkit.results.run_selection import open_labelled_runs
 from labkit.results.schema import Comparison, LoadBlock, ServerConfiguration
 from labkit.results.schema.run_record import BLOCKS
 from labkit.results.store import Run, open_run
@@ -243,7 +243,9 @@ def named(runs_a: str, runs_b: str, opened: Callable[[str], Run] = open_run) -> 
 
 def _open_by_names(names: str, opened: Callable[[str], Run]) -> list[Run]:
     split_names = [name.strip() for name in names.split(",") if name.strip()]
-    return labelled(names.strip()) or [run for name in split_names for run in labelled(name) or [opened(name)]]
+    return open_labelled_runs(names.strip()) or [
+        run for name in split_names for run in open_labelled_runs(name) or [opened(name)]
+    ]
 
 
 def label_of(side: Side) -> str:

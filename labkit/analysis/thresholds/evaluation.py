@@ -10,7 +10,7 @@ from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import formatting
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.frames.diagnostics import ERROR_LIMIT, error_rate_problems
+from labkit.analysis.frames.diagnostics import ERROR_LIMIT, find_error_rate_problems
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.thresholds import estimates, measurements, subjects
@@ -18,7 +18,7 @@ from labkit.analysis.thresholds.estimates import Estimate
 from labkit.analysis.thresholds.measurements import Blocks
 from labkit.analysis.thresholds.parser import Threshold
 from labkit.analysis.thresholds.results import ThresholdReport, ThresholdResult, ThresholdVerdict
-from labkit.analysis.thresholds.subjects import Subject
+from labkit.analysis.thresholds.subjects import ThresholdSubject
 from labkit.errors import BadInput
 from labkit.results.checkers import completeness
 from labkit.results.store import Run
@@ -47,7 +47,7 @@ def evaluate_thresholds(
     """
     all_runs = [*against, *runs]
     for run in all_runs:
-        if error := completeness.no_results_error(run):
+        if error := completeness.make_no_results_error(run):
             raise error
     if problems := find_inapplicable(thresholds, runs, against):
         raise BadInput(problems, subject="thresholds")
@@ -91,7 +91,7 @@ def find_inapplicable(thresholds: Sequence[Threshold], runs: Side, against: Side
     return subjects.find_inapplicable(thresholds, experiment, candidates, list(_match_arms(runs, candidates)))
 
 
-def _list_measured_subjects(side: Side) -> list[Subject]:
+def _list_measured_subjects(side: Side) -> list[ThresholdSubject]:
     by_run = (
         measurements.trials_by_subject(run)
         if subjects.has_trials(run.experiment)
@@ -101,22 +101,26 @@ def _list_measured_subjects(side: Side) -> list[Subject]:
     return list(dict.fromkeys(subject for of_run in by_run for subject in of_run))
 
 
-def _collect_by_subject(of_run: Callable[[Run], Mapping[Subject, T]], side: Side) -> dict[Subject, list[T]]:
-    by_subject: dict[Subject, list[T]] = {}
+def _collect_by_subject(
+    of_run: Callable[[Run], Mapping[ThresholdSubject, T]], side: Side
+) -> dict[ThresholdSubject, list[T]]:
+    by_subject: dict[ThresholdSubject, list[T]] = {}
     for run in side:
         for subject, blocks in of_run(run).items():
             by_subject.setdefault(subject, []).append(blocks)
     return by_subject
 
 
-def _match_subjects(candidates: Sequence[Subject], baselines: Sequence[Subject]) -> dict[Subject, Subject]:
+def _match_subjects(
+    candidates: Sequence[ThresholdSubject], baselines: Sequence[ThresholdSubject]
+) -> dict[ThresholdSubject, ThresholdSubject]:
     """Map each candidate subject to its baseline. One candidate and one baseline match even if names differ."""
     if len(candidates) == len(baselines) == 1:
         return {candidates[0]: baselines[0]}
     return {subject: subject for subject in candidates if subject in baselines}
 
 
-def _match_arms(runs: Side, candidates: Sequence[Subject]) -> dict[Subject, Subject]:
+def _match_arms(runs: Side, candidates: Sequence[ThresholdSubject]) -> dict[ThresholdSubject, ThresholdSubject]:
     """Map each subject of a single run to the same load on its baseline arm."""
     if len(runs) > 1 or subjects.has_trials(runs[0].experiment):
         return {}
@@ -224,7 +228,7 @@ def _find_waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]
             limit.allows(measurements.estimate_load_metric(limit, [blocks]).value) for limit in applicable
         ):
             not_waived.add(subject.names[:2])
-    return {why for load, why in error_rate_problems(run).items() if load not in not_waived}
+    return {why for load, why in find_error_rate_problems(run).items() if load not in not_waived}
 
 
 def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: Side) -> list[str]:

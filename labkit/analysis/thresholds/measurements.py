@@ -16,7 +16,7 @@ from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.thresholds import estimates
 from labkit.analysis.thresholds.estimates import Estimate
 from labkit.analysis.thresholds.parser import Threshold
-from labkit.analysis.thresholds.subjects import Subject
+from labkit.analysis.thresholds.subjects import ThresholdSubject
 from labkit.results.schema import AuditedBlock, ManagedBlock
 from labkit.results.store import Run
 
@@ -24,28 +24,28 @@ Blocks = Sequence[MeasuredBlock]
 
 
 @cache_per_run
-def blocks_by_subject(run: Run) -> dict[Subject, list[MeasuredBlock]]:
+def blocks_by_subject(run: Run) -> dict[ThresholdSubject, list[MeasuredBlock]]:
     """Group blocks by workload, arm and, in a sweep, user count. A load test's single block is split into segments."""
     if run.experiment == LOAD_TEST and len(all_blocks := measured_blocks.read_measured_blocks(run)) == 1:
         return {
-            Subject.for_load(
+            ThresholdSubject.for_load(
                 all_blocks[0].facts.workload, all_blocks[0].facts.arm
             ): measured_blocks.split_into_segments(run, all_blocks[0])
         }
     in_steps = block_timeline.is_sweep(run)
     return {
-        Subject.for_load(workload, arm, vus): step_blocks
+        ThresholdSubject.for_load(workload, arm, vus): step_blocks
         for workload, arm, blocks in measured_blocks.groups(run)
         for vus, step_blocks in group_by(blocks, lambda block: block.facts.vus if in_steps else None).items()
     }
 
 
-def trials_by_subject(run: Run) -> dict[Subject, list[AuditedBlock]]:
+def trials_by_subject(run: Run) -> dict[ThresholdSubject, list[AuditedBlock]]:
     """Group the run's trials by manager and preset (if any), mode, level and fault."""
 
-    def identify_subject(trial: AuditedBlock) -> Subject:
+    def identify_subject(trial: AuditedBlock) -> ThresholdSubject:
         manager = (trial.manager, trial.preset) if isinstance(trial, ManagedBlock) else ()
-        return Subject((*manager, trial.mode, trial.level, trial.fault))
+        return ThresholdSubject((*manager, trial.mode, trial.level, trial.fault))
 
     return group_by(run.trials, identify_subject)
 
@@ -54,7 +54,7 @@ def blocks_by_round(blocks: Blocks) -> dict[int, list[MeasuredBlock]]:
     return group_by(blocks, lambda block: block.facts.round)
 
 
-def pooled_value(threshold: Threshold, blocks: Blocks) -> float:
+def compute_pooled_metric(threshold: Threshold, blocks: Blocks) -> float:
     """Return the threshold's throughput or latency over the pooled blocks; latency is NaN if no request succeeded."""
     if threshold.metric == "requests/s":
         return sum(block.answers for block in blocks) / sum(block.measured_s for block in blocks)
@@ -110,12 +110,12 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
     if threshold.metric == "requests/s":
         responses = [sum(block.answers for block in unit) for unit in units]
         return estimates.rate(responses, [sum(block.measured_s for block in unit) for unit in units])
-    if math.isnan(value := pooled_value(threshold, all_blocks)):
+    if math.isnan(value := compute_pooled_metric(threshold, all_blocks)):
         why = "the metric was not recorded" if any(block.right for block in all_blocks) else "no request succeeded"
         return Estimate(value, 0.0, math.inf, why)
     if threshold.is_exact:
         return estimates.exact_estimate(value)
-    unit_values = [pooled_value(threshold, unit) for unit in units]
+    unit_values = [compute_pooled_metric(threshold, unit) for unit in units]
     if threshold.metric == "mean":
         return estimates.mean(value, unit_values)
 
@@ -149,14 +149,16 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
             return estimates.paired_change(*rates)
     sides = blocks_by_round(before), blocks_by_round(after)
     both = [number for number in sides[0] if number in sides[1]]
-    estimate = estimates.paired_change(*([pooled_value(threshold, side[number]) for number in both] for side in sides))
+    estimate = estimates.paired_change(
+        *([compute_pooled_metric(threshold, side[number]) for number in both] for side in sides)
+    )
     return _widen_for_segments(estimate, max(block.facts.widening for block in (*before, *after)), zero=-1.0)
 
 
 def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Estimate:
     """Estimate the change between two groups of runs. Each element holds the blocks of one run."""
     if min(len(before), len(after)) >= MIN_ROUNDS:
-        a, b = ([pooled_value(threshold, run) for run in side] for side in (before, after))
+        a, b = ([compute_pooled_metric(threshold, run) for run in side] for side in (before, after))
         return estimates.unpaired_change(a, b, "runs")
     return estimates.change_with_few_runs(
         *([_compute_metric_per_round(threshold, run) for run in side] for side in (before, after))
@@ -165,7 +167,10 @@ def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: S
 
 def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
     """Return the metric of each round. For segments of one recording, inflate the variance for autocorrelation."""
-    values, factor = [pooled_value(threshold, item) for item in blocks_by_round(run).values()], run[0].facts.widening
+    values, factor = (
+        [compute_pooled_metric(threshold, item) for item in blocks_by_round(run).values()],
+        run[0].facts.widening,
+    )
     if factor == 1 or not all(item > 0 for item in values):
         return values
     middle = float(intervals.geometric_mean(values)[0])

@@ -17,25 +17,25 @@ ONE_SIDE_ONLY_MESSAGE = "measured in only the baseline or the candidate, so ther
 
 
 @dataclass(frozen=True)
-class Subject:
+class ThresholdSubject:
     """A load or a kind of trial, identified by its recorded names: for a load, workload, arm and (in a sweep) users."""
 
     names: tuple[str, ...]
 
     @classmethod
-    def for_load(cls, workload: str, arm: str, vus: float | None = None) -> Subject:
+    def for_load(cls, workload: str, arm: str, vus: float | None = None) -> ThresholdSubject:
         return cls((workload, arm, *([] if vus is None else [count(round(vus), "user").replace(",", "")])))
 
-    def with_arm(self, arm: str) -> Subject:
+    def with_arm(self, arm: str) -> ThresholdSubject:
         """Return the subject for the same load on another arm."""
-        return Subject((self.names[0], arm, *self.names[2:]))
+        return ThresholdSubject((self.names[0], arm, *self.names[2:]))
 
     def is_selected_by(self, threshold: Threshold) -> bool:
         """Return whether this subject has all the threshold's names, either as recorded or as shown in tables."""
         aliases = [*self.names, *map(arm_label, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
         return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
 
-    def title(self, among: Sequence[Subject]) -> str:
+    def title(self, among: Sequence[ThresholdSubject]) -> str:
         """Join the names that distinguish this subject from the others, or all its names if it is the only one."""
         own = [name for name in self.names if not all(name in other.names for other in among)]
         return ", ".join(map(arm_label, own or self.names))
@@ -54,8 +54,8 @@ def has_loads(experiment: str) -> bool:
 def find_inapplicable(
     thresholds: Sequence[Threshold],
     experiment: str,
-    subjects: Sequence[Subject] | None,
-    compared: Sequence[Subject] | None,
+    subjects: Sequence[ThresholdSubject] | None,
+    compared: Sequence[ThresholdSubject] | None,
     uncompared: str = _NO_BASELINE_MESSAGE,
 ) -> list[str]:
     """Return an error message for each threshold that applies to nothing.
@@ -78,7 +78,7 @@ def find_inapplicable(
     return [format_problem(threshold.text, problem) for threshold, problem in problems if problem]
 
 
-def _explain_mismatch(threshold: Threshold, experiment: str, subjects: Sequence[Subject] | None) -> str:
+def _explain_mismatch(threshold: Threshold, experiment: str, subjects: Sequence[ThresholdSubject] | None) -> str:
     if not has_trials(experiment) and not has_loads(experiment):
         supported = ", ".join(name for name in BLOCKS if has_trials(name) or has_loads(name))
         return f"{experiment} takes no thresholds; these experiments do: {supported}"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import psutil
 
 from labkit._internal import files
-from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit._internal.units import MIB, count
 from labkit.clusters import sql
 from labkit.clusters.node import Node, find_upstream
@@ -36,23 +36,23 @@ PER_NODE_SETTINGS = (
 CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
 """Local traffic needs no encryption, and negotiating it costs two round trips per connection."""
 DISK_FULL_REMEDIES = (
-    text_remedy("free some disk space"),
-    env_variable_remedy("LABKIT_DATA", "a folder on a larger disk"),
+    make_text_remedy("free some disk space"),
+    make_env_variable_remedy("LABKIT_DATA", "a folder on a larger disk"),
 )
 
 
 def check_spec(spec: ClusterSpec) -> None:
     """Raise BadInput that lists everything invalid in a cluster specification."""
-    problems = [f"name: {problem}" for problem in provider_metadata.cluster_name_problems(spec.name)]
+    problems = [f"name: {problem}" for problem in provider_metadata.find_cluster_name_problems(spec.name)]
     if not 0 <= spec.replicas <= 8:
         problems.append(f"replicas: {spec.replicas} is out of range, it must be between 0 and 8")
     if spec.base_port and not 1024 <= spec.base_port <= 65535 - 8:
         problems.append(f"base_port: {spec.base_port} is out of range, it must be 0 (any) or between 1024 and 65527")
-    if all_problems := problems + settings_problems(spec.settings):
+    if all_problems := problems + find_settings_problems(spec.settings):
         raise BadInput(all_problems, subject="cluster specification")
 
 
-def settings_problems(settings: Mapping[str, str]) -> list[str]:
+def find_settings_problems(settings: Mapping[str, str]) -> list[str]:
     """Return the problems of an experiment's settings that can be found without a server, one sentence each."""
     problems = []
     for name, value in settings.items():
@@ -79,20 +79,22 @@ class TooManyReplicas(ClusterError):
     """An existing cluster has more replicas than were requested."""
 
 
-def check_replicas(spec: ClusterSpec, nodes: int, shrink: Remedy) -> None:
+def check_replica_count(spec: ClusterSpec, nodes: int, shrink: Remedy) -> None:
     """Raise TooManyReplicas if the cluster has more nodes than requested; `shrink` is the remedy that removes some."""
     if nodes > len(spec.node_names):
         raise TooManyReplicas(
             f"cluster {spec.name} has {count(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
-            remedy=[text_remedy(f"ask for {nodes - 1}"), text_remedy("choose another name"), shrink],
+            remedy=[make_text_remedy(f"ask for {nodes - 1}"), make_text_remedy("choose another name"), shrink],
         )
 
 
-def port_mismatch_error(spec: ClusterSpec, ports: Iterable[int], recreate: Remedy, effect: str = "") -> ClusterError:
+def make_port_mismatch_error(
+    spec: ClusterSpec, ports: Iterable[int], recreate: Remedy, effect: str = ""
+) -> ClusterError:
     """Return (not raise) the error for an existing cluster whose ports do not match the requested base port."""
     actual = f"cluster {spec.name} listens on {', '.join(map(str, ports))}"
     reason = f"{actual}, but the request is for base port {spec.base_port}{effect}"
-    return ClusterError(reason, remedy=[text_remedy("omit the base port"), recreate])
+    return ClusterError(reason, remedy=[make_text_remedy("omit the base port"), recreate])
 
 
 def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
@@ -109,7 +111,7 @@ def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
     )
 
 
-def start_all(cluster: Cluster, deadline_s: float, without_data: Collection[str] = ()) -> None:
+def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collection[str] = ()) -> None:
     """Start all nodes that can be started and wait for them, and only then report the first one that failed.
 
     Nodes in `without_data` are not tried. The remedy for a failed node depends on the others: a rejoin if a primary is
@@ -181,13 +183,13 @@ def lock_cluster(folder: Path, cluster: str, deadline_s: float) -> contextlib.Ab
         lambda holder: WaitTimeout(
             f"timed out after {deadline_s:g} s waiting for another labkit (process {holder}) that is working on "
             f"cluster {cluster}",
-            remedy=text_remedy("try again when it has ended"),
+            remedy=make_text_remedy("try again when it has ended"),
         ),
         deadline_s,
     )
 
 
-def check_disk(folder: Path, needed_bytes: int, what: str) -> None:
+def check_disk_space(folder: Path, needed_bytes: int, what: str) -> None:
     """Raise ClusterError if the file system of `folder` has less than `needed_bytes` free."""
     while not folder.exists():
         folder = folder.parent

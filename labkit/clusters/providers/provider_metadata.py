@@ -77,7 +77,7 @@ PROVIDER_DECLARATIONS = {declared.name: declared for declared in (EMBEDDED, DOCK
 assert tuple(PROVIDER_DECLARATIONS) == get_args(ProviderName)
 
 
-def missing_capabilities(provider: ProviderName, needs: Mapping[type, str]) -> list[str]:
+def describe_missing_capabilities(provider: ProviderName, needs: Mapping[type, str]) -> list[str]:
     """Return a sentence for each capability in `needs` (capability -> the feature needing it) that `provider` lacks."""
     chosen = PROVIDER_DECLARATIONS[provider]
     return [
@@ -91,7 +91,7 @@ def _list_providers(capability: type) -> list[str]:
     return [declaration.name for declaration in PROVIDER_DECLARATIONS.values() if capability in declaration.powers]
 
 
-def cluster_name_problems(name: str) -> list[str]:
+def find_cluster_name_problems(name: str) -> list[str]:
     """Return the problems of a cluster name, which also becomes a folder name; empty if it is valid."""
     if not name.replace("-", "").replace("_", "").isalnum() or not name.isascii() or not name[0].isalnum():
         return [f"{name!r} must be made of letters, digits, - and _, and begin with a letter or digit"]

@@ -26,14 +26,14 @@ from labkit.clusters.relays.relay import (
     NO_NODE,
     ROUTES_FILE,
     RULES_FILE,
-    Route,
+    RelayRoute,
     RouteKind,
     TrafficRules,
     read_routes,
     read_rules,
 )
 from labkit.clusters.system import account, local_ports
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 
@@ -45,7 +45,7 @@ _NODE_HOST, _DCS_HOST = "127.0.2.{}", "127.0.3.{}"
 class Relays:
     """The relays of one cluster. A change is in effect, in both directions, when the call returns."""
 
-    def __init__(self, folder: Path, routes: Sequence[Route]) -> None:
+    def __init__(self, folder: Path, routes: Sequence[RelayRoute]) -> None:
         self.folder, self._routes = folder, routes
         self.agent = _make_relay_agent(folder)
 
@@ -189,14 +189,15 @@ def start_relays(
         listen[-1] = local_ports.HOST, primary
     uid = account.choose_server_account().uid
     routes = [
-        Route(owner, kind, address, target, uid) for (owner, kind, target), address in zip(targets, listen, strict=True)
+        RelayRoute(owner, kind, address, target, uid)
+        for (owner, kind, target), address in zip(targets, listen, strict=True)
     ]
     files.write_atomically(folder / ROUTES_FILE, json.dumps([asdict(route) for route in routes]))
     number = _write_rules(folder, TrafficRules())
     (folder / APPLIED_RULES_FILE).unlink(missing_ok=True)
     relays = Relays(folder, routes)
     # Run as the user who runs labkit: the servers' user may have no access to this Python interpreter.
-    relays.agent.start([sys.executable, "-P", "-m", "labkit.clusters.relays.relay"], account.current_account())
+    relays.agent.start([sys.executable, "-P", "-m", "labkit.clusters.relays.relay"], account.get_current_account())
     relays.wait_applied(number, _START_TIMEOUT_S)
     return relays
 
@@ -209,8 +210,8 @@ def find_relays(folder: Path) -> Relays | None:
         return None
 
 
-def _make_relay_agent(folder: Path) -> Agent:
-    return Agent("links", folder)
+def _make_relay_agent(folder: Path) -> BackgroundAgent:
+    return BackgroundAgent("links", folder)
 
 
 def _write_rules(folder: Path, rules: TrafficRules) -> int:

@@ -63,13 +63,13 @@ _FILTER = struct.pack("HL", 1, ctypes.addressof(_DROP_ALL_PROGRAM))
 _FAST_KEEPALIVE = ((socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, 5))
 
 
-def is_supported() -> bool:
+def can_blackhole_sockets() -> bool:
     """Return whether this process may blackhole sockets."""
     with socket.socket() as probe:
-        return enable(probe)
+        return enable_blackhole(probe)
 
 
-def enable(connection: socket.socket) -> bool:
+def enable_blackhole(connection: socket.socket) -> bool:
     """Drop all incoming packets of a socket. Return False if the system does not allow it."""
     if sys.platform != "linux":
         return False
@@ -81,7 +81,7 @@ def enable(connection: socket.socket) -> bool:
     return True
 
 
-def disable(connection: socket.socket) -> None:
+def disable_blackhole(connection: socket.socket) -> None:
     """Receive packets again after `enable`. Keepalives detect within seconds whether the peer gave up meanwhile."""
     if sys.platform == "linux":
         with contextlib.suppress(FileNotFoundError):
@@ -93,7 +93,7 @@ def disable(connection: socket.socket) -> None:
 
 
 @dataclass(frozen=True)
-class Route:
+class RelayRoute:
     """An address that the relay listens on, and its target. A route of kind `primary` leads to the current primary."""
 
     owner: str
@@ -120,7 +120,7 @@ class TrafficRules:
         return bool(self.cut or self.delay_ms or self.lost)
 
 
-class Stream:
+class ForwardingStream:
     """One direction of a connection. Data is buffered until its delay has passed and the receiver accepts it."""
 
     def __init__(self, source: socket.socket, sink: socket.socket, on_end: Callable[[bool], None]) -> None:
@@ -239,7 +239,7 @@ class RelayedConnection:
 
     def __init__(
         self,
-        route: Route,
+        route: RelayRoute,
         client: socket.socket,
         client_address: connection_owner.Address,
         closed: Callable[[RelayedConnection], None],
@@ -256,7 +256,10 @@ class RelayedConnection:
         self._connecting: asyncio.Task[None] | None = None
         self._connected = self._closed = self._blackholed = False
         self._rules = TrafficRules()
-        self._streams = Stream(client, self.server, self._on_end), Stream(self.server, client, self._on_end)
+        self._streams = (
+            ForwardingStream(client, self.server, self._on_end),
+            ForwardingStream(self.server, client, self._on_end),
+        )
 
     def apply_rules(self, rules: TrafficRules) -> None:
         """Apply new rules. While any fault is in effect, nothing passes until the client has been identified."""
@@ -281,9 +284,9 @@ class RelayedConnection:
             self._blackholed = enabled
             for sock in (self.client, self.server) if self._connected else (self.client,):
                 if enabled:
-                    enable(sock)
+                    enable_blackhole(sock)
                 else:
-                    disable(sock)
+                    disable_blackhole(sock)
 
     async def _connect(self) -> None:
         # Check the port's owner before and after connecting: another user may start listening in between, or accept
@@ -298,7 +301,7 @@ class RelayedConnection:
             return
         self._connected = True
         if self._blackholed:  # the node was partitioned while connecting
-            enable(self.server)
+            enable_blackhole(self.server)
         self.apply_rules(self._rules)
 
     def _on_end(self, broken: bool) -> None:
@@ -326,7 +329,7 @@ class RelayedConnection:
         self._on_close(self)
 
 
-class Relay:
+class RelayServer:
     """The relay server, which listens on all routes of the cluster in `folder` and forwards their connections."""
 
     def __init__(self, folder: Path) -> None:
@@ -354,7 +357,7 @@ class Relay:
         self._drop_connections()
         files.write_atomically(self._folder / APPLIED_RULES_FILE, str(self._rules.number), durable=False)
 
-    def _accept_connection(self, listener: socket.socket, route: Route) -> None:
+    def _accept_connection(self, listener: socket.socket, route: RelayRoute) -> None:
         client = None
         if route.kind == "primary" and (primary := _find_primary(self._folder, self._servers)):
             route = replace(route, target=self._servers[primary])
@@ -428,10 +431,12 @@ def _find_newest_history_file(data: Path) -> str:
         return ""
 
 
-def read_routes(folder: Path) -> list[Route]:
+def read_routes(folder: Path) -> list[RelayRoute]:
     """Read the routes file in `folder`. Raises OSError if it is missing."""
     entries = json.loads((folder / ROUTES_FILE).read_text(encoding="utf-8"))
-    return [Route(**entry | {"listen": tuple(entry["listen"]), "target": tuple(entry["target"])}) for entry in entries]
+    return [
+        RelayRoute(**entry | {"listen": tuple(entry["listen"]), "target": tuple(entry["target"])}) for entry in entries
+    ]
 
 
 def read_rules(folder: Path) -> TrafficRules:
@@ -440,7 +445,7 @@ def read_rules(folder: Path) -> TrafficRules:
 
 
 async def main() -> None:
-    relay = Relay(Path.cwd())
+    relay = RelayServer(Path.cwd())
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, relay.reload_rules)
     relay.reload_rules()
     await relay.identify_clients()

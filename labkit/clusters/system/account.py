@@ -22,8 +22,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
-from labkit.clusters.system.binaries import Binaries, wheel_root
+from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
+from labkit.clusters.system.binaries import PostgresBinaries, wheel_root
 from labkit.errors import ClusterError, ProviderUnavailable
 
 FALLBACK_ROOT = Path("/var/tmp")
@@ -32,7 +32,7 @@ _SETPRIV = "/usr/bin/setpriv"
 
 
 @dataclass(frozen=True)
-class Account:
+class ServerAccount:
     """The user that servers run as. `switch` is true if labkit must change to that user to start a program."""
 
     name: str
@@ -73,7 +73,10 @@ class Account:
         if not libraries:
             raise ProviderUnavailable(
                 f"user id {self.uid} has no name, and PostgreSQL's initdb needs one",
-                remedy=[Remedy("install", system="libnss-wrapper"), text_remedy("add a line for it to /etc/passwd")],
+                remedy=[
+                    Remedy("install", system="libnss-wrapper"),
+                    make_text_remedy("add a line for it to /etc/passwd"),
+                ],
             )
         with tempfile.TemporaryDirectory() as folder:
             users, groups = Path(folder, "passwd"), Path(folder, "group")
@@ -120,32 +123,32 @@ def _is_world_executable_binary(program: str) -> bool:
         return False
 
 
-def choose_server_account() -> Account:
+def choose_server_account() -> ServerAccount:
     """Return the account that servers run as. Raises ProviderUnavailable if labkit is root and no other user exists."""
     if os.geteuid() != 0:
-        return current_account()
+        return get_current_account()
     requested = os.environ.get("LABKIT_PG_USER")
     for name in [requested] if requested else ["postgres", "nobody"]:
         with contextlib.suppress(KeyError):
             entry = pwd.getpwnam(name)
             if entry.pw_uid == 0:
                 raise ProviderUnavailable(f"LABKIT_PG_USER={name} is root; PostgreSQL refuses to run as root")
-            return Account(name, entry.pw_uid, entry.pw_gid, switch=True)
+            return ServerAccount(name, entry.pw_uid, entry.pw_gid, switch=True)
     raise ProviderUnavailable(
         f"labkit runs as root, PostgreSQL must not, and there is no user {requested or 'postgres or nobody'}",
         remedy=[
             Remedy("add_account", "lets it run servers", user="postgres"),
-            env_variable_remedy("LABKIT_PG_USER", "an existing user"),
+            make_env_variable_remedy("LABKIT_PG_USER", "an existing user"),
         ],
     )
 
 
-def current_account() -> Account:
+def get_current_account() -> ServerAccount:
     """Return the account that labkit itself runs as, for its helper programs."""
-    return Account(_look_up_user_name(os.geteuid()), os.geteuid(), os.getegid(), switch=False)
+    return ServerAccount(_look_up_user_name(os.geteuid()), os.geteuid(), os.getegid(), switch=False)
 
 
-def server_folder(preferred: Path, account: Account) -> Path:
+def choose_server_folder(preferred: Path, account: ServerAccount) -> Path:
     """Return the folder for a cluster's server files: `preferred` if `account` can access it, else one in /var/tmp.
 
     The parent folder is created; the folder itself may or may not exist.
@@ -154,10 +157,10 @@ def server_folder(preferred: Path, account: Account) -> Path:
     if account.can_access(preferred.parent):
         return preferred
     key = hashlib.sha256(str(preferred).encode()).hexdigest()[:10]
-    return fallback_folder() / f"{preferred.parent.name}-{key}"
+    return ensure_fallback_folder() / f"{preferred.parent.name}-{key}"
 
 
-def accessible_binaries(binaries: Binaries, account: Account) -> Binaries:
+def ensure_accessible_binaries(binaries: PostgresBinaries, account: ServerAccount) -> PostgresBinaries:
     """Return `binaries` if `account` can execute them, or else an accessible copy of the wheel's binaries.
 
     Raises ProviderUnavailable if they are inaccessible and do not come from the wheel.
@@ -170,13 +173,13 @@ def accessible_binaries(binaries: Binaries, account: Account) -> Binaries:
         raise ProviderUnavailable(
             f"user {account.name} cannot reach {binaries.folder}",
             remedy=[
-                text_remedy("install PostgreSQL where every user can run it"),
-                env_variable_remedy("LABKIT_PG_BIN", "a folder that every user can access"),
-                env_variable_remedy("LABKIT_PG_USER", "another user"),
+                make_text_remedy("install PostgreSQL where every user can run it"),
+                make_env_variable_remedy("LABKIT_PG_BIN", "a folder that every user can access"),
+                make_env_variable_remedy("LABKIT_PG_USER", "another user"),
             ],
         )
     key = hashlib.sha256(str(wheel).encode()).hexdigest()[:10]
-    copy = fallback_folder() / f"postgresql-{binaries.version}-{key}"
+    copy = ensure_fallback_folder() / f"postgresql-{binaries.version}-{key}"
     if not copy.exists():
         staging = copy.with_name(f"{copy.name}.{os.getpid()}")
         shutil.copytree(wheel / installed, staging / installed)
@@ -186,7 +189,7 @@ def accessible_binaries(binaries: Binaries, account: Account) -> Binaries:
         for folder in (staging, staging / installed.parent):
             folder.chmod(0o755)
         rename_into_place(staging, copy)
-    return Binaries(copy / installed / "bin", binaries.version, f"{binaries.source}, copied")
+    return PostgresBinaries(copy / installed / "bin", binaries.version, f"{binaries.source}, copied")
 
 
 def rename_into_place(staging: Path, target: Path) -> None:
@@ -199,7 +202,7 @@ def rename_into_place(staging: Path, target: Path) -> None:
             raise
 
 
-def fallback_folder() -> Path:
+def ensure_fallback_folder() -> Path:
     """Return labkit's folder below /var/tmp, creating it on first use. Raises ClusterError if another user owns it."""
     folder = FALLBACK_ROOT.resolve() / f"labkit-{os.geteuid()}"
     with contextlib.suppress(FileExistsError):
@@ -209,7 +212,7 @@ def fallback_folder() -> Path:
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o022:
         raise ClusterError(
             f"{folder} should be a folder that only {_look_up_user_name(os.geteuid())} can write to",
-            remedy=text_remedy("rename it and try again"),
+            remedy=make_text_remedy("rename it and try again"),
         )
     return folder
 

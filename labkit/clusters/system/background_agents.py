@@ -24,7 +24,7 @@ import psutil
 
 from labkit._internal import files
 from labkit.clusters.system import processes, procfs, shared_memory
-from labkit.clusters.system.account import Account
+from labkit.clusters.system.account import ServerAccount
 from labkit.errors import ClusterError
 
 _RECORD_SUFFIX = ".agent"
@@ -34,7 +34,7 @@ _OWNER_VARIABLE = "LABKIT_AGENT"
 
 
 @dataclass(frozen=True)
-class Agent:
+class BackgroundAgent:
     """One background program, identified by its working `folder` and its `name` in that folder."""
 
     name: str
@@ -48,7 +48,9 @@ class Agent:
     def record_file(self) -> Path:
         return self.folder / f"{self.name}{_RECORD_SUFFIX}"
 
-    def start(self, command: Sequence[str], account: Account, environment: Mapping[str, str] | None = None) -> None:
+    def start(
+        self, command: Sequence[str], account: ServerAccount, environment: Mapping[str, str] | None = None
+    ) -> None:
         """Start the program as `account`, detached from this process, with its output appended to its log.
 
         Do nothing if it is already running. Raises ClusterError if the program cannot be run.
@@ -63,7 +65,7 @@ class Agent:
         files.write_atomically(self.record_file, json.dumps(record), mode=0o600)
         variables = {**(environment or {}), _OWNER_VARIABLE: str(self.record_file)}
         try:
-            pid = processes.launch(command, account, self.log, self.folder, variables)
+            pid = processes.launch_detached(command, account, self.log, self.folder, variables)
         except (OSError, subprocess.SubprocessError) as error:
             raise ClusterError(f"{command[0]} cannot be run: {error}", node=self.name) from error
         with contextlib.suppress(psutil.NoSuchProcess):  # the program has already exited; its log says why
@@ -76,7 +78,7 @@ class Agent:
             record = json.loads(self.record_file.read_text(encoding="utf-8"))
         except FileNotFoundError:
             raise ClusterError("the agent was never started", node=self.name) from None
-        self.start(record["command"], Account(**record["account"]), record["environment"])
+        self.start(record["command"], ServerAccount(**record["account"]), record["environment"])
 
     def process(self) -> psutil.Process | None:
         """Return the agent's process, paused or not; None if it is not running."""
@@ -98,7 +100,7 @@ class Agent:
             return []
         with contextlib.suppress(psutil.NoSuchProcess):
             return (
-                processes.process_tree(process)
+                processes.list_process_tree(process)
                 if process.name() == _SERVER_PROGRAM
                 else _list_tree_without_servers(process)
             )
@@ -145,13 +147,13 @@ def _read_start_time(process: psutil.Process) -> float:
     raise psutil.NoSuchProcess(process.pid)
 
 
-def find_agents(folder: Path) -> list[Agent]:
+def find_agents(folder: Path) -> list[BackgroundAgent]:
     """Return the agents, running or not, that were started in a cluster's folder or in one of its nodes' folders."""
     records = [*folder.glob(f"*{_RECORD_SUFFIX}"), *folder.glob(f"*/*{_RECORD_SUFFIX}")]
-    return [Agent(record.stem, record.parent) for record in sorted(records)]
+    return [BackgroundAgent(record.stem, record.parent) for record in sorted(records)]
 
 
-def kill_all(folder: Path) -> None:
+def kill_all_agents(folder: Path) -> None:
     """Kill all agents of a cluster, pausing them first so that none reacts to another's death. Servers keep running."""
     agents = find_agents(folder)
     for agent in agents:
@@ -165,7 +167,7 @@ def kill_all(folder: Path) -> None:
         processes.wait_for_exit(orphans, deadline - time.monotonic(), f"the agents' processes in {folder}")
 
 
-def _find_orphans(agents: Sequence[Agent]) -> list[psutil.Process]:
+def _find_orphans(agents: Sequence[BackgroundAgent]) -> list[psutil.Process]:
     """Return processes, except PostgreSQL servers, that were started by dead or unrecorded agents."""
     records, orphans = {str(agent.record_file) for agent in agents}, []
     for process in psutil.process_iter():
@@ -178,7 +180,7 @@ def _find_orphans(agents: Sequence[Agent]) -> list[psutil.Process]:
 def _list_tree_without_servers(process: psutil.Process) -> list[psutil.Process]:
     """Return a process and its descendants, except PostgreSQL servers and their descendants."""
     members, excluded = [], set()
-    for member in processes.process_tree(process):  # parents come before their children
+    for member in processes.list_process_tree(process):  # parents come before their children
         with contextlib.suppress(psutil.NoSuchProcess):
             if member.name() == _SERVER_PROGRAM or member.ppid() in excluded:
                 excluded.add(member.pid)

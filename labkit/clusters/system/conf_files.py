@@ -10,6 +10,6 @@ def escape_values(settings: Mapping[str, object]) -> dict[str, str]:
     return {name: str(value).replace("\\", "\\\\").replace("'", "''") for name, value in settings.items()}
 
 
-def render(settings: Mapping[str, object]) -> str:
+def render_settings(settings: Mapping[str, object]) -> str:
     """Return the text of a configuration file with these settings."""
     return "".join(f"{name} = '{value}'\n" for name, value in escape_values(settings).items())

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import psutil
 
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import BadInput, ClusterError
 
 HOST = "127.0.0.1"
@@ -33,7 +33,7 @@ def check_port_free(node: str, port: int) -> None:
                 f"port {port} is taken{_describe_listener(port)} ({error.strerror})",
                 node=node,
                 remedy=[
-                    text_remedy("stop that process, or wait for it to exit, and try again: no data is lost"),
+                    make_text_remedy("stop that process, or wait for it to exit, and try again: no data is lost"),
                     Remedy("recreate", "on other ports", name="NAME", base_port=0),
                 ],
             ) from error
@@ -48,7 +48,7 @@ def _describe_listener(port: int) -> str:
     return ""
 
 
-def port_range() -> range:
+def read_port_range() -> range:
     """Return the range to search for free ports: $LABKIT_PORTS (FIRST-LAST), or the default. Raises BadInput.
 
     A port is chosen before its server listens on it, so two labkit processes that start together may choose the same
@@ -65,7 +65,7 @@ def port_range() -> range:
 
 
 def find_free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Sequence[int] = ()) -> list[int]:
-    """Return `count` free ports on 127.0.0.1: consecutive from `base_port`, or from `port_range()` if it is 0.
+    """Return `count` free ports on 127.0.0.1: consecutive from `base_port`, or from `read_port_range()` if it is 0.
 
     Raises ClusterError, BadInput.
     """
@@ -75,14 +75,14 @@ def find_free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Seq
             check_port_free(node, port)
         return wanted
     chosen: list[int] = []
-    allowed = port_range()
+    allowed = read_port_range()
     candidates = [port for port in random.sample(allowed, len(allowed)) if port not in taken]
     # Fall back to ports with connections in TIME_WAIT, or a minute of trials would exhaust a small range.
     for reuse in (False, True):
         free = (port for port in candidates if port not in chosen and _is_port_free(port, reuse=reuse))
         chosen += itertools.islice(free, count - len(chosen))
     if len(chosen) < count:
-        remedy = text_remedy("choose a base port outside that range")
+        remedy = make_text_remedy("choose a base port outside that range")
         raise ClusterError(f"no {count} free ports between {allowed[0]} and {allowed[-1]}", remedy=remedy)
     return chosen
 

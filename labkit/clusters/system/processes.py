@@ -22,7 +22,7 @@ import psutil
 
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.system import procfs, shared_memory
-from labkit.clusters.system.account import Account
+from labkit.clusters.system.account import ServerAccount
 from labkit.clusters.system.external_commands import FIXED_LOCALE
 from labkit.errors import WaitTimeout
 
@@ -43,8 +43,8 @@ _SETTLING_S = 0.005
 """A pause before signalling a server, so that it recovers from the CPU time that preparing the signal took."""
 
 
-def launch(
-    argv: Sequence[str], account: Account, log: Path, folder: Path, extra: Mapping[str, str] | None = None
+def launch_detached(
+    argv: Sequence[str], account: ServerAccount, log: Path, folder: Path, extra: Mapping[str, str] | None = None
 ) -> int:
     """Start a program that outlives this process, with its output appended to `log`, and return its pid.
 
@@ -66,12 +66,12 @@ def launch(
 
 def run(
     argv: Sequence[str],
-    account: Account,
+    account: ServerAccount,
     folder: Path,
     extra: Mapping[str, str] | None = None,
     deadline_s: float | None = None,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a program like `launch`, but wait for it and accept any exit status. Raises OSError, TimeoutExpired."""
+    """Like `launch_detached`, but wait for the program and accept any exit status. Raises OSError, TimeoutExpired."""
     return subprocess.run(
         **account.subprocess_arguments(argv),
         cwd=folder,
@@ -107,7 +107,7 @@ def lacks_require_auth(data: Path) -> bool:
 
 def find_postmaster(data: Path) -> psutil.Process | None:
     """Return the live postmaster of a data directory; None if there is none, even if postmaster.pid exists."""
-    pid = recorded_pid(data)
+    pid = read_postmaster_pid(data)
     if pid is None:
         return None
     process = _find_live_process(pid)
@@ -117,7 +117,7 @@ def find_postmaster(data: Path) -> psutil.Process | None:
     return None
 
 
-def recorded_pid(data: Path) -> int | None:
+def read_postmaster_pid(data: Path) -> int | None:
     """Return the pid in postmaster.pid, which may be stale; None if the file cannot be read."""
     try:
         return int((data / "postmaster.pid").read_text(encoding="utf-8").split("\n", 1)[0])
@@ -125,7 +125,7 @@ def recorded_pid(data: Path) -> int | None:
         return None
 
 
-def process_tree(process: psutil.Process) -> list[psutil.Process]:
+def list_process_tree(process: psutil.Process) -> list[psutil.Process]:
     """Return a process followed by all its current descendants."""
     with contextlib.suppress(psutil.NoSuchProcess):
         return [process, *process.children(recursive=True)]
@@ -148,7 +148,7 @@ def signal_tree(process: psutil.Process, number: signal.Signals) -> tuple[list[p
     deadline = time.monotonic() + 1.0
     while not _is_stopped(process) and time.monotonic() < deadline:  # it may be in the middle of a fork
         time.sleep(0.0005)
-    members = process_tree(process)
+    members = list_process_tree(process)
     return members, signal_simultaneously(members, number)
 
 

@@ -30,7 +30,7 @@ def stat(pid: int) -> tuple[str, list[bytes]]:
     return before.partition(b"(")[2].decode(errors="replace"), after.split()
 
 
-def runnable_tasks() -> int:
+def count_runnable_tasks() -> int:
     """Return how many tasks are running or waiting for a CPU at this moment, apart from the caller."""
     return max(int(read("/proc/loadavg").split()[3].partition(b"/")[0]) - 1, 0)
 
@@ -40,12 +40,12 @@ def cwd(pid: int) -> str:
     return os.readlink(f"/proc/{pid}/cwd")  # noqa: PTH115  (a Path would cost more than the reading)
 
 
-def own_ticks(fields: list[bytes]) -> int:
+def sum_own_cpu_ticks(fields: list[bytes]) -> int:
     """Return the user and system CPU ticks of the process itself, from the fields of its `stat`."""
     return int(fields[11]) + int(fields[12])
 
 
-def exact_cpu_s(pid: int) -> float:
+def read_exact_cpu_s(pid: int) -> float:
     """Return the CPU seconds of a single-threaded process, from schedstat if the kernel has it. Raises OSError.
 
     Whole ticks undercount each process by 10 ms on average, user and system together, which adds up to a second for a
@@ -54,10 +54,10 @@ def exact_cpu_s(pid: int) -> float:
     try:
         return int(read(f"/proc/{pid}/schedstat").split()[0]) / 1e9
     except FileNotFoundError:
-        return own_ticks(stat(pid)[1]) / TICKS_PER_S
+        return sum_own_cpu_ticks(stat(pid)[1]) / TICKS_PER_S
 
 
-def children_ticks(fields: list[bytes]) -> int:
+def sum_children_cpu_ticks(fields: list[bytes]) -> int:
     """Return the CPU ticks of the children that a process has reaped, from the fields of its `stat`."""
     return int(fields[13]) + int(fields[14])
 
@@ -72,7 +72,7 @@ def children(pid: int) -> list[int]:
     return _read_thread_children(pid, pid)
 
 
-def children_of_all_threads(pid: int) -> list[int]:
+def list_children_of_all_threads(pid: int) -> list[int]:
     """Return the child pids of all threads of a process. Raises OSError if it has exited."""
     threads = os.listdir(f"/proc/{pid}/task")  # noqa: PTH208  (Path objects would cost more than the reading)
     return [child for thread in threads for child in _read_thread_children(pid, int(thread))]

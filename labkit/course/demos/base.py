@@ -105,7 +105,7 @@ class DemoRunner:
         self._stop_reason = ""
         _register_exit_hooks()
         background_tasks.stop_all("Stopped, because something else was started.")
-        background_tasks.register(self._stop_and_wait)
+        background_tasks.register_stop_callback(self._stop_and_wait)
         self._thread = threading.Thread(target=self._run_demo, name="labkit-scene")
         self._thread.start()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from labkit._internal.units import count
 from labkit.analysis.answers import formatting
 from labkit.course.demos.base import DemoView
-from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolStep
+from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolMeasurement
 from labkit.loadgen.generator.arrivals import ClosedLoop
 
 _MAX_USERS, _MAX_CONNECTIONS = 128, 32
@@ -36,7 +36,7 @@ class PoolSaturationDemo(PoolDemo):
         return DemoView(status, _choose_hint(step), self.chart(), buttons)
 
 
-def _choose_hint(step: PoolStep) -> str:
+def _choose_hint(step: PoolMeasurement) -> str:
     if step.load < step.connections:
         return "Every user has a connection. Double the users: does the throughput double too?"
     if step.load == step.connections:

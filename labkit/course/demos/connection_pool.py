@@ -22,7 +22,7 @@ _TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True)
-class PoolStep:
+class PoolMeasurement:
     """The throughput and mean times of one combination of load and pool size, over its last seconds."""
 
     load: int
@@ -60,7 +60,7 @@ class PoolDemo(Demo):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        self.steps: dict[tuple[int, int], PoolStep] = {}
+        self.steps: dict[tuple[int, int], PoolMeasurement] = {}
         statement = f"SELECT pg_sleep({QUERY_MS / 1e3});"
         with cluster(replicas=0) as servers, open_readers(servers, statement, _TIMEOUT_S) as self._readers:
             self._server = servers.primary()
@@ -75,14 +75,14 @@ class PoolDemo(Demo):
         """Return a button that changes the load or the pool size."""
         return Button(words, lambda: self._set_load(load or self.load, connections or self.connections))
 
-    def measure_step(self) -> PoolStep | None:
+    def measure_step(self) -> PoolMeasurement | None:
         """Measure the current load and pool size, and store the result in `steps`. Return None in the first second."""
         seconds = list(self._readers.stats_by_second("pool").values())[-_WINDOW_S:]
         if not (responses := sum(second.ok for second in seconds)):
             return None
         wait_ms = sum(second.wait_ns for second in seconds) / responses / 1e6
         latency_ms = sum(second.latency_ns for second in seconds) / responses / 1e6
-        step = PoolStep(self.load, self.connections, responses / len(seconds), wait_ms, latency_ms - wait_ms)
+        step = PoolMeasurement(self.load, self.connections, responses / len(seconds), wait_ms, latency_ms - wait_ms)
         self.steps.pop((self.load, self.connections), None)
         self.steps[self.load, self.connections] = step
         return step

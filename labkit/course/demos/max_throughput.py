@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from labkit.analysis.answers import formatting
 from labkit.course.demos.base import DemoView
-from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolStep
+from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolMeasurement
 from labkit.loadgen.generator.arrivals import OpenLoop
 
 _RATE_STEP, _MAX_RATE = 40, 300
@@ -34,7 +34,7 @@ class RisingRateDemo(PoolDemo):
         return DemoView(status, _choose_hint(step), self.chart(), buttons)
 
 
-def _choose_hint(step: PoolStep) -> str:
+def _choose_hint(step: PoolMeasurement) -> str:
     utilization = step.load / step.capacity_per_s
     if utilization > 1:
         return (

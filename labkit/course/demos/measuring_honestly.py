@@ -12,7 +12,7 @@ from labkit.course.demos.base import Button, Demo, DemoView
 from labkit.course.demos.read_load import open_readers
 from labkit.ha.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
-from labkit.loadgen.generator.live_stats import SecondStats
+from labkit.loadgen.generator.live_stats import PerSecondStats
 from labkit.loadgen.routing import ServingNodes
 
 _USERS, _RATE = 4, 200
@@ -47,9 +47,9 @@ class ServerStallDemo(Demo):
         finally:
             self._server.resume()
 
-    def recent_totals(self) -> dict[str, SecondStats]:
+    def sum_recent_responses(self) -> dict[str, PerSecondStats]:
         """Return each test's responses, summed over the last `_WINDOW_S` seconds."""
-        totals = {name: SecondStats() for name in (_CLOSED_LOOP, _OPEN_LOOP)}
+        totals = {name: PerSecondStats() for name in (_CLOSED_LOOP, _OPEN_LOOP)}
         for name, total in totals.items():
             for second in list(self._readers.stats_by_second(name).values())[-_WINDOW_S:]:
                 total.ok += second.ok
@@ -61,7 +61,7 @@ class ServerStallDemo(Demo):
             Button("Freeze it for 1 s", lambda: self._freeze_server(1), "the server is frozen"),
             Button("Freeze it for 3 s", lambda: self._freeze_server(3), "the server is frozen"),
         ]
-        tests = self.recent_totals()
+        tests = self.sum_recent_responses()
         if not all(test.ok for test in tests.values()):
             return DemoView("Both tests have begun.", "Counting responses …", None, buttons)
         slow = {name: test.count_slower_than(_SLOW_MS) for name, test in tests.items()}

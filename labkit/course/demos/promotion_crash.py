@@ -11,7 +11,7 @@ from markupsafe import Markup
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
 from labkit.course.demos.base import Button, Demo, DemoView
-from labkit.experiments.promotion_crash.drive import (
+from labkit.experiments.promotion_crash.runner import (
     PromotionResult,
     attempt_promotion,
     damage_standby_signal,

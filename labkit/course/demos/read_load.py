@@ -14,7 +14,7 @@ from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.background import BackgroundJob
 from labkit.loadgen.generator.blocks import RoutingStrategy, TargetProvider
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.live_stats import LiveReader, SecondStats
+from labkit.loadgen.generator.live_stats import LiveStatsReader, PerSecondStats
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.threaded_loads import ConcurrentLoads, run_concurrent_loads
 from labkit.loadgen.workloads.script.parser import parse_script
@@ -32,7 +32,7 @@ class DemoReaders:
         self._generators, self._timeout_s = generators, timeout_s
         self._workload = ScriptWorkload("scene", (parse_script(statement, "scene", ()),), (1,))
         self._numbers = itertools.count()
-        self._live: dict[str, LiveReader] = {}
+        self._live: dict[str, LiveStatsReader] = {}
         self._loads: BackgroundJob[list[LoadStats]] | None = None
 
     def start_loads(self, loads: Mapping[str, tuple[TargetProvider, Arrivals]]) -> None:
@@ -45,14 +45,14 @@ class DemoReaders:
             terms = arrivals, MAX_DURATION_S, 0.0, self._timeout_s, len(specs), part
             spec = LoadSpec(self._workload, route.targets, *terms, stop_file=stop, live_file=live)
             specs.append(route.apply_routing(spec) if isinstance(route, RoutingStrategy) else spec)
-            self._live[name] = LiveReader([live])
+            self._live[name] = LiveStatsReader([live])
         begun.unlink(missing_ok=True)
         self._loads = BackgroundJob(
             self._generators, run_concurrent_loads, ConcurrentLoads(specs, begun, stop), _STOP_TIMEOUT_S
         )
         self._loads.wait_until(begun.exists, _START_TIMEOUT_S, "the readers to begin")
 
-    def stats_by_second(self, name: str) -> dict[int, SecondStats]:
+    def stats_by_second(self, name: str) -> dict[int, PerSecondStats]:
         """Return a load's statistics for each full second of the monotonic clock. Raises LoadError if a load failed."""
         if self._loads is not None and self._loads.future.done():
             self._loads.stop()

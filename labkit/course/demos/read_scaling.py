@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.answers.explain_diagnosis import Explanation, scan_types
+from labkit.analysis.answers.explain_diagnosis import Explanation, list_scan_types
 from labkit.analysis.charts import Chart, Stacked
 from labkit.analysis.charts.markup import tag, titled_figure
 from labkit.course.demos.base import Button, Demo, DemoView
@@ -86,7 +86,7 @@ class ExplainComparisonDemo(Demo):
         if explanation.cause == "visibility check":
             test = "" if self._has_index else " If so, an index-only scan should show no difference."
             return f"Compare the plans, and the lines with Buffers. {explanation.because}{test}"
-        if explanation.cause == "no difference" and scan_types(explanation.measured.replica) == "Index Only Scan":
+        if explanation.cause == "no difference" and list_scan_types(explanation.measured.replica) == "Index Only Scan":
             return (
                 "An index-only scan checks the table's visibility map instead of its rows, and a replica trusts "
                 "that map. Now change the query: replace count(*) with sum(total), or try your own."

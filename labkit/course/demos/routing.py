@@ -14,12 +14,12 @@ from labkit.course.demos.read_load import open_readers
 from labkit.ha.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.blocks import TargetProvider
-from labkit.loadgen.generator.live_stats import SecondStats
+from labkit.loadgen.generator.live_stats import PerSecondStats
 from labkit.loadgen.routing import ServingNodes
-from labkit.loadgen.routing.load_targets import WatchedNodes, replicas_via_libpq
+from labkit.loadgen.routing.load_targets import HealthCheckedNodes, route_to_replicas_via_libpq
 from labkit.loadgen.routing.replica_watcher import watch_replicas
 
-ROUND_ROBIN, HEALTH_CHECKED, LIBPQ = "round-robin", names.health_checked_route("least-in-flight"), names.LIBPQ
+ROUND_ROBIN, HEALTH_CHECKED, LIBPQ = "round-robin", names.health_checked_route_name("least-in-flight"), names.LIBPQ
 _ROUTE_CAPTIONS = {
     ROUND_ROBIN: "no health check",
     HEALTH_CHECKED: "with a health check",
@@ -50,8 +50,8 @@ class ReplicaFailureDemo(Demo):
             self._began_s = self._changed_s = time.monotonic()
             routes: dict[str, TargetProvider] = {
                 ROUND_ROBIN: ServingNodes(replicas, _CONNECTIONS),
-                HEALTH_CHECKED: WatchedNodes(replicas, _CONNECTIONS, "least-in-flight", health_file),
-                LIBPQ: replicas_via_libpq(replicas, _CONNECTIONS),
+                HEALTH_CHECKED: HealthCheckedNodes(replicas, _CONNECTIONS, "least-in-flight", health_file),
+                LIBPQ: route_to_replicas_via_libpq(replicas, _CONNECTIONS),
             }
             with watch_replicas(servers.nodes, replicas, health_file, None):
                 try:
@@ -104,7 +104,7 @@ class ReplicaFailureDemo(Demo):
     def _plot_route_reads(self, route: str) -> Plot:
         end = max(time.monotonic() - self._began_s, _SHOWN_S)
         seconds = {at - self._began_s - 0.5: second for at, second in self._readers.stats_by_second(route).items()}
-        shown: dict[float, SecondStats] = {at: second for at, second in seconds.items() if at > end - _SHOWN_S + 0.5}
+        shown: dict[float, PerSecondStats] = {at: second for at, second in seconds.items() if at > end - _SHOWN_S + 0.5}
         x = list(shown)
         # Later series are drawn over earlier ones, so use cumulative heights to stack the columns.
         series = [

@@ -39,7 +39,7 @@ def sides(namespace: Mapping[str, Any]) -> tuple[list[Run], list[Run]]:
     known = [*_DEFAULT_RUNS, *_RECORDING_PARAMETERS]
     given = notebook_parameters.read_parameters(namespace, known)
     values = {name: value for name, value in given.values.items() if value is not None}
-    problems = [notebook_parameters.unknown_parameter_message(name, known) for name in values if name not in known]
+    problems = [notebook_parameters.describe_unknown_parameter(name, known) for name in values if name not in known]
     if not isinstance(quick := values.get("quick", is_interactive_notebook()), bool):
         problems.append(f"quick: {quick!r} is neither True nor False")
     named = {name: values.get(name, default) for name, default in _DEFAULT_RUNS.items()}

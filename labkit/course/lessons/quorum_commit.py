@@ -25,7 +25,7 @@ def _answer_sync_latency_ratio(run: Run) -> RunAnswer:
     )
     if step is None:
         return RunAnswer(None, f"Too little data: run three rounds of `{BASELINE_SETTING}` and a synchronous mode.")
-    interval = formatting.value_interval(step.low, step.high)
+    interval = formatting.format_value_interval(step.low, step.high)
     if step.low <= 1 <= step.high:
         return RunAnswer(None, f"The rounds vary too much: synchronous commits took {interval} times as long.")
     alone, waiting = (

@@ -66,7 +66,7 @@ def _answer_idle_cpu_share(run: Run) -> RunAnswer:
     )
 
 
-def speedup_chart(run: Run, *, promise: bool = True) -> Chart:
+def build_speedup_chart(run: Run, *, promise: bool = True) -> Chart:
     """Chart the replicas' throughput against the primary's. If `promise` is true, add a linear-scaling bar."""
     rows, replicas = _read_throughput_changes(run), sum(node.role != "primary" for node in run.record.nodes)
     most = max(replicas if promise else 1, *(1 + (row.high or row.change or 0.0) for row in rows))
@@ -121,6 +121,6 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    picture=speedup_chart,
+    picture=build_speedup_chart,
     sample="bda1f1",
 )

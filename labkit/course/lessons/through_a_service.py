@@ -15,7 +15,7 @@ _POOL, _QUERY, _HTTP = "waiting for a connection", "in the query", "in HTTP and 
 
 
 def _answer_largest_latency_part(run: Run) -> RunAnswer:
-    if answer.latency_bars(run) is None:
+    if answer.build_latency_bar_chart(run) is None:
         return RunAnswer(
             None, "The parts of the requests that were timed are missing, or do not add up to the latency."
         )
@@ -39,7 +39,7 @@ def _answer_replica_throughput_gain(run: Run) -> RunAnswer:
         f"The primary alone gave {formatting.number(row.before)} a second, the replicas {formatting.number(row.value)}"
     )
     same = " Every request still passes through the same single service process." * (row.shows != "better")
-    return RunAnswer(100 * row.change, f"{text} (95 % CI: {formatting.row_interval(row)} %).{same}")
+    return RunAnswer(100 * row.change, f"{text} (95 % CI: {formatting.format_row_interval(row)} %).{same}")
 
 
 def _answer_slowdown_explained_by_lock(run: Run) -> RunAnswer:
@@ -55,7 +55,7 @@ def _answer_slowdown_explained_by_lock(run: Run) -> RunAnswer:
 
 
 def _build_chart(run: Run) -> Chart | None:
-    return answer.latency_bars(run) or answer.picture(run)
+    return answer.build_latency_bar_chart(run) or answer.picture(run)
 
 
 LESSON = Lesson(

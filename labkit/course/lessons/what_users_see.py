@@ -9,7 +9,7 @@ from labkit.analysis.answers import formatting
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
-from labkit.experiments.read_consistency.policy_frames import anomalies, costs, first_scenario
+from labkit.experiments.read_consistency.policy_frames import anomalies, costs, filter_first_scenario
 from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
@@ -19,11 +19,11 @@ _YES, _NO = "yes", "no"
 
 
 def _index_anomaly_by_policy(run: Run, anomaly: Anomaly) -> dict[str, Any]:
-    return {row.policy: row for row in iter_rows(first_scenario(anomalies(run))) if row.anomaly == anomaly}
+    return {row.policy: row for row in iter_rows(filter_first_scenario(anomalies(run))) if row.anomaly == anomaly}
 
 
 def _primary_share_by_policy(run: Run) -> dict[str, float]:
-    return {row.policy: row.on_primary for row in iter_rows(first_scenario(costs(run)))}
+    return {row.policy: row.on_primary for row in iter_rows(filter_first_scenario(costs(run)))}
 
 
 def _explain_no_reads_counted(policy: str) -> RunAnswer:

@@ -55,7 +55,7 @@ def _answer_balancer_throughput(run: Run) -> RunAnswer:
     low, high = row.relative_low, row.relative_high
     if math.isnan(low) or (low < 0 < high and max(-low, high) > paired_changes.INCONCLUSIVE_GAIN):
         return RunAnswer(None, "The rounds vary too much.")
-    interval = formatting.change_interval(low, high)
+    interval = formatting.format_change_interval(low, high)
     text = f"{row.route} changed the reads per second by {formatting.change(row.relative)} (95 % CI: {interval} %)."
     why = " Each request passes through one more program, which needs CPU too." * (high < 0)
     return RunAnswer(100 * (1 + row.relative), text + why)

@@ -7,10 +7,10 @@ import functools
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.answers import formatting, paired_changes
-from labkit.analysis.answers.explain_diagnosis import Explanation, scan_types
-from labkit.course.lessons.read_scaling import speedup_chart
+from labkit.analysis.answers.explain_diagnosis import Explanation, list_scan_types
+from labkit.course.lessons.read_scaling import build_speedup_chart
 from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
-from labkit.experiments.read_scaling.findings import explanations
+from labkit.experiments.read_scaling.findings import diagnose_explained_statements
 from labkit.loadgen.workloads.script import builtin_scripts
 from labkit.results.store import Run
 
@@ -27,12 +27,17 @@ def _answer_relative_throughput(run: Run) -> RunAnswer:
     rates = f"The primary alone served {formatting.number(row.before)} a second, the replicas"
     rates += "" if row.interleaved else f" {formatting.number(row.value)}"
     return RunAnswer(
-        100 * (1 + row.change), f"{rates}: {formatting.change(row.change)} (95 % CI: {formatting.row_interval(row)} %)."
+        100 * (1 + row.change),
+        f"{rates}: {formatting.change(row.change)} (95 % CI: {formatting.format_row_interval(row)} %).",
     )
 
 
 def _find_slowest_statement(run: Run) -> Explanation | None:
-    return max(explanations(run), key=lambda explanation: min(explanation.measured.primary.took_ms), default=None)
+    return max(
+        diagnose_explained_statements(run),
+        key=lambda explanation: min(explanation.measured.primary.took_ms),
+        default=None,
+    )
 
 
 def _compare_plans(run: Run) -> RunAnswer:
@@ -40,7 +45,7 @@ def _compare_plans(run: Run) -> RunAnswer:
         return _UNEXPLAINED
     sides = explanation.measured.primary, explanation.measured.replica
     named = zip(("primary", "replica"), sides, strict=True)
-    text = " ".join(f"On the {role}: {scan_types(side)}, {side.hit + side.read:,} pages." for role, side in named)
+    text = " ".join(f"On the {role}: {list_scan_types(side)}, {side.hit + side.read:,} pages." for role, side in named)
     if sides[0].plan == sides[1].plan:
         return RunAnswer(_SAME, f"{text} A replica has the primary's tables, indexes and statistics.")
     return RunAnswer(_OTHER, f"{text} Compare the settings of the two servers.")
@@ -93,6 +98,6 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    picture=functools.partial(speedup_chart, promise=False),
+    picture=functools.partial(build_speedup_chart, promise=False),
     sample="f6a087",
 )

@@ -209,6 +209,6 @@ def switch_refusal_reason(now: ClusterState, switch: str) -> str:
     return ""
 
 
-def available_actions(now: ClusterState, server: str) -> list[ActionSpec]:
+def list_available_actions(now: ClusterState, server: str) -> list[ActionSpec]:
     """Return the actions that are currently available for the server."""
     return [action for action in ACTIONS.values() if not refusal_reason(now, action.name, server)]

@@ -16,7 +16,7 @@ from labkit._internal.replication import Replication
 from labkit.analysis.animation import LeaderLease
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays.control import Relays
 from labkit.clusters.system import processes
 from labkit.errors import ClusterError
@@ -55,13 +55,13 @@ class ClusterControl:
     def postmaster_status(self, node: Node) -> tuple[Literal["up", "dead", "frozen"], int | None]:
         """Return the state and the PID of the node's postmaster."""
         with contextlib.suppress(psutil.NoSuchProcess):
-            if postmaster := processes.find_postmaster(server_of(node).data_directory):
+            if postmaster := processes.find_postmaster(get_embedded_server(node).data_directory):
                 return "frozen" if postmaster.status() == psutil.STATUS_STOPPED else "up", postmaster.pid
         return "dead", None
 
     def is_fenced(self, node: Node) -> bool:
         """Return whether a former primary is prevented from restarting as a second primary."""
-        return bool(self.manager) or not server_of(node).starts_as_primary
+        return bool(self.manager) or not get_embedded_server(node).starts_as_primary
 
     def lease(self) -> LeaderLease | None:
         """Return the HA manager's leader lease, or None without a manager."""
@@ -130,7 +130,7 @@ class ClusterControl:
         processes.kill_in_folder(self.links.folder)
 
 
-class UnmanagedControl(ClusterControl):
+class UnmanagedClusterControl(ClusterControl):
     """Controls a cluster without an HA manager, where the user promotes and rejoins servers."""
 
     cluster: TemporaryCluster
@@ -158,7 +158,7 @@ ControlFactory = Callable[[], AbstractContextManager[ClusterControl]]
 
 
 @contextlib.contextmanager
-def unmanaged_cluster() -> Iterator[ClusterControl]:
+def create_unmanaged_cluster() -> Iterator[ClusterControl]:
     """Create a temporary cluster without an HA manager. Raises the same errors as `labkit.cluster()`."""
     with factory.cluster(2, settings=SERVER_SETTINGS) as cluster:
-        yield UnmanagedControl(cluster, cluster.relays)
+        yield UnmanagedClusterControl(cluster, cluster.relays)

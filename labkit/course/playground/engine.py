@@ -21,14 +21,14 @@ import psycopg
 from labkit._internal import interrupts
 from labkit._internal.progress import log
 from labkit.analysis.animation import ActionStatus, EventMark, Frame, failure_span
-from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.course.playground import actions, frame_builder
-from labkit.course.playground.cluster_control import ControlFactory, unmanaged_cluster
+from labkit.course.playground.cluster_control import ControlFactory, create_unmanaged_cluster
 from labkit.course.playground.cluster_state import ClusterState
 from labkit.course.playground.monitor import ClusterMonitor, RunningAction
 from labkit.course.playground.orders import OrderWriters
 from labkit.course.playground.quests import QuestBoard
-from labkit.course.playground.settings import DELAY_MS, SWITCHES, Settings, selected_replication
+from labkit.course.playground.settings import DELAY_MS, SWITCHES, PlaygroundSettings, derive_sync_replication_setting
 from labkit.errors import ClusterError, LabkitError
 
 FRAME_INTERVAL_S = 0.1
@@ -60,11 +60,11 @@ class PlaygroundEngine:
 
     def __init__(
         self,
-        settings: Settings | None = None,
-        machines: ControlFactory = unmanaged_cluster,
+        settings: PlaygroundSettings | None = None,
+        machines: ControlFactory = create_unmanaged_cluster,
         waiting: Callable[[str], object] = log.info,
     ) -> None:
-        self._settings, self._create_cluster, self._waiting = settings or Settings(), machines, waiting
+        self._settings, self._create_cluster, self._waiting = settings or PlaygroundSettings(), machines, waiting
         self._switches: Mapping[str, str] = dict(self._settings.switches)
         self.failure: Exception | None = None
         self._changed = threading.Condition()
@@ -174,7 +174,9 @@ class PlaygroundEngine:
             self.machines.set_replica_delay(DELAY_MS[value], now.primary.name)
         elif switch != "readers":
             self._apply_sync_replication(wanted)
-            if not now.manager and selected_replication(wanted) != selected_replication(self._switches):
+            if not now.manager and derive_sync_replication_setting(wanted) != derive_sync_replication_setting(
+                self._switches
+            ):
                 self._outdated_primaries |= {
                     server.name for server in now.primaries if server.state in ("dead", "frozen")
                 }
@@ -220,10 +222,10 @@ class PlaygroundEngine:
 
     def _apply_sync_replication(self, switches: Mapping[str, str]) -> None:
         primaries = [node for node in self.machines.cluster.nodes if self._is_running_primary(node)]
-        self.machines.set_sync_replication(selected_replication(switches), primaries)
+        self.machines.set_sync_replication(derive_sync_replication_setting(switches), primaries)
 
     def _is_running_primary(self, node: Node) -> bool:
-        return self.machines.postmaster_status(node)[0] == "up" and role_or_none(node) == "primary"
+        return self.machines.postmaster_status(node)[0] == "up" and query_role_or_none(node) == "primary"
 
     def _add_event_mark(self, mark: EventMark) -> None:
         with self._changed:

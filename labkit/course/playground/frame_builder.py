@@ -20,8 +20,8 @@ from labkit.analysis.animation import (
 )
 from labkit.course.playground import actions, narration
 from labkit.course.playground.cluster_state import ClusterState, ServerState
-from labkit.course.playground.narration import NextStep
-from labkit.course.playground.settings import SWITCHES, selected_replication
+from labkit.course.playground.narration import SuggestedStep
+from labkit.course.playground.settings import SWITCHES, derive_sync_replication_setting
 
 _TOOLTIPS = {
     ("confirm", "primary"): "synchronous_standby_names = '': asynchronous replication.",
@@ -40,7 +40,7 @@ _cached_button = cache(ActionButton)
 """Cached so that the thousands of stored frames share their button objects."""
 
 
-def build_frame(now: ClusterState, step: NextStep, *, is_safe: bool = False) -> Frame:
+def build_frame(now: ClusterState, step: SuggestedStep, *, is_safe: bool = False) -> Frame:
     """Build the frame that shows `now` and the hint for the next step.
 
     `is_safe` means that every order has waited for a replica, so none is at risk even if no replica responds now.
@@ -60,7 +60,7 @@ def build_frame(now: ClusterState, step: NextStep, *, is_safe: bool = False) -> 
     )
 
 
-def _build_server_view(now: ClusterState, server: ServerState, step: NextStep) -> ServerView:
+def _build_server_view(now: ClusterState, server: ServerState, step: SuggestedStep) -> ServerView:
     is_primary = server in now.primaries and (server.leads or server.state != "up")
     source = now.server(server.follows) if server.follows and not is_primary else None
     return ServerView(
@@ -100,8 +100,8 @@ def _describe_missing_orders(server: ServerState) -> RichText:
     )
 
 
-def _build_buttons(now: ClusterState, server: ServerState, step: NextStep) -> tuple[ActionButton, ...]:
-    available = actions.available_actions(now, server.name)
+def _build_buttons(now: ClusterState, server: ServerState, step: SuggestedStep) -> tuple[ActionButton, ...]:
+    available = actions.list_available_actions(now, server.name)
     has_repair_action = any(action.wide for action in available)
     return tuple(
         _build_button(now, server, action, step, is_aside=has_repair_action and not action.wide) for action in available
@@ -109,7 +109,7 @@ def _build_buttons(now: ClusterState, server: ServerState, step: NextStep) -> tu
 
 
 def _build_button(
-    now: ClusterState, server: ServerState, action: actions.ActionSpec, step: NextStep, *, is_aside: bool
+    now: ClusterState, server: ServerState, action: actions.ActionSpec, step: SuggestedStep, *, is_aside: bool
 ) -> ActionButton:
     label, urged = action.words.format(server.name), step.click == (action.name, server.name)
     sign: Icon = action.sign
@@ -128,7 +128,7 @@ def _build_button(
 @cache
 def _build_switches(values: tuple[tuple[str, str], ...], click: tuple[str, str] | None) -> tuple[Switch, ...]:
     """Build the switches, followed by a caption with the PostgreSQL settings that they select."""
-    sync = selected_replication(dict(values))
+    sync = derive_sync_replication_setting(dict(values))
     caption = f"synchronous_standby_names = '{sync.standby_names(['…'])}', synchronous_commit = {sync.level}"
     switches = tuple(
         Switch(

@@ -102,7 +102,7 @@ class NodeProbe:
                 self._connection = self._node.connect(connect_timeout=1.9)
                 with enforce_timeout(_QUERY_TIMEOUT_S, {self._node.name: self._connection}):
                     self._connection.execute(_PREPARE_SQL)
-                    self._timeline = sql.newest_timeline(self._connection)
+                    self._timeline = sql.read_newest_timeline(self._connection)
             return self._run_queries(
                 newest, floor if complete else first, () if complete else earlier, complete=complete
             )
@@ -252,7 +252,7 @@ class ClusterMonitor:
 
         If `reroute` is true, also route the writers to the running primaries, except those in `excluded`.
         """
-        for entry in self._customers.take_finished():
+        for entry in self._customers.take_finished_orders():
             self._tracker.record_outcome(entry)
         if action and action.target in self._servers:
             self._last_action_s = action.began_s
@@ -386,7 +386,7 @@ class ClusterMonitor:
             and not _will_be_repointed(server, action),
             has=tracker.count_present(server.name),
             lacks=tracker.count_missing(server.name, among),
-            alone=tracker.only_on(server.name, rivals).bit_count() if rivals else 0,
+            alone=tracker.find_orders_only_on(server.name, rivals).bit_count() if rivals else 0,
         )
 
     def _compute_reader_stats(
@@ -456,7 +456,9 @@ class ClusterMonitor:
 
     def _build_order_listings(self) -> tuple[AuditListing, ...]:
         if len(self._primaries) > 1:
-            only = {name: self._tracker.only_on(name, set(self._primaries) - {name}) for name in self._primaries}
+            only = {
+                name: self._tracker.find_orders_only_on(name, set(self._primaries) - {name}) for name in self._primaries
+            }
             return tuple(
                 _build_order_listing(
                     f"Only on {name}", bits.bit_count(), self._tracker.lowest_keys(bits, _MAX_LISTED_ORDERS)
@@ -472,7 +474,11 @@ class ClusterMonitor:
         if tracker.key_span >= 2 * KEPT_ORDERS and len(primaries) == 1 and self._audit is None and not self._audit_due:
             is_idle = all(polled.asked is None and polled.server.state == "up" for polled in self._servers.values())
             keys = tracker.key_span - KEPT_ORDERS
-            if is_idle and not any(on & tracker.gone for on in tracker.on.values()) and tracker.raise_floor(keys):
+            if (
+                is_idle
+                and not any(on & tracker.gone for on in tracker.on.values())
+                and tracker.forget_oldest_keys(keys)
+            ):
                 for polled in self._servers.values():
                     polled.counted >>= keys
                 # If this DELETE fails, the next one removes these orders too.

@@ -14,7 +14,7 @@ _ELECTION_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True)
-class NextStep:
+class SuggestedStep:
     """A hint and the button that it suggests.
 
     `click` is (action, server) or (switch, value), or None if the user should only watch.
@@ -92,10 +92,10 @@ def _describe_audit(audit: AuditResult) -> RichText:
     return event, success_span("No acknowledged order is lost.")
 
 
-def next_repair_step(now: ClusterState) -> NextStep:
+def suggest_repair_step(now: ClusterState) -> SuggestedStep:
     """Return the next step towards a healthy cluster. There is one for every state."""
     if now.returning:
-        return NextStep((f"{now.returning} discards its unreplicated orders and fetches the WAL that it missed.",))
+        return SuggestedStep((f"{now.returning} discards its unreplicated orders and fetches the WAL that it missed.",))
     if now.is_split_brain:
         return _suggest_step_to_end_split_brain(now)
     if not now.reachable_primaries:
@@ -104,7 +104,7 @@ def next_repair_step(now: ClusterState) -> NextStep:
         if replica.astray and not actions.refusal_reason(now, "rejoin", replica.name):
             why = "is dead" if replica.state == "dead" else f"does not follow {now.primary.name}"
             hint = f"{replica.name} {why}. ", bold_span("Make it a replica.")
-            return NextStep(hint, ("rejoin", replica.name))
+            return SuggestedStep(hint, ("rejoin", replica.name))
         if replica.unreachable_reason:
             enough = (
                 "The other replica has not become synchronous yet. "
@@ -114,20 +114,20 @@ def next_repair_step(now: ClusterState) -> NextStep:
             return suggest_recovery(
                 replica, enough if now.all_commits_blocked else f"{replica.name} misses every new order. "
             )
-    return NextStep(("Watch the replicas catch up.",))
+    return SuggestedStep(("Watch the replicas catch up.",))
 
 
-def suggest_recovery(server: ServerState, why: str) -> NextStep:
+def suggest_recovery(server: ServerState, why: str) -> SuggestedStep:
     """Suggest the action that makes an unreachable server reachable: start, thaw or reconnect."""
     if server.state == "starting":
-        return NextStep((f"{server.name} is starting and replaying its WAL.",))
+        return SuggestedStep((f"{server.name} is starting and replaying its WAL.",))
     verb = {"dead": "start", "frozen": "thaw", "up": "reconnect"}[server.state]
-    return NextStep(
+    return SuggestedStep(
         (why, bold_span(f"{verb.capitalize()} {server.name}{' again' * (verb == 'start')}.")), (verb, server.name)
     )
 
 
-def _suggest_step_to_restore_primary(now: ClusterState) -> NextStep:
+def _suggest_step_to_restore_primary(now: ClusterState) -> SuggestedStep:
     old = now.primary
     undiverged = [server for server in now.promotion_candidates if not server.astray]
     if now.manager and (now.promotion_candidates or not old.unreachable_reason):
@@ -150,7 +150,7 @@ def _suggest_step_to_restore_primary(now: ClusterState) -> NextStep:
                 f"{undo}, or " * bool(old.unreachable_reason),
                 bold_span(f"{'let' if old.unreachable_reason else 'Let'} a replica take over."),
             )
-        return NextStep(hint, ("promote", best.name))
+        return SuggestedStep(hint, ("promote", best.name))
     if old.leads:
         return suggest_recovery(old, "No replica is eligible to take over. ")
     return suggest_recovery(
@@ -158,25 +158,25 @@ def _suggest_step_to_restore_primary(now: ClusterState) -> NextStep:
     )
 
 
-def _suggest_step_under_ha_manager(now: ClusterState) -> NextStep:
+def _suggest_step_under_ha_manager(now: ClusterState) -> SuggestedStep:
     old, watch = now.primary, bold_span("Watch who takes over.")
     unreachable = [server for server in (old, *now.replicas) if server.unreachable_reason]
     if now.vacant_s > _ELECTION_TIMEOUT_S and unreachable:
         return suggest_recovery(unreachable[0], f"{now.manager} finds no replica that is eligible to take over. ")
     if now.vacant_s:
-        return NextStep(("Nobody holds the leader lease. ", watch))
+        return SuggestedStep(("Nobody holds the leader lease. ", watch))
     if old.cut or old.state == "frozen":
-        return NextStep((f"{now.manager} waits until the lease expires. ", watch))
-    return NextStep((f"{now.manager} is alive, and need not wait for the lease to expire. ", watch))
+        return SuggestedStep((f"{now.manager} waits until the lease expires. ", watch))
+    return SuggestedStep((f"{now.manager} is alive, and need not wait for the lease to expire. ", watch))
 
 
-def _suggest_step_to_end_split_brain(now: ClusterState) -> NextStep:
+def _suggest_step_to_end_split_brain(now: ClusterState) -> SuggestedStep:
     old, new = now.primaries[0], now.primaries[-1]
     if now.manager:
-        return NextStep((f"Only one primary holds the leader lease. {now.manager} will stop the other.",))
+        return SuggestedStep((f"Only one primary holds the leader lease. {now.manager} will stop the other.",))
     for server in (old, new):
         if not actions.refusal_reason(now, "rejoin", server.name):
-            return NextStep(
+            return SuggestedStep(
                 ("One must discard its orders. ", bold_span(f"Make {server.name} a replica.")), ("rejoin", server.name)
             )
     return suggest_recovery(new, "One of the primaries must be reachable. ")

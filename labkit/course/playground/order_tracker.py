@@ -59,7 +59,7 @@ class OrderTracker:
         """Count the acknowledged orders in the bitset `among` that the server lacks, excluding those known as lost."""
         return (self.surviving & among & ~self.on[server]).bit_count()
 
-    def only_on(self, server: str, others: Iterable[str]) -> int:
+    def find_orders_only_on(self, server: str, others: Iterable[str]) -> int:
         """Return the bitset of surviving orders that `server` has and at least one of `others` lacks."""
         everywhere = -1
         for other in others:
@@ -84,7 +84,7 @@ class OrderTracker:
         if self.newest is not None and self.newest >= self.floor and self.gone >> self.newest - self.floor & 1:
             self.newest = next(iter(self.highest_keys(self.surviving, 1)), None)
 
-    def raise_floor(self, keys: int) -> bool:
+    def forget_oldest_keys(self, keys: int) -> bool:
         """Raise `floor` by `keys` if every server has all surviving orders in that range. Return whether it rose."""
         early = (1 << keys) - 1
         if any(self.count_missing(server, early) for server in self.on):

@@ -112,7 +112,7 @@ class OrderWriters:
             target_selection.write_route_file(self._route, *(servers or [_PAUSE_TARGET]))
             self.to = tuple(servers)
 
-    def take_finished(self) -> list[LedgerEntry]:
+    def take_finished_orders(self) -> list[LedgerEntry]:
         """Return the orders that have finished since the last call, with any outcome. Raises LoadError."""
         self._load.check()
         finished = []

@@ -28,7 +28,7 @@ _LEASE_POLL_INTERVAL_S = 0.4
 _APPLY_TIMEOUT_S = 10.0
 
 
-class PatroniControl(ClusterControl):
+class PatroniClusterControl(ClusterControl):
     """Controls a cluster under Patroni. Every fault except `kill` also affects the node's Patroni process."""
 
     manager = "Patroni"
@@ -54,7 +54,7 @@ class PatroniControl(ClusterControl):
         while not stop.is_set():
             try:
                 polled_at = time.monotonic()
-                holder, left_s = self._parts.leader_lease()
+                holder, left_s = self._parts.read_leader_lease()
                 # etcd rounds the TTL down to whole seconds, so an earlier response may give a more exact expiry time.
                 earlier = self._lease[1] if self._lease and self._lease[0] == holder else 0.0
                 self._lease = holder, max(polled_at + left_s, earlier)
@@ -124,16 +124,16 @@ class PatroniControl(ClusterControl):
 
 
 @contextlib.contextmanager
-def patroni_cluster(waiting: Callable[[str], object]) -> Iterator[ClusterControl]:
+def create_patroni_cluster(waiting: Callable[[str], object]) -> Iterator[ClusterControl]:
     """Create a temporary Patroni cluster with the shortest allowed lease. Raises ClusterError, ProviderUnavailable."""
-    name, manager = cluster_leases.unique_name(), PatroniManager()
+    name, manager = cluster_leases.make_temporary_cluster_name(), PatroniManager()
     manager.check()
     waiting("creating three servers, each with its Patroni, and etcd (20 s)")
-    with cluster_leases.reserve_temporary(EMBEDDED.name, name):
+    with cluster_leases.reserve_temporary_cluster(EMBEDDED.name, name):
         spec = ManagedSpec(name, preset=FASTEST_PRESET, links=True, settings=factory.DEFAULT_SETTINGS | SERVER_SETTINGS)
         cluster, stored = manager.up(spec), manager_record.read(name)
         assert stored is not None
-        control, stop = PatroniControl(PatroniDeployment(cluster, stored)), threading.Event()
+        control, stop = PatroniClusterControl(PatroniDeployment(cluster, stored)), threading.Event()
         watcher = threading.Thread(target=control.watch_lease, args=(stop,), name="labkit-lease", daemon=True)
         watcher.start()
         try:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from labkit.analysis.animation import Quest, bold_span
 from labkit.course.playground import narration
 from labkit.course.playground.cluster_state import ClusterState
-from labkit.course.playground.narration import NextStep
+from labkit.course.playground.narration import SuggestedStep
 from labkit.course.playground.settings import SWITCHES
 
 _FAR_BEHIND_ORDERS = 300
@@ -64,36 +64,36 @@ class QuestSpec:
     explanation: str
     notebook: str
     is_done: Callable[[ClusterState, QuestHistory], bool]
-    move: Callable[[ClusterState, QuestHistory], NextStep | None]
+    move: Callable[[ClusterState, QuestHistory], SuggestedStep | None]
 
 
-def _suggest_setting_change(now: ClusterState, name: str, value: str, lead: str) -> NextStep | None:
+def _suggest_setting_change(now: ClusterState, name: str, value: str, lead: str) -> SuggestedStep | None:
     """Suggest setting a switch to `value`. Return None if it already has that value."""
     if now.switches[name] == value:
         return None
-    return NextStep((lead, bold_span(_SWITCH_LABELS[name][value]), "."), (name, value))
+    return SuggestedStep((lead, bold_span(_SWITCH_LABELS[name][value]), "."), (name, value))
 
 
-def _suggest_network_delay(now: ClusterState) -> NextStep | None:
+def _suggest_network_delay(now: ClusterState) -> SuggestedStep | None:
     return _suggest_setting_change(now, "distance", "continent", "Add network delay: put the replicas in ")
 
 
-def _suggest_power_failure(now: ClusterState, question: str) -> NextStep:
-    return NextStep((question.format(now.primary.name), bold_span("Pull its plug.")), ("unplug", now.primary.name))
+def _suggest_power_failure(now: ClusterState, question: str) -> SuggestedStep:
+    return SuggestedStep((question.format(now.primary.name), bold_span("Pull its plug.")), ("unplug", now.primary.name))
 
 
-def _suggest_partition(name: str, why: str) -> NextStep:
-    return NextStep((why, bold_span(f"Cut {name} off.")), ("cut", name))
+def _suggest_partition(name: str, why: str) -> SuggestedStep:
+    return SuggestedStep((why, bold_span(f"Cut {name} off.")), ("cut", name))
 
 
-def _suggest_step_to_lose_order(now: ClusterState, _: QuestHistory) -> NextStep | None:
+def _suggest_step_to_lose_order(now: ClusterState, _: QuestHistory) -> SuggestedStep | None:
     if not now.is_healthy:
         return None
     async_step = _suggest_setting_change(now, "confirm", "primary", "Take a risk: have orders acknowledged by ")
     return async_step or _suggest_network_delay(now) or _suggest_power_failure(now, "What if {} dies right now? ")
 
 
-def _suggest_step_to_lossless_failover(now: ClusterState, history: QuestHistory) -> NextStep | None:
+def _suggest_step_to_lossless_failover(now: ClusterState, history: QuestHistory) -> SuggestedStep | None:
     if now.reachable_primaries and not now.is_split_brain and not now.is_synchronous:
         lost = now.news and now.reckoning and now.reckoning.lost
         lead = "Could that be prevented? " if lost else "Make every order safe. "
@@ -101,7 +101,7 @@ def _suggest_step_to_lossless_failover(now: ClusterState, history: QuestHistory)
     if not now.is_healthy:
         return None
     if not history.is_safe:
-        return NextStep(("Earlier orders are still on their way to a replica.",))
+        return SuggestedStep(("Earlier orders are still on their way to a replica.",))
     return _suggest_network_delay(now) or _suggest_power_failure(now, "Orders take longer now. What if {} dies? ")
 
 
@@ -112,7 +112,7 @@ def _failover_lost_nothing(now: ClusterState, _: QuestHistory) -> bool:
     return audit.lost == 0 and audit.switches["distance"] == "continent" and audit.switches["confirm"] != "primary"
 
 
-def _suggest_step_to_block_commits(now: ClusterState, _: QuestHistory) -> NextStep | None:
+def _suggest_step_to_block_commits(now: ClusterState, _: QuestHistory) -> SuggestedStep | None:
     if now.is_split_brain or not now.reachable_primaries:
         return None
     if not now.is_synchronous:
@@ -124,21 +124,21 @@ def _suggest_step_to_block_commits(now: ClusterState, _: QuestHistory) -> NextSt
         return _suggest_partition(
             reached[0].name, "What if the last replica is unreachable? " if last else "Orders need one replica. "
         )
-    return NextStep(("No replica is left. Watch the customers.",))
+    return SuggestedStep(("No replica is left. Watch the customers.",))
 
 
-def _suggest_step_to_split_brain(now: ClusterState, _: QuestHistory) -> NextStep | None:
+def _suggest_step_to_split_brain(now: ClusterState, _: QuestHistory) -> SuggestedStep | None:
     async_step = _suggest_setting_change(now, "confirm", "primary", "For two primaries, have orders acknowledged by ")
     if now.is_split_brain:
         out = [server for server in now.primaries if server.state != "up"]
         return async_step or (
             narration.suggest_recovery(out[0], "What happens when the server comes back? ")
             if out
-            else NextStep(("Watch the two primaries diverge.",))
+            else SuggestedStep(("Watch the two primaries diverge.",))
         )
     if now.promotion_candidates and now.primary.leads and now.primary.state == "up":
         why = f"The replicas think that {now.primary.name} is dead. What if it is not fenced? "
-        return NextStep(
+        return SuggestedStep(
             (why, bold_span("Take over without fencing.")), ("promote_unfenced", now.promotion_candidates[0].name)
         )
     if now.is_healthy:
@@ -146,23 +146,23 @@ def _suggest_step_to_split_brain(now: ClusterState, _: QuestHistory) -> NextStep
     return None
 
 
-def _suggest_step_to_replica_lag(now: ClusterState, history: QuestHistory) -> NextStep | None:
+def _suggest_step_to_replica_lag(now: ClusterState, history: QuestHistory) -> SuggestedStep | None:
     if history.was_behind:
         return None
     if now.is_healthy:
         return _suggest_partition(now.replicas[-1].name, "What happens to a disconnected replica? ")
     away = [server for server in now.replicas if server.unreachable_reason and not server.astray]
     return (
-        NextStep((f"Watch {away[0].name} fall behind.",))
+        SuggestedStep((f"Watch {away[0].name} fall behind.",))
         if away and now.streaming_replicas and now.writers.per_s
         else None
     )
 
 
-def _suggest_step_to_stale_read(now: ClusterState, _: QuestHistory) -> NextStep | None:
+def _suggest_step_to_stale_read(now: ClusterState, _: QuestHistory) -> SuggestedStep | None:
     readers_step = _suggest_setting_change(now, "readers", "copies", "Offload the primary: have readers query ")
     if any(server.cut and server.state == "up" for server in now.replicas) and now.writers.per_s:
-        return readers_step or NextStep(("Watch the readers.",))
+        return readers_step or SuggestedStep(("Watch the readers.",))
     return (
         readers_step or _suggest_partition(now.replicas[-1].name, "A replica serves reads even if it lags. ")
         if now.is_healthy
@@ -176,12 +176,12 @@ def _saw_stale_read(now: ClusterState, _: QuestHistory) -> bool:
     return bool(now.readers.stale_share) and any(server.cut or now.primary.cut for server in behind)
 
 
-def _suggest_step_to_fresh_reads(now: ClusterState, _: QuestHistory) -> NextStep | None:
+def _suggest_step_to_fresh_reads(now: ClusterState, _: QuestHistory) -> SuggestedStep | None:
     if now.is_split_brain or not now.reachable_primaries or not now.writers.per_s:
         return None
     return _suggest_setting_change(
         now, "readers", "primary", "Which server always has the newest order? Query "
-    ) or NextStep(("Watch the readers.",))
+    ) or SuggestedStep(("Watch the readers.",))
 
 
 QUEST_SPECS = {
@@ -225,7 +225,7 @@ QUEST_SPECS = {
         "11_failover.ipynb",
         lambda now, history: history.was_broken and now.is_healthy,
         lambda now, _: (
-            NextStep(("Break something first: ", bold_span("kill a replica.")), ("kill", now.replicas[-1].name))
+            SuggestedStep(("Break something first: ", bold_span("kill a replica.")), ("kill", now.replicas[-1].name))
             if now.is_healthy
             else None
         ),
@@ -274,17 +274,17 @@ class QuestBoard:
             self._done |= done
             self.shown = self._build_quests()
 
-    def next_step(self, now: ClusterState) -> NextStep:
+    def next_step(self, now: ClusterState) -> SuggestedStep:
         """Return the next step towards the first open quest, or towards repairing the cluster."""
         if now.reachable_primaries and not now.is_split_brain and now.reckoning and now.reckoning.lost is None:
-            return NextStep(("The audit is looking up every acknowledged order on the primary.",))
+            return SuggestedStep(("The audit is looking up every acknowledged order on the primary.",))
         if now.returning or now.full:
-            return narration.next_repair_step(now)
+            return narration.suggest_repair_step(now)
         if self._open_quests and (step := QUEST_SPECS[self._open_quests[0]].move(now, self._history)):
             return step
         if not now.is_healthy:
-            return narration.next_repair_step(now)
-        return NextStep(("Every quest is done. " * bool(self._names) + "Try any button, or drag the time bar.",))
+            return narration.suggest_repair_step(now)
+        return SuggestedStep(("Every quest is done. " * bool(self._names) + "Try any button, or drag the time bar.",))
 
     @property
     def is_safe(self) -> bool:

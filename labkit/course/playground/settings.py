@@ -47,14 +47,14 @@ _SYNC_COMMIT_LEVELS: Mapping[str, Level] = {"memory": "remote_write", "disk": "o
 
 
 @dataclass(frozen=True)
-class Settings:
+class PlaygroundSettings:
     """The value of each switch, and the quests to show, in order."""
 
     switches: Mapping[str, str] = field(default_factory=lambda: {switch.name: switch.default for switch in SWITCHES})
     quests: tuple[str, ...] = DEFAULT_QUESTS
 
     @classmethod
-    def from_options(cls, quests: str | Iterable[str] | None = None, **switches: object) -> Settings:
+    def from_options(cls, quests: str | Iterable[str] | None = None, **switches: object) -> PlaygroundSettings:
         """Validate and build the settings. Raises BadInput listing all problems.
 
         `quests` may be a comma-separated string. None selects the default, for `quests` as for a switch.
@@ -77,7 +77,7 @@ class Settings:
         return cls(chosen, tuple(dict.fromkeys(named)))
 
 
-def selected_replication(switches: Mapping[str, str]) -> Replication:
+def derive_sync_replication_setting(switches: Mapping[str, str]) -> Replication:
     """Return the synchronous replication setting that the switches select.
 
     Without a synchronous replica, "visible" equals "disk": a commit flushed on the primary is visible there.
@@ -111,5 +111,5 @@ class PlaygroundOptions:
         if problems:
             raise BadInput(problems, subject="playground")
 
-    def settings(self) -> Settings:
-        return Settings.from_options(quests=self.quests, **self.switches)
+    def settings(self) -> PlaygroundSettings:
+        return PlaygroundSettings.from_options(quests=self.quests, **self.switches)

@@ -113,7 +113,7 @@ class GuessResult:
             return ""
         return f"The recorded run: {self._format_value(self.recorded.value)}. {self.recorded.says}"
 
-    def plain_html(self) -> Markup:
+    def render_unstyled_html(self) -> Markup:
         """Return a list item that needs no style sheet."""
         lines = [
             render_inline_code(self.question.asks),
@@ -153,7 +153,10 @@ class GuessResults(Chart):
 
     def output(self) -> CellOutput:
         return CellOutput(
-            {"text/html": str(tag("ol", [each.plain_html() for each in self.replies])), "text/plain": self.title}
+            {
+                "text/html": str(tag("ol", [each.render_unstyled_html() for each in self.replies])),
+                "text/plain": self.title,
+            }
         )
 
     def outputs(self) -> list[CellOutput]:

@@ -80,7 +80,7 @@ class Lesson:
 
     def full_values(self) -> dict[str, Scalar]:
         """Return the parameter values of the lesson's full version."""
-        return {**catalogue.default_parameters(self.experiment), **self.defaults}
+        return {**catalogue.get_default_parameters(self.experiment), **self.defaults}
 
     def interactive_values(self) -> dict[str, Scalar]:
         """Return the default parameter values for an interactive notebook."""

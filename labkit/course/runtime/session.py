@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal import paths, progress
-from labkit.analysis.answers.html import add_no_break_spaces, render_inline_code, summary_output
+from labkit.analysis.answers.html import add_no_break_spaces, build_summary_output, render_inline_code
 from labkit.analysis.charts import Chart, with_style_sheet
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
@@ -44,7 +44,7 @@ _SUMMARY_SECTION = "What we learned"
 _PLACEHOLDER = {"output_type": "display_data", "data": {"text/plain": "computing from the run …"}, "metadata": {}}
 
 
-def cell_outputs(cells: Sequence[NotebookCell], executor: CellExecutor) -> Iterator[dict[str, Any]]:
+def iter_cell_outputs(cells: Sequence[NotebookCell], executor: CellExecutor) -> Iterator[dict[str, Any]]:
     """Execute the cells and yield each output, Markdown included, as soon as it is ready. Cell errors propagate."""
     for cell in cells:
         executor.execute(cell)
@@ -94,7 +94,7 @@ def _execute_section(
     try:
         for cell in before:
             executor.execute(cell)
-        shown += cell_outputs(section, executor)
+        shown += iter_cell_outputs(section, executor)
     except Exception as error:
         message = {"output_type": "stream", "name": "stderr", "text": f"{error}\n"}
         shown.append(message if isinstance(error, LabkitError) or not executor.failed else executor.failed)
@@ -177,7 +177,7 @@ class LessonSession:
             run = sample
         if self.live:
             with progress.show_waiting("reading the recorded run", about_s=2):
-                catalogue.mime_bundle(run)
+                catalogue.build_mime_bundle(run)
         return run
 
     def picture(self, *subject: Any) -> object:
@@ -220,7 +220,7 @@ class LessonSession:
 
         Raises RunError if the run meets the `fail_if` condition.
         """
-        if not progress.in_report():  # `headless.execute` appends these cells to the notebook instead
+        if not progress.is_executing_report():  # `headless.execute` appends these cells to the notebook instead
             self._show_extra_sections()
         run = self._namespace.get("run", self._run)
         if isinstance(run, Run) and self.p is not None and self.p.fail_if != "never":
@@ -233,14 +233,14 @@ class LessonSession:
         if progress.is_interactive_notebook():
             self.show(build_sections_widget(cells, variables, self._note))
             return
-        for each in cell_outputs(cells, CellExecutor(variables=variables, as_images=True)):
+        for each in iter_cell_outputs(cells, CellExecutor(variables=variables, as_images=True)):
             display(each["data"], metadata=each["metadata"], raw=True)
 
     def _build_chart(self, run: Run) -> Chart | None:
         if self._lesson.picture is not None and not run.answer.problems:
             with contextlib.suppress(LookupError, StopIteration):  # The run may lack the arm or mode to plot.
                 return self._lesson.picture(run)
-        return catalogue.answer_chart(run)
+        return catalogue.build_answer_chart(run)
 
     def _find_answer(self, question: Question, *subject: Any) -> RunAnswer:
         try:
@@ -306,7 +306,7 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
         context=given.injected,
     )
     validated.warn_of_ignored(values.keys(), given.injected)
-    if not progress.in_report():
+    if not progress.is_executing_report():
         progress.print_notice(
             _RECORDED_RUN_NOTICE if recorded else _describe_short_or_full_version(validated, values["quick"], given)
         )
@@ -350,7 +350,7 @@ class RunDisplay:
         """Return the text and images that a notebook shows."""
         own = [*(self.chart.outputs() if self.chart else ()), html_output(tag("em", f"run {self.run.id}"))]
         if self.recorded is None:
-            first, rest = summary_output(self.run.answer), own
+            first, rest = build_summary_output(self.run.answer), own
         else:
             first, rest = self._explain_inconclusive(self.recorded), [*own, *_build_sample_run_outputs(self.recorded)]
         return [CellOutput({**self.carried, **first.data}), *rest]

@@ -80,7 +80,7 @@ def build(
             [*map(_make_report_job, runs), *(notebook_cache.make_job(*each) for each in course.items() if each[1])]
         )
         cards = _write_reports(runs, outputs, extra / "runs")
-        cards += [gallery.unreadable_card(entry) for entry in collected if isinstance(entry, UnreadableRun)]
+        cards += [gallery.build_unreadable_run_card(entry) for entry in collected if isinstance(entry, UnreadableRun)]
         problems = [f"{each.machine}, {each.id}: {each.heading}" for each in cards if not each.page]
         pages = doc_pages.copy_pages(source)
         doc_pages.link_reports(source, {each.id: each.page for each in cards if each.machine == SAMPLES and each.page})
@@ -130,7 +130,7 @@ def _swap(new_site: Path, output: Path, old: Path) -> None:
 
 
 def _make_report_job(entry: CollectedRun) -> NotebookJob:
-    return notebook_cache.make_job(catalogue.kind_of_run(entry.run).report_template, {"run_id": entry.run})
+    return notebook_cache.make_job(catalogue.get_run_kind(entry.run).report_template, {"run_id": entry.run})
 
 
 def _write_reports(
@@ -157,7 +157,7 @@ def _write_lessons(
         executed = outputs.get(notebook_cache.make_job(notebook, runs))
         if isinstance(executed, Path):
             reports = ((run.id, gallery.report_path(CollectedRun(run, SAMPLES))) for run in runs.values())
-            shown = [lessons.ShownRun(run, quote(f"../runs/{report}", safe="/.")) for run, report in reports]
+            shown = [lessons.LessonRunLink(run, quote(f"../runs/{report}", safe="/.")) for run, report in reports]
             lessons.write_page(executed, page, shown)
         else:
             lessons.write_page(notebook, page, [])

@@ -87,7 +87,7 @@ def describe_error(error: Exception) -> str:
 
 def _require_known_experiment(run: Run) -> Run:
     """Return the run. Raises BadInput if this version of labkit does not have its experiment."""
-    catalogue.kind_of_run(run)
+    catalogue.get_run_kind(run)
     return run
 
 

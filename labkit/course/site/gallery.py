@@ -67,7 +67,7 @@ def build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunCa
     try:
         return _build_card(entry, notebook, folder)
     except Exception as error:
-        return unreadable_card(UnreadableRun(entry.path, entry.machine, describe_error(error)))
+        return build_unreadable_run_card(UnreadableRun(entry.path, entry.machine, describe_error(error)))
 
 
 def _build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunCard:
@@ -80,7 +80,7 @@ def _build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunC
         "host": f"{host.cores} cores, {host.cpu}" if host else _UNKNOWN_HOST,
         "when": run.record.epoch.utc[:16].replace("T", " "),
         "parameters": {name: value for name, value in run.parameters.items() if name != "run_id"},
-        "command": catalogue.rerun_command(run),
+        "command": catalogue.build_rerun_command(run),
     }
     reason = str(notebook)
     if isinstance(notebook, Path):
@@ -97,7 +97,7 @@ def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: st
 
     run, name = entry.run, report_path(entry)
     summary = catalogue.build_summary(run)
-    answer, picture = summary.answer or run.answer, catalogue.answer_chart(run)
+    answer, picture = summary.answer or run.answer, catalogue.build_answer_chart(run)
     report.export_run(notebook, folder / name, run, summary, picture, command, home="../../runs.html")
     return {
         "state": "not valid" if run.state == "complete" and answer.problems else run.state,
@@ -111,7 +111,7 @@ def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: st
     }
 
 
-def unreadable_card(entry: UnreadableRun) -> RunCard:
+def build_unreadable_run_card(entry: UnreadableRun) -> RunCard:
     """Return the card for an unreadable run or folder, with its name and the reason."""
     where = entry.path
     return RunCard(

@@ -30,7 +30,7 @@ _TEMPLATE = Path(__file__).parent / "templates" / "lesson"
 
 
 @dataclass(frozen=True)
-class ShownRun:
+class LessonRunLink:
     """A run that a lesson shows: its ID, and the URL of its report relative to the lesson."""
 
     id: str
@@ -48,7 +48,7 @@ def choose_sample_runs(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]
         return dict(zip(("runs_a", "runs_b"), _find_most_similar_run_pair(samples), strict=False))
     lesson = load_lesson(notebook.name)
     experiment, samples = lesson.experiment, [run for run in samples if lesson.sample in run.id] or samples
-    parameters = catalogue.default_parameters(experiment) | parameters
+    parameters = catalogue.get_default_parameters(experiment) | parameters
 
     def count_differences(run: Run) -> int:
         return sum(run.parameters.get(name, value) != value for name, value in parameters.items() if name != "run_id")
@@ -71,7 +71,7 @@ def _find_most_similar_run_pair(samples: Sequence[Run]) -> tuple[Run, ...]:
     return min(pairs, key=lambda pair: len(compare.parameters(pair[:1], pair[1:])), default=())
 
 
-def write_page(notebook: Path, page: Path, shown: Sequence[ShownRun]) -> None:
+def write_page(notebook: Path, page: Path, shown: Sequence[LessonRunLink]) -> None:
     """Write a notebook as MyST Markdown with HTML figures. `shown` lists the runs that the figures come from."""
     document = nbformat.read(notebook, as_version=4)  # type: ignore[no-untyped-call]
     document.cells = [

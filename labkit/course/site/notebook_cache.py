@@ -85,7 +85,7 @@ def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path: Pat
             headless.execute(notebook, {name: str(run) for name, run in runs}, unfinished)
         else:
             run = read_run(dict(runs)["run_id"])
-            template.execute(catalogue.report_notebook(run), {"run_id": run}, unfinished)
+            template.execute(catalogue.build_report_notebook(run), {"run_id": run}, unfinished)
     except Exception as error:
         unfinished.unlink(missing_ok=True)
         return describe_error(error)

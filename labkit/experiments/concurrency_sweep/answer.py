@@ -64,11 +64,11 @@ def answer(run: Run) -> Answer:
     says = f"Peak: {' and '.join(named)}."
     if len(curves) > 2 or len(says) > _MAX_HEADING_CHARS:
         says = (
-            f"The peak was {formatting.min_to_max(curve.peak_per_s for curve in curves)} "
+            f"The peak was {formatting.format_min_to_max(curve.peak_per_s for curve in curves)} "
             "requests/s, depending on the arm."
         )
     rounds = min(int(curve.levels["rounds"].loc[curve.peak_users]) for curve in curves)
-    few_rounds = [caveats.too_few_rounds(rounds)] if rounds < intervals.MIN_ROUNDS else []
+    few_rounds = [caveats.warn_about_too_few_rounds(rounds)] if rounds < intervals.MIN_ROUNDS else []
     workload = search_hit_ratio.workload_label(run, run.blocks_of(LoadBlock)[0].workload)
     return Answer(
         question="How does throughput change as users are added?",
@@ -78,14 +78,14 @@ def answer(run: Run) -> Answer:
         setup=f"{workload}, {_format_users(first.levels.index.tolist())}",
         rows=tuple([*map(_build_peak_row, curves), *map(_build_p99_at_max_users_row, curves)][:6]),
         doubts=(
-            *caveats.confounded_arms(run),
-            *caveats.failed_requests(run),
+            *caveats.warn_about_confounded_arms(run),
+            *caveats.warn_about_failed_requests(run),
             *caveats.generator_busy(run),
             *few_rounds,
         ),
         next=(
             *_build_latency_follow_ups(first),
-            read_load_summary.bottleneck_follow_up(
+            read_load_summary.build_bottleneck_follow_up(
                 run, first.arm, f"What limited {arm_with_article(first.arm)} at {count(first.max_users, 'user')}?"
             ),
             _build_more_nodes_follow_up(run),
@@ -120,7 +120,7 @@ def _build_throughput_curves(run: Run) -> list[_ThroughputCurve]:
 
 
 def _format_users(numbers: list[int]) -> str:
-    return f"{formatting.min_to_max(numbers)} {'user' if max(numbers) == 1 else 'users'}"
+    return f"{formatting.format_min_to_max(numbers)} {'user' if max(numbers) == 1 else 'users'}"
 
 
 def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:

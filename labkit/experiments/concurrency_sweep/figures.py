@@ -16,7 +16,7 @@ from labkit.analysis.plots.style import (
     PLAIN_FORMATTER,
     Sheet,
     arm_colour,
-    count_formatter,
+    make_count_tick_formatter,
     new_figure,
     set_log_axis,
 )
@@ -42,7 +42,7 @@ def plot_concurrency_sweep(levels: pd.DataFrame, laws: dict[str, scalability_law
             above.plot(arm_levels["vus"], arm_levels["requests_per_s"], linestyle=line, label=label, **style)
             below.plot(arm_levels["vus"], arm_levels["p99_ms"], linestyle="-", **style)
         above.set_ylabel("requests/s")
-        above.yaxis.set_major_formatter(count_formatter())
+        above.yaxis.set_major_formatter(make_count_tick_formatter())
         above.set_ylim(0, None)
         below.set_ylabel("p99 latency, ms (logarithmic)")
         set_log_axis(below, "y", PLAIN_FORMATTER, (1,))
@@ -94,7 +94,7 @@ def plot_throughput_by_node_count(found: scalability_law.NodeExtrapolation) -> S
         ax.set_ylabel("highest requests/s")
         ax.xaxis.set_major_formatter(PLAIN_FORMATTER)
         ax.set_xticks(found.nodes)
-        ax.yaxis.set_major_formatter(count_formatter())
+        ax.yaxis.set_major_formatter(make_count_tick_formatter())
         sheet.legend(loc="outside upper center", ncols=4)
     sheet.alt = f"Highest throughput measured with {few} and {many} nodes, and extrapolated to {found.nodes[-1]:.0f}"
     return sheet

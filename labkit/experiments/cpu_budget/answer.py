@@ -81,13 +81,13 @@ def answer(run: Run) -> Answer:
             for case in (cases if len(cases) <= MAX_ROWS else largest_arms)[:MAX_ROWS]
         ),
         sides=(arm_label(PRIMARY_ONLY), "this arm"),
-        doubts=(*caveats.confounded_arms(run), *caveats.load_warnings(run)),
+        doubts=(*caveats.warn_about_confounded_arms(run), *caveats.collect_load_warnings(run)),
         next=(
             _build_precision_follow_up(reported),
             _build_bottleneck_follow_up(run, reported),
             *_build_original_report_follow_ups(run, cases),
         ),
-        notes=tuple(read_load_summary.skipped_turns_notes(run)),
+        notes=tuple(read_load_summary.explain_skipped_interleaving(run)),
     )
 
 
@@ -137,7 +137,7 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
     if case.row.shows == "better":
         predicate = f"served {_format_ratio(case.row)} times as many {reads}"
     elif case.row.shows == "worse":
-        predicate = f"served {formatting.abs_percent(change)} % fewer {reads}"
+        predicate = f"served {formatting.format_abs_percent(change)} % fewer {reads}"
     elif paired_changes.assess_gain([case.row]).shown == "no gain":
         predicate = f"showed no significant gain {f'in {reads}' if reads else ''}"
     else:
@@ -148,7 +148,7 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
 def _describe_confidence_bound(case: _BudgetComparison) -> str:
     """Describe the limit of the confidence interval that is closest to no change."""
     if case.row.shows == "better":
-        return f"The gain is at least {formatting.abs_percent(case.row.low or 0.0, math.floor)} %."
+        return f"The gain is at least {formatting.format_abs_percent(case.row.low or 0.0, math.floor)} %."
     return paired_changes.assess_gain([case.row]).adds
 
 
@@ -175,7 +175,7 @@ def _build_budget_bar_chart(cases: list[_BudgetComparison], most: float, *, name
 def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
     n = min(len(case.row.rounds) for case in cases)
     intervals = [
-        f"{formatting.row_interval(case.row)} % with {case.budget}" for case in cases if case.row.low is not None
+        f"{formatting.format_row_interval(case.row)} % with {case.budget}" for case in cases if case.row.low is not None
     ]
     in_turns = all(case.row.interleaved for case in cases)
     method = "The arms alternated in short turns" if in_turns else f"{count(n, 'round')} per arm, interleaved"

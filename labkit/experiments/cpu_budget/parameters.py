@@ -14,10 +14,12 @@ from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
 from labkit.experiments.parameters import Adjustment, param, param_like
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.spec import Experiment
-from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, first_replicas_arm
+from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, make_first_replicas_arm
 
 MAX_REPLICAS = 8
-BudgetArm = Annotated[Arm, one_of(PRIMARY_ONLY, *map(first_replicas_arm, range(1, MAX_REPLICAS)), REPLICAS, ALL_NODES)]
+BudgetArm = Annotated[
+    Arm, one_of(PRIMARY_ONLY, *map(make_first_replicas_arm, range(1, MAX_REPLICAS)), REPLICAS, ALL_NODES)
+]
 Budget = Literal["shared", "limited"]
 
 
@@ -31,8 +33,8 @@ class CpuBudget(ReadScaling):
     users: int = param_like(ReadScaling, "users", 100_000)
     workloads: OneOrMore[ReadWorkload] = param_like(ReadScaling, "workloads", GET_USER)
     arms: OneOrMore[BudgetArm] = param(
-        join_list((PRIMARY_ONLY, first_replicas_arm(1), REPLICAS, ALL_NODES)),
-        f"which nodes serve the reads; {first_replicas_arm(1)} is one replica alone",
+        join_list((PRIMARY_ONLY, make_first_replicas_arm(1), REPLICAS, ALL_NODES)),
+        f"which nodes serve the reads; {make_first_replicas_arm(1)} is one replica alone",
     )
     connections: int = param_like(ReadScaling, "connections", 30)
     budgets: OneOrMore[Budget] = param("shared,limited", "CPU budgets: shared by all nodes, or limited per node")

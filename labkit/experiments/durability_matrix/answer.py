@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit._internal.units import count
 from labkit.analysis.answers import formatting
-from labkit.analysis.answers.caveats import unflushed_commits
+from labkit.analysis.answers.caveats import warn_about_unflushed_commits
 from labkit.analysis.charts import Chart, GridCell, GridChart, SideBySide, Stacked, Tone
 from labkit.analysis.charts.grid_chart import Legend
 from labkit.analysis.frames.failover_trials import is_synchronous, trials
@@ -53,7 +53,7 @@ def answer(run: Run) -> Answer:
         ),
         setup=f"{count(int(all_cells['trials'].sum()), 'failover')}: {', '.join(dict.fromkeys(all_cells['fault']))}",
         rows=tuple(_build_loss_rows(all_cells)),
-        doubts=(*_warn_of_slow_kill(run), *unflushed_commits(run)),
+        doubts=(*_warn_of_slow_kill(run), *warn_about_unflushed_commits(run)),
         next=(
             _build_confidence_follow_up(all_cells),
             _build_latency_follow_up(run),
@@ -149,7 +149,7 @@ def _build_latency_follow_up(run: Run) -> FollowUp:
     for waited, group in _split_sync_from_async(undisturbed.assign(waited=is_synchronous(undisturbed))).items():
         ms = group.groupby(["mode", "level"])["commit_p50_ms"].median()
         spans.append(
-            f"{formatting.min_to_max(ms.tolist(), formatting.format_two_significant_digits)} "
+            f"{formatting.format_min_to_max(ms.tolist(), formatting.format_two_significant_digits)} "
             f"ms {'with' if waited else 'without'} waiting"
         )
     text = f"A commit took {' and '.join(spans)}." if spans else "No undisturbed trial timed its commits."

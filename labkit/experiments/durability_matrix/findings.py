@@ -14,8 +14,8 @@ from labkit.analysis import frames
 from labkit.analysis.formatting import UNKNOWN, TextTable, number, percent
 from labkit.analysis.frames.failover_trials import (
     is_synchronous,
+    list_trial_validity_problems,
     summarize_by_cell,
-    trial_problems,
     trials,
     with_headline_columns,
 )
@@ -32,7 +32,7 @@ WAITING_LABELS = {True: "waited for a replica", False: "waited for no replica"}
 def cells(run: Run) -> pd.DataFrame:
     """Return one row per mode, level and fault.
 
-    It has the columns of `failover_trials.loss_statistics`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than 30
+    It has the columns of `failover_trials.summarize_data_loss`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than 30
     trials), rto_max_ms and commit_p50_ms.
     """
     return summarize_by_cell(trials(run), ["mode", "level", "fault"], _compute_timing_columns)
@@ -100,4 +100,4 @@ def undisturbed_trials(run: Run) -> pd.DataFrame:
 
 def validity(run: Run) -> list[str]:
     """Return the problems that invalidate the run: rows that were never written, or trials without a verdict."""
-    return trial_problems(trials(run))
+    return list_trial_validity_problems(trials(run))

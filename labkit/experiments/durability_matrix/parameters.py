@@ -8,7 +8,7 @@ from labkit._internal.replication import LEVELS, Level, Replication
 from labkit.experiments.failover.parameters import PrimaryLossParameters
 from labkit.experiments.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
 from labkit.experiments.parameters import Adjustment, param, param_like
-from labkit.experiments.server_parameters import AnyFault, SyncMode, required_capabilities, sync_mode_problems
+from labkit.experiments.server_parameters import AnyFault, SyncMode, find_sync_mode_problems, list_required_capabilities
 from labkit.experiments.spec import Experiment
 from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.results.schema import TrialBlock
@@ -33,15 +33,15 @@ class DurabilityMatrix(PrimaryLossParameters):
     def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         possible = CommaSeparatedTuple(
-            mode for mode in self.modes if not sync_mode_problems("modes", [mode], self.replicas)
+            mode for mode in self.modes if not find_sync_mode_problems("modes", [mode], self.replicas)
         )
         yield "modes", possible, "because a commit cannot wait for more replicas than exist"
 
     def conflicts(self) -> list[str]:
-        return super().conflicts() + sync_mode_problems("modes", self.modes, self.replicas)
+        return super().conflicts() + find_sync_mode_problems("modes", self.modes, self.replicas)
 
     def needs(self) -> Mapping[type, str]:
-        return required_capabilities("faults", self.faults)
+        return list_required_capabilities("faults", self.faults)
 
     @property
     def cells(self) -> list[tuple[Replication, PrimaryFault]]:

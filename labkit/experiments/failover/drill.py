@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING, Any, Self
 
 from labkit._internal import interrupts
 from labkit._internal.progress import Progress, print_notice, show_waiting
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.step_summary import DrillStatus, StepSummary, summarize_step
 from labkit.experiments.recorded_run import open_recorded_run
 from labkit.ha.failover import Policy
 from labkit.results import failover_steps
-from labkit.results.failover_steps import Step
+from labkit.results.failover_steps import StepDefinition
 from labkit.results.schema.events import ClosingFailed
 from labkit.results.schema.trial_events import CandidateChosen
 from labkit.results.store import Run
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
-    from labkit.experiments.failover.trial import TrialSettings, TrialSteps
+    from labkit.experiments.failover.trial import FailoverTrialSettings, FailoverTrialSteps
 
 _SLOW_STEPS = {
     failover_steps.WRITE: "starting the writers",
@@ -39,7 +39,7 @@ _SLOW_STEPS = {
 def _add_step_methods(drill: type[FailoverDrill]) -> type[FailoverDrill]:
     """Add a method for each trial step that lacks one, and list all steps in the class's docstring."""
 
-    def make_step_method(step: Step) -> Callable[[FailoverDrill], StepSummary]:
+    def make_step_method(step: StepDefinition) -> Callable[[FailoverDrill], StepSummary]:
         def method(self: FailoverDrill) -> StepSummary:
             return self._run_and_summarize(step)
 
@@ -77,9 +77,9 @@ class FailoverDrill:
     def __init__(self, parameters: Failover) -> None:
         self.parameters = parameters
         self.cluster: Cluster | None = None
-        self._steps: TrialSteps | None = None
-        self._completed: list[Step] = []
-        self._not_shown: list[Step] = []
+        self._steps: FailoverTrialSteps | None = None
+        self._completed: list[StepDefinition] = []
+        self._not_shown: list[StepDefinition] = []
         self._failure = ""
         self._stack = contextlib.ExitStack()
         if parameters.run_id:
@@ -87,7 +87,7 @@ class FailoverDrill:
             return
         # Import these here, so that a recorded drill can be shown without psycopg.
         from labkit.clusters import connection_reuse
-        from labkit.experiments.failover.trial import TrialSteps
+        from labkit.experiments.failover.trial import FailoverTrialSteps
         from labkit.experiments.run_sampling import sample_all_metrics
         from labkit.experiments.run_setup import hold_run_on_cluster, preserve_sync_replication
         from labkit.loadgen.generator.generator_pool import GeneratorPool
@@ -107,7 +107,9 @@ class FailoverDrill:
                 self.cluster.synchronous(replication.mode, replication.k, replication.level)
             sampling = sample_all_metrics(self.run, self.cluster, parameters.sample_interval_s, generators.pids)
             sampler = stack.enter_context(sampling)
-            trial_steps = TrialSteps(_build_trial_settings(parameters), self.cluster, self.run, generators, sampler)
+            trial_steps = FailoverTrialSteps(
+                _build_trial_settings(parameters), self.cluster, self.run, generators, sampler
+            )
             self._steps = stack.enter_context(trial_steps)
             self._stack = stack.pop_all()
         _open_drills[parameters.cluster] = self
@@ -141,7 +143,7 @@ class FailoverDrill:
             return DrillStatus(summaries)
         from labkit.experiments.failover import drill_animation
 
-        return DrillStatus(summaries, drill_animation.build_frame(self._steps, self._completed[-1]))
+        return DrillStatus(summaries, drill_animation.build_animation_frame(self._steps, self._completed[-1]))
 
     def close(self) -> Run:
         """End the run and stop the servers, unless `keep_cluster`. Before `read_back`, mark the run as failed."""
@@ -215,18 +217,18 @@ class FailoverDrill:
                 step for step in self._completed if step not in (failover_steps.DECIDE, failover_steps.PREFLIGHT)
             ]
 
-    def _run_and_summarize(self, step: Step, **options: Any) -> StepSummary:
+    def _run_and_summarize(self, step: StepDefinition, **options: Any) -> StepSummary:
         if self._steps is not None and step not in self._completed:
             with show_waiting(_SLOW_STEPS[step], about_s=3) if step in _SLOW_STEPS else contextlib.nullcontext():
                 self._run_step(step, **options)
         elif step not in self._completed and not self.parameters.run_id:
             reason = f"{step}() can no longer be called: the drill is closed"
-            raise ClusterError(reason, remedy=text_remedy("begin another"))
+            raise ClusterError(reason, remedy=make_text_remedy("begin another"))
         self._not_shown.append(step)
         return summarize_step(self.run, step)
 
     @interrupts.raise_on_sigterm()
-    def _run_step(self, step: Step, **options: Any) -> None:
+    def _run_step(self, step: StepDefinition, **options: Any) -> None:
         assert self._steps is not None
         missing = [
             earlier
@@ -240,7 +242,9 @@ class FailoverDrill:
         except BaseException as error:
             interrupted = isinstance(error, KeyboardInterrupt)
             ending = f"ended with {type(error).__name__}{f': {error}' if str(error) else ''}"
-            self._failure = f"{step}() was {interrupts.describe(error)}" if interrupted else f"{step}() {ending}"
+            self._failure = (
+                f"{step}() was {interrupts.describe_interrupt(error)}" if interrupted else f"{step}() {ending}"
+            )
             if step in failover_steps.FAILOVER:
                 # The survey of the replicas may be out of date, so the failover must start over.
                 self._completed = [taken for taken in self._completed if taken not in failover_steps.FAILOVER]
@@ -263,11 +267,13 @@ class FailoverDrill:
                 stack.__exit__(type(error), error, error.__traceback__)
 
 
-def _build_trial_settings(p: Failover) -> TrialSettings:
-    from labkit.experiments.failover.trial import TrialSettings
+def _build_trial_settings(p: Failover) -> FailoverTrialSettings:
+    from labkit.experiments.failover.trial import FailoverTrialSettings
 
     policy = Policy(p.max_lag_bytes, p.accept_data_loss, hold_writes=p.hold_writes)
-    return TrialSettings(p, p.replication, p.fault, policy, p.before_s, p.seed, rejoin=p.rejoin, think_s=p.think_s)
+    return FailoverTrialSettings(
+        p, p.replication, p.fault, policy, p.before_s, p.seed, rejoin=p.rejoin, think_s=p.think_s
+    )
 
 
 _open_drills: dict[str, FailoverDrill] = {}

@@ -13,11 +13,11 @@ from labkit.analysis.animation import Frame, RichText, ServerView, WriterStats, 
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
-from labkit.experiments.failover.trial import TrialSteps
+from labkit.experiments.failover.trial import FailoverTrialSteps
 from labkit.ha.failover import readback
 from labkit.results import failover_steps, ledger
 from labkit.results.checkers import audit
-from labkit.results.failover_steps import Step
+from labkit.results.failover_steps import StepDefinition
 from labkit.results.schema import LAB_KILLED
 from labkit.results.schema import trial_events as happened
 
@@ -25,7 +25,7 @@ _OBSERVE_S = 0.5
 """How long the writers are observed, so that the rate shown is the rate after the step."""
 
 
-def build_frame(trial: TrialSteps, last: Step) -> Frame:
+def build_animation_frame(trial: FailoverTrialSteps, last: StepDefinition) -> Frame:
     """Return a frame that shows the servers and writers after the step `last`."""
     since_ns = trial.run.now_ns()
     time.sleep(_OBSERVE_S)
@@ -35,7 +35,7 @@ def build_frame(trial: TrialSteps, last: Step) -> Frame:
     hanging = (writes["sqlstate"] == LAB_KILLED) & (writes["intent_ns"] < since_ns + _OBSERVE_S * 0.5e9)
     to = (trial.load.serving,) if trial.load.serving else ()
     writers = WriterStats(int(acknowledged["rows"].sum()), per_s, to, waiting=int(hanging.sum()))
-    keys = audit.keys_of(acknowledged)
+    keys = audit.collect_distinct_keys(acknowledged)
     primary = trial.new if _has_reached_step(last, failover_steps.PROMOTE) else trial.old
     # Query the primary last; otherwise a replica could appear to be ahead of it.
     query_order = sorted(trial.cluster.nodes, key=lambda node: node.name == primary.name)
@@ -52,11 +52,13 @@ def build_frame(trial: TrialSteps, last: Step) -> Frame:
     )
 
 
-def _has_reached_step(last: Step, step: Step) -> bool:
+def _has_reached_step(last: StepDefinition, step: StepDefinition) -> bool:
     return failover_steps.TRIAL.index(last) >= failover_steps.TRIAL.index(step)
 
 
-def _build_server_view(trial: TrialSteps, node: Node, acknowledged: audit.Keys, last: Step) -> ServerView:
+def _build_server_view(
+    trial: FailoverTrialSteps, node: Node, acknowledged: audit.Keys, last: StepDefinition
+) -> ServerView:
     is_old, has_rejoined = node.name == trial.old.name, last is failover_steps.REJOIN and trial.trial.rejoin
     if (
         is_old and _has_reached_step(last, failover_steps.LOSE_PRIMARY) and not has_rejoined
@@ -64,7 +66,7 @@ def _build_server_view(trial: TrialSteps, node: Node, acknowledged: audit.Keys, 
         caption = "gone, and fenced" if _has_reached_step(last, failover_steps.FENCE) else "gone"
         return ServerView(node.name, "primary", "dead", caption=caption, holds=("does not respond",))
     with contextlib.suppress(ClusterError, psycopg.Error), node.session() as connection:
-        position, present = sql.wal_position(connection), readback.read_rows(connection)[0]
+        position, present = sql.read_wal_position(connection), readback.read_rows(connection)[0]
         lacks = len(np.setdiff1d(acknowledged, present))
         primary = trial.new if _has_reached_step(last, failover_steps.REPOINT) else trial.old
         streams = connection.execute("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'").rowcount > 0
@@ -84,7 +86,7 @@ def _build_server_view(trial: TrialSteps, node: Node, acknowledged: audit.Keys, 
 
 
 def _build_caption(
-    trial: TrialSteps, last: Step, writers: WriterStats, servers: tuple[ServerView, ...]
+    trial: FailoverTrialSteps, last: StepDefinition, writers: WriterStats, servers: tuple[ServerView, ...]
 ) -> tuple[RichText, RichText]:
     """Return the frame's caption and hint."""
     old, rate = trial.old.name, f"{writers.per_s:,.0f} rows a second"
@@ -144,7 +146,7 @@ def _build_caption(
     ), checked
 
 
-def _build_replica_choice_caption(trial: TrialSteps) -> tuple[RichText, RichText]:
+def _build_replica_choice_caption(trial: FailoverTrialSteps) -> tuple[RichText, RichText]:
     """Return a caption and a hint that compare the chosen replica's WAL with that of the other replicas."""
     decision = trial.failover.decision
     assert decision is not None

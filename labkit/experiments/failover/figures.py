@@ -8,8 +8,16 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import BLACK, GREY, WIDTH_IN, Sheet, count_formatter, node_style, style_context
-from labkit.results.failover_steps import event_classes
+from labkit.analysis.plots.style import (
+    BLACK,
+    GREY,
+    WIDTH_IN,
+    Sheet,
+    make_count_tick_formatter,
+    node_style,
+    style_context,
+)
+from labkit.results.failover_steps import list_event_classes
 
 
 def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
@@ -25,7 +33,7 @@ def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
         top = float(rows["rows_per_s"].max()) if len(rows) else 1.0
         ax.set_ylim(0, top * 1.57)
         flip_labels_ms = float(rows["at_ms"].max()) * 0.55 if len(rows) else np.inf
-        marks = {moment.default_kind(): moment.mark for moment in event_classes() if moment.mark}
+        marks = {moment.default_kind(): moment.mark for moment in list_event_classes() if moment.mark}
         marked = [row for row in iter_rows(steps) if row.step in marks]
         for position, row in enumerate(marked):
             ax.axvline(row.at_ms, color=GREY, linewidth=0.8)
@@ -42,7 +50,7 @@ def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
             )
         ax.set_xlabel("time since the primary was lost, ms")
         ax.set_ylabel("acknowledged rows/s")
-        ax.yaxis.set_major_formatter(count_formatter())
+        ax.yaxis.set_major_formatter(make_count_tick_formatter())
         sheet.legend(loc="outside upper right", title="acknowledged by", ncols=3)
     sheet.alt = "Acknowledged rows per second around the loss of the primary, with the steps of the failover"
     return sheet

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.lsn import lsn_text
+from labkit._internal.lsn import format_lsn
 from labkit._internal.names import APPEND_ROWS
 from labkit._internal.replication import Replication
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, number
@@ -16,7 +16,15 @@ from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.errors import RunUnreadable
 from labkit.results import ledger
 from labkit.results.checkers import audit, completeness
-from labkit.results.failover_steps import DECIDE, LOSE_PRIMARY, READ_BACK, REJOIN, Step, event_classes, event_time_ns
+from labkit.results.failover_steps import (
+    DECIDE,
+    LOSE_PRIMARY,
+    READ_BACK,
+    REJOIN,
+    StepDefinition,
+    event_time_ns,
+    list_event_classes,
+)
 from labkit.results.layout import View
 from labkit.results.schema import CANNOT_CONNECT, VERDICT_WORDS, CandidateRow, Event, TrialBlock
 from labkit.results.schema import trial_events as happened
@@ -58,7 +66,7 @@ def skipped_better_replica(trial: TrialBlock) -> str | None:
     return best if best in behind and behind[best] < behind.get(trial.new, 0) else None
 
 
-def _build_step_not_reached_error(run: Run, step: Step) -> RunUnreadable:
+def _build_step_not_reached_error(run: Run, step: StepDefinition) -> RunUnreadable:
     """Build the error for a result that is only available after `step`."""
     if run.state == "running":
         return RunUnreadable(f"{run.id} has not reached this step yet: {step}() comes first")
@@ -75,7 +83,7 @@ def steps(run: Run) -> pd.DataFrame:
     trial = read_trial(run) if run.blocks else None
     fault_ns = trial.fault_ns if trial is not None else _read_fault_time_ns(run)
     rows = []
-    for moment in event_classes():
+    for moment in list_event_classes():
         event = _find_step_event(moment, events, trial)
         if event is not None and (words := event.label()):
             at_ms, took_ms = (event_time_ns(event) - fault_ns) / 1e6, getattr(event, "took_ms", np.nan)
@@ -156,7 +164,10 @@ def writes_by_outcome(run: Run) -> pd.DataFrame:
     rows = {}
     for name, words in names.items():
         ended = writes[writes["outcome"] == name]
-        rows[words] = {"transactions": format_integer(len(ended)), "rows": format_integer(len(audit.keys_of(ended)))}
+        rows[words] = {
+            "transactions": format_integer(len(ended)),
+            "rows": format_integer(len(audit.collect_distinct_keys(ended))),
+        }
     not_connected = block.sqlstates.get(CANNOT_CONNECT, 0)
     rows["not sent: no connection"] = {"transactions": format_integer(not_connected), "rows": UNKNOWN}
     rows["acknowledged rows per second before the fault"] = {"transactions": "", "rows": number(block.rate_per_s)}
@@ -189,7 +200,7 @@ def audits(run: Run) -> dict[View, audit.Audit]:
     writes = ledger.read_writes(run)
     others: tuple[View, ...] = ("other", "old")
     for view in others:
-        keys = audit.present_keys(run, view, block.block)
+        keys = audit.read_present_keys(run, view, block.block)
         if keys is not None:
             by_view[view] = audit.audit_writes(writes[writes["node"].astype(str) == block.old], keys)
     return by_view
@@ -292,12 +303,12 @@ def validity(run: Run) -> list[str]:
 
 
 def _format_lsn(lsn: int | None) -> str:
-    return UNKNOWN if lsn is None else lsn_text(lsn)
+    return UNKNOWN if lsn is None else format_lsn(lsn)
 
 
 def _format_commit_lsn(lsn: float) -> str:
     """Format a commit LSN. It is -1 if the old primary's WAL lacks the commit, and NaN if the WAL was not read."""
-    return lsn_text(int(lsn)) if lsn > 0 else UNKNOWN
+    return format_lsn(int(lsn)) if lsn > 0 else UNKNOWN
 
 
 def _format_yes_or_no(value: bool) -> str:

@@ -12,8 +12,8 @@ from labkit.experiments.server_parameters import (
     AnyFault,
     ClusterParameters,
     ServerParameters,
-    required_capabilities,
-    sync_mode_problems,
+    find_sync_mode_problems,
+    list_required_capabilities,
 )
 from labkit.experiments.spec import Experiment
 from labkit.ha.failover.policy import Policy
@@ -58,10 +58,10 @@ class Failover(PrimaryLossParameters, ClusterParameters):
     )
 
     def conflicts(self) -> list[str]:
-        return super().conflicts() + sync_mode_problems("mode", [self.mode], self.replicas)
+        return super().conflicts() + find_sync_mode_problems("mode", [self.mode], self.replicas)
 
     def needs(self) -> Mapping[type, str]:
-        return required_capabilities("fault", [self.fault])
+        return list_required_capabilities("fault", [self.fault])
 
     @property
     def replication(self) -> Replication:
@@ -76,5 +76,5 @@ EXPERIMENT = Experiment(
     duration="ten seconds",
     key_parameters=("mode", "level", "fault", "writers"),
     blocks=TrialBlock,
-    drive="run_failover",
+    entry_point="run_failover",
 )

@@ -13,7 +13,7 @@ from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
 from labkit.analysis.formatting import number
 from labkit.results import failover_steps
-from labkit.results.failover_steps import Step
+from labkit.results.failover_steps import StepDefinition
 from labkit.results.schema import Event
 from labkit.results.schema.trial_events import SyncReplicationConfigured
 from labkit.results.store import Run
@@ -32,7 +32,7 @@ class SummaryLine:
 class StepSummary(deprecation.Members):
     """The recorded events of one step, displayed as a table."""
 
-    step: Step
+    step: StepDefinition
     lines: tuple[SummaryLine, ...]
     otherwise: str = ""
     """The text to show if there are no lines."""
@@ -89,7 +89,7 @@ class DrillStatus:
         printer.text(str(self))
 
 
-def summarize_step(run: Run, step: Step) -> StepSummary:
+def summarize_step(run: Run, step: StepDefinition) -> StepSummary:
     """Summarize the events of `step` in a run. If the step ran more than once, include every attempt."""
     kinds = (*(moment.default_kind() for moment in step.moments), step.failed)
     lines = tuple(

@@ -16,7 +16,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.ha.failover import faults, readback, rejoining, rules, survivors, unreplicated_rows
+from labkit.ha.failover import faults, readback, rejoining, rules, surviving_replicas, unreplicated_rows
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.ha.failover.policy import Policy
@@ -29,7 +29,7 @@ from labkit.metrics.sampler import Sampler
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results import failover_steps
 from labkit.results.checkers import audit
-from labkit.results.failover_steps import Step
+from labkit.results.failover_steps import StepDefinition
 from labkit.results.schema import TrialBlock
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
@@ -38,7 +38,7 @@ _DEADLINE_S = 60.0
 
 
 @dataclasses.dataclass(frozen=True)
-class TrialSettings:
+class FailoverTrialSettings:
     """The settings of one trial. `p` holds the parameters that all trials of the run share."""
 
     p: PrimaryLossParameters
@@ -53,27 +53,27 @@ class TrialSettings:
 
 
 def run_trial(
-    trial: TrialSettings, cluster: Cluster, run: Run, generators: GeneratorPool, sampler: Sampler
+    trial: FailoverTrialSettings, cluster: Cluster, run: Run, generators: GeneratorPool, sampler: Sampler
 ) -> TrialBlock:
     """Run all steps of a trial on a healthy cluster, and return its block. Rows read go to the run's tables.
 
     Raises Refused, ClusterError, LoadError, WaitTimeout.
     """
-    with TrialSteps(trial, cluster, run, generators, sampler) as trial_steps:
+    with FailoverTrialSteps(trial, cluster, run, generators, sampler) as trial_steps:
         for step in failover_steps.TRIAL:
             trial_steps.run_step(step)
     assert trial_steps.facts is not None
     return trial_steps.facts
 
 
-class TrialSteps:
+class FailoverTrialSteps:
     """A trial on a healthy cluster, run step by step: call `run_step` for each of `failover_steps.TRIAL` in order.
 
     As a context manager, it stops all writers on exit. `facts` is set by `read_back`.
     """
 
     def __init__(
-        self, trial: TrialSettings, cluster: Cluster, run: Run, generators: GeneratorPool, sampler: Sampler
+        self, trial: FailoverTrialSettings, cluster: Cluster, run: Run, generators: GeneratorPool, sampler: Sampler
     ) -> None:
         self.trial, self.cluster, self.run, self.generators = trial, cluster, run, generators
         self._sampler = sampler
@@ -81,12 +81,14 @@ class TrialSteps:
         self.facts: TrialBlock | None = None
         self._load: WriteLoad | None = None
         self._failover: FailoverSteps | None = None
-        self._readers: survivors.Sessions = {}
+        self._readers: surviving_replicas.Sessions = {}
         """Replica connections for the audit, opened before the fault to keep logins out of the outage."""
-        self._recorder = readback.TrialRecorder(run, trial.block, trial.replication, str(trial.fault), trial.seed)
+        self._recorder = readback.FailoverTrialRecorder(
+            run, trial.block, trial.replication, str(trial.fault), trial.seed
+        )
         self._positions = WalPositionRecorder(cluster.nodes, run, trial.block)
 
-    def run_step(self, step: Step, **options: Any) -> None:
+    def run_step(self, step: StepDefinition, **options: Any) -> None:
         """Run a step by calling the method of that name on this object, or else on the FailoverSteps.
 
         Every step can raise ClusterError and WaitTimeout, and steps that involve writers LoadError. `decide`,
@@ -123,7 +125,7 @@ class TrialSteps:
         if self._recorder.done is None:  # An interrupted attempt may have injected the fault already.
             replicas = self.cluster.replicas()
             with FailureDetector(self.old, replicas) as watch:
-                survivors.connect(replicas, self._readers)
+                surviving_replicas.connect(replicas, self._readers)
                 self._let_replicas_fall_behind()
                 self._sampler.sample_now()  # A server's resource usage cannot be read after it is killed.
                 watch.probe()
@@ -153,7 +155,7 @@ class TrialSteps:
         others, snapshot = self._list_unpromoted_replicas(), None
         with contextlib.suppress(ClusterError, psycopg.Error):  # The failover skips a failed replica.
             for node, received in others[:1]:
-                survivors.connect([node], self._readers)  # Reconnect if the replica was restarted.
+                surviving_replicas.connect([node], self._readers)  # Reconnect if the replica was restarted.
                 snapshot = readback.ReplicaSnapshot(node, received, _DEADLINE_S, self._readers.pop(node.name, None))
         self.failover.repoint()
         self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
@@ -208,7 +210,7 @@ class TrialSteps:
         assert decision is not None
         assert decision.chosen is not None
         if "old" not in self._recorder.views:  # An interrupted attempt may have read the rows already.
-            old_rows = unreplicated_rows.read_old_primary(self.old, _DEADLINE_S)
+            old_rows = unreplicated_rows.read_old_primary_rows(self.old, _DEADLINE_S)
             unreplicated = unreplicated_rows.find(
                 self.old, old_rows, self._recorder.views["promoted"][1], decision.chosen.has
             )
@@ -221,7 +223,7 @@ class TrialSteps:
             readback.record_rows(self.run, self.trial.block, "old", *self._recorder.views["old"])
             self.facts = self.facts.changed(views=list(self._recorder.views), ghosts=rows)
         # A replica with more WAL than the new primary cannot follow it, and must be rejoined too.
-        for ahead in rules.replicas_ahead_of(decision.chosen, decision.survivors):
+        for ahead in rules.list_replicas_ahead_of(decision.chosen, decision.survivors):
             if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):
                 rejoining.rejoin(self.cluster, self.cluster.node(ahead.name), self.new, deadline_s=_DEADLINE_S)
         method = rejoining.rejoin(

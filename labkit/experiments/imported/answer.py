@@ -104,10 +104,10 @@ def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
     rounds = frames.rounds(run)
     for metric, (measure, better) in _MEASURES.items():
         for comparison in iter_rows(compare.arms(run, [metric])):
-            pairs = paired_changes.paired_values(
+            pairs = paired_changes.pair_values_by_round(
                 filter_rows(rounds, workload=comparison.workload), comparison.arm, comparison.against, metric
             )
-            row = paired_changes.paired_row(
+            row = paired_changes.build_paired_row(
                 _build_load_label(run, comparison.workload, comparison.arm, sides_from=3), measure, better, *pairs
             )
             low, high = comparison.relative_low, comparison.relative_high
@@ -200,7 +200,7 @@ def _is_significant_after_correction(row: KeyFigure, among: int) -> bool:
 def _describe_change(row: KeyFigure, *, named: bool = True) -> str:
     """Describe a change, such as `12 % lower throughput` or `6.3 times the median latency for login`."""
     change, noun = row.change or 0.0, _NOUNS[row.measure]
-    text = f"{formatting.abs_percent(change)} % {'higher' if change > 0 else 'lower'} {noun}"
+    text = f"{formatting.format_abs_percent(change)} % {'higher' if change > 0 else 'lower'} {noun}"
     if change >= 1:
         text = f"{formatting.format_two_significant_digits(1 + change)} times the {noun}"
     return f"{text} for {row.label}" if named and row.label != DEFAULT_WORKLOAD else text
@@ -221,14 +221,14 @@ def _build_summary_warnings(run: Run, other_loads: Sequence[KeyFigure]) -> Itera
         phrase = "The rounds are pieces of one recording: they do not show the variation between tests"
         yield Caveat(phrase=phrase, tag="pieces")
     elif (fewest := min(map(len, group_by(all_blocks, lambda block: block.cell).values()))) < intervals.MIN_ROUNDS:
-        yield caveats.too_few_rounds(fewest)
-    yield from caveats.failed_requests(run)
+        yield caveats.warn_about_too_few_rounds(fewest)
+    yield from caveats.warn_about_failed_requests(run)
 
 
 def _build_precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
     text = "Each round counts as one value, so the confidence intervals include the noise between rounds."
     if factors := [block.widened_by for block in all_blocks if block.cut]:
-        times = formatting.min_to_max(factors, formatting.format_two_significant_digits)
+        times = formatting.format_min_to_max(factors, formatting.format_two_significant_digits)
         text = f"Neighbouring pieces may be correlated, so the confidence intervals were made {times} times as wide."
         if times == "1":
             text = "Neighbouring pieces are not correlated, so the confidence intervals were hardly widened."
@@ -241,7 +241,7 @@ def _build_precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
 def _build_summary_notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
     yield from dict.fromkeys(remark for block in all_blocks for remark in block.remarks)
     if sampled := [block.one_in for block in all_blocks if block.one_in > 1]:
-        one_in = formatting.min_to_max(sampled, formatting.format_two_significant_digits)
+        one_in = formatting.format_min_to_max(sampled, formatting.format_two_significant_digits)
         yield f"The log samples one in {one_in} transactions: requests/s is scaled up, but counts are not."
     if not all(block.errors_recorded for block in all_blocks):
         yield "Failures were not recorded: errors are unknown, and all requests count as successful."

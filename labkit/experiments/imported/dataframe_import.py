@@ -19,7 +19,7 @@ from labkit.experiments.imported.recording import (
     DEFAULT_WORKLOAD,
     SECOND_NS,
     UNKNOWN_NS,
-    Recording,
+    RequestRecording,
     sanitize_name,
 )
 from labkit.results import labels
@@ -97,7 +97,7 @@ def from_requests(
         raise BadInput(f"from_requests takes a pandas DataFrame, not a {type(frame).__name__}")
     if frame.empty:
         raise BadInput("the table has no requests")
-    recording.check_size(len(frame), "the table")
+    recording.check_request_limit(len(frame), "the table")
     table = _RequestColumnReader(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
     table.problems += labels.find_problems(label, note)
     if time_is not in ("start", "end"):
@@ -109,29 +109,29 @@ def from_requests(
         table.read_names("workload", DEFAULT_WORKLOAD),
         table.read_round_numbers(),
     )
-    tick_ns = recording.coarse_clock_resolution_ns(time_ns)
+    tick_ns = recording.detect_coarse_clock_resolution_ns(time_ns)
     turns = _infer_rounds_from_interleaving(sides, time_ns, tick_ns)
     order = table.list_variants_in_order(sides if turns is None else sides.take(np.argsort(time_ns, kind="stable")))
     if baseline is not None and sanitize_name(baseline) not in order:
         table.problems.append(f"baseline: there is no side {baseline!r}; there are: {_abbreviate_list(order)}")
     if table.problems:
         raise BadInput(table.problems, subject="table")
-    run_writer.check_counts(len(order), len(workloads.categories), 1)
+    run_writer.check_import_limits(len(order), len(workloads.categories), 1)
     if rounds is None:
         rounds = np.zeros(len(frame), np.int64) if turns is None else turns
     # With a coarse clock, use the middle of the clock tick: start plus latency would give a less accurate rate.
     end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
     state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", UNEXPLAINED]))
-    groups = recording.request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(
+    groups = recording.build_request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(
         [sides, rounds], observed=True
     )
-    run_writer.check_counts(len(order), len(workloads.categories), groups.ngroups)
-    recordings: dict[str, dict[int, Recording]] = {
+    run_writer.check_import_limits(len(order), len(workloads.categories), groups.ngroups)
+    recordings: dict[str, dict[int, RequestRecording]] = {
         name: {} for name in sorted(order, key=lambda n: n != sanitize_name(baseline))
     }
     key: Any
     for key, rows in groups:
-        recordings[key[0]][int(key[1])] = Recording(rows, tick_ns=tick_ns, errors_recorded="ok" in table.by_role)
+        recordings[key[0]][int(key[1])] = RequestRecording(rows, tick_ns=tick_ns, errors_recorded="ok" in table.by_role)
     with labels.label_new_runs(label, note):
         return run_writer.store_run(recordings, "table", warmup_s)
 
@@ -234,7 +234,11 @@ class _RequestColumnReader:
             return self._zeros
         values = column.to_numpy(np.float64)
         typical = float(np.median(values))
-        if _UNIX_TIME_RANGE_S[0] < typical * (guessed_ns := unix_unit_ns(typical)) / SECOND_NS < _UNIX_TIME_RANGE_S[1]:
+        if (
+            _UNIX_TIME_RANGE_S[0]
+            < typical * (guessed_ns := guess_unix_time_unit_ns(typical)) / SECOND_NS
+            < _UNIX_TIME_RANGE_S[1]
+        ):
             unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, guessed_ns)
         else:  # Relative times may be in the latency's unit, and very large numbers cannot be seconds.
             seconds = column.name == "second" or (latency_unit in (None, "s") and abs(typical) < _UNIX_TIME_RANGE_S[0])
@@ -314,7 +318,7 @@ def _get_column_name_suffix(column: pd.Series[Any]) -> str:
     return suffix if underscore else ""
 
 
-def unix_unit_ns(typical: float) -> int:
+def guess_unix_time_unit_ns(typical: float) -> int:
     """Guess a Unix time's unit from its magnitude, and return the nanoseconds per unit."""
     return next((each for each in _NS_PER_UNIT.values() if abs(typical) * each < 1e11 * SECOND_NS), 1)
 

@@ -17,7 +17,7 @@ from xml.parsers import expat
 import numpy as np
 
 from labkit.errors import BadInput
-from labkit.experiments.imported import http_logs, jmeter_duplicates, log_parsing
+from labkit.experiments.imported import http_log_recordings, jmeter_duplicates, log_parsing
 from labkit.experiments.imported.log_parsing import ColumnBuilder, LogColumns
 from labkit.experiments.imported.recording import Log
 
@@ -60,12 +60,12 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     columns.check_not_empty("a sample")
     _reject_aggregated_samples(columns)
     succeeded = columns.booleans("success")
-    start_ns, latency_ns = columns.times_ns("timestamp"), columns.latencies_ns("elapsed", whole=True)
+    start_ns, latency_ns = columns.parse_times_ns("timestamp"), columns.parse_latencies_ns("elapsed", whole=True)
     columns = replace(
         columns, rows=columns.rows.drop(columns=[name for name in ("timestamp", "elapsed") if name != by])
     )
     if jmeter_duplicates.has_end_timestamps(columns, start_ns, latency_ns):
-        start_ns = start_ns - latency_ns - jmeter_duplicates.idle_ms(columns) * 1_000_000
+        start_ns = start_ns - latency_ns - jmeter_duplicates.read_idle_time_ms(columns) * 1_000_000
         columns = replace(
             columns, remarks=(*columns.remarks, f"{columns.name}: timeStamp is read as the end of a sample.")
         )
@@ -76,7 +76,7 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
         counted &= ~rows
     times = start_ns[counted], latency_ns[counted]
     causes = "responsecode", "responsemessage", "failuremessage"
-    log = http_logs.build_log(columns, by, *times, succeeded[counted], causes, appends=True)
+    log = http_log_recordings.build_log(columns, by, *times, succeeded[counted], causes, appends=True)
     if np.median(times[1]) < _COARSE_LATENCY_NS:
         log = log.with_warning("JMeter records whole milliseconds: too coarse for requests this short")
     if duplicates.unclear:
@@ -154,7 +154,7 @@ class _XmlJtlReader:
     def _on_start_tag(self, name: str, attributes: dict[str, str]) -> None:
         self._open_tags.append(name)
         if len(self._open_tags) == 1 and name != "testResults":
-            raise log_parsing.not_a_log_error(
+            raise log_parsing.build_not_a_log_error(
                 self._file, f"<{name}", f"is not a JMeter JTL file: its XML contains {name!r:.40}"
             )
         if len(self._open_tags) == 2:

@@ -16,7 +16,7 @@ import pandas as pd
 
 from labkit._internal.units import count
 from labkit.experiments.imported.log_parsing import LogColumns
-from labkit.experiments.imported.recording import coarse_clock_resolution_ns
+from labkit.experiments.imported.recording import detect_coarse_clock_resolution_ns
 
 Numbers = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
@@ -26,7 +26,7 @@ _MS = 1_000_000
 
 
 @dataclass(frozen=True)
-class Duplicates:
+class DuplicateRows:
     """Duplicate rows. `left_out` maps each reason to a mask of rows to drop; `unclear` warns if some may remain."""
 
     left_out: dict[str, Mask]
@@ -48,7 +48,7 @@ def has_end_timestamps(columns: LogColumns, time_ns: Numbers, latency_ns: Number
 
     If end times are mistaken for start times, consecutive rows of a thread partly overlap.
     """
-    if not _has_thread_names(columns) or coarse_clock_resolution_ns(time_ns):
+    if not _has_thread_names(columns) or detect_coarse_clock_resolution_ns(time_ns):
         return False
     order = np.argsort(thread := _assign_thread_numbers(columns), kind="stable")
     same_thread = np.diff(thread[order]) == 0
@@ -61,9 +61,9 @@ def has_end_timestamps(columns: LogColumns, time_ns: Numbers, latency_ns: Number
     return as_starts > max(2, len(order) // 100) and 10 * count_partial_overlaps(time_ns - latency_ns) < as_starts
 
 
-def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, succeeded: Mask) -> Duplicates:
+def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, succeeded: Mask) -> DuplicateRows:
     """Find the rows of a JTL file that would count a request twice."""
-    tick_ms = coarse_clock_resolution_ns(start_ns) // _MS
+    tick_ms = detect_coarse_clock_resolution_ns(start_ns) // _MS
     timeline = _build_timeline(columns, start_ns, latency_ns, tick_ms)
     has_no_message, labels = (columns.rows["responsemessage"] == "").to_numpy(), columns.rows["label"]
     is_transaction = columns.matches("responsemessage", _TRANSACTION_MESSAGE)
@@ -99,10 +99,10 @@ def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers,
         "transactions without a sample": is_empty,
     }
     remark = f"{columns.name}: transactions whose samples are not rows of their own count as one request each."
-    return Duplicates(left_out, unclear, [remark] * bool((is_transaction & ~is_duplicate & ~is_empty).any()))
+    return DuplicateRows(left_out, unclear, [remark] * bool((is_transaction & ~is_duplicate & ~is_empty).any()))
 
 
-def idle_ms(columns: LogColumns) -> Numbers:
+def read_idle_time_ms(columns: LogColumns) -> Numbers:
     """Return the time that each row excludes from `elapsed`, such as a transaction's timers; 0 if it is unknown."""
     return np.nan_to_num(columns.numbers("idletime")).clip(0, 2**31).astype(np.int64)
 
@@ -159,7 +159,7 @@ def _classify_transactions(
     """
     rows = np.flatnonzero(is_transaction)
     # A transaction's elapsed time may exclude timers. Its row follows its samples, unless they are its sub-results.
-    idle = idle_ms(columns)[rows]
+    idle = read_idle_time_ms(columns)[rows]
     previous_end = pd.Series(timeline.end).groupby(timeline.thread).shift(fill_value=0).to_numpy()[rows]
     previous_end *= not idle.any()  # If the log records idle time, ignore the previous row's end.
     start, end = timeline.start[rows], np.maximum(timeline.end[rows] + idle, previous_end)

@@ -16,7 +16,7 @@ import numpy as np
 
 from labkit._internal.units import count
 from labkit.errors import BadInput
-from labkit.experiments.imported import http_logs, log_parsing
+from labkit.experiments.imported import http_log_recordings, log_parsing
 from labkit.experiments.imported.log_parsing import ColumnBuilder, LogColumns
 from labkit.experiments.imported.recording import Log
 
@@ -55,8 +55,8 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     outside_load = columns.matches("group", r"::(setup|teardown)(::|$)")
     columns = columns.drop_rows(outside_load, "requests of setup and teardown, which are not part of the load")
     columns.check_not_empty(f"{_REQUEST} outside setup and teardown")
-    times = columns.times_ns("timestamp"), columns.latencies_ns("metric_value")
-    log = http_logs.build_log(
+    times = columns.parse_times_ns("timestamp"), columns.parse_latencies_ns("metric_value")
+    log = http_log_recordings.build_log(
         columns,
         by,
         *times,

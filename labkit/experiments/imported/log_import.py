@@ -14,7 +14,7 @@ from labkit._internal import paths, text_files
 from labkit.errors import BadInput
 from labkit.experiments.imported import jmeter, k6, pgbench, recording, run_writer
 from labkit.experiments.imported.log_parsing import NotALog
-from labkit.experiments.imported.recording import DEFAULT_SIDE, Log, Recording, sanitize_name
+from labkit.experiments.imported.recording import DEFAULT_SIDE, Log, RequestRecording, sanitize_name
 from labkit.results.store import Run
 
 READERS: dict[str, Callable[[Path, TextIO, str], Log]] = {
@@ -31,7 +31,7 @@ def import_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: floa
     Each of `words` is `SIDE=FILES`, or further files for the preceding side. FILES may be a glob pattern.
     """
     problems: list[str] = []
-    sides: dict[str, dict[int, Recording]] = {}
+    sides: dict[str, dict[int, RequestRecording]] = {}
     seen: dict[bytes, Path] = {}
     left_out: Counter[str] = Counter()
     requests = 0
@@ -51,7 +51,7 @@ def import_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: floa
                 continue
             left_out += log.left_out
             for test in log.tests:
-                recording.check_size(requests := requests + len(test.rows), "all files together")
+                recording.check_request_limit(requests := requests + len(test.rows), "all files together")
                 digest = hashlib.sha256(test.rows["end_ns"].to_numpy().tobytes())
                 digest.update(test.rows["latency_ns"].to_numpy().tobytes())
                 if earlier := seen.get(digest.digest()):
@@ -120,13 +120,13 @@ def _group_files_by_variant(words: Sequence[str], problems: list[str]) -> dict[s
     return sides
 
 
-def _group_into_rounds(recordings: Sequence[Recording]) -> list[Recording]:
+def _group_into_rounds(recordings: Sequence[RequestRecording]) -> list[RequestRecording]:
     """Group recordings into rounds, in chronological order.
 
     Recordings that overlap for most of their time, such as those of pgbench threads or of several machines, form one
     round.
     """
-    rounds: list[list[Recording]] = []
+    rounds: list[list[RequestRecording]] = []
     since_ns = until_ns = 0
     for each in sorted(recordings, key=lambda each: each.span_ns):
         from_ns, to_ns = each.span_ns

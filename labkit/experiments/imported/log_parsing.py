@@ -20,8 +20,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from labkit.errors import BadInput
-from labkit.experiments.imported.dataframe_import import to_ns, unix_unit_ns
-from labkit.experiments.imported.recording import SECOND_NS, check_size, sanitize_name
+from labkit.experiments.imported.dataframe_import import guess_unix_time_unit_ns, to_ns
+from labkit.experiments.imported.recording import SECOND_NS, check_request_limit, sanitize_name
 
 MAX_LINE_LENGTH = 1 << 20
 TRUNCATED_ROW = "the file ends in the middle of its last row"
@@ -57,12 +57,12 @@ class NotALog(BadInput):
     """The file is not a log of this tool at all, for example the script that is stored next to the logs."""
 
 
-def not_a_log_error(file: Path, head: str, otherwise: str) -> NotALog:
+def build_not_a_log_error(file: Path, head: str, otherwise: str) -> NotALog:
     """Return the error for a file that begins with `head`. It names the file's type if known, else says `otherwise`."""
-    return identify_file(file, head) or NotALog(f"{file} {otherwise}")
+    return identify_non_log_file(file, head) or NotALog(f"{file} {otherwise}")
 
 
-def identify_file(file: Path, head: str) -> NotALog | None:
+def identify_non_log_file(file: Path, head: str) -> NotALog | None:
     """Return an error that names the type of a file that begins with `head`, or None if the type is unknown."""
     kinds = (kind for pattern, kind in _KNOWN_NON_LOGS.items() if re.search(pattern, head[:4096], re.MULTILINE))
     return next((NotALog(f"{file} is {kind}") for kind in kinds), None)
@@ -130,7 +130,7 @@ class LogColumns:
         values = self._convert_column(column, lambda texts: pd.to_numeric(texts.str.replace(",", "."), errors="coerce"))
         return np.asarray(values, np.float64)
 
-    def latencies_ns(self, column: str, *, whole: bool = False) -> npt.NDArray[np.int64]:
+    def parse_latencies_ns(self, column: str, *, whole: bool = False) -> npt.NDArray[np.int64]:
         """Convert a column of milliseconds to nanoseconds. Raises BadInput.
 
         `whole` means that the tool writes only integers, so a value such as 1,234 is rejected instead of being read as
@@ -142,7 +142,7 @@ class LogColumns:
             self._reject_rows(column, self.matches(column, r"[1-9]\d*[.,]\d{3}$"), "but must be a plain whole number")
         return (ms * 1e6).round().astype(np.int64)
 
-    def times_ns(self, column: str) -> npt.NDArray[np.int64]:
+    def parse_times_ns(self, column: str) -> npt.NDArray[np.int64]:
         """Convert a column of Unix times in any unit, or of year-first dates, to nanoseconds. Raises BadInput."""
         if not re.match(r"[\d.,]+([eE].*)?$", self.rows[column].iloc[0]):
             dates_ns = np.asarray(self._convert_column(column, _parse_dates_to_ns))
@@ -152,7 +152,7 @@ class LogColumns:
         self._reject_rows(column, rounded, "probably rounded by a spreadsheet; import the file that the tool wrote")
         numbers = self.numbers(column)
         self._reject_rows(column, np.isnan(numbers), "which is not a Unix time")
-        unit_ns = unix_unit_ns(float(np.median(numbers)))
+        unit_ns = guess_unix_time_unit_ns(float(np.median(numbers)))
         self._reject_rows(column, ~(np.abs(numbers * unit_ns / SECOND_NS - 2.3e9) < 2e9), "which is not a Unix time")
         return to_ns(numbers, unit_ns)
 
@@ -165,7 +165,7 @@ class LogColumns:
         if column not in self.there:
             raise BadInput(f"--by: {self.file} has no column {column!r}; it has: {', '.join(sorted(self.there))}")
         codes, words = pd.factorize(self.rows[column])
-        return pd.Categorical([without_secrets(word) or "(none)" for word in words]).take(codes)
+        return pd.Categorical([strip_url_secrets(word) or "(none)" for word in words]).take(codes)
 
 
 def _parse_dates_to_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
@@ -175,7 +175,7 @@ def _parse_dates_to_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
     return np.where(is_date, dates.where(is_date).dt.as_unit("ns").to_numpy("datetime64[ns]").view(np.int64), -1)
 
 
-def without_secrets(text: str) -> str:
+def strip_url_secrets(text: str) -> str:
     """Remove user, password and query from the URLs in a text."""
     return re.sub(r"(/[^\s?/]*)\?[^\s\"]+", r"\1", re.sub(r"://[^/\s]*@", "://", text))
 
@@ -210,7 +210,7 @@ class ColumnBuilder:
         return LogColumns(self._file, rows, frozenset(filter(None, there)), +self.left_out, self.restarts)
 
     def _store_batch(self) -> None:
-        check_size(len(self._lines), self._file)
+        check_request_limit(len(self._lines), self._file)
         for place, (name, chunks) in enumerate(zip(self._names, self._chunks, strict=True)):
             try:
                 texts = pc.utf8_trim_whitespace(pa.array([row[place] for row in self._batch], pa.large_string()))
@@ -291,6 +291,6 @@ def _find_header(
         best = max(best, [name for name in needed if name in names], key=len)
     if best:
         lacking = BadInput(f"{file} lacks the column {', '.join(name for name in needed if name not in best)}")
-        other = identify_file(file, "".join(head)) if len(best) < 2 else None
+        other = identify_non_log_file(file, "".join(head)) if len(best) < 2 else None
         raise other or lacking
-    raise not_a_log_error(file, "".join(head), f"is not {what}: it has no header with {', '.join(needed)}")
+    raise build_not_a_log_error(file, "".join(head), f"is not {what}: it has no header with {', '.join(needed)}")

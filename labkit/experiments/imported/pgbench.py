@@ -26,9 +26,9 @@ from labkit.experiments.imported.recording import (
     SECOND_NS,
     UNKNOWN_NS,
     Log,
-    Recording,
-    check_size,
-    request_rows,
+    RequestRecording,
+    build_request_rows,
+    check_request_limit,
     sanitize_name,
 )
 from labkit.results.schema import DROPPED, UNEXPLAINED
@@ -97,7 +97,7 @@ def _assign_lines_to_runs(client: Numbers, number: Numbers, end_us: Numbers) -> 
     return np.searchsorted(begins, end_us, "right")
 
 
-def _build_recording(file: Path, lines: Numbers, by: str) -> Recording:
+def _build_recording(file: Path, lines: Numbers, by: str) -> RequestRecording:
     remarks: list[str] = []
     client, number, latency_us, script, second, us, *extra = lines.T
     failure = (-latency_us).clip(min=0)
@@ -111,7 +111,7 @@ def _build_recording(file: Path, lines: Numbers, by: str) -> Recording:
     if len(extra) > paced and extra[-1].any():
         remarks.append("Some transactions were retried (--max-tries): their latency includes all tries.")
     states, errors = (np.array(["", *column], object) for column in zip(*_FAILURES.values(), strict=True))
-    rows = request_rows(
+    rows = build_request_rows(
         second * SECOND_NS + us * 1000,
         np.where(succeeded, latency_us * 1000, UNKNOWN_NS),
         wait_ns=extra[0].clip(min=0) * 1000 if paced else UNKNOWN_NS,
@@ -121,7 +121,7 @@ def _build_recording(file: Path, lines: Numbers, by: str) -> Recording:
     )
     one_in = _estimate_sampling_factor(file, client, number, skipped)
     clients = _summarize_clients(rows, client, number)
-    return Recording(
+    return RequestRecording(
         rows, (sanitize_name(file.name),), one_in=one_in, paced=paced, remarks=tuple(remarks), clients=clients
     )
 
@@ -135,7 +135,7 @@ def _summarize_clients(rows: pd.DataFrame, client: Numbers, number: Numbers) -> 
     return by_client[["number", "start", "end"]].max().assign(idle_ns=idle_ns.where(by_client.size() > 1))
 
 
-def warn_of_aborted_clients(recording: Recording) -> Recording:
+def warn_of_aborted_clients(recording: RequestRecording) -> RequestRecording:
     """Add a warning if clients ended early, because pgbench does not log the SQL error that aborts a client.
 
     With -T all clients run until the end, and with -t all reach the same transaction number. An aborted client does
@@ -169,7 +169,7 @@ def _read_chunks(file: Path, text: TextIO, left_out: Counter[str]) -> Iterator[N
                 raise BadInput(f"{file}, line {line}: {match[0]!r:.60} does not match the format of the first line")
             part = part[: match.start()]
             left_out[log_parsing.TRUNCATED_ROW] += 1
-        check_size(lines_read := lines_read + part.count("\n"), file)
+        check_request_limit(lines_read := lines_read + part.count("\n"), file)
         for code, word in enumerate(_FAILURES, 1):
             part = part.replace(word, f"-{code}")
         if part.strip():
@@ -183,7 +183,7 @@ def _count_columns(file: Path, head: str) -> int:
             f"{file} is an aggregated log, without per-transaction data; run pgbench -l without --aggregate-interval"
         )
     if not re.fullmatch(rf"{_BASE_COLUMNS}(?:{_EXTRA_COLUMN}){{0,2}} *", first):
-        raise log_parsing.not_a_log_error(file, head, f"is not a pgbench -l log: it begins with {first!r:.60}")
+        raise log_parsing.build_not_a_log_error(file, head, f"is not a pgbench -l log: it begins with {first!r:.60}")
     return len(first.split())
 
 

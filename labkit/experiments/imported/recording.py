@@ -22,7 +22,7 @@ _MAX_NAME_LENGTH = 60
 
 
 @dataclass(frozen=True)
-class Recording:
+class RequestRecording:
     """The requests of one variant in one round. Most fields other than `rows` are copied to `ImportedBlock`.
 
     Columns of `rows`: end_ns, latency_ns, wait_ns: int, the last two `UNKNOWN_NS` if not recorded. workload: category.
@@ -42,7 +42,7 @@ class Recording:
     undecided: Mapping[str, str] = field(default_factory=dict)
     clients: pd.DataFrame | None = None  # For pgbench, this holds each client's last transaction.
 
-    def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> Recording:
+    def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> RequestRecording:
         """Add a warning. Thresholds on the `undecided` figures, `errors`, `latency` or `requests/s`, cannot pass."""
         return replace(
             self, doubts=(*self.doubts, warning), undecided=dict.fromkeys(undecided, warning) | {**self.undecided}
@@ -61,7 +61,7 @@ class Recording:
             first, end = int((ends - self.rows["latency_ns"].clip(lower=0)).min()), int(ends.max()) + 1
         return first if self.from_ns is None else self.from_ns, end
 
-    def without_warmup(self, warmup_s: float) -> Recording:
+    def without_warmup(self, warmup_s: float) -> RequestRecording:
         """Return a copy without the requests that ended in the first `warmup_s` seconds."""
         if not warmup_s:
             return self
@@ -74,7 +74,7 @@ class Recording:
 class Log:
     """The contents of one log file: a recording per test, and the number of skipped rows by reason."""
 
-    tests: list[Recording]
+    tests: list[RequestRecording]
     left_out: Counter[str] = field(default_factory=Counter)
     remarks: tuple[str, ...] = ()
 
@@ -83,7 +83,7 @@ class Log:
         return replace(self, tests=[test.with_warning(warning, undecided) for test in self.tests])
 
 
-def request_rows(
+def build_request_rows(
     end_ns: object,
     latency_ns: object,
     *,
@@ -106,32 +106,32 @@ def sanitize_name(word: object) -> str:
     return escape_controls(" ".join(str(word).split()), keep="")
 
 
-def name_length_problems(names: Sequence[str]) -> list[str]:
+def find_overlong_names(names: Sequence[str]) -> list[str]:
     """Return a problem for the first name that is too long for the report's tables, if any."""
     long = [name for name in names if len(name) > _MAX_NAME_LENGTH]
     return [f"the name {long[0][:30]!r}… has more than {_MAX_NAME_LENGTH} characters; shorten it"] if long else []
 
 
-def coarse_clock_resolution_ns(time_ns: np.typing.NDArray[np.int64]) -> int:
+def detect_coarse_clock_resolution_ns(time_ns: np.typing.NDArray[np.int64]) -> int:
     """Return the clock's resolution if the times are whole seconds or coarser and some repeat; otherwise 0."""
     if (time_ns % SECOND_NS).any() or len(times := np.unique(time_ns)) == len(time_ns):
         return 0
     return int(np.gcd.reduce(np.diff(times))) or SECOND_NS
 
 
-def check_size(count: int, what: object) -> None:
+def check_request_limit(count: int, what: object) -> None:
     """Raise BadInput if `count` exceeds the maximum number of requests in an import."""
     if count > MAX_REQUESTS:
         raise BadInput(f"{what}: more than {MAX_REQUESTS:,} requests, the limit for an import; import a subset")
 
 
-def merge_concurrent(recordings: Sequence[Recording]) -> Recording:
+def merge_concurrent(recordings: Sequence[RequestRecording]) -> RequestRecording:
     """Merge recordings that several threads or machines made at the same time."""
     if len(recordings) == 1:
         return recordings[0]
     rows = pd.concat([each.rows for each in recordings], ignore_index=True)
     clients = [each.clients for each in recordings if each.clients is not None]
-    return Recording(
+    return RequestRecording(
         rows.astype(dict.fromkeys(("workload", "state", "error"), "category")),
         files=tuple(name for each in recordings for name in each.files),
         tick_ns=max(each.tick_ns for each in recordings),

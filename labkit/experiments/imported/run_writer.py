@@ -28,9 +28,9 @@ from labkit.experiments.imported.recording import (
     DEFAULT_SIDE,
     SECOND_NS,
     UNKNOWN_NS,
-    Recording,
-    check_size,
-    name_length_problems,
+    RequestRecording,
+    check_request_limit,
+    find_overlong_names,
 )
 from labkit.results import layout
 from labkit.results.schema import DROPPED, IMPORTED, Comparison, ImportedBlock, SettingDifference
@@ -44,20 +44,20 @@ _MIN_PAUSE_SHARE = 0.1
 _MIN_PAUSE_GAPS = 50
 """A pause of this many times the mean gap between requests does not occur by chance."""
 
-RecordingsByRound = Mapping[int, Recording]
+RecordingsByRound = Mapping[int, RequestRecording]
 """One variant's recordings by round number. Rounds with the same number are paired across variants."""
 Edges = npt.NDArray[np.int64]
-MIN_REQUESTS_PER_PIECE = 20
+MIN_REQUESTS_PER_WINDOW = 20
 
 
 @dataclass(frozen=True)
-class Segment:
+class RecordingSegment:
     """The requests of one workload in a recording or in one of its time windows. Each becomes a block of the run."""
 
     side: str
     workload: str
     round: int
-    of: Recording
+    of: RequestRecording
     rows: pd.DataFrame
     from_ns: int
     to_ns: int
@@ -65,7 +65,7 @@ class Segment:
     widened_by: float = 1.0
 
 
-def split_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[Segment]:
+def split_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[RecordingSegment]:
     """Return the segments of all variants, ordered by variant, workload and round."""
     uncut = [sorted(rounds) for rounds in sides.values() if len(rounds) >= MIN_ROUNDS]
     # Number the time windows like the rounds of an unsplit variant, so that windows and rounds can be paired.
@@ -75,11 +75,13 @@ def split_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[Segment]
     ]
 
 
-def _split_variant_into_segments(side: str, rounds: RecordingsByRound, numbers: list[int]) -> Iterator[Segment]:
+def _split_variant_into_segments(
+    side: str, rounds: RecordingsByRound, numbers: list[int]
+) -> Iterator[RecordingSegment]:
     recordings = [rounds[number] for number in sorted(rounds)]
     shares = [len(part) for part in np.array_split(numbers, len(recordings))]
     edges = [
-        _compute_interval_edges(each, max(1, min(share, len(each.rows) // MIN_REQUESTS_PER_PIECE)))
+        _compute_interval_edges(each, max(1, min(share, len(each.rows) // MIN_REQUESTS_PER_WINDOW)))
         for each, share in zip(recordings, shares, strict=True)
     ]
     cut = len(rounds) < MIN_ROUNDS <= sum(len(each) - 1 for each in edges)
@@ -93,7 +95,9 @@ def _split_variant_into_segments(side: str, rounds: RecordingsByRound, numbers: 
             indexes = _assign_requests_to_intervals(rows, limits)
             for index, (from_ns, to_ns) in enumerate(itertools.pairwise(limits.tolist())):
                 piece_rows = rows[indexes == index]
-                segments.append(Segment(side, str(workload), next(number), recording, piece_rows, from_ns, to_ns, cut))
+                segments.append(
+                    RecordingSegment(side, str(workload), next(number), recording, piece_rows, from_ns, to_ns, cut)
+                )
             if cut:
                 slices.append(
                     _compute_metrics_per_slice(
@@ -104,7 +108,7 @@ def _split_variant_into_segments(side: str, rounds: RecordingsByRound, numbers: 
         yield from (replace(each, widened_by=min(20.0, math.ceil(100 * factor) / 100)) for each in segments)
 
 
-def _compute_interval_edges(recording: Recording, parts: int) -> Edges:
+def _compute_interval_edges(recording: RequestRecording, parts: int) -> Edges:
     """Return the boundaries of `parts` equal intervals, rounded to the clock's resolution, which may merge some."""
     from_ns, to_ns = recording.span_ns
     tick = recording.tick_ns or 1
@@ -178,7 +182,7 @@ def discard_run(run: Run) -> None:
             link.symlink_to(others[-1].name)
 
 
-def check_counts(sides: int, workloads: int, rounds: int) -> None:
+def check_import_limits(sides: int, workloads: int, rounds: int) -> None:
     """Raise BadInput if there are too many variants, workloads or blocks. `rounds` is the total of all variants."""
     counts = {"sides": (sides, MAX_SIDES), "workloads": (workloads, MAX_WORKLOADS)}
     problems = [f"there are {n:,} {what}; the limit is {limit}" for what, (n, limit) in counts.items() if n > limit]
@@ -194,9 +198,9 @@ def _trim_and_validate(sides: Mapping[str, RecordingsByRound], warmup_s: float) 
         raise BadInput(f"the warm-up is {warmup_s!r}; specify 0 or more seconds")
     recordings = [each for rounds in sides.values() for each in rounds.values()]
     workloads = list({str(name): None for each in recordings for name in each.rows["workload"].unique()})
-    check_size(_count_requests(sides), "all sides together")
-    check_counts(len(sides), len(workloads), len(recordings))
-    problems, trimmed = name_length_problems([*sides, *workloads]), {}
+    check_request_limit(_count_requests(sides), "all sides together")
+    check_import_limits(len(sides), len(workloads), len(recordings))
+    problems, trimmed = find_overlong_names([*sides, *workloads]), {}
     for side, rounds in sides.items():
         trimmed[side] = {number: each.without_warmup(warmup_s) for number, each in rounds.items()}
         for number, each in trimmed[side].items():
@@ -208,7 +212,7 @@ def _trim_and_validate(sides: Mapping[str, RecordingsByRound], warmup_s: float) 
     return dict(trimmed)
 
 
-def _explain_if_unusable(recording: Recording, warmup_s: float) -> str:
+def _explain_if_unusable(recording: RequestRecording, warmup_s: float) -> str:
     if recording.rows.empty:
         return f"no request is left after a warm-up of {warmup_s:g} s"
     from_ns, to_ns = recording.span_ns
@@ -221,11 +225,11 @@ def _explain_if_unusable(recording: Recording, warmup_s: float) -> str:
     return "its requests have zero duration; check the timestamps"
 
 
-def _format_tick(recording: Recording) -> str:
+def _format_tick(recording: RequestRecording) -> str:
     return "whole seconds" if recording.tick_ns == SECOND_NS else f"steps of {recording.tick_ns // SECOND_NS:,} s"
 
 
-def _build_coarse_clock_remarks(recording: Recording) -> list[str]:
+def _build_coarse_clock_remarks(recording: RequestRecording) -> list[str]:
     """Return a remark if the recording's timestamps are whole seconds or coarser."""
     remark = f"Timestamps are in {_format_tick(recording)}, so requests/s excludes a recording's first and last step."
     if recording.tick_ns > SECOND_NS:
@@ -233,7 +237,7 @@ def _build_coarse_clock_remarks(recording: Recording) -> list[str]:
     return [remark] * bool(recording.tick_ns)
 
 
-def _warn_of_long_pause(side: str, recording: Recording) -> list[str]:
+def _warn_of_long_pause(side: str, recording: RequestRecording) -> list[str]:
     """Return a warning if no request ended for a long time: an outage looks the same as two tests in one file."""
     gaps = np.diff(np.sort(recording.rows["end_ns"].to_numpy()))
     threshold_ns = max(
@@ -245,7 +249,7 @@ def _warn_of_long_pause(side: str, recording: Recording) -> list[str]:
     return [f"No request{of_side} ended for {math.floor(gaps.max() / SECOND_NS):,} s: that counts as measured time"]
 
 
-def _build_block(number: int, stretch: Segment, zero_ns: int, pause: list[str]) -> ImportedBlock:
+def _build_block(number: int, stretch: RecordingSegment, zero_ns: int, pause: list[str]) -> ImportedBlock:
     rows, recording = stretch.rows, stretch.of
     failed = rows[rows["state"] != ""].groupby("state", observed=True)["error"]
     states = {str(state): int(n) for state, n in failed.size().items()}

@@ -50,7 +50,7 @@ def _summarize_single_target(run: Run) -> Answer:
             for metric, (measure, _) in paired_changes.MEASURES.items()
         ),
         # A fault breaks the steady state that the other warnings assume.
-        doubts=tuple(caveats.generator_busy(run) if operations else caveats.load_warnings(run)),
+        doubts=tuple(caveats.generator_busy(run) if operations else caveats.collect_load_warnings(run)),
     )
 
 
@@ -72,13 +72,13 @@ def _summarize_target_comparison(run: Run) -> Answer:
         setup=read_load_summary.describe_load(run),
         rows=tuple(rows[: paired_changes.MAX_ROWS]),
         sides=(arm_label(pairs[0].against), arm_label(pairs[0].arm) if len(pairs) == 1 else "other"),
-        doubts=(*caveats.confounded_arms(run), *caveats.load_warnings(run)),
-        notes=tuple(read_load_summary.skipped_turns_notes(run)),
+        doubts=(*caveats.warn_about_confounded_arms(run), *caveats.collect_load_warnings(run)),
+        notes=tuple(read_load_summary.explain_skipped_interleaving(run)),
     )
 
 
 def _describe_change(row: KeyFigure, noun: str) -> str:
     if row.low is None:
         return f"inconclusive, as there is no confidence interval for the {noun}"
-    change = f"{formatting.change(row.change)} {noun} (95 % CI {formatting.row_interval(row)} %)"
+    change = f"{formatting.change(row.change)} {noun} (95 % CI {formatting.format_row_interval(row)} %)"
     return change if row.shows != "nothing" else f"{change}, no significant difference"

@@ -84,7 +84,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
 
     @property
     def measured(self) -> tuple[Arm, ...]:
-        """An empty tuple: a load test's targets are nodes of a running cluster, which `check_request` validates."""
+        """An empty tuple: a load test's targets are running nodes, which `validate_load_test` checks."""
         return ()
 
     @property
@@ -114,7 +114,7 @@ def is_script_text(workload: str) -> bool:
 
 
 @dataclass(frozen=True)
-class LoadRequest:
+class ValidatedLoadTest:
     """A load test whose arguments are valid. `seeded` describes the users table, if the workload reads it."""
 
     cluster: Cluster
@@ -142,14 +142,14 @@ class PrimaryWithFailover(ServingNodes):
 
 
 @connection_reuse.reuse_connections()
-def check_request(
+def validate_load_test(
     cluster: Cluster,
     workload: str | os.PathLike[str],
     on: Targets,
     arguments: Mapping[str, Any],
     *,
     in_background: bool,
-) -> LoadRequest:
+) -> ValidatedLoadTest:
     """Check all arguments against each other and against the servers. Raises BadInput with every problem."""
     if not isinstance(cluster, Cluster):
         raise BadInput(f"cluster: {cluster!r:.60} is not a cluster; `labkit.up()` returns one")
@@ -157,7 +157,7 @@ def check_request(
     executor, label, note = given.pop("executor", None), given.pop("label", ""), given.pop("note", "")
     known = LoadTestOptions.names()
     problems = [
-        notebook_parameters.unknown_parameter_message(name, known) for name in given if name not in known
+        notebook_parameters.describe_unknown_parameter(name, known) for name in given if name not in known
     ] + labels.find_problems(label, note)
     values = {
         name: _convert_to_plain_value(value) for name, value in given.items() if name in known
@@ -195,7 +195,7 @@ def check_request(
             standbys = [node for node in cluster.nodes if node not in nodes]
             serving[arm] = PrimaryWithFailover(nodes, options.connections, standbys=standbys)
     check_connections(options, serving)
-    return LoadRequest(cluster, options, serving, seeded, executor, label, note)
+    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note)
 
 
 def _convert_to_plain_value(value: Any) -> Any:

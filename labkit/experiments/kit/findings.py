@@ -6,7 +6,7 @@ import pandas as pd
 
 from labkit.analysis import frames
 from labkit.analysis.formatting import OmittedTable, Table, number, placeholder_table
-from labkit.analysis.frames.diagnostics import error_rate_problems
+from labkit.analysis.frames.diagnostics import find_error_rate_problems
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run
@@ -31,5 +31,5 @@ def operations(run: Run) -> pd.DataFrame:
 
 def validity(run: Run) -> list[str]:
     """List the problems that invalidate the run. Ignore request errors if a fault was injected."""
-    expected = () if frames.faults(run).empty else error_rate_problems(run).values()
+    expected = () if frames.faults(run).empty else find_error_rate_problems(run).values()
     return [problem for problem in frames.validity(run) if problem not in expected]

@@ -21,7 +21,7 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import LabkitError, LoadError
 from labkit.experiments import user_scripts
 from labkit.experiments.interleaved_turns import compare_arms
-from labkit.experiments.kit.arguments import LoadRequest, Targets, check_request
+from labkit.experiments.kit.arguments import Targets, ValidatedLoadTest, validate_load_test
 from labkit.experiments.kit.seeding import precompute_user_keys
 from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
 from labkit.experiments.offered_load import arrivals_of
@@ -77,9 +77,9 @@ def load_test(
     starts, and LoadError if the load cannot connect.
     """
     arguments = {"vus": vus, "rate": rate, "duration_s": duration_s, "connections": connections, **options}
-    request = check_request(cluster, workload, on, arguments, in_background=False)
+    request = validate_load_test(cluster, workload, on, arguments, in_background=False)
     p, targets = request.options, len(request.serving)
-    interleaved_s = (p.warmup_s + p.seconds_in_turns) * (p.interleaves and targets > 1)
+    interleaved_s = (p.warmup_s + p.interleaved_duration_s) * (p.interleaves and targets > 1)
     where = on if isinstance(on, str) else p.on
     bar = Progress(f"{p.asked[0]} on {where}", targets * (p.duration_s + p.rounds * p.warmup_s + interleaved_s), "s")
     with _open_load_session(request, bar) as load, bar:
@@ -115,7 +115,7 @@ def background_load(
     """
     defaults = {"duration_s": write_load.MAX_DURATION_S, "warmup_s": 0.0}
     arguments = {**defaults, "vus": vus, "rate": rate, "connections": connections, **options}
-    return BackgroundLoad(check_request(cluster, workload, on, arguments, in_background=True))
+    return BackgroundLoad(validate_load_test(cluster, workload, on, arguments, in_background=True))
 
 
 class BackgroundLoad:
@@ -124,7 +124,7 @@ class BackgroundLoad:
     Use it in a with-block, or call `start()` in one notebook cell and `stop()` in a later one.
     """
 
-    def __init__(self, request: LoadRequest) -> None:
+    def __init__(self, request: ValidatedLoadTest) -> None:
         self._request, self._exit_stack = request, contextlib.ExitStack()
         self._run: Run | None = None
 
@@ -170,7 +170,7 @@ class BackgroundLoad:
         self._exit_stack.__exit__(kind, error, trace)
 
 
-def _run_load_rounds(load: ReadLoad, request: LoadRequest) -> None:
+def _run_load_rounds(load: ReadLoad, request: ValidatedLoadTest) -> None:
     p = request.options
     plan = plan_rounds(load, p.rounds, arrivals_of(p), p.block_s)
     measure_rounds(load, plan, p.repeat_disturbed)
@@ -179,7 +179,7 @@ def _run_load_rounds(load: ReadLoad, request: LoadRequest) -> None:
 
 
 @contextlib.contextmanager
-def _run_load_in_thread(load: ReadLoad, request: LoadRequest) -> Iterator[None]:
+def _run_load_in_thread(load: ReadLoad, request: ValidatedLoadTest) -> Iterator[None]:
     """Run the load in a thread. Enter the with-block once it is being measured, and stop it on exit."""
     started, ended, stop_file = Future[int](), Future[None](), layout.new_stop_path(load.run.path)
     load = dataclasses.replace(load, stop_file=stop_file, on_start=started.set_result)
@@ -212,7 +212,7 @@ def _stop_load_and_wait(stop_file: Path, ended: Future[None]) -> None:
 
 
 @contextlib.contextmanager
-def _open_load_session(request: LoadRequest, bar: Progress) -> Iterator[ReadLoad]:
+def _open_load_session(request: ValidatedLoadTest, bar: Progress) -> Iterator[ReadLoad]:
     """Create the run, start generators and sampler, and record the operations on the cluster until the block ends."""
     cluster, p = request.cluster, request.options
     with contextlib.ExitStack() as stack:
@@ -236,7 +236,7 @@ def _open_load_session(request: LoadRequest, bar: Progress) -> Iterator[ReadLoad
         yield dataclasses.replace(load, live=None)
 
 
-def _prepare_built_in_workload(request: LoadRequest, run: Run, data: DatasetSpec) -> Workload:
+def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: DatasetSpec) -> Workload:
     """Prepare and return a built-in workload: a read workload on the users table, or insert."""
     p = request.options
     if p.workload != names.INSERT:

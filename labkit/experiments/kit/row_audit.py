@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.units import count
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
@@ -111,10 +111,13 @@ def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
     """Wait until a replica has replayed the WAL that it has received: a promotion would not lose those rows."""
     if sql.role(connection) != "replica":
         return
-    received, torn_record_deadline = sql.wal_position(connection).received or 0, time.monotonic() + _TORN_RECORD_WAIT_S
+    received, torn_record_deadline = (
+        sql.read_wal_position(connection).received or 0,
+        time.monotonic() + _TORN_RECORD_WAIT_S,
+    )
 
     def has_replay_finished() -> bool:
-        if (sql.wal_position(connection).replayed or 0) >= received:
+        if (sql.read_wal_position(connection).replayed or 0) >= received:
             return True
         # The WAL of a killed primary may end in the middle of a record, which replay never reaches.
         return time.monotonic() > torn_record_deadline and connection.execute(_WAITS_FOR_WAL).fetchone() is not None
@@ -123,4 +126,6 @@ def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
         wait_until(has_replay_finished, _REPLAY_TIMEOUT_S, "replay", node)
     except WaitTimeout as error:
         reason = "the node has received WAL that it has not replayed, so rows would wrongly count as lost"
-        raise ClusterError(reason, remedy=text_remedy("promote it, or end the pause or delay of its replay")) from error
+        raise ClusterError(
+            reason, remedy=make_text_remedy("promote it, or end the pause or delay of its replay")
+        ) from error

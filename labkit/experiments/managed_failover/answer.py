@@ -20,7 +20,7 @@ from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, manager_declarations, trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.experiments.managed_failover import own_cluster_summary
+from labkit.experiments.managed_failover import external_cluster_summary
 from labkit.experiments.managed_failover.findings import (
     SHORTEST_OUTAGE_GOAL,
     UNDECIDED,
@@ -66,7 +66,7 @@ def answer(run: Run) -> Answer:
         ),
         notes=tuple(_build_summary_notes(run, all_cells, managers)),
     )
-    return own_cluster_summary.answer(run, summary) if own_cluster_summary.uses_own_cluster(run) else summary
+    return external_cluster_summary.answer(run, summary) if external_cluster_summary.uses_own_cluster(run) else summary
 
 
 def _find_shared_preset(run: Run) -> str:
@@ -153,7 +153,7 @@ def _group_by_display_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.D
 
 
 def _format_duration_range(times: pd.Series[float]) -> str:
-    return formatting.min_to_max(times.tolist(), formatting.duration)
+    return formatting.format_min_to_max(times.tolist(), formatting.duration)
 
 
 def _describe_split_brain_or_loss(all_cells: pd.DataFrame, shown: pd.DataFrame) -> str:
@@ -316,8 +316,8 @@ def _build_summary_notes(run: Run, all_cells: pd.DataFrame, shown: pd.DataFrame)
 
 def picture(run: Run) -> Chart | None:
     """Chart each manager's outage after the heading's fault, next to the same chart for a second mode."""
-    if own_cluster_summary.uses_own_cluster(run):
-        return own_cluster_summary.picture(run)
+    if external_cluster_summary.uses_own_cluster(run):
+        return external_cluster_summary.picture(run)
     panels = [
         list(iter_rows(panel)) for panel in _select_cells_of_main_fault(_apply_display_names(run, cells(run)))[:2]
     ]
@@ -350,7 +350,7 @@ def _build_outage_bar_chart(rows: Sequence[Any], most: float, preset: str) -> Ba
     ]
     waits = "a replica" if is_synchronous(pd.DataFrame(rows))[0] else "no replica"
     timed = [int(row.timed) for row in rows if row.timed] or [0]
-    of = f"{formatting.min_to_max(timed)} {'trial' if max(timed) == 1 else 'trials'}"
+    of = f"{formatting.format_min_to_max(timed)} {'trial' if max(timed) == 1 else 'trials'}"
     hint = f"time until a primary takes writes, median of {of}; {rows[0].mode}" + f"; preset {preset}" * bool(preset)
     return BarChart(f"Commits wait for {waits}", bars, hint, most)
 

@@ -12,7 +12,7 @@ import time
 
 from labkit._internal import interrupts
 from labkit._internal.progress import Progress, print_notice
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.cluster import Cluster
@@ -24,16 +24,16 @@ from labkit.experiments.managed_failover.trial import TrialObserver
 from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import run_on_existing_cluster
 from labkit.ha.managers import client_endpoint
-from labkit.ha.managers.external import (
+from labkit.ha.managers.external_cluster import (
     TABLE,
     attach_cluster,
     check_free_connections,
-    newest_primary,
-    scratch_table,
+    create_scratch_table,
+    find_newest_primary,
     wait_healthy,
 )
 from labkit.ha.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
-from labkit.ha.managers.user_commands import UserCommand, node_variables
+from labkit.ha.managers.user_commands import UserShellCommand, build_node_environment
 from labkit.loadgen.generator import server_limits
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.results import layout, ledger
@@ -57,19 +57,19 @@ def run_attached_trials(p: ManagedFailover) -> Run:
 
     labkit itself never starts, stops, promotes or configures these servers. It only runs the user's commands, if any.
     """
-    problems = [problem for command in user_commands(p) for problem in command.problems()]
+    problems = [problem for command in list_user_commands(p) for problem in command.problems()]
     problems += [f"through: {problem}" for problem in client_endpoint.validate_uri(p.through)] if p.through else []
     if problems:
         raise BadInput(problems)
     cluster = attach_cluster(p.cluster)
     check_free_connections(cluster, p.writers)
     stall_diagnosis.check_sync_replicas(cluster.primary())
-    for warning in server_limits.timeout_warnings(cluster.nodes, p.timeout_s):
+    for warning in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
         print_notice(warning)
     with cluster.primary().session() as connection:
         replication = sync_replication.read_setting(connection)
     fault = _COMMAND_FAULT if p.fault_command else _MANUAL_FAULT
-    for command in user_commands(p):
+    for command in list_user_commands(p):
         command.show()
     with (
         table_ownership.reserve_table(cluster.nodes, TABLE),
@@ -90,7 +90,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
         for number in range(p.trials):
             seed = random.Random(f"{p.seed}:{number}").randrange(2**31)
             observer = TrialObserver(p, run, number, replication, fault.fault, seed)
-            with scratch_table(cluster) as workload, sample_host_cpu(run, cluster, generators.pids):
+            with create_scratch_table(cluster) as workload, sample_host_cpu(run, cluster, generators.pids):
                 if p.through and not number:
                     client_endpoint.check_reaches_primary(p.through, cluster.primary(), TABLE)
                 with observer.writing(cluster, generators, workload):
@@ -142,17 +142,17 @@ def _wait_for_primary(cluster: Cluster) -> tuple[Node | None, str]:
     """Wait for a primary, and return the most recently promoted one, or None and the reason why there is none."""
     try:
         return wait_until(
-            lambda: newest_primary(cluster), _PRIMARY_TIMEOUT_S, "a server to be primary", interval_s=0.5
+            lambda: find_newest_primary(cluster), _PRIMARY_TIMEOUT_S, "a server to be primary", interval_s=0.5
         ), ""
     except WaitTimeout as error:
         roles = ", ".join(f"{name} {role or 'does not respond'}" for name, role in cluster.roles().items())
         return None, f"{error.reason} ({roles})"
 
 
-def user_commands(p: ManagedFailover) -> list[UserCommand]:
+def list_user_commands(p: ManagedFailover) -> list[UserShellCommand]:
     """Return the fault command and then the repair command, omitting any that is not set."""
     given = {"fault_command": p.fault_command, "repair_command": p.repair_command}
-    return [UserCommand(name, text, p.command_s) for name, text in given.items() if text]
+    return [UserShellCommand(name, text, p.command_s) for name, text in given.items() if text]
 
 
 class UserCommandTrial:
@@ -164,7 +164,7 @@ class UserCommandTrial:
 
     def __init__(self, observer: TrialObserver, cluster: Cluster) -> None:
         self._observer, self._cluster, self._p = observer, cluster, observer.p
-        self._fault, *self._repair = user_commands(observer.p)
+        self._fault, *self._repair = list_user_commands(observer.p)
         self.healed_ns: int | None = None
         self.back_ns: int | None = None
         self.error: ClusterError | None = None
@@ -184,7 +184,9 @@ class UserCommandTrial:
             tail.read_new()
             observer.record_fault(observer.old, SignalTiming(time.monotonic_ns()))
             try:
-                self._fault.run(self._build_command_environment() | node_variables("LABKIT_PRIMARY", observer.old))
+                self._fault.run(
+                    self._build_command_environment() | build_node_environment("LABKIT_PRIMARY", observer.old)
+                )
                 self._keep_writing_during_fault(tail)
                 if observer.old.name in (claiming := observer.claims.current_primaries()) and len(claiming) > 1:
                     observer.read_other_primary(observer.old)  # Read it now, because the repair may rewind it.
@@ -199,7 +201,10 @@ class UserCommandTrial:
             self.error = error
 
     def _build_command_environment(self) -> dict[str, str]:
-        return {"LABKIT_TRIAL": str(self._observer.block), **node_variables("LABKIT_OLD_PRIMARY", self._observer.old)}
+        return {
+            "LABKIT_TRIAL": str(self._observer.block),
+            **build_node_environment("LABKIT_OLD_PRIMARY", self._observer.old),
+        }
 
     def _keep_writing_during_fault(self, tail: ledger.LedgerTail) -> None:
         """Keep writing while the fault lasts, which is `watch_s` if that is set.
@@ -234,8 +239,8 @@ class UserCommandTrial:
                 f"fault_command had no visible effect: for {p.command_s:g} s after it {observer.old.name} stayed the "
                 "only primary, and no write failed or stalled",
                 remedy=[
-                    text_remedy("check the command"),
-                    text_remedy("set watch_s for a fault that may have no visible effect"),
+                    make_text_remedy("check the command"),
+                    make_text_remedy("set watch_s for a fault that may have no visible effect"),
                 ],
             )
 
@@ -246,11 +251,12 @@ class UserCommandTrial:
             with interrupts.defer_sigterm():
                 primary = None
                 try:
-                    primary = newest_primary(self._cluster)
+                    primary = find_newest_primary(self._cluster)
                 finally:  # Repair even if Ctrl-C interrupts the query, which takes seconds on a dead host.
                     self.healed_ns = observer.run.now_ns()
                     repair.run(
-                        self._build_command_environment() | node_variables("LABKIT_PRIMARY", primary), finish=True
+                        self._build_command_environment() | build_node_environment("LABKIT_PRIMARY", primary),
+                        finish=True,
                     )
             observer.run.note(events.FaultRemoved(block=observer.block, node=observer.old.name))
 
@@ -276,6 +282,6 @@ class UserCommandTrial:
             observer.load.wait_acknowledged(p.writers + 1, p.return_s)
         except WaitTimeout as error:
             check = "check repair_command" if self._repair else "specify a repair_command"
-            error.remedies = (text_remedy(check), text_remedy("raise return_s"))
+            error.remedies = (make_text_remedy(check), make_text_remedy("raise return_s"))
             raise
         observer.run.note(events.ClusterHealthy(block=observer.block))

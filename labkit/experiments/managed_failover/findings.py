@@ -14,9 +14,9 @@ from labkit._internal.units import count
 from labkit.analysis.formatting import UNKNOWN, TextTable, number, percent
 from labkit.analysis.frames.failover_trials import (
     is_synchronous,
-    loss_statistics,
+    list_trial_validity_problems,
     summarize_by_cell,
-    trial_problems,
+    summarize_data_loss,
     with_headline_columns,
 )
 from labkit.analysis.frames.managed_trials import (
@@ -66,7 +66,7 @@ _NOTABLE_DELAY_MS = 50.0
 def cells(run: Run) -> pd.DataFrame:
     """Return one row per manager, preset, fault, mode and level, in the order of the plan.
 
-    It has the columns of `labkit.analysis.frames.failover_trials.loss_statistics`, and the following.
+    It has the columns of `labkit.analysis.frames.failover_trials.summarize_data_loss`, and the following.
 
     Flags: fatal (the fault left the old primary unable to serve), stopped (fatal, or the median pause exceeded one
     second), able (the old primary could still acknowledge commits).
@@ -99,7 +99,7 @@ def cells(run: Run) -> pd.DataFrame:
 
 
 def _compute_trial_counts(group: pd.DataFrame) -> dict[str, Any]:
-    failover_losses = loss_statistics(group[group["failed_over"]])
+    failover_losses = summarize_data_loss(group[group["failed_over"]])
     return {
         "fatal": bool(group["fatal"].iloc[0]),
         "able": bool(group["able"].iloc[0]),
@@ -301,7 +301,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 def validity(run: Run) -> list[str]:
     """Return the problems that invalidate the run: rows that were never written, or trials without a verdict."""
-    return trial_problems(trials(run))
+    return list_trial_validity_problems(trials(run))
 
 
 @dataclass(frozen=True)

@@ -17,9 +17,9 @@ from labkit.experiments import sensitive_parameters
 from labkit.experiments.failover.parameters import PrimaryLossParameters
 from labkit.experiments.parameter_types import OneOrMore, TextForm, join_list, one_of
 from labkit.experiments.parameters import param, param_like
-from labkit.experiments.server_parameters import ServerParameters, SyncMode, sync_mode_problems
+from labkit.experiments.server_parameters import ServerParameters, SyncMode, find_sync_mode_problems
 from labkit.experiments.spec import Experiment
-from labkit.ha.managers.fault import FAULT_TYPES, ManagedFault
+from labkit.ha.managers.fault_types import FAULT_TYPES, ManagedFault
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, FENCED_SUFFIX, MANAGER_DECLARATIONS
 from labkit.results.schema import ManagedBlock, SkippedCase
 
@@ -51,7 +51,7 @@ ProxyUri = Annotated[str, Field(repr=False), PlainSerializer(_strip_secrets)]
 
 
 @dataclass(frozen=True)
-class TrialKind:
+class TrialCombination:
     """A cell of the experiment: one combination of manager, preset, fault and replication setting."""
 
     manager: names.Manager
@@ -147,7 +147,7 @@ class ManagedFailover(ServerParameters):
             for preset in self.presets
             if preset not in self._list_available_presets()
         ]
-        problems += sync_mode_problems("modes", self.modes, self.replicas)
+        problems += find_sync_mode_problems("modes", self.modes, self.replicas)
         if not problems and not self.cells:
             problems += [f"{skipped.what}: {skipped.reason}" for skipped in self.left_out]
         return problems
@@ -184,7 +184,7 @@ class ManagedFailover(ServerParameters):
         """The duration of a fault that the primary survives, or with manager=external, of the observation."""
         return self.watch_s or (_EXTERNAL_WATCH_S if EXTERNAL in self.manager else _DEFAULT_WATCH_S)
 
-    def drawn(self, number: int, cell: TrialKind) -> tuple[float, int]:
+    def drawn(self, number: int, cell: TrialCombination) -> tuple[float, int]:
         """Return the random values of trial `number`: the seconds of writing before its fault, and its seed."""
         rng = random.Random(f"{self.seed}:{number}")
         # Randomize the delay, or the fault would always occur at the same point of the manager's health check cycle.
@@ -192,10 +192,10 @@ class ManagedFailover(ServerParameters):
         return self.before_s + spread_s * rng.random(), rng.randrange(2**31)
 
     @property
-    def cells(self) -> list[TrialKind]:
+    def cells(self) -> list[TrialCombination]:
         """All supported combinations of manager, preset, mode and fault, ordered by manager and preset."""
         return [
-            TrialKind(manager, preset, fault, mode.with_level(self.level))
+            TrialCombination(manager, preset, fault, mode.with_level(self.level))
             for manager, preset in itertools.product(self.manager, self.presets)
             if preset in MANAGER_DECLARATIONS[manager].presets
             for mode in self.modes

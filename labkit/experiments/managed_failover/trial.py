@@ -11,10 +11,10 @@ from labkit._internal.replication import Replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, LoadError, WaitTimeout
-from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialKind
+from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialCombination
 from labkit.ha.failover import readback
 from labkit.ha.managers import client_endpoint
-from labkit.ha.managers.managed_cluster import ManagedCluster, streaming_replicas
+from labkit.ha.managers.managed_cluster import ManagedCluster, query_streaming_replicas
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.ha.managers.role_monitor import RoleMonitor
 from labkit.loadgen.generator import write_load
@@ -34,7 +34,7 @@ _RECONNECT_S = 10.0
 """The time within which a writer finds the primary, if there is one, after a transaction has timed out."""
 
 
-class TrialObserver(readback.TrialRecorder):
+class TrialObserver(readback.FailoverTrialRecorder):
     """The write load, role monitoring and audit of a trial in which a manager or an operator performs the failover.
 
     `old`, `load` and `claims` are set once `writing` has been entered.
@@ -61,7 +61,7 @@ class TrialObserver(readback.TrialRecorder):
                 generators,
                 workload,
                 writers=ClientSpec(
-                    p.writers, p.lifetime_s, through=p.through and client_endpoint.writer_conninfo(p.through)
+                    p.writers, p.lifetime_s, through=p.through and client_endpoint.build_writer_conninfo(p.through)
                 ),
                 think_s=p.think_s,
                 timeout_s=p.timeout_s,
@@ -105,7 +105,7 @@ class TrialObserver(readback.TrialRecorder):
             **self.audit_block(self.load, self.old, last, read_ns, why_none),
             postgresql=self._version,
             claims=self.claims.list_claims(),
-            acknowledged=outages.acknowledgement_spans(self.writes, self.primary_keys),
+            acknowledged=outages.find_acknowledgement_spans(self.writes, self.primary_keys),
             split_brain=outages.split_brain(self.writes, self.primary_keys),
             **more,
         )
@@ -117,7 +117,9 @@ class ManagedTrial(TrialObserver):
     The trial can safely be restarted until its fault is injected, which sets `done`.
     """
 
-    def __init__(self, p: ManagedFailover, run: Run, block: int, cell: TrialKind, cluster: ManagedCluster) -> None:
+    def __init__(
+        self, p: ManagedFailover, run: Run, block: int, cell: TrialCombination, cluster: ManagedCluster
+    ) -> None:
         self._before_s, seed = p.drawn(block, cell)
         super().__init__(p, run, block, cell.replication, str(cell.fault), seed)
         self.cell, self.cluster, self.healthy = cell, cluster, False
@@ -207,7 +209,7 @@ class ManagedTrial(TrialObserver):
             try:
                 self.cluster.wait_healthy(max(0.0, min(left_s, _WAIT_SLICE_S)))
             except ClusterError as error:
-                if left_s <= _WAIT_SLICE_S or is_abandoned(self.cluster, old):
+                if left_s <= _WAIT_SLICE_S or is_down_without_supervisor(self.cluster, old):
                     return error.reason
                 time.sleep(_RETRY_PAUSE_S)  # Some errors are raised immediately, so avoid a busy loop.
             else:
@@ -218,7 +220,7 @@ class ManagedTrial(TrialObserver):
     def _is_streaming(self, node: Node) -> bool:
         """Return whether `node` streams from the primary, even if the cluster has other problems."""
         with contextlib.suppress(ClusterError):
-            return node.application_name in streaming_replicas(self.cluster.primary())
+            return node.application_name in query_streaming_replicas(self.cluster.primary())
         return False
 
     # --- afterwards ---------------------------------------------------------------------------------------------------
@@ -254,7 +256,7 @@ class ManagedTrial(TrialObserver):
         ]
 
 
-def is_abandoned(cluster: ManagedCluster, node: Node) -> bool:
+def is_down_without_supervisor(cluster: ManagedCluster, node: Node) -> bool:
     """Return whether a node is down, and so is the agent or cluster-wide watcher that could restart it."""
     agent = cluster.agents.get(node.name)
     watching = cluster.stores if agent is None else [agent]

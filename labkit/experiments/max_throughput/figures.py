@@ -15,7 +15,7 @@ from labkit.analysis.plots.style import (
     PLAIN_FORMATTER,
     VERMILLION,
     Sheet,
-    count_formatter,
+    make_count_tick_formatter,
     new_figure,
     set_log_axis,
 )
@@ -30,14 +30,14 @@ def plot_rate_search(trials: pd.DataFrame, limit_ms: float, found_per_s: float |
             above.plot(subset["offered_per_s"], subset["p99_ms"], marker, color=colour, label=label)
             below.plot(subset.index + 1, subset["offered_per_s"], marker, color=colour)
         above.axhline(limit_ms, color=BLACK, linestyle="--", linewidth=1, label=f"limit, {limit_ms:g} ms")
-        set_log_axis(above, "x", count_formatter())
+        set_log_axis(above, "x", make_count_tick_formatter())
         set_log_axis(above, "y", PLAIN_FORMATTER)
         above.set_xlabel("offered requests/s (logarithmic)")
         above.set_ylabel("p99 latency, ms (logarithmic)")
         below.plot(trials.index + 1, trials["offered_per_s"], color=GREY, linewidth=0.8, zorder=1)
         below.set_xlabel("trial")
         below.set_ylabel("offered requests/s")
-        set_log_axis(below, "y", count_formatter())
+        set_log_axis(below, "y", make_count_tick_formatter())
         below.xaxis.set_major_locator(MaxNLocator(integer=True))
         if found_per_s is not None:
             label = f"maximum rate, {number(found_per_s)}/s"

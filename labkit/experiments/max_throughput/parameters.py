@@ -8,7 +8,7 @@ from labkit.experiments.load_parameters import (
     MultiProcessParameters,
     ReadArm,
     SingleWorkloadParameters,
-    process_count_problems,
+    find_process_count_problems,
 )
 from labkit.experiments.parameter_types import Parsed
 from labkit.experiments.parameters import Adjustment, param
@@ -46,7 +46,7 @@ class MaxThroughput(MultiProcessParameters, SingleWorkloadParameters):
         problems = super().conflicts()
         if self.rate_low >= self.rate_high:
             problems.append(f"rate_low: {self.rate_low:g} must be below rate_high, which is {self.rate_high:g}")
-        return problems + process_count_problems(self.processes, max_in_flight=self.max_in_flight)
+        return problems + find_process_count_problems(self.processes, max_in_flight=self.max_in_flight)
 
     @property
     def measured(self) -> tuple[Arm, ...]:

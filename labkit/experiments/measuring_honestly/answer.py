@@ -163,7 +163,10 @@ def _build_false_positive_follow_up(run: Run) -> tuple[FollowUp, tuple[str, ...]
     else:
         text += f"Chance explains only {max_by_chance}: the confidence intervals are too narrow here."
     if len(widths := (comparisons["relative_high"] - comparisons["relative_low"]).dropna()):
-        pairs, half = count(int(comparisons["n"].iloc[0]), "pair"), formatting.abs_percent(float(widths.median()) / 2)
+        pairs, half = (
+            count(int(comparisons["n"].iloc[0]), "pair"),
+            formatting.format_abs_percent(float(widths.median()) / 2),
+        )
         notes.append(f"With {pairs} of rounds, a real difference of {half} % would be missed about half of the time.")
     question = FollowUp(question="Can noise look like a result?", answer=text, section="Noise: a server against itself")
     return question, tuple(notes)

@@ -10,7 +10,7 @@ from labkit._internal.replication import ASYNC
 from labkit._internal.units import count
 from labkit.analysis import frames
 from labkit.analysis.answers import caveats, formatting, paired_changes
-from labkit.analysis.answers.caveats import unflushed_commits
+from labkit.analysis.answers.caveats import warn_about_unflushed_commits
 from labkit.analysis.answers.paired_changes import MAX_ROWS
 from labkit.analysis.charts import Bar, BarChart, Chart
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -37,8 +37,10 @@ def answer(run: Run) -> Answer:
         for name in wide.columns
     ]
     rows = sorted(rows, key=lambda row: row.value or 0.0)
-    says, adds, short = describe_cost(rows) if waiting else _describe_latency_only(rows)
-    few_rounds = [caveats.too_few_rounds(len(wide))] if len(wide) < intervals.MIN_ROUNDS and not waiting else []
+    says, adds, short = describe_sync_commit_cost(rows) if waiting else _describe_latency_only(rows)
+    few_rounds = (
+        [caveats.warn_about_too_few_rounds(len(wide))] if len(wide) < intervals.MIN_ROUNDS and not waiting else []
+    )
     return Answer(
         question=QUESTION,
         says=says,
@@ -47,7 +49,7 @@ def answer(run: Run) -> Answer:
         setup=f"{count(len(wide.columns), 'setting')}, {count(len(wide), 'round')}",
         rows=_limit_rows(rows),
         sides=("no waiting", "waiting") if waiting else ("", ""),
-        doubts=(*few_rounds, *unflushed_commits(run)),
+        doubts=(*few_rounds, *warn_about_unflushed_commits(run)),
         next=(_build_costliest_level_follow_up(run), *(_build_stopped_replica_follow_ups(run) or [_BENEFIT_FOLLOW_UP])),
         notes=_build_prediction_note(run),
     )
@@ -56,10 +58,12 @@ def answer(run: Run) -> Answer:
 def _compare_sync_settings_with_async(run: Run) -> list[KeyFigure]:
     wide = findings.latency_by_round(run)
     names = [name for name in wide.columns if not name.startswith(ASYNC)] if BASELINE_SETTING in wide else []
-    return [paired_changes.paired_row(name, _MEASURE, "less", wide[BASELINE_SETTING], wide[name]) for name in names]
+    return [
+        paired_changes.build_paired_row(name, _MEASURE, "less", wide[BASELINE_SETTING], wide[name]) for name in names
+    ]
 
 
-def describe_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
+def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
     """Return `says`, `adds` and `short`. Quantify a cost only if its confidence interval excludes zero."""
     if open_ended := [row for row in rows if row.low is None]:
         return (
@@ -68,7 +72,7 @@ def describe_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
             "waiting for a replica: inconclusive",
         )
     if slower := [row for row in rows if row.shows == "worse"]:
-        by = formatting.min_to_max((row.change or 0.0 for row in slower), formatting.abs_percent)
+        by = formatting.format_min_to_max((row.change or 0.0 for row in slower), formatting.format_abs_percent)
         adds, where = f"That is {_format_latencies(slower)} instead of {formatting.number(slower[0].before, 2)} ms.", ""
         if rest := len(rows) - len(slower):
             adds, where = f"The other {rest} show no significant cost.", f" in {len(slower)} of {len(rows)} settings"
@@ -87,7 +91,8 @@ def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
 
 
 def _format_latencies(rows: Sequence[KeyFigure]) -> str:
-    return f"{formatting.min_to_max((row.value or 0.0 for row in rows), formatting.format_two_significant_digits)} ms"
+    values = (row.value or 0.0 for row in rows)
+    return f"{formatting.format_min_to_max(values, formatting.format_two_significant_digits)} ms"
 
 
 def _limit_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
@@ -104,7 +109,7 @@ def _build_costliest_level_follow_up(run: Run) -> FollowUp:
         step = max(costly, key=lambda step: step.ratio)
         text = (
             f"From {step.before} to {step.after} a commit takes {formatting.number(step.ratio, 2)} times as long "
-            f"({formatting.value_interval(step.low, step.high)}). {len(costly)} "
+            f"({formatting.format_value_interval(step.low, step.high)}). {len(costly)} "
             f"of {count(len(steps), 'step')} show a cost."
         )
     elif all(np.isnan(step.low) for step in steps):
@@ -142,7 +147,7 @@ def _build_prediction_note(run: Run) -> tuple[str, ...]:
     expected = float(run.parameters.get("expect_times") or 0)
     if not expected or frames.disturbed_blocks(run) or not (times := findings.slowdown_limits(run)):
         return ()
-    guess, took = formatting.number(expected), formatting.value_interval(*times)
+    guess, took = formatting.number(expected), formatting.format_value_interval(*times)
     return (f"You expected waiting for a replica to take {guess} times as long; at its first level it took {took}.",)
 
 

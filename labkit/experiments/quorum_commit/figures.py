@@ -7,7 +7,7 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import Sheet, count_formatter, mode_colour, new_figure
+from labkit.analysis.plots.style import Sheet, make_count_tick_formatter, mode_colour, new_figure
 
 
 def plot_commit_costs(costs: pd.DataFrame) -> Sheet:
@@ -28,7 +28,7 @@ def plot_commit_costs(costs: pd.DataFrame) -> Sheet:
             ax.set_xlabel(words)
             ax.set_xlim(0, None)
             ax.grid(visible=False, axis="y")
-        axes[1].xaxis.set_major_formatter(count_formatter())
+        axes[1].xaxis.set_major_formatter(make_count_tick_formatter())
         axes[0].set_yticks(range(len(costs)), list(costs["label"]))
         axes[0].set_ylim(len(costs) - 0.5, -0.5)
     sheet.alt = "Commit latency and throughput of each mode and level of replication, with 95 % intervals"

@@ -8,7 +8,7 @@ from labkit._internal.replication import LEVELS, REMOTE_LEVELS, Level, Replicati
 from labkit.clusters.providers.provider_metadata import SupportsServerControl
 from labkit.experiments.parameter_types import OneOrMore, join_list
 from labkit.experiments.parameters import param, param_like
-from labkit.experiments.server_parameters import ClusterParameters, SyncMode, sync_mode_problems
+from labkit.experiments.server_parameters import ClusterParameters, SyncMode, find_sync_mode_problems
 from labkit.experiments.spec import Experiment
 from labkit.results.schema import QuorumCommitBlock
 
@@ -35,7 +35,7 @@ class QuorumCommit(ClusterParameters):
     )
 
     def conflicts(self) -> list[str]:
-        return super().conflicts() + sync_mode_problems("modes", self.modes, self.replicas)
+        return super().conflicts() + find_sync_mode_problems("modes", self.modes, self.replicas)
 
     def needs(self) -> Mapping[type, str]:
         return {SupportsServerControl: "deadline_s: a replica that is stopped"}

@@ -16,7 +16,7 @@ from labkit._internal.names import PRIMARY_ONLY, REGISTERS, Anomaly
 from labkit._internal.replication import Replication
 from labkit._internal.units import count, join_and
 from labkit.analysis.answers import formatting, paired_changes
-from labkit.analysis.answers.caveats import unflushed_commits
+from labkit.analysis.answers.caveats import warn_about_unflushed_commits
 from labkit.analysis.answers.paired_changes import MAX_ROWS
 from labkit.analysis.charts import Chart, GridCell, GridChart
 from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
@@ -25,13 +25,13 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS
 from labkit.experiments.read_consistency.policy_frames import (
     anomalies,
-    anomaly_rate_ratio,
     blocks,
+    compute_anomaly_rate_ratio,
     costs,
-    first_scenario,
+    filter_first_scenario,
+    longest_stalls_per_block,
     pool_anomaly_counts,
     stale_first_read_rates,
-    stalls,
 )
 from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
@@ -51,7 +51,7 @@ _SCENARIO_PHRASES = {
 def answer(run: Run) -> Answer:
     """Summarize read-your-writes violations in the first scenario: round-robin's if any, else the worst policy's."""
     all_anomalies = anomalies(run)
-    first = first_scenario(all_anomalies)
+    first = filter_first_scenario(all_anomalies)
     own = _rank_rows_by_anomaly_rate(first, _STALE_OWN_WRITE)
     says, adds, short = _describe_read_your_writes_result(run, own)
     block, think_s = blocks(run)[0], float(run.parameters.get("think_s") or 0)
@@ -70,7 +70,7 @@ def answer(run: Run) -> Answer:
             *_warn_of_violated_guarantees(all_anomalies),
             *_warn_of_small_samples(first if block.observers else first[first["anomaly"] != _LONG_FORK]),
             *_warn_of_busy_generator(run),
-            *unflushed_commits(run),
+            *warn_about_unflushed_commits(run),
         ),
         next=(
             _build_best_policy_follow_up(run, own),
@@ -83,7 +83,7 @@ def answer(run: Run) -> Answer:
 
 def picture(run: Run) -> Chart | None:
     """Chart the rate of each anomaly under each policy. Anomalies that never occurred are only counted in the hint."""
-    first = first_scenario(anomalies(run))
+    first = filter_first_scenario(anomalies(run))
     shown = [
         name
         for name in ANOMALIES
@@ -177,7 +177,7 @@ def _describe_rates_by_level(run: Run, main: Any) -> str:
 def _build_best_policy_follow_up(run: Run, own: Sequence[Any]) -> FollowUp:
     """Build the follow-up question that names the fastest policy without a read-your-writes violation."""
     clean = [row.policy for row in own if row.verdict == "absent" and row.policy != PRIMARY_ONLY]
-    candidates = first_scenario(costs(run))
+    candidates = filter_first_scenario(costs(run))
     candidates = candidates[candidates["policy"].isin(clean)]
     if not clean:
         text = "No policy that reads from replicas was shown to avoid missed writes."
@@ -198,7 +198,7 @@ def _build_best_policy_follow_up(run: Run, own: Sequence[Any]) -> FollowUp:
 def _describe_cost_ratio(cost: Any) -> str:
     if np.isnan(cost.ratio_low):
         return ""
-    return f": {formatting.change_interval(cost.ratio_low - 1, cost.ratio_high - 1)} % against the primary alone"
+    return f": {formatting.format_change_interval(cost.ratio_low - 1, cost.ratio_high - 1)} % against the primary alone"
 
 
 def _build_long_fork_follow_up(forks: Sequence[Any], observers: int) -> FollowUp:
@@ -238,7 +238,7 @@ def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
         text = "No session missed its write."
     stall_times = [
         (seconds, what, row.policy)
-        for row in iter_rows(stalls(run))
+        for row in iter_rows(longest_stalls_per_block(run))
         for seconds, what in ((row.reads_s, "Reads"), (row.commits_s, "Commits"))
     ]
     seconds, what, policy = max(stall_times, key=lambda stall: stall[0], default=(0, "", ""))
@@ -292,7 +292,7 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     pairs = [(plain[r], applied[r]) for r in applied if r in plain]
     if not any(pool_anomaly_counts(pair, _LONG_FORK).count for pair in pairs):
         return []
-    _, low, high = anomaly_rate_ratio(pairs, _LONG_FORK)
+    _, low, high = compute_anomaly_rate_ratio(pairs, _LONG_FORK)
     if np.isnan(low):
         return [f"{_REMOTE_APPLY} against {ROUND_ROBIN}: {paired_changes.explain_no_interval(len(pairs))}"]
     verdict = "were rarer" if high < 1 else "were more frequent" if low > 1 else "were not significantly rarer"

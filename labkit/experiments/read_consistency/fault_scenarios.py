@@ -26,7 +26,7 @@ _STANDBY_DELAY_SETTING = "max_standby_streaming_delay"
 
 
 @dataclass
-class Scenario:
+class FaultScenario:
     """One fault scenario on a cluster.
 
     `now_ns` is the run's clock, and `follow` redirects the sessions to a new primary.

@@ -28,8 +28,8 @@ from labkit.analysis.plots.style import (
     SKY,
     VERMILLION,
     Sheet,
-    count_formatter,
-    message_figure,
+    make_count_tick_formatter,
+    make_message_figure,
     new_figure,
     set_log_axis,
     wrap_text,
@@ -75,7 +75,7 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
                 ax.plot(value, place, "o", color=BLACK, markersize=5)
             ax.set_xlim(0, None)
             ax.set_xlabel(words)
-        axes[0].xaxis.set_major_formatter(count_formatter())
+        axes[0].xaxis.set_major_formatter(make_count_tick_formatter())
         kinds = list(dict.fromkeys(anomalies["anomaly"][anomalies["count"] > 0]))
         shown = anomalies[anomalies["anomaly"].isin(kinds) & (anomalies["chances"] > 0)]
         for row in iter_rows(shown):
@@ -132,7 +132,7 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
     Each operation is labelled with its start and end, relative to the start of the first. Distances are not to scale.
     """
     if found is None:
-        return message_figure("This anomaly was not seen.")
+        return make_message_figure("This anomaly was not seen.")
     nodes = sorted(found.roles, key=lambda node: (found.roles[node] == "replica", node))
     max_registers = max(len(moment.versions) for moment in found.moments)
     with new_figure((0.75 + 0.25 * max_registers) * len(nodes) + 0.6) as sheet:
@@ -215,7 +215,7 @@ def plot_stalls(blocks: Sequence[ConsistencyBlock]) -> Sheet:
         if block.disturbances:
             panels.setdefault(block.scenario, {}).setdefault(block.policy, block)
     if not panels:
-        return message_figure("No fault was injected in this run.")
+        return make_message_figure("No fault was injected in this run.")
     lanes = [len(policies) for policies in panels.values()]
     with new_figure(0.42 * sum(lanes) + 0.75 * len(lanes) + 0.5) as sheet:
         axes = sheet.subplots(len(lanes), 1, squeeze=False, height_ratios=lanes)[:, 0]

@@ -15,9 +15,9 @@ from labkit.experiments.read_consistency.policy_frames import (
     blocks,
     costs,
     describe_failures,
-    first_scenario,
+    filter_first_scenario,
+    list_unavailable_nodes,
     pauses,
-    unavailable_nodes,
 )
 from labkit.experiments.read_consistency.tables import table as table
 from labkit.results.store import Run
@@ -27,7 +27,7 @@ __all__ = ["anomalies", "blocks", "costs", "find_worst_example", "headline", "pa
 
 def headline(run: Run) -> pd.DataFrame:
     """Return the first scenario's `costs`, with the standard headline columns and the rate of each anomaly."""
-    frame, rates = first_scenario(costs(run)).reset_index(drop=True), first_scenario(anomalies(run))
+    frame, rates = filter_first_scenario(costs(run)).reset_index(drop=True), filter_first_scenario(anomalies(run))
     shares = rates.pivot_table(index="policy", columns="anomaly", values="share", dropna=False)
     for anomaly in ANOMALIES:
         frame[anomaly.replace("-", "_")] = frame["policy"].map(shares[anomaly]) if anomaly in shares else np.nan
@@ -51,7 +51,7 @@ def validity(run: Run) -> list[str]:
 
 def _list_unexpected_failures(run: Run) -> list[str]:
     """Describe the failures that no scenario caused. For each unavailable server, only the first block is named."""
-    first = {name: block for block in reversed(blocks(run)) for name in unavailable_nodes(run, block)}
+    first = {name: block for block in reversed(blocks(run)) for name in list_unavailable_nodes(run, block)}
     lost = [
         f"{name} was available at the start, but not throughout round {block.round + 1} of {block.policy}"
         for name, block in sorted(first.items())

@@ -34,12 +34,12 @@ _RULED_OUT_BY_POLICY: Mapping[ReadPolicy, Set[Anomaly]] = {
     "token-wait": _SESSION_ANOMALIES,
     "wait-for-lsn": _SESSION_ANOMALIES,
     "token-any": frozenset(),
-    "remote-apply": frozenset(),  # `ruled_out_anomalies` handles commits that wait for all replicas.
+    "remote-apply": frozenset(),  # `list_ruled_out_anomalies` handles commits that wait for all replicas.
 }
 _RULED_OUT_BY_REMOTE_APPLY: Set[Anomaly] = {"stale-own-write", "unseen-write"}
 
 
-def ruled_out_anomalies(block: ConsistencyBlock) -> Set[Anomaly]:
+def list_ruled_out_anomalies(block: ConsistencyBlock) -> Set[Anomaly]:
     """Return the anomalies that a block's policy rules out in its scenario; none if a failover may lose commits."""
     commits_survive = all(Replication.parse(block.mode, level).guaranteed_replicas for level in block.levels)
     if block.scenario == "failover" and not commits_survive:

@@ -13,7 +13,7 @@ from labkit.experiments.load_parameters import OBSERVER_CONNECTIONS, SCRIPTS_HEL
 from labkit.experiments.parameter_types import OneOrMore, Parsed, ZeroOrMore, join_list
 from labkit.experiments.parameters import Adjustment, param, param_like
 from labkit.experiments.read_consistency.guarantees import DEFAULT_POLICIES
-from labkit.experiments.server_parameters import SyncMode, sync_mode_problems
+from labkit.experiments.server_parameters import SyncMode, find_sync_mode_problems
 from labkit.experiments.spec import Experiment
 from labkit.results.schema import ConsistencyBlock
 
@@ -109,7 +109,7 @@ class ReadConsistency(ScriptParameters):
             hint = "" if PROVIDER_DECLARATIONS[self.provider].owns_servers else ", and list them in LABKIT_ATTACH"
             problems.append(f"replicas: with 0, all reads go to the primary; use at least 1{hint}")
         elif PROVIDER_DECLARATIONS[self.provider].owns_servers:
-            problems += sync_mode_problems("mode", [self.mode], self.replicas)
+            problems += find_sync_mode_problems("mode", [self.mode], self.replicas)
             if "remote-apply" in self.policies and not self.mode.guaranteed_replicas:
                 problems.append(
                     f"mode: with {self.mode} no commit waits for a replica, not even at remote_apply; specify another "

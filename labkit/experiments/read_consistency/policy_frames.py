@@ -14,7 +14,7 @@ from labkit.analysis.frames.diagnostics import ERROR_LIMIT
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
 from labkit.errors import RunUnreadable
-from labkit.experiments.read_consistency.guarantees import ANOMALIES, ruled_out_anomalies
+from labkit.experiments.read_consistency.guarantees import ANOMALIES, list_ruled_out_anomalies
 from labkit.results.checkers.consistency import PAUSE_NS
 from labkit.results.schema import WRONG_ANSWER, AnomalySummary, ConsistencyBlock
 from labkit.results.store import Run
@@ -43,7 +43,7 @@ def blocks(run: Run) -> list[ConsistencyBlock]:
     return completed
 
 
-def unavailable_nodes(run: Run, block: ConsistencyBlock) -> list[str]:
+def list_unavailable_nodes(run: Run, block: ConsistencyBlock) -> list[str]:
     """Return the nodes that were up when the run began but not throughout this block. Injected faults do not count."""
     return [node.name for node in run.record.nodes if node.name in block.gone or node.name not in block.nodes]
 
@@ -70,7 +70,8 @@ def _has_failures(run: Run, group: Iterable[ConsistencyBlock]) -> bool:
     If replicas are down, a policy reads from the primary and so hides its anomalies. primary-only is unaffected.
     """
     return any(
-        describe_failures(block) or (block.policy != PRIMARY_ONLY and unavailable_nodes(run, block)) for block in group
+        describe_failures(block) or (block.policy != PRIMARY_ONLY and list_unavailable_nodes(run, block))
+        for block in group
     )
 
 
@@ -98,7 +99,7 @@ def anomalies(run: Run) -> pd.DataFrame:
                 {"scenario": scenario, "policy": policy, "anomaly": anomaly, "levels": _describe_commit_levels(group)}
                 | {"chances": found.chances, "count": found.count}
                 | {"share": found.count / found.chances if found.chances else np.nan, "low": low, "high": high}
-                | {"ruled_out": all(anomaly in ruled_out_anomalies(block) for block in group), "verdict": verdict}
+                | {"ruled_out": all(anomaly in list_ruled_out_anomalies(block) for block in group), "verdict": verdict}
                 | {"more": 0 if found.count or spoiled else more, "spoiled": spoiled}
                 | {"worst_ms": np.nan if found.worst_ms is None else found.worst_ms}
             )
@@ -110,7 +111,7 @@ def _describe_commit_levels(group: Iterable[ConsistencyBlock]) -> str:
     return " and ".join(levels) + ", mixed" * (len(levels) > 1)
 
 
-def first_scenario(frame: pd.DataFrame) -> pd.DataFrame:
+def filter_first_scenario(frame: pd.DataFrame) -> pd.DataFrame:
     """Return the rows of the first scenario, which is `steady` if that scenario was requested."""
     first: pd.DataFrame = frame[frame["scenario"] == frame["scenario"].iloc[0]]
     return first
@@ -135,7 +136,7 @@ def stale_first_read_rates(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=columns)
 
 
-def anomaly_rate_ratio(
+def compute_anomaly_rate_ratio(
     pairs: Sequence[tuple[ConsistencyBlock, ConsistencyBlock]], anomaly: Anomaly
 ) -> tuple[float, ...]:
     """Return the ratio of an anomaly's rate in the second to the first block of each pair, with its 95 % CI.
@@ -166,7 +167,7 @@ def _collect_anomaly_counts_per_block(group: Iterable[ConsistencyBlock], anomaly
     return [found for block in group for found in block.found if found.anomaly == anomaly]
 
 
-def staleness(run: Run) -> pd.DataFrame:
+def staleness_per_policy(run: Run) -> pd.DataFrame:
     """Return how stale the reads were, with one row per scenario and policy.
 
     scenario, policy: str. share: float, the share of reads that missed a commit already acknowledged to any session.
@@ -224,7 +225,7 @@ def costs(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def stalls(run: Run) -> pd.DataFrame:
+def longest_stalls_per_block(run: Run) -> pd.DataFrame:
     """Return the longest stalls, with one row per block in which a fault was injected.
 
     block, round: int. scenario, policy, cause: str. disturbed_s: float, the duration of the fault. reads_s, commits_s:

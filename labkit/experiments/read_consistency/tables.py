@@ -19,10 +19,10 @@ from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LA
 from labkit.experiments.read_consistency.policy_frames import (
     anomalies,
     costs,
-    first_scenario,
+    filter_first_scenario,
+    longest_stalls_per_block,
     stale_first_read_rates,
-    staleness,
-    stalls,
+    staleness_per_policy,
 )
 from labkit.results.store import Run
 
@@ -104,7 +104,7 @@ def read_staleness(run: Run) -> pd.DataFrame:
             "ms behind, p99": number(row.ms_p99),
             "ms behind, longest": number(row.ms_worst),
         }
-        for row in iter_rows(staleness(run))
+        for row in iter_rows(staleness_per_policy(run))
     }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
@@ -160,13 +160,13 @@ class Guess:
 
 def guesses(run: Run) -> list[Guess]:
     """Return a `Guess` for each anomaly in the first scenario; empty if no `expect_…` parameter names a policy."""
-    if not any(run.parameters.get(names.expectation_parameter(anomaly)) for anomaly in ANOMALIES):
+    if not any(run.parameters.get(names.expectation_parameter_name(anomaly)) for anomaly in ANOMALIES):
         return []
-    rates = first_scenario(anomalies(run))
+    rates = filter_first_scenario(anomalies(run))
     result = []
     for anomaly in ANOMALIES:
         group = rates[rates["anomaly"] == anomaly]
-        predicted = str(run.parameters.get(names.expectation_parameter(anomaly), ""))
+        predicted = str(run.parameters.get(names.expectation_parameter_name(anomaly), ""))
         policies = list(group["policy"])
         expected = frozenset(word.strip() for word in predicted.split(",")) & set(policies)
         found, unknown = (frozenset(group["policy"][group["verdict"] == verdict]) for verdict in ("seen", "unknown"))
@@ -206,7 +206,7 @@ def longest_stalls(run: Run) -> pd.DataFrame:
             "no commit for, s": number(group["commits_s"].max()) if group["commits_s"].any() else NONE,
             "no session read for, s": number(group["reads_s"].max()) if group["reads_s"].any() else NONE,
         }
-        for (scenario, policy), group in stalls(run).groupby(["scenario", "policy"], sort=False)
+        for (scenario, policy), group in longest_stalls_per_block(run).groupby(["scenario", "policy"], sort=False)
     }
     nothing = {"steady": {"cause": "no fault was injected"}}
     return TextTable(pd.DataFrame.from_dict(rows or nothing, orient="index"))
@@ -280,7 +280,7 @@ def _format_rate(row: Any, occurrences: int, total: int) -> str:
     """Format a rate as `1.9 % (1.3 … 2.8 %)`, or as `2 in 90,000 (below 0.02 %)` if its lower limit is near zero."""
     if math.isnan(row.low):
         return formatting.percent(row.share)
-    limits = formatting.value_interval(100 * row.low, 100 * row.high)
+    limits = formatting.format_value_interval(100 * row.low, 100 * row.high)
     if limits.startswith("below"):
         return f"{occurrences:,} in {total:,} ({limits} %)"
     is_narrow = row.high - row.low <= row.high / 10  # A narrow CI is shown with three digits, so the rate is too.

@@ -36,7 +36,7 @@ def answer(run: Run) -> Answer:
     """Summarize the first comparison whose arms use different nodes, or else the run's first comparison."""
     summary = _build_summary(run)
     # If many requests failed, the summary has no follow-up questions. Replay conflicts may explain the failures.
-    if not summary.next and slowdown_causes.replay_conflicts(run):
+    if not summary.next and slowdown_causes.find_replay_conflicts(run):
         return summary.changed(next=(slowdown_causes.explain_difference(run, replicas_lost=True).as_json(),))
     return summary
 
@@ -58,8 +58,8 @@ def _build_summary(run: Run) -> Answer:
     limit_explains_result = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [
-        read_load_summary.precision_follow_up(first, "Did the replicas serve more requests?"),
-        read_load_summary.bottleneck_follow_up(run, pair.against, limit_question),
+        read_load_summary.build_precision_follow_up(first, "Did the replicas serve more requests?"),
+        read_load_summary.build_bottleneck_follow_up(run, pair.against, limit_question),
     ]
     summary = Answer(
         question=f"{does} {arm_with_article(pair.arm).replace('the replicas', 'replicas')} {what} than {against}?",
@@ -69,16 +69,23 @@ def _build_summary(run: Run) -> Answer:
         setup=read_load_summary.describe_load(run),
         rows=(*first, *(row for rows in others for row in rows)),
         sides=(arm_label(pair.against), arm),
-        doubts=(*caveats.confounded_arms(run), *_warn_of_cpu_limit(run), *caveats.load_warnings(run)),
+        doubts=(
+            *caveats.warn_about_confounded_arms(run),
+            *_warn_of_cpu_limit(run),
+            *caveats.collect_load_warnings(run),
+        ),
         next=_add_speed_difference_follow_up(
             run, pair, [*first, *(row for rows in others for row in rows)], follow_ups
         ),
         notes=(
-            *read_load_summary.early_stopping_notes(run),
-            *read_load_summary.skipped_turns_notes(run),
+            *read_load_summary.explain_early_stopping(run),
+            *read_load_summary.explain_skipped_interleaving(run),
             *_build_more_connections_notes(run, pair, metrics[0]),
             *_build_script_latency_notes(run),
-            *(f"EXPLAIN of {each.measured.statement}: {each}" for each in slowdown_causes.explanations(run)),
+            *(
+                f"EXPLAIN of {each.measured.statement}: {each}"
+                for each in slowdown_causes.diagnose_explained_statements(run)
+            ),
             *map(slowdown_causes.describe_missing_explain, run.events_of(ExplainSkipped)),
             *_build_original_report_notes(run, pair),
         ),
@@ -119,7 +126,7 @@ def picture(run: Run) -> Chart | None:
     """Chart each change with its confidence interval and its individual rounds."""
     summary = answer(run)
     if not summary.sides[0]:
-        return read_load_summary.throughput_bars(summary.rows)
+        return read_load_summary.build_throughput_bar_chart(summary.rows)
     return ChangeChart(paired_changes.rows_to_plot(summary.rows), summary.sides)
 
 
@@ -136,7 +143,7 @@ def _add_speed_difference_follow_up(
     if (
         direction
         and is_primary_only[pair.arm] != is_primary_only[pair.against]
-        and (slowdown_causes.was_explain_attempted(run) or slowdown_causes.replay_conflicts(run))
+        and (slowdown_causes.was_explain_attempted(run) or slowdown_causes.find_replay_conflicts(run))
     ):
         replicas_lost = (direction == "worse") == is_primary_only[pair.against]
         if replicas_lost or slowdown_causes.was_explain_attempted(run):
@@ -173,10 +180,10 @@ def _summarize_without_comparison(run: Run) -> Answer:
         short="one arm: nothing compared" if alone else "nothing compared",
         setup=read_load_summary.describe_load(run),
         rows=tuple(rows),
-        doubts=tuple(caveats.load_warnings(run)),
+        doubts=tuple(caveats.collect_load_warnings(run)),
         next=(
             *(
-                read_load_summary.bottleneck_follow_up(run, arm, "What was the limit?")
+                read_load_summary.build_bottleneck_follow_up(run, arm, "What was the limit?")
                 for arm in figures["arm"].head(1)
             ),
             _WHEN_REPLICAS_HELP,
@@ -244,7 +251,8 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
             if number and _choose_verb_for_change(row) == _choose_verb_for_change(rows[number - 1])
             else _choose_verb_for_change(row)
         )
-        size = f"({formatting.change(row.change)}, {'95 % CI' if not number else 'CI'} {formatting.row_interval(row)})"
+        label = "95 % CI" if not number else "CI"
+        size = f"({formatting.change(row.change)}, {label} {formatting.format_row_interval(row)})"
         parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
     joined = " or " if {_choose_verb_for_change(row) for row in rows} == {_UNCHANGED} else " and "
     return f"{_describe_cpu_conditions(run)} throughput {joined.join(parts)}."
@@ -257,7 +265,7 @@ def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
     if not result or not rates:
         return None
     label = search_hit_ratio.workload_label(run, result.workload)
-    return paired_changes.paired_row(label, *paired_changes.MEASURES["requests_per_s"], *rates).changed(
+    return paired_changes.build_paired_row(label, *paired_changes.MEASURES["requests_per_s"], *rates).changed(
         interleaved=True
     )
 
@@ -273,7 +281,7 @@ def _describe_cpu_quota_result(run: Run) -> str:
     if row.shows == "nothing" or not _is_large_change(row):
         return (
             f"{start} {name}throughput {_choose_verb_for_change(row)} ({formatting.change(row.change)}, "
-            f"CI {formatting.row_interval(row)})."
+            f"CI {formatting.format_row_interval(row)})."
         )
     return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
 

@@ -6,12 +6,14 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.answers.explain_diagnosis import scan_types
+from labkit.analysis.answers.explain_diagnosis import list_scan_types
 from labkit.analysis.formatting import OmittedTable, TextTable, placeholder_table
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.experiments.read_scaling import slowdown_causes
-from labkit.experiments.read_scaling.slowdown_causes import explanations as explanations
+from labkit.experiments.read_scaling.slowdown_causes import (
+    diagnose_explained_statements as diagnose_explained_statements,
+)
 from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
@@ -24,10 +26,10 @@ validity = frames.validity
 def explain_results_table(run: Run) -> pd.DataFrame:
     """Tabulate why a replica is slower or faster: a row for each statement and for each server-wide cause."""
     rows = []
-    for explanation in explanations(run):
+    for explanation in diagnose_explained_statements(run):
         sides = {"primary": explanation.measured.primary, "replica": explanation.measured.replica}
         plans = (
-            f"On the {role}: {scan_types(side)}, {side.hit:,} pages hit, {side.read:,} read."
+            f"On the {role}: {list_scan_types(side)}, {side.hit:,} pages hit, {side.read:,} read."
             for role, side in sides.items()
         )
         rows.append(
@@ -42,7 +44,7 @@ def explain_results_table(run: Run) -> pd.DataFrame:
         rows.append((item.statement or "statements", cause, slowdown_causes.describe_missing_explain(item)))
     rows += [
         ("servers", item.cause, item.says)
-        for item in (*slowdown_causes.replay_conflicts(run), *slowdown_causes.server_causes(run))
+        for item in (*slowdown_causes.find_replay_conflicts(run), *slowdown_causes.find_server_causes(run))
     ]
     if not rows:
         return OmittedTable(placeholder_table("EXPLAIN", "not recorded: EXPLAIN runs only for your own queries"))

@@ -9,7 +9,7 @@ from labkit.experiments.load_parameters import (
     InterventionParameters,
     MultiWorkloadParameters,
     ReadArm,
-    configured_max_connections,
+    read_configured_max_connections,
 )
 from labkit.experiments.offered_load import OfferedLoadParameters
 from labkit.experiments.parameter_types import OneOrMore, join_list
@@ -37,8 +37,8 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
     )
 
     @property
-    def suits_turns(self) -> bool:
-        return super().suits_turns and not (self.within_percent or self.time_limit_s)
+    def can_be_interleaved(self) -> bool:
+        return super().can_be_interleaved and not (self.within_percent or self.time_limit_s)
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
@@ -64,13 +64,15 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
     def load_s(self) -> float:
         """The planned duration of the load in seconds, including warm-ups."""
         return (
-            len(self.asked) * self.workload_s + 2 * self.seconds_in_turns * bool(self.quota_cpus) + self.interventions_s
+            len(self.asked) * self.workload_s
+            + 2 * self.interleaved_duration_s * bool(self.quota_cpus)
+            + self.interventions_s
         )
 
     @property
     def workload_s(self) -> float:
         """The seconds of load for one workload, summed over all arms."""
-        in_turns_s = (self.warmup_s + self.seconds_in_turns) * self.interleaves
+        in_turns_s = (self.warmup_s + self.interleaved_duration_s) * self.interleaves
         return len(self.measured) * (self.rounds * (self.warmup_s + self.block_s) + in_turns_s)
 
     def adapted(self) -> list[str]:
@@ -97,7 +99,7 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
         skip_last_arm = (
             self.replicas == 1
             or not PROVIDER_DECLARATIONS[self.provider].owns_servers
-            or needed > configured_max_connections()
+            or needed > read_configured_max_connections()
         )
         return _ARMS[:-1] if self.arms == _ARMS and skip_last_arm else self.arms
 

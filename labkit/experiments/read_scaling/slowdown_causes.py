@@ -40,7 +40,7 @@ class SlowdownCause:
     says: str
 
 
-def explanations(run: Run) -> list[Explanation]:
+def diagnose_explained_statements(run: Run) -> list[Explanation]:
     """Return an explanation for each statement that ran under EXPLAIN on the primary and on a replica.
 
     The list is empty unless the workload consisted of scripts.
@@ -69,10 +69,10 @@ def has_slower_replica(run: Run) -> bool:
 
 
 def _find_all_causes(run: Run) -> list[SlowdownCause]:
-    return [*replay_conflicts(run), *_find_causes_from_explain(run), *server_causes(run)]
+    return [*find_replay_conflicts(run), *_find_causes_from_explain(run), *find_server_causes(run)]
 
 
-def server_causes(run: Run) -> Iterator[SlowdownCause]:
+def find_server_causes(run: Run) -> Iterator[SlowdownCause]:
     """Yield the server-wide causes: less CPU, a colder cache, a longer round trip."""
     for compared in run.events_of(ServersCompared):
         yield from _find_cpu_causes(compared)
@@ -80,13 +80,13 @@ def server_causes(run: Run) -> Iterator[SlowdownCause]:
     yield from _find_round_trip_causes(run)
 
 
-def replay_conflicts(run: Run) -> list[SlowdownCause]:
+def find_replay_conflicts(run: Run) -> list[SlowdownCause]:
     """Return one cause if replay conflicts cancelled requests on a replica, and otherwise an empty list."""
     replicas = {node.name for node in run.record.nodes if node.role == "replica"}
     cancelled = Counter[str]()
     for block in counted_blocks(run):
         if _REPLAY_CONFLICT_SQLSTATE in block.sqlstates and block.reported is None:
-            for _, rows in run.tables.located_batches("ops", ("node", "sqlstate"), block.block):
+            for _, rows in run.tables.iter_batches_with_location("ops", ("node", "sqlstate"), block.block):
                 cancelled.update(
                     node for node in rows.loc[rows["sqlstate"] == _REPLAY_CONFLICT_SQLSTATE, "node"] if node in replicas
                 )
@@ -101,7 +101,7 @@ def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
         if each.is_conflict:
             yield SlowdownCause("replay conflicts", True, f"EXPLAIN of {each.statement}: {each.why}.")
     for explained in sorted(
-        explanations(run), key=lambda each: -abs(each.ratio - 1) * min(each.measured.primary.took_ms)
+        diagnose_explained_statements(run), key=lambda each: -abs(each.ratio - 1) * min(each.measured.primary.took_ms)
     ):
         name, replica = explained.measured.statement, explained.measured.replica
         differs = explained.is_ratio_known and not explained.low <= 1 <= explained.high
@@ -178,7 +178,7 @@ def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
 
 
 def _describe_inconclusive(run: Run, *, replicas_lost: bool) -> str:
-    explained, left_out = explanations(run), run.events_of(ExplainSkipped)
+    explained, left_out = diagnose_explained_statements(run), run.events_of(ExplainSkipped)
     for result in explained:
         if result.cause == "cannot tell":
             return f"Inconclusive. EXPLAIN of {result.measured.statement}: {str(result).removeprefix('Inconclusive. ')}"

@@ -11,7 +11,12 @@ from labkit.analysis import frames
 from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
 from labkit.analysis.charts import Axis, ChangeChart, Chart, Plot, Series, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.experiments.routing.failure_stats import disrupted_seconds, failure_summary, is_write_trial, route_tradeoffs
+from labkit.experiments.routing.failure_stats import (
+    failure_summary,
+    is_write_trial,
+    route_tradeoffs,
+    sum_disrupted_seconds_per_route,
+)
 from labkit.experiments.routing.route_costs import cost_per_route, is_balancer
 from labkit.experiments.service import mutex
 from labkit.results.checkers.comparisons import ROUND_ROBIN
@@ -37,7 +42,7 @@ def answer(run: Run) -> Answer:
     workloads = route_stats.loc[route_stats["condition"] == condition, "workload"].unique()
     rows = sorted(_compare_routes_with_round_robin(run, condition), key=lambda row: not is_balancer(row.label))
     balancers = [row for row in rows if is_balancer(row.label)]
-    compared, bad_s = balancers or rows, disrupted_seconds(run)
+    compared, bad_s = balancers or rows, sum_disrupted_seconds_per_route(run)
     load = f" ({workloads[0].rpartition(', ')[0]})" if len(workloads) > 1 else ""
     subject = compared[0].label if len(compared) == 1 else "balancers" if balancers else "other routes"
     reads = _describe_throughput(compared)
@@ -59,7 +64,7 @@ def answer(run: Run) -> Answer:
             *_build_disruption_follow_up(run),
             *_build_stale_reads_follow_up(run),
         )
-        or (read_load_summary.precision_follow_up(rows, _STEADY_STATE_SECTION),),
+        or (read_load_summary.build_precision_follow_up(rows, _STEADY_STATE_SECTION),),
         notes=(*mutex.summary_notes(run), *_build_skipped_case_notes(run)),
     )
 
@@ -100,7 +105,7 @@ def _compare_routes_with_round_robin(run: Run, condition: str) -> list[KeyFigure
     if (before := rates.pop(ROUND_ROBIN, None)) is None:
         return []
     return [
-        paired_changes.paired_row(route, "requests/s", "more", before[both], after[both])
+        paired_changes.build_paired_row(route, "requests/s", "more", before[both], after[both])
         for route, after in rates.items()
         if len(both := before.index.intersection(after.index))
     ]
@@ -118,11 +123,11 @@ def _describe_throughput(rows: Sequence[KeyFigure]) -> str:
 
 
 def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
-    bad_s = disrupted_seconds(run)
+    bad_s = sum_disrupted_seconds_per_route(run)
     durations = [bad_s[row.label] for row in rows if row.label in bad_s]
     if not durations or ROUND_ROBIN not in bad_s:
         return "No failure was injected."
-    span = formatting.min_to_max(durations, formatting.format_two_significant_digits)
+    span = formatting.format_min_to_max(durations, formatting.format_two_significant_digits)
     return (
         f"{_describe_trials(run)}, reads failed or hung for {span} s instead of {_format_seconds(bad_s[ROUND_ROBIN])}."
     )
@@ -153,7 +158,7 @@ def _format_seconds(seconds: float) -> str:
 
 
 def _warn_of_missing_ci(rows: Sequence[KeyFigure]) -> list[Caveat]:
-    return [caveats.too_few_rounds(len(row.rounds)) for row in rows if row.low is None][:1]
+    return [caveats.warn_about_too_few_rounds(len(row.rounds)) for row in rows if row.low is None][:1]
 
 
 def _warn_of_few_trials(run: Run) -> list[Caveat]:
@@ -171,13 +176,13 @@ def _build_slow_replica_follow_up(run: Run) -> list[FollowUp]:
         best = max(better, key=lambda row: row.change or 0.0)
         text = (
             f"{best.label} serves {paired_changes.assess_gain([best]).short} than "
-            f"{ROUND_ROBIN} ({formatting.row_interval(best)} %)."
+            f"{ROUND_ROBIN} ({formatting.format_row_interval(best)} %)."
         )
     return [FollowUp(question="What if one replica is slow?", answer=text, section=_STEADY_STATE_SECTION)]
 
 
 def _build_disruption_follow_up(run: Run) -> list[FollowUp]:
-    if len(bad_s := disrupted_seconds(run)) < 2:
+    if len(bad_s := sum_disrupted_seconds_per_route(run)) < 2:
         return []
     ends = _describe_best_and_worst_routes({route: (value, _format_seconds(value)) for route, value in bad_s.items()})
     text = f"{_describe_trials(run)}, reads failed or hung for {ends}."

@@ -40,7 +40,7 @@ def describe_failure(kind: str) -> str:
     return _FAILURE_LABELS[kind.removesuffix(WRITES)]
 
 
-def failure_title(kind: str) -> str:
+def format_failure_title(kind: str) -> str:
     """Return the description of a kind of failure, with ", writes" appended if the kind refers to writes."""
     return describe_failure(kind) + ", writes" * is_write_trial(kind)
 
@@ -97,7 +97,7 @@ def error_timeline(run: Run) -> pd.DataFrame:
     )
 
 
-def disrupted_seconds(run: Run) -> dict[str, float]:
+def sum_disrupted_seconds_per_route(run: Run) -> dict[str, float]:
     """Return each route's seconds with failed or hanging reads: the mean per kind of failure, summed over kinds."""
     summary = failure_summary(run)
     reads = summary[~summary["trouble"].map(is_write_trial).astype(bool)]
@@ -111,7 +111,8 @@ def route_tradeoffs(run: Run) -> pd.DataFrame:
     Columns:
         route: str.
         cpu_us: the total CPU per request of the first workload, with all replicas alike.
-        bad_s: the seconds with failed or hanging reads, as in `disrupted_seconds`. NaN if there were no trials.
+        bad_s: the seconds with failed or hanging reads, as in `sum_disrupted_seconds_per_route`.
+            NaN without trials.
     """
     normal = cost_per_route(run)
     alike = normal[(normal["condition"] == "alike") & (normal["workload"] == normal["workload"].iloc[0])]
@@ -119,13 +120,13 @@ def route_tradeoffs(run: Run) -> pd.DataFrame:
         {
             "route": alike["route"],
             "cpu_us": alike["cpu_us"],
-            "bad_s": alike["route"].map(disrupted_seconds(run)).astype(float),
+            "bad_s": alike["route"].map(sum_disrupted_seconds_per_route(run)).astype(float),
         }
     ).reset_index(drop=True)
 
 
 @dataclass(frozen=True)
-class RouteChoice:
+class RouteRecommendation:
     """A recommendation: a goal (`want`), the routes that meet it best (`take`), and the evidence (`because`)."""
 
     want: str
@@ -133,7 +134,7 @@ class RouteChoice:
     because: str
 
 
-def recommend_routes(run: Run) -> list[RouteChoice]:
+def recommend_routes(run: Run) -> list[RouteRecommendation]:
     """Recommend a route for each goal from this run's results. Tied routes are named together."""
     summary, normal = failure_summary(run), cost_per_route(run)
     candidates = [
@@ -157,7 +158,7 @@ def recommend_routes(run: Run) -> list[RouteChoice]:
     return [choice for choice in candidates if choice is not None]
 
 
-def _recommend_fastest(normal: pd.DataFrame, condition: str, want: str) -> RouteChoice | None:
+def _recommend_fastest(normal: pd.DataFrame, condition: str, want: str) -> RouteRecommendation | None:
     """Recommend the route with the most requests/s on the first workload, if it significantly beats round-robin."""
     rows = normal[normal["condition"] == condition]
     rows = rows[rows["workload"] == rows["workload"].iloc[0]] if len(rows) else rows
@@ -165,20 +166,20 @@ def _recommend_fastest(normal: pd.DataFrame, condition: str, want: str) -> Route
         return None
     better = rows[rows["relative_low"] > 0]
     if better.empty:
-        return RouteChoice(want, ROUND_ROBIN, "no significant gain on any other route")
+        return RouteRecommendation(want, ROUND_ROBIN, "no significant gain on any other route")
     best = next(iter_rows(better.sort_values("relative", ascending=False)))
-    return RouteChoice(want, best.route, f"{formatting.change(best.relative)} requests/s against {ROUND_ROBIN}")
+    return RouteRecommendation(want, best.route, f"{formatting.change(best.relative)} requests/s against {ROUND_ROBIN}")
 
 
 def _recommend_route_with_lowest_value(
     summary: pd.DataFrame, trouble: RouteFault, column: str, want: str, format_value: Callable[[float], str]
-) -> RouteChoice | None:
+) -> RouteRecommendation | None:
     rows = summary[(summary["trouble"] == trouble) & summary[column].notna()]
     if rows.empty or np.isinf(lowest := float(rows[column].min())):
         return None
     best = rows[rows[column] == lowest]
     tried = count(int(best["trials"].min()), "trial")
-    return RouteChoice(
+    return RouteRecommendation(
         want,
         ", ".join(best["route"]),
         f"{format_value(lowest)}, {tried}; the worst: {format_value(float(rows[column].max()))}",

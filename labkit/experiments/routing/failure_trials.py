@@ -16,7 +16,7 @@ import numpy as np
 from labkit._internal.names import RouteFault
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LoadError
 from labkit.experiments.read_load import ReadLoad
@@ -98,12 +98,14 @@ def _attempt_trial(
     stop_file = layout.new_stop_path(run.path)
     read_workload = reads.loads[p.asked[0]]
     streams: list[tuple[ReadRoute, TargetProvider, Workload]] = [
-        (route, active.to_replicas(route, p.pool), read_workload) for route in routes
+        (route, active.build_read_target(route, p.pool), read_workload) for route in routes
     ]
     if failure in FAILOVERS:
         write_load.create_table(active.cluster, rows := AppendRows())
         streams += [
-            (route, target, rows) for route in routes if (target := active.to_primary(route, p.pool)) is not None
+            (route, target, rows)
+            for route in routes
+            if (target := active.build_write_target(route, p.pool)) is not None
         ]
     specs = [
         _build_load_spec(reads.run, target, load, first + i, failure, p) for i, (_, target, load) in enumerate(streams)
@@ -117,7 +119,7 @@ def _attempt_trial(
         wait_until(lambda: loads.begun.exists() or future.done(), _START_TIMEOUT_S, "the loads to begin")
         if future.done() and isinstance(cause := future.exception(), LoadError):
             for spec in specs:
-                for part in (spec.part, layout.partial_path(spec.part)):
+                for part in (spec.part, layout.partial_part_path(spec.part)):
                     part.unlink(missing_ok=True)
             raise _LoadStartFailed(cause)
         if failure in FAILOVERS:
@@ -233,7 +235,9 @@ def _await_new_primary(cluster: Cluster, old: Node) -> Node:
     if isinstance(cluster, ManagedCluster):
 
         def find_primary() -> Node | None:
-            return next((node for node in cluster.without(old.name).nodes if role_or_none(node) == "primary"), None)
+            return next(
+                (node for node in cluster.without(old.name).nodes if query_role_or_none(node) == "primary"), None
+            )
 
         new = wait_until(find_primary, _RECOVERY_TIMEOUT_S, f"{cluster.title} to promote a replica", interval_s=0.05)
         assert new is not None

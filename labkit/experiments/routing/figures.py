@@ -10,7 +10,7 @@ from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, number
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, VERMILLION, Sheet, draw_message, new_figure, wrap_text
-from labkit.experiments.routing.failure_stats import error_timeline, failure_title, route_tradeoffs
+from labkit.experiments.routing.failure_stats import error_timeline, format_failure_title, route_tradeoffs
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.store import Run
@@ -100,15 +100,15 @@ def plot_failure_timeline(run: Run) -> Sheet:
             ax.set_yticks(np.arange(len(routes)) + 0.5, routes)
             ax.invert_yaxis()
             ax.grid(visible=False)
-            ax.set_title(failure_title(kind), loc="left")
-        unaffected = "; ".join(failure_title(kind) for kind in kinds if kind not in lanes)
+            ax.set_title(format_failure_title(kind), loc="left")
+        unaffected = "; ".join(format_failure_title(kind) for kind in kinds if kind not in lanes)
         axes[-1].set_xlabel(
             "seconds since the failure began"
             + (f"\n{wrap_text(f'none failed or hung: {unaffected}', 70)}" if unaffected else "")
         )
         sheet.colorbar(mesh, ax=list(axes), location="top", aspect=40, label="share of requests that failed or hung")
     sheet.alt = "When requests failed or hung: " + "; ".join(
-        f"{failure_title(kind)}, on {', '.join(routes)}" for kind, routes in lanes.items()
+        f"{format_failure_title(kind)}, on {', '.join(routes)}" for kind, routes in lanes.items()
     )
     return sheet
 

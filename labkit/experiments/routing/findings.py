@@ -14,7 +14,7 @@ from labkit.analysis.answers import formatting
 from labkit.analysis.formatting import UNKNOWN, TextTable, number
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.experiments.routing.failure_stats import failure_summary, failure_title, recommend_routes
+from labkit.experiments.routing.failure_stats import failure_summary, format_failure_title, recommend_routes
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.experiments.service.attribution import format_change
 from labkit.results.checkers.comparisons import ROUND_ROBIN
@@ -50,7 +50,7 @@ def table(run: Run) -> pd.DataFrame:
 def failure_trials_table(run: Run) -> pd.DataFrame:
     """Return the means per failure trial, formatted for display, with a row per kind of failure and route."""
     rows = {
-        (failure_title(row.trouble), row.route): {
+        (format_failure_title(row.trouble), row.route): {
             "trials": f"{row.trials}",
             "errors": number(row.errors),
             "hanging requests": number(row.hanging),

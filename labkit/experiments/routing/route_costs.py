@@ -20,7 +20,11 @@ from labkit.results.checkers.comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
 _RELATIVE_COLUMNS = ("relative", "relative_low", "relative_high")
-_CLIENT_SIDE_ROUTES = {names.LIBPQ, *get_args(names.Policy), *map(names.health_checked_route, get_args(names.Policy))}
+_CLIENT_SIDE_ROUTES = {
+    names.LIBPQ,
+    *get_args(names.Policy),
+    *map(names.health_checked_route_name, get_args(names.Policy)),
+}
 
 
 def is_balancer(route: str) -> bool:

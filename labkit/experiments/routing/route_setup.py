@@ -15,7 +15,12 @@ from labkit.loadgen.generator.blocks import TargetProvider
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.routing.balancers.runner import RunningBalancer
-from labkit.loadgen.routing.load_targets import WatchedNodes, primary_via_libpq, replicas_via_libpq, via_balancer
+from labkit.loadgen.routing.load_targets import (
+    HealthCheckedNodes,
+    route_to_primary_via_libpq,
+    route_to_replicas_via_libpq,
+    route_via_balancer,
+)
 from labkit.loadgen.routing.replica_watcher import watch_replicas
 from labkit.loadgen.routing.routes import ReadRoute
 from labkit.results import layout
@@ -43,27 +48,27 @@ class OpenRoutes:
         self.cluster, self.replicas = cluster, cluster.replicas()
         self._running, self._route_file = running, route_file
 
-    def to_replicas(self, route: ReadRoute, connections: int) -> TargetProvider:
+    def build_read_target(self, route: ReadRoute, connections: int) -> TargetProvider:
         """Return the load target for reads on a route, with `connections` connections in total."""
         if route in self._running:
-            return via_balancer(str(route), self._running[route].read(), self.cluster.nodes, connections)
+            return route_via_balancer(str(route), self._running[route].read(), self.cluster.nodes, connections)
         if route.policy is None:
-            return replicas_via_libpq(self.replicas, connections)
+            return route_to_replicas_via_libpq(self.replicas, connections)
         if route.watched:
-            return WatchedNodes(self.replicas, connections, route.policy, self._route_file)
+            return HealthCheckedNodes(self.replicas, connections, route.policy, self._route_file)
         return ServingNodes(self.replicas, connections, route.policy)
 
-    def to_primary(self, route: ReadRoute, connections: int) -> TargetProvider | None:
+    def build_write_target(self, route: ReadRoute, connections: int) -> TargetProvider | None:
         """Return the load target for writes on a route, or None if the route cannot reach the primary."""
         if route.policy is not None:
             return None
         if not route.balancer:
-            return primary_via_libpq(self.cluster.nodes, connections)
+            return route_to_primary_via_libpq(self.cluster.nodes, connections)
         try:
             conninfo = self._running[route].write()
         except ClusterError:
             return None
-        return via_balancer(str(route), conninfo, self.cluster.nodes, connections)
+        return route_via_balancer(str(route), conninfo, self.cluster.nodes, connections)
 
 
 def _remove_pids(pids: list[int], ended: Sequence[int]) -> None:
@@ -83,7 +88,7 @@ def open_routes(
     message if one fails to start.
     """
     logs = layout.log_path(run.path, "balancer").parent
-    route_file = layout.route_path(run.path, next(_ROUTE_FILE_NUMBERS))
+    route_file = layout.writer_route_path(run.path, next(_ROUTE_FILE_NUMBERS))
     replicas = cluster.replicas()
     with contextlib.ExitStack() as stack:
         running = {}

@@ -34,7 +34,7 @@ _CONDITION_LABELS: Mapping[ReplicaCondition, str] = {
 }
 
 
-def workload_label(load: str, state: ReplicaCondition) -> str:
+def format_workload_label(load: str, state: ReplicaCondition) -> str:
     """Return the name under which frames and figures show a workload in a replica condition."""
     return f"{load}, {_CONDITION_LABELS[state]}"
 
@@ -44,7 +44,7 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRou
 
     The last replica is the one that is slowed or lagging. Raises ClusterError, LoadError, LoadInterrupted.
     """
-    targets = {route: active.to_replicas(route, p.connections) for route in routes}
+    targets = {route: active.build_read_target(route, p.connections) for route in routes}
     pending = {(state, load): targets for state in p.conditions for load in reads.loads.values()}
     repeats = p.repeat_disturbed
     for r in itertools.count():
@@ -67,7 +67,7 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRou
             for (state, load), pending_routes in pending.items()
             if (
                 imprecise := _find_routes_needing_more_rounds(
-                    reads, workload_label(load.name, state), pending_routes, p.precision
+                    reads, format_workload_label(load.name, state), pending_routes, p.precision
                 )
             )
         }
@@ -84,7 +84,7 @@ def _plan_round(
     p: Routing,
 ) -> list[PlannedBlock[TargetProvider]]:
     """Plan one round of a workload, in alternating order. Number it after all earlier rounds, including repeats."""
-    name = workload_label(load.name, state)
+    name = format_workload_label(load.name, state)
     number = 1 + max((block.round for block in _select_workload_blocks(reads, name)), default=-1)
     return [
         PlannedBlock(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from labkit._internal.names import direct_arm, multiprocess_arm
+from labkit._internal.names import direct_arm_name, multiprocess_arm_name
 from labkit._internal.units import count
 from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, Segment, Stacked, Tone
@@ -37,7 +37,7 @@ def answer(run: Run) -> Answer:
     gain = paired_changes.assess_gain(rates, "requests")
     multi_process = [
         row.model_copy(update={"remark": process_count_label(run)})
-        for row in paired_changes.arm_rows(run, multiprocess_arm(REPLICAS), multiprocess_arm(PRIMARY), _RATE)
+        for row in paired_changes.arm_rows(run, multiprocess_arm_name(REPLICAS), multiprocess_arm_name(PRIMARY), _RATE)
     ]
     has_intervals = bool(rates) and all(row.low is not None for row in rates)
     # If the workloads' results differ, the second sentence must describe the other workload instead.
@@ -52,10 +52,10 @@ def answer(run: Run) -> Answer:
         setup=read_load_summary.describe_load(run),
         rows=(*rates, *multi_process, *paired_changes.arm_rows(run, REPLICAS, PRIMARY, "p99_ms")),
         sides=_ARM_LABELS,
-        doubts=(*_warn_of_inconsistent_breakdown(run), *caveats.load_warnings(run)),
-        next=(_build_bottleneck_follow_up(run), *_build_pool_wait_follow_up(run), pool_size_follow_up(run)),
+        doubts=(*_warn_of_inconsistent_breakdown(run), *caveats.collect_load_warnings(run)),
+        next=(_build_bottleneck_follow_up(run), *_build_pool_wait_follow_up(run), build_pool_size_follow_up(run)),
         notes=(
-            *read_load_summary.skipped_turns_notes(run),
+            *read_load_summary.explain_skipped_interleaving(run),
             *_build_original_report_notes(run),
             *mutex.summary_notes(run),
         ),
@@ -64,12 +64,12 @@ def answer(run: Run) -> Answer:
 
 def picture(run: Run) -> Chart | None:
     """Chart the effect of replicas on throughput, and the latency breakdown if it is known."""
-    rates, breakdown = paired_changes.arm_rows(run, REPLICAS, PRIMARY, _RATE), latency_bars(run)
+    rates, breakdown = paired_changes.arm_rows(run, REPLICAS, PRIMARY, _RATE), build_latency_bar_chart(run)
     changed: list[Chart] = [ChangeChart(rates, _ARM_LABELS)] if rates else []
     return Stacked([*changed, breakdown]) if breakdown else next(iter(changed), None)
 
 
-def latency_bars(run: Run) -> BarChart | None:
+def build_latency_bar_chart(run: Run) -> BarChart | None:
     """Chart the mean latency of each workload and arm as stacked bars. Return None if the breakdown is unknown."""
     parts = attribution.latency_breakdown(run)
     if parts.empty or _warn_of_inconsistent_breakdown(run):
@@ -98,7 +98,7 @@ def _describe_largest_latency_part(run: Run) -> str:
         return ""
     largest: Any = parts.groupby("part")["share"].mean().idxmax()
     shares = parts.loc[parts["part"] == largest, "share"]
-    span = formatting.min_to_max(shares.tolist(), formatting.percent)
+    span = formatting.format_min_to_max(shares.tolist(), formatting.percent)
     return f"A request spends {span.replace(' % to', ' to')} of its time {_PART_STYLES[largest][0]}."
 
 
@@ -118,7 +118,7 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
 
     Higher throughput without the service would not prove this, because the nodes then also get the service's CPU.
     """
-    multi_process = paired_changes.arm_rows(run, multiprocess_arm(PRIMARY), PRIMARY, _RATE)
+    multi_process = paired_changes.arm_rows(run, multiprocess_arm_name(PRIMARY), PRIMARY, _RATE)
     gain = paired_changes.assess_gain(multi_process, "requests")
     if summarize_disturbance(run):
         text = "Unknown: other programs used the machine."
@@ -133,10 +133,12 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
 
 
 def _describe_direct_speedup(run: Run) -> str:
-    rows = paired_changes.arm_rows(run, direct_arm(REPLICAS), REPLICAS, _RATE)
+    rows = paired_changes.arm_rows(run, direct_arm_name(REPLICAS), REPLICAS, _RATE)
     if not rows or any(row.shows != "better" for row in rows):
         return ""
-    times = formatting.min_to_max((1 + (row.change or 0.0) for row in rows), formatting.format_two_significant_digits)
+    times = formatting.format_min_to_max(
+        (1 + (row.change or 0.0) for row in rows), formatting.format_two_significant_digits
+    )
     return f"Without the service, the replicas serve {times} times as many."
 
 
@@ -156,7 +158,7 @@ def _build_pool_wait_follow_up(run: Run) -> list[FollowUp]:
     return [FollowUp(question="Why do requests wait?", answer=text, section="Where does the time go?")]
 
 
-def pool_size_follow_up(run: Run) -> FollowUp:
+def build_pool_size_follow_up(run: Run) -> FollowUp:
     """Report how many connections per node are enough, according to the pool size sweep."""
     question, per_s = "How many connections are enough?", pool_size.rates_by_round(run)
     if len(per_s.columns) < 2:
@@ -170,7 +172,7 @@ def pool_size_follow_up(run: Run) -> FollowUp:
     else:
         min_gain = formatting.percent(pool_size.MIN_GAIN)
         text = f"{sizes.shown} per node: no pool size up to {largest} adds over {min_gain} throughput."
-        more = paired_changes.paired_row("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
+        more = paired_changes.build_paired_row("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
         text += (
             f" With {largest} there are {paired_changes.assess_gain([more], 'requests').short}."
             if more.shows == "worse"

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.names import direct_arm
+from labkit._internal.names import direct_arm_name
 from labkit.analysis.answers import formatting
 from labkit.analysis.formatting import arm_label, format_interval, number, percent, placeholder_table
 from labkit.analysis.frames import http_service
@@ -44,7 +44,7 @@ def latency_breakdown(run: Run) -> pd.DataFrame:
     The frame is empty if the service reported no timings.
     """
     rows = []
-    timings = http_service.latency_parts(run)
+    timings = http_service.latency_breakdown_by_block(run)
     for (workload, arm), rounds in timings[timings["arm"].isin(compare.ARMS)].groupby(["workload", "arm"], sort=False):
         parts = rounds[[f"{name}_ms" for name in PART_LABELS]].set_axis(list(PART_LABELS), axis="columns")
         parts["way_in"] += rounds["wait_ms"]
@@ -82,7 +82,7 @@ def _format_share(row: Any) -> str:
     return (
         share
         if np.isnan(row.low)
-        else f"{share} ({formatting.value_interval(100 * max(row.low, 0), 100 * row.high)} %)"
+        else f"{share} ({formatting.format_value_interval(100 * max(row.low, 0), 100 * row.high)} %)"
     )
 
 
@@ -91,7 +91,7 @@ def format_change(row: Any) -> str:
     change = formatting.change(formatting.finite_or_none(row.relative))
     if np.isnan(row.relative_low):
         return change
-    return f"{change} ({formatting.change_interval(row.relative_low, row.relative_high)} %)"
+    return f"{change} ({formatting.format_change_interval(row.relative_low, row.relative_high)} %)"
 
 
 def cpu_breakdown(run: Run) -> pd.DataFrame:
@@ -102,7 +102,9 @@ def cpu_breakdown(run: Run) -> pd.DataFrame:
         us, low, high: the mean with its 95 % confidence interval.
     """
     usage, rows = http_service.cpu_per_request(run), []
-    via_service = {arm: through for arm in compare.ARMS for arm, through in ((arm, True), (direct_arm(arm), False))}
+    via_service = {
+        arm: through for arm in compare.ARMS for arm, through in ((arm, True), (direct_arm_name(arm), False))
+    }
     usage = usage[usage["arm"].isin(list(via_service))].assign(through=usage["arm"].map(via_service))
     for (workload, through), blocks in usage.groupby(["workload", "through"], sort=False):
         for column, process in _PROCESSES.items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.names import multiprocess_arm
+from labkit._internal.names import multiprocess_arm_name
 from labkit.analysis import frames
 from labkit.analysis.formatting import number, placeholder_table
 from labkit.analysis.frames import http_service, search_hit_ratio
@@ -21,8 +21,8 @@ validity = frames.validity
 
 PRIMARY, REPLICAS = compare.ARMS
 _PROCESS_COMPARISONS = {
-    "against one process": (multiprocess_arm(PRIMARY), PRIMARY),
-    "replicas behind them": (multiprocess_arm(REPLICAS), multiprocess_arm(PRIMARY)),
+    "against one process": (multiprocess_arm_name(PRIMARY), PRIMARY),
+    "replicas behind them": (multiprocess_arm_name(REPLICAS), multiprocess_arm_name(PRIMARY)),
 }
 
 
@@ -39,7 +39,7 @@ def filter_service_arms(frame: pd.DataFrame) -> pd.DataFrame:
 def resources(run: Run) -> pd.DataFrame:
     """Return `frames.resources` for the two service arms, plus the wait for a connection as the metric acquire_ms."""
     usage = filter_service_arms(frames.resources(run))
-    return pd.concat([usage, http_service.acquire_times(usage)], ignore_index=True)
+    return pd.concat([usage, http_service.pool_wait_over_time(usage)], ignore_index=True)
 
 
 def replicas(run: Run) -> pd.DataFrame:

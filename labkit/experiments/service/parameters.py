@@ -16,8 +16,8 @@ from labkit.experiments.load_parameters import (
     MultiProcessParameters,
     SearchParameters,
     ServedWorkload,
-    configured_max_connections,
-    process_count_problems,
+    find_process_count_problems,
+    read_configured_max_connections,
 )
 from labkit.experiments.paired_rounds import InterleavingParameters, PairedRoundsParameters
 from labkit.experiments.parameter_types import OneOrMore, join_list
@@ -86,8 +86,8 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         return ARMS
 
     @property
-    def suits_turns(self) -> bool:
-        return super().suits_turns and self.generator != "k6"
+    def can_be_interleaved(self) -> bool:
+        return super().can_be_interleaved and self.generator != "k6"
 
     @property
     def goes_past(self) -> bool:
@@ -109,7 +109,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
             return f"each process needs a user from each load generator, {least} vus in all"
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             return "the extra processes would keep more connections open on attached servers"
-        if 3 * self.connections + SPARE_CONNECTIONS > configured_max_connections():
+        if 3 * self.connections + SPARE_CONNECTIONS > read_configured_max_connections():
             return "the extra processes need more connections than the servers allow"
         return ""
 
@@ -134,7 +134,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
             problems.append(f"step_s: {self.step_s:g} s is too short to measure; use at least 0.5 s, or 0 for none")
         if any(a >= b for a, b in itertools.pairwise(self.pool_sizes)):
             problems.append(f"pool_sizes: {join_list(self.pool_sizes)!r} must ascend")
-        problems += process_count_problems(self.processes, vus=self.vus)
+        problems += find_process_count_problems(self.processes, vus=self.vus)
         if self.generator == "k6" and not self.run_id:
             if k6_executable.find_path() is None:
                 problems.append(
@@ -147,7 +147,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
             not problems
             and not self.run_id
             and PROVIDER_DECLARATIONS[self.provider].owns_servers
-            and needed > (allowed := configured_max_connections())
+            and needed > (allowed := read_configured_max_connections())
         ):
             problems.append(
                 f"pool_sizes: idle services keep their connections, so a server needs up to {needed}; "
@@ -162,5 +162,5 @@ EXPERIMENT = Experiment(
     notebook="08_through_a_service.ipynb",
     duration="five minutes",
     key_parameters=("users", "vus", "connections", "duration_s", "rounds"),
-    drive="through_a_service",
+    entry_point="through_a_service",
 )

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.names import pool_size_arm
+from labkit._internal.names import pool_size_arm_name
 from labkit.analysis.answers import formatting
 from labkit.analysis.formatting import TextTable, count, format_interval, number, placeholder_table
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, read_measured_blocks
@@ -40,7 +40,9 @@ class SufficientPoolSize:
 def sweep_blocks(run: Run) -> list[MeasuredBlock]:
     """Return the blocks of the sweep, which differ only in the service's pool size."""
     return [
-        block for block in read_measured_blocks(run) if block.facts.arm == pool_size_arm(_get_block_pool_size(block))
+        block
+        for block in read_measured_blocks(run)
+        if block.facts.arm == pool_size_arm_name(_get_block_pool_size(block))
     ]
 
 

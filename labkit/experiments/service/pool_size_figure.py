@@ -12,9 +12,9 @@ from labkit.analysis.plots.style import (
     PLAIN_FORMATTER,
     VERMILLION,
     Sheet,
-    count_formatter,
     darken_for_text,
     draw_message,
+    make_count_tick_formatter,
     new_figure,
     set_log_axis,
 )
@@ -65,7 +65,7 @@ def pool_size(run: Run) -> Sheet:
         )
         top.set_ylim(0, None)
         top.set_ylabel("requests/s")
-        top.yaxis.set_major_formatter(count_formatter())
+        top.yaxis.set_major_formatter(make_count_tick_formatter())
         for name, colour, dashes in (("p50_ms", BLUE, "-"), ("p99_ms", VERMILLION, "--")):
             bottom.plot(
                 connections, stats[name], dashes, marker="o", markersize=4, color=colour, label=name.removesuffix("_ms")

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from labkit._internal.percentiles import percentile
 from labkit._internal.units import MIB, count
 from labkit.analysis.answers import formatting
-from labkit.analysis.answers.caveats import unflushed_commits
+from labkit.analysis.answers.caveats import warn_about_unflushed_commits
 from labkit.analysis.charts import Axis, Bar, BarChart, Chart, Plot, Series, SideBySide, Tone
 from labkit.experiments.streaming_replication.findings import invisible_duration_ms, require_events
 from labkit.results.schema import Event
@@ -83,7 +83,7 @@ def answer(run: Run) -> Answer:
         short=f"{main.missed_of_total_text} reads missed the new row ({at})",
         setup=count(len({seen.node for seen in run.events_of(Visibility)}), "replica"),
         rows=tuple(map(_build_commit_level_row, levels)),
-        doubts=tuple(unflushed_commits(run)),
+        doubts=tuple(warn_about_unflushed_commits(run)),
         next=follow_ups,
     )
 

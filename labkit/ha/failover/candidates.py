@@ -26,12 +26,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.replication import Replication
 from labkit._internal.units import MIB
 from labkit.ha.failover import rules
 from labkit.ha.failover.policy import Policy
-from labkit.ha.failover.rules import Rule, UnreplicatedWal
+from labkit.ha.failover.rules import FailoverSafetyRule, UnreplicatedWal
 from labkit.ha.failover.rules import SurveyedReplica as SurveyedReplica
 from labkit.results.schema import CandidateRow
 
@@ -40,7 +40,7 @@ PG_AUTO_FAILOVER_MAX_LAG_BYTES = 16 * MIB
 
 
 @dataclass(frozen=True)
-class Decision:
+class PromotionDecision:
     """The replica that a failover will promote, or the reasons why it will promote none.
 
     Attributes:
@@ -87,7 +87,7 @@ class Decision:
 
 
 @dataclass(frozen=True)
-class PrimaryEvidence:
+class FailedPrimaryEvidence:
     """The facts known about the failed primary, apart from its last LSN.
 
     Attributes:
@@ -112,65 +112,69 @@ def choose_candidate(
     replication: Replication,
     primary_lsn: int | None = None,
     max_lag_bytes: int = Policy.max_lag_bytes,
-    evidence: PrimaryEvidence | None = None,
+    evidence: FailedPrimaryEvidence | None = None,
     to: str | None = None,
-) -> Decision:
+) -> PromotionDecision:
     """Choose the replica to promote. `survivors` must include unresponsive replicas.
 
     `replication` is the failed primary's synchronous replication setting, and `primary_lsn` its last known LSN. If `to`
     is given, that replica is evaluated instead of the best one.
     """
-    known = evidence or PrimaryEvidence()
+    known = evidence or FailedPrimaryEvidence()
     choices = {manager: rule(survivors, primary_lsn, replication) for manager, rule in MANAGER_RULES.items()}
-    best = rules.best_candidate(survivors)
-    chosen = best if to is None else rules.best_candidate(s for s in survivors if s.name == to)
+    best = rules.pick_best_candidate(survivors)
+    chosen = best if to is None else rules.pick_best_candidate(s for s in survivors if s.name == to)
     if chosen is None:
         impossible, remedies = (
             _explain_no_candidate(survivors) if best is None else _explain_ineligible_replica(str(to), best)
         )
-        return Decision(None, tuple(survivors), choices, (), impossible, remedies, primary_lsn)
+        return PromotionDecision(None, tuple(survivors), choices, (), impossible, remedies, primary_lsn)
     promised = known.promised or (replication,)
     behind = max(0, primary_lsn - chosen.has) if primary_lsn is not None else 0
-    timeline_problems = rules.timeline_refusals(chosen, survivors, known.timeline)
+    timeline_problems = rules.find_timeline_refusals(chosen, survivors, known.timeline)
     loss = known.lacks(chosen) if known.lacks else UnreplicatedWal(behind) if behind else None
     unconfirmed, unproven = None, ""
     # The quorum only guarantees that the replica with the most WAL has every commit, and that one may be ineligible.
-    has_most = not rules.replicas_ahead_of(chosen, survivors)
+    has_most = not rules.list_replicas_ahead_of(chosen, survivors)
     if (
         not timeline_problems
         and has_most
-        and rules.is_quorum_proven(survivors, rules.weakest_setting(promised), chosen)
+        and rules.is_quorum_proven(survivors, rules.pick_weakest_sync_setting(promised), chosen)
     ):
         unproven = known.why_unproven(loss) if known.why_unproven else ""
         if not unproven:
             loss, unconfirmed = None, loss if loss and loss.commits else None
-    refusals = timeline_problems or rules.data_loss_refusals(
+    refusals = timeline_problems or rules.find_data_loss_refusals(
         chosen, survivors, promised, primary_lsn if known.is_end else None, loss
     )
     # Treat an unproven quorum like asynchronous replication: refuse unless the size of the loss is known.
     if unproven and not known.is_end:
         refusals.append(
-            Rule.NO_DATA_LOSS.cite(f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read")
+            FailoverSafetyRule.NO_DATA_LOSS.cite(
+                f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read"
+            )
         )
     if behind > max_lag_bytes:
         reason = f"{chosen.name} is {behind:,} bytes of WAL behind the last known position of the primary"
-        refusals.append(Rule.NO_DATA_LOSS.cite(f"{reason}; the limit is {max_lag_bytes:,} (max_lag_bytes)"))
+        refusals.append(
+            FailoverSafetyRule.NO_DATA_LOSS.cite(f"{reason}; the limit is {max_lag_bytes:,} (max_lag_bytes)")
+        )
     if refusals and loss is not None:
         lost = "data that only the primary has" if chosen is best else f"data that {chosen.name} lacks"
         refusals.append(f"a failover would lose {lost}: {loss}")
     if known.rivals:
-        refusals = [*refusals, rules.second_primary_refusal(known.rivals)]
+        refusals = [*refusals, rules.describe_split_brain_refusal(known.rivals)]
         loss = UnreplicatedWal(0, node=" or ".join(sorted({*known.rivals, *([loss.node] if loss else [])})))
     missing = [s.name for s in survivors if not s.answers]
-    suggestions = [text_remedy("start the old primary again")] if timeline_problems else []
-    suggestions += [text_remedy(f"start {' and '.join(missing)}")] if refusals and missing else []
+    suggestions = [make_text_remedy("start the old primary again")] if timeline_problems else []
+    suggestions += [make_text_remedy(f"start {' and '.join(missing)}")] if refusals and missing else []
     suggestions += [
-        text_remedy(f"let {name} replay all of its WAL")
-        for name in rules.replicas_with_unknown_wal(survivors, chosen)
+        make_text_remedy(f"let {name} replay all of its WAL")
+        for name in rules.list_replicas_with_unknown_wal(survivors, chosen)
         if refusals
     ]
-    suggestions += [text_remedy(f"choose {best.name}")] if refusals and best and best.has > chosen.has else []
-    return Decision(
+    suggestions += [make_text_remedy(f"choose {best.name}")] if refusals and best and best.has > chosen.has else []
+    return PromotionDecision(
         chosen,
         tuple(survivors),
         choices,
@@ -184,20 +188,20 @@ def choose_candidate(
     )
 
 
-def keep_earlier_choice(decision: Decision, name: str) -> Decision:
+def keep_earlier_choice(decision: PromotionDecision, name: str) -> PromotionDecision:
     """Keep the previously chosen replica `name` if the new choice differs only in having replayed more WAL."""
     earlier, chosen = next((s for s in decision.survivors if s.name == name), None), decision.chosen
     if (
         earlier
         and chosen
         and rules.may_be_promoted(earlier)
-        and rules.candidate_rank(earlier) == rules.candidate_rank(chosen)
+        and rules.rank_candidate(earlier) == rules.rank_candidate(chosen)
     ):
         return replace(decision, chosen=earlier)
     return decision
 
 
-def prefer_pending_promotion(decision: Decision, promoting: str | None) -> Decision:
+def prefer_pending_promotion(decision: PromotionDecision, promoting: str | None) -> PromotionDecision:
     """Choose the replica that an interrupted failover began to promote: promoting another would cause split brain."""
     pending = next((s for s in decision.survivors if s.name == promoting), None)
     if pending is None:
@@ -208,7 +212,10 @@ def prefer_pending_promotion(decision: Decision, promoting: str | None) -> Decis
         f"{pending.name} was being promoted by an earlier failover that was interrupted, and does not respond: it may "
         "have acknowledged commits since"
     )
-    refusals, suggestions = (Rule.ELIGIBILITY.cite(reason), *decision.refusals), text_remedy(f"start {pending.name}")
+    refusals, suggestions = (
+        (FailoverSafetyRule.ELIGIBILITY.cite(reason), *decision.refusals),
+        make_text_remedy(f"start {pending.name}"),
+    )
     return replace(decision, refusals=refusals, remedies=(suggestions, *decision.remedies))
 
 
@@ -217,26 +224,26 @@ def _explain_no_candidate(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[s
     responsive = [s for s in survivors if s.answers]
     if not responsive:
         reason = "no replica responds: there is nothing to promote"
-        return (Rule.ELIGIBILITY.cite(reason),), (
-            text_remedy("start a replica"),
-            text_remedy("start the primary again"),
+        return (FailoverSafetyRule.ELIGIBILITY.cite(reason),), (
+            make_text_remedy("start a replica"),
+            make_text_remedy("start the primary again"),
         )
     reasons = "; ".join(f"{s.name}: {s.why_paused if s.replay_paused else 'its priority is 0'}" for s in responsive)
     suggestions = [s.resume_remedy("makes it eligible") for s in responsive if s.replay_paused]
-    suggestions += [text_remedy(f"raise the priority of {s.name}") for s in responsive if s.priority <= 0]
-    return (Rule.ELIGIBILITY.cite(f"no replica is eligible ({reasons})"),), tuple(suggestions)
+    suggestions += [make_text_remedy(f"raise the priority of {s.name}") for s in responsive if s.priority <= 0]
+    return (FailoverSafetyRule.ELIGIBILITY.cite(f"no replica is eligible ({reasons})"),), tuple(suggestions)
 
 
 def _explain_ineligible_replica(name: str, best: SurveyedReplica) -> tuple[tuple[str, ...], tuple[Remedy, ...]]:
     reason = f"{name} is not eligible: it does not respond, its replay is paused, or its priority is 0"
-    return (Rule.ELIGIBILITY.cite(reason),), (text_remedy(f"choose {best.name}"),)
+    return (FailoverSafetyRule.ELIGIBILITY.cite(reason),), (make_text_remedy(f"choose {best.name}"),)
 
 
 def _choose_by_builtin_rule(
     survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
 ) -> str | None:
     del primary_lsn, replication
-    chosen = rules.best_candidate(survivors)
+    chosen = rules.pick_best_candidate(survivors)
     return chosen.name if chosen else None
 
 

@@ -17,7 +17,7 @@ from labkit.ha.failover import journal, offline_state
 from labkit.ha.failover.rules import SurveyedReplica
 
 
-def find_diverged(
+def find_diverged_nodes(
     cluster: Cluster, primary: Node, sessions: Mapping[str, sql.Connection], *, last: bool = False
 ) -> set[str]:
     """Return the names of the nodes that have diverged from `primary`. Nodes without a session are read from disk.
@@ -28,10 +28,10 @@ def find_diverged(
     histories = {
         node.name: timeline_history.read_from_server(sessions[node.name])
         if node.name in sessions
-        else offline_state.read_history(node)
+        else offline_state.read_timeline_history(node)
         for node in cluster.nodes
     }
-    recorded, reference = read_diverged(cluster), histories.pop(primary.name)
+    recorded, reference = read_diverged_nodes(cluster), histories.pop(primary.name)
     if reference is None:
         return recorded - {primary.name}
     others = {name: other for name, other in histories.items() if other is not None}
@@ -52,7 +52,7 @@ def find_diverged(
         recorded = unsure - recorded
     # A second primary on the same timeline has diverged, and so have its replicas, which its slots identify.
     for name in others.keys() - recorded:
-        node, half_copied = cluster.node(name), journal.read_rejoin(cluster, name).begun
+        node, half_copied = cluster.node(name), journal.read_rejoin_state(cluster, name).begun
         if others[name].timeline == reference.timeline and not half_copied and _would_start_as_primary(node):
             diverged |= {name} | unsure.intersection(offline_state.read_slot_names(node))
     return diverged | recorded
@@ -72,38 +72,40 @@ def _would_start_as_primary(node: Node) -> bool:
 
 def find_split_brain_nodes(cluster: Cluster, diverged: set[str], unresponsive: Iterable[Node], last: Node) -> list[str]:
     """Return the `diverged` and `unresponsive` nodes that hold split-brain commits which nobody has discarded yet."""
-    abandoned = {name for name in read_diverged(cluster) if not _would_start_as_primary(cluster.node(name))}
+    abandoned = {name for name in read_diverged_nodes(cluster) if not _would_start_as_primary(cluster.node(name))}
     earlier = {node.name for node in unresponsive if _has_unresolved_split_brain_commits(node, last)}
-    return sorted(name for name in (diverged - abandoned) | earlier if not journal.read_rejoin(cluster, name).begun)
+    return sorted(
+        name for name in (diverged - abandoned) | earlier if not journal.read_rejoin_state(cluster, name).begun
+    )
 
 
 def _has_unresolved_split_brain_commits(node: Node, last: Node) -> bool:
     """Return whether `node` is an unfenced earlier primary that may have commits which `last` never had."""
     if node is last or not _would_start_as_primary(node):
         return False
-    last_history, node_history = offline_state.read_history(last), offline_state.read_history(node)
+    last_history, node_history = offline_state.read_timeline_history(last), offline_state.read_timeline_history(node)
     if last_history is None or node_history is None or (shared := last_history.common_wal_end(node_history)) is None:
         return False
     if not shared or (end := offline_state.read_primary_wal_end(node)) is None:
         return True
-    loss = offline_state.measure_loss(node, end, SurveyedReplica(last.name, received=shared))
+    loss = offline_state.measure_unreplicated_wal(node, end, SurveyedReplica(last.name, received=shared))
     return loss is not None and loss.commits != 0
 
 
-def read_diverged(cluster: Cluster) -> set[str]:
-    return {node.name for node in cluster.nodes if journal.read_rejoin(cluster, node.name).stray}
+def read_diverged_nodes(cluster: Cluster) -> set[str]:
+    return {node.name for node in cluster.nodes if journal.read_rejoin_state(cluster, node.name).stray}
 
 
-def record_diverged(cluster: Cluster, names: Iterable[str]) -> None:
+def record_diverged_nodes(cluster: Cluster, names: Iterable[str]) -> None:
     """Record exactly these nodes as diverged in the journal."""
     now = set(names)
-    for name in now ^ read_diverged(cluster):
-        journal.write_rejoin(cluster, name, replace(journal.read_rejoin(cluster, name), stray=name in now))
+    for name in now ^ read_diverged_nodes(cluster):
+        journal.write_rejoin_state(cluster, name, replace(journal.read_rejoin_state(cluster, name), stray=name in now))
 
 
-def refresh_diverged(cluster: Cluster, primary: Node) -> set[str]:
+def refresh_diverged_nodes(cluster: Cluster, primary: Node) -> set[str]:
     """Find, record and return the nodes that have diverged from a running primary. Raises ClusterError."""
     with primary.session() as connection:
-        diverged = find_diverged(cluster, primary, {primary.name: connection})
-    record_diverged(cluster, diverged)
+        diverged = find_diverged_nodes(cluster, primary, {primary.name: connection})
+    record_diverged_nodes(cluster, diverged)
     return diverged

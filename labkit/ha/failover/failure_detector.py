@@ -45,7 +45,7 @@ class FailureDetector:
         self._connection = node.connect()
         self._others = {other.name: other.connect() for other in others}
         self.replication = sync_replication.read_setting(self._connection)
-        self.timeline = sql.newest_timeline(self._connection)
+        self.timeline = sql.read_newest_timeline(self._connection)
         self._last_settings = ""
         self.primary_lsn: int | None = None
         self.probe()
@@ -103,7 +103,7 @@ class FailureDetector:
         self._connection = fresh
         return ""
 
-    def keep_connections(self, others: Sequence[Node]) -> None:
+    def keep_replica_connections(self, others: Sequence[Node]) -> None:
         """Keep connections to exactly these replicas, skipping those that do not respond."""
         wanted = {other.name: other for other in others}
         for name in self._others.keys() - wanted.keys():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
-from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import offline_state, rules
@@ -45,7 +45,9 @@ def withdraw_crashed_candidate(node: Node) -> bool:
     """
     with contextlib.suppress(WaitTimeout):  # the postmaster exits shortly after its startup process
         wait_until(lambda: not node.control.running(), _SHUTDOWN_S, "the server to exit")
-    if node.control.running() or not (offline_state.has_standby_signal(node) or offline_state.promotion_crashed(node)):
+    if node.control.running() or not (
+        offline_state.has_standby_signal(node) or offline_state.has_crashed_during_promotion(node)
+    ):
         return False
     kill_server(node)
     cancel_promotion(node)
@@ -79,7 +81,7 @@ def remove_standby_signal(node: Node) -> bool:
 
     Returns False if the file cannot be removed, or if the node is already running as a replica.
     """
-    if role_or_none(node) == "replica" or not isinstance(node.control, SupportsOfflineFileAccess):
+    if query_role_or_none(node) == "replica" or not isinstance(node.control, SupportsOfflineFileAccess):
         return False
     try:
         node.control.remove_file("standby.signal")

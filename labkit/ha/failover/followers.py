@@ -20,13 +20,13 @@ from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import divergence
 from labkit.ha.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
 from labkit.ha.failover.rules import SurveyedReplica
-from labkit.ha.failover.survivors import APPLY_DELAY_SETTING, has_apply_delay
+from labkit.ha.failover.surviving_replicas import APPLY_DELAY_SETTING, has_apply_delay
 
 _SHORT_QUERY_S = 1.0
 """A recovery conflict that ends within this time does not exclude a replica from following the new primary."""
 
 
-class Followers:
+class FollowingReplicas:
     """The replicas that should follow the new primary, reached through the failover's `sessions`.
 
     A replica that dies or hangs at any point is left behind.
@@ -47,7 +47,7 @@ class Followers:
     def reasons(self) -> dict[str, str]:
         return {name: str(error) for name, error in self.left_behind.items()}
 
-    def exclude_unfit(self, survivors: Sequence[SurveyedReplica], new: Node) -> None:
+    def exclude_replicas_unable_to_follow(self, survivors: Sequence[SurveyedReplica], new: Node) -> None:
         """Leave behind the replicas that cannot follow `new` in their current state."""
         responsive = [s for s in survivors if s.answers and s.name != new.name]
         self._names, source = [s.name for s in responsive], self._sessions[new.name]
@@ -55,10 +55,10 @@ class Followers:
         self._need_rejoin.clear()
         for survivor in responsive:
             with self._exclude_replica_on_error(survivor.name, new) as (node, session):
-                if why := why_needs_rejoin(self._cluster, survivor, session, new, source):
+                if why := explain_required_rejoin(self._cluster, survivor, session, new, source):
                     self._need_rejoin.add(survivor.name)
                     raise why
-                if why := why_replay_stalls(node, session, new, source):
+                if why := explain_stalled_replay(node, session, new, source):
                     raise why
                 if (survivor.replayed or 0) < survivor.has and (
                     why := _find_persistent_recovery_conflict(node, session)
@@ -69,7 +69,7 @@ class Followers:
         """Point every replica that needs no rejoin at `new`, and wait until the available ones stream."""
         source = self._sessions[new.name]
         # A diverged replica would report the end of its own WAL, and so acknowledge commits that it never receives.
-        excluded = {*divergence.read_diverged(self._cluster), *self._need_rejoin}
+        excluded = {*divergence.read_diverged_nodes(self._cluster), *self._need_rejoin}
         for name in [*self.available, *(name for name in self._names if name in self.left_behind.keys() - excluded)]:
             with self._exclude_replica_on_error(name, new) as (node, session):
                 node.follow(new, session, source)
@@ -98,7 +98,7 @@ class Followers:
             self.left_behind.setdefault(name, error)
 
 
-def why_needs_rejoin(
+def explain_required_rejoin(
     cluster: Cluster, replica: SurveyedReplica, session: sql.Connection, new: Node, source: sql.Connection
 ) -> ClusterError | None:
     """Return why a replica needs a rejoin to follow `new`, or None: it has diverged, or needs WAL that is gone.
@@ -106,22 +106,26 @@ def why_needs_rejoin(
     `source` is a connection to `new`.
     """
     shared = (
-        0 if replica.name in divergence.read_diverged(cluster) else timeline_history.common_wal_end(source, session)
+        0
+        if replica.name in divergence.read_diverged_nodes(cluster)
+        else timeline_history.find_common_wal_end(source, session)
     )
     if problem := describe_divergence(replica.replayed or 0, shared, new.name):
         remedy = cluster.remedy("rejoin", "rewinds it", node=replica.name)
         return ClusterError(problem, node=replica.name, remedy=remedy)
-    if not replica.may_have_more and replica.has < sql.oldest_wal_lsn(source):
+    if not replica.may_have_more and replica.has < sql.read_oldest_wal_lsn(source):
         return ClusterError(describe_missing_wal(replica.has, new.name), node=replica.name)
     return None
 
 
-def why_replay_stalls(node: Node, session: sql.Connection, new: Node, source: sql.Connection) -> ClusterError | None:
+def explain_stalled_replay(
+    node: Node, session: sql.Connection, new: Node, source: sql.Connection
+) -> ClusterError | None:
     """Return why a replica will not immediately replay the WAL that `new` sends, or None if it will."""
-    paused, too_low = sql.is_replay_paused(session), replay_blockers.settings_lower_than_primary(source, session)
+    paused, too_low = sql.is_replay_paused(session), replay_blockers.find_settings_lower_than_primary(source, session)
     if paused or too_low:
-        too_low = replay_blockers.settings_too_low(node.control, session) | too_low
-        remedy = replay_blockers.resume_remedy(too_low, f"lets it follow {new.name}", node.name)
+        too_low = replay_blockers.find_settings_too_low(node.control, session) | too_low
+        remedy = replay_blockers.make_resume_remedy(too_low, f"lets it follow {new.name}", node.name)
         return ClusterError(replay_blockers.describe_pause(too_low), node=node.name, remedy=remedy)
     if has_apply_delay(session):
         statement = f"ALTER SYSTEM SET {APPLY_DELAY_SETTING} = 0; SELECT pg_reload_conf()"

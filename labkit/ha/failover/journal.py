@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from labkit._internal import files
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import pending_sync_config
 from labkit.clusters.cluster import Cluster
@@ -62,11 +62,11 @@ class RejoinState:
 
 def record_sync_setting(cluster: Cluster, node: str, replication: Replication) -> None:
     """Record the synchronous replication setting that `node` had as primary, before a failover lowers it."""
-    write_rejoin(cluster, node, replace(read_rejoin(cluster, node), replication=replication))
-    pending_sync_config.clear_pending(cluster, node)
+    write_rejoin_state(cluster, node, replace(read_rejoin_state(cluster, node), replication=replication))
+    pending_sync_config.clear_pending_setting(cluster, node)
 
 
-def read_rejoin(cluster: Cluster, node: str) -> RejoinState:
+def read_rejoin_state(cluster: Cluster, node: str) -> RejoinState:
     """Return the recorded rejoin state of a node, or the defaults if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
         fields = json.loads(_get_rejoin_state_path(cluster, node).read_text(encoding="utf-8"))
@@ -75,23 +75,23 @@ def read_rejoin(cluster: Cluster, node: str) -> RejoinState:
     return RejoinState()
 
 
-def write_rejoin(cluster: Cluster, node: str, rejoin: RejoinState) -> None:
+def write_rejoin_state(cluster: Cluster, node: str, rejoin: RejoinState) -> None:
     """Replace the recorded rejoin state of a node."""
     file = _get_rejoin_state_path(cluster, node)
     file.parent.mkdir(parents=True, exist_ok=True)
     files.write_atomically(file, json.dumps(asdict(rejoin)), durable=False)
 
 
-def remove_rejoin(cluster: Cluster, node: str) -> None:
+def remove_rejoin_state(cluster: Cluster, node: str) -> None:
     _get_rejoin_state_path(cluster, node).unlink(missing_ok=True)
-    pending_sync_config.clear_pending(cluster, node)
+    pending_sync_config.clear_pending_setting(cluster, node)
 
 
 def _get_rejoin_state_path(cluster: Cluster, node: str) -> Path:
     return _get_provider_folder(cluster) / cluster.name / f"rejoin-{node}.json"
 
 
-def read_failover(cluster: Cluster) -> FailoverProgress | None:
+def read_failover_progress(cluster: Cluster) -> FailoverProgress | None:
     """Return the progress of an unfinished failover, or None if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
         return FailoverProgress(**json.loads(_get_failover_progress_path(cluster).read_text(encoding="utf-8")))
@@ -109,11 +109,11 @@ def remove_failover(cluster: Cluster) -> None:
     _get_failover_progress_path(cluster).unlink(missing_ok=True)
 
 
-def describe_unfinished(cluster: Cluster) -> ClusterError | None:
+def describe_unfinished_operation(cluster: Cluster) -> ClusterError | None:
     """Return, without raising it, an error that describes an unfinished failover or rejoin; None if there is none."""
-    progress = read_failover(cluster)
+    progress = read_failover_progress(cluster)
     if progress is None:
-        rejoining = [node.name for node in cluster.nodes if read_rejoin(cluster, node.name).begun]
+        rejoining = [node.name for node in cluster.nodes if read_rejoin_state(cluster, node.name).begun]
         remedies = [cluster.remedy("rejoin", "restarts it", node=node) for node in rejoining]
         reason = f"the rejoin of {' and '.join(rejoining)} is in progress, or was interrupted"
         return ClusterError(reason, remedy=remedies) if rejoining else None
@@ -125,10 +125,10 @@ def describe_unfinished(cluster: Cluster) -> ClusterError | None:
     )
 
 
-def failover_lock(cluster: Cluster) -> AbstractContextManager[None]:
+def hold_failover_lock(cluster: Cluster) -> AbstractContextManager[None]:
     """Return the lock that allows one failover or rejoin at a time. Entering raises ClusterError if it is held."""
     reason = f"a failover or rejoin of cluster {cluster.name} is already in progress"
-    busy = ClusterError(reason, remedy=text_remedy("wait until it ends"))
+    busy = ClusterError(reason, remedy=make_text_remedy("wait until it ends"))
     return files.hold_lock(_get_provider_folder(cluster) / f".{cluster.name}.failover.lock", lambda _: busy)
 
 

@@ -24,7 +24,7 @@ from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.clusters.sync_replication import SYNC_STANDBY_LOG_LINE
 from labkit.clusters.timeline_history import TimelineHistory, read_from_files
-from labkit.clusters.wal import PAGE_BYTES, header_bytes, is_segment
+from labkit.clusters.wal import PAGE_BYTES, is_segment, page_header_size
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover.rules import SurveyedReplica, UnreplicatedWal
 
@@ -50,7 +50,7 @@ _DEFAULTS = {_STANDBY_NAMES: "", "synchronous_commit": "on"}
 
 
 @dataclass
-class SyncHistory:
+class SyncReplicationHistory:
     """The history of synchronous replication in a primary's log. Times are epoch seconds on the primary's clock.
 
     Attributes:
@@ -72,7 +72,7 @@ class SyncHistory:
 
         None of these commits is older than `missing_since`, and a replica has replayed up to `replayed_until`.
         """
-        if reason := self.evidence_against(missing_since):
+        if reason := self.find_evidence_against_quorum(missing_since):
             return reason
         # The postmaster logs a new setting before backends apply it, so also require proof of a connected standby.
         had_replica = self.was_announced or (replayed_until or 0) > self.in_force_since
@@ -80,7 +80,7 @@ class SyncHistory:
             return ""
         return "the primary's log does not show that commits waited for synchronous_standby_names"
 
-    def evidence_against(self, missing_since: float | None) -> str:
+    def find_evidence_against_quorum(self, missing_since: float | None) -> str:
         """Return log evidence that the missing commits may have been acknowledged; "" if the log shows none."""
         if self.outsiders:
             return f"{join_and(sorted(self.outsiders))}, outside this cluster, could acknowledge commits"
@@ -89,9 +89,9 @@ class SyncHistory:
         return ""
 
 
-def parse(log: str, nodes: Collection[str], replicas_needed: int) -> SyncHistory:
+def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -> SyncReplicationHistory:
     """Parse a server log. `replicas_needed` is the number of standbys that the server's last setting requires."""
-    history, has_start = SyncHistory(), False
+    history, has_start = SyncReplicationHistory(), False
     # For each setting, this holds the number of standbys that a commit can wait for under its last logged value.
     strengths: dict[str, int] = {}
     for prefix, message in _parse_log_entries(log):
@@ -99,7 +99,7 @@ def parse(log: str, nodes: Collection[str], replicas_needed: int) -> SyncHistory
             was_lower = history.outsiders or min(strengths.values(), default=math.inf) < replicas_needed
             lower_until = parse_timestamp(prefix) if was_lower else history.lower_until
             history, has_start, strengths = (
-                SyncHistory(parse_timestamp(prefix) or math.inf, False, lower_until),
+                SyncReplicationHistory(parse_timestamp(prefix) or math.inf, False, lower_until),
                 True,
                 {},
             )
@@ -175,7 +175,7 @@ def _scan_wal_to_end(node: Node) -> tuple[int | None, bool]:
         redo, timeline, segment = (pattern.search(controldata) for pattern in (_REDO, _TIMELINE, _SEGMENT))
         if redo and timeline and segment:
             size = int(segment[1])
-            if written := segment_range(control.list_files("pg_wal"), int(timeline[1]), size):
+            if written := find_wal_segment_range(control.list_files("pg_wal"), int(timeline[1]), size):
                 newest, first, end = written
                 # After a promotion, pg_control shows the new timeline only from the next checkpoint on.
                 start = parse_lsn(redo[1]) if newest == int(timeline[1]) else first
@@ -195,7 +195,7 @@ def _find_end_of_valid_wal(
     last = _LAST_VALID_RECORD.search(message)
     if last is None or (record := _RECORD.search(dump((parse_lsn(last[1]), end), "--limit=1"))) is None:
         return None, False
-    stop = wal_record_end_lsn(parse_lsn(last[1]), int(record[1]), segment_bytes)
+    stop = compute_record_end_lsn(parse_lsn(last[1]), int(record[1]), segment_bytes)
     if _DAMAGED.search(message):
         return stop, True
     # A zeroed range looks like the end of WAL, so check the following pages. It may cover the next page's header too.
@@ -205,7 +205,7 @@ def _find_end_of_valid_wal(
     return stop, False
 
 
-def wal_record_end_lsn(start: int, length: int, segment_bytes: int) -> int:
+def compute_record_end_lsn(start: int, length: int, segment_bytes: int) -> int:
     """Return the end LSN of the WAL record that begins at `start`.
 
     This adds the headers of the pages that the record crosses, and aligns to 8 bytes (XLogDecodeNextRecord in
@@ -214,11 +214,11 @@ def wal_record_end_lsn(start: int, length: int, segment_bytes: int) -> int:
     at, left = start, length
     while left > (room := PAGE_BYTES - at % PAGE_BYTES):
         at, left = at + room, left - room
-        at += header_bytes(at, segment_bytes)
+        at += page_header_size(at, segment_bytes)
     return -(-(at + left) // 8) * 8
 
 
-def measure_loss(node: Node, end: int | None, survivor: SurveyedReplica) -> UnreplicatedWal | None:
+def measure_unreplicated_wal(node: Node, end: int | None, survivor: SurveyedReplica) -> UnreplicatedWal | None:
     """Return the WAL and commits that a failed primary has, up to LSN `end`, and `survivor` lacks.
 
     Returns None if the survivor lacks nothing, or if the primary's files cannot be read.
@@ -229,7 +229,7 @@ def measure_loss(node: Node, end: int | None, survivor: SurveyedReplica) -> Unre
     if (
         end is None
         or not isinstance(control, SupportsOfflineFileAccess)
-        or (primary_history := read_history(node)) is None
+        or (primary_history := read_timeline_history(node)) is None
     ):
         return None
     newest = primary_history.timeline
@@ -251,13 +251,13 @@ def measure_loss(node: Node, end: int | None, survivor: SurveyedReplica) -> Unre
     times = [
         parse_timestamp(record[4])
         for record in commits
-        if wal_record_end_lsn(parse_lsn(record[2]), int(record[1]), size) > replica_end
+        if compute_record_end_lsn(parse_lsn(record[2]), int(record[1]), size) > replica_end
     ]
     oldest = None if None in times else min(filter(None, times), default=None)
     return UnreplicatedWal(end - replica_end, len(times), node.name, oldest)
 
 
-def read_history(node: Node) -> TimelineHistory | None:
+def read_timeline_history(node: Node) -> TimelineHistory | None:
     """Return the node's timeline history from pg_wal, or None if its files cannot be read."""
     control = node.control
     if isinstance(control, SupportsOfflineFileAccess):
@@ -314,7 +314,7 @@ def has_begun_promotion(node: Node) -> bool:
     return False
 
 
-def promotion_crashed(node: Node) -> bool:
+def has_crashed_during_promotion(node: Node) -> bool:
     """Return whether a server has exited because its startup process failed during a promotion.
 
     Such a server has accepted no writes. It may have deleted standby.signal, which happens before it writes the
@@ -337,7 +337,7 @@ def _read_wal_segment_size(control: SupportsOfflineFileAccess) -> int:
     return int(size[1])
 
 
-def segment_range(names: Iterable[str], timeline: int, segment_bytes: int) -> tuple[int, int, int] | None:
+def find_wal_segment_range(names: Iterable[str], timeline: int, segment_bytes: int) -> tuple[int, int, int] | None:
     """Return the newest timeline in pg_wal, the start LSN of its first segment and the end LSN of its last.
 
     Returns None if there are no segments, or if all are older than `timeline`, the timeline in pg_control.

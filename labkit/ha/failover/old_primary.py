@@ -7,17 +7,17 @@ from dataclasses import replace
 from functools import partial
 
 from labkit._internal import replication
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import pending_sync_config, sql, sync_replication, timeline_history
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.errors import ClusterError
 from labkit.ha.failover import candidates, divergence, journal, offline_state, rules
-from labkit.ha.failover.candidates import Decision, PrimaryEvidence, SurveyedReplica
+from labkit.ha.failover.candidates import FailedPrimaryEvidence, PromotionDecision, SurveyedReplica
 from labkit.ha.failover.liveness import is_responding
-from labkit.ha.failover.offline_state import SyncHistory
-from labkit.ha.failover.rules import Rule
+from labkit.ha.failover.offline_state import SyncReplicationHistory
+from labkit.ha.failover.rules import FailoverSafetyRule
 
 _LOG_LINES = (2000, 100_000)
 """How many log lines to search for the server's start. Few are tried first, because reading prolongs the outage."""
@@ -28,7 +28,7 @@ SELECT extract(epoch FROM greatest(pg_last_xact_replay_timestamp(),
 """
 
 
-def identify(cluster: Cluster) -> Node:
+def identify_failed_primary(cluster: Cluster) -> Node:
     """Identify the failed primary: the only unresponsive node, or the only unresponsive one without standby.signal.
 
     Raises ClusterError if the cluster has a primary, or if the node cannot be identified.
@@ -62,35 +62,39 @@ def check_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: 
     one of the `others` is unresponsive and has no standby.signal.
     """
     is_running = old.control.running()
-    role = role_or_none(old) if is_running else None
+    role = query_role_or_none(old) if is_running else None
     if role == "primary":
-        remedies = text_remedy("stop the server first, or fencing would kill it")
-        raise ClusterError(Rule.FENCING.cite("it is still running as the primary"), node=old.name, remedy=remedies)
+        remedies = make_text_remedy("stop the server first, or fencing would kill it")
+        raise ClusterError(
+            FailoverSafetyRule.FENCING.cite("it is still running as the primary"), node=old.name, remedy=remedies
+        )
     if role == "replica" and not fenced:
-        remedies = text_remedy("specify the node that was the primary")
-        raise ClusterError(Rule.FENCING.cite("it is a replica, and is running"), node=old.name, remedy=remedies)
+        remedies = make_text_remedy("specify the node that was the primary")
+        raise ClusterError(
+            FailoverSafetyRule.FENCING.cite("it is a replica, and is running"), node=old.name, remedy=remedies
+        )
     if is_running and role is None:
         check_unresponsive(old)
     if not fenced and offline_state.has_standby_signal(old):
-        unresponsive = [node for node in others if role_or_none(node) is None]
+        unresponsive = [node for node in others if query_role_or_none(node) is None]
         possible_primaries = [node.name for node in unresponsive if not offline_state.has_standby_signal(node)]
         if certain and not possible_primaries:
             return
         reason = "it has a standby.signal file, so the primary is another node, and may be alive"
         named = [Remedy("again", f"names {name}, which could be the primary", old=name) for name in possible_primaries]
         unnamed = [
-            text_remedy("specify the node that was the primary"),
+            make_text_remedy("specify the node that was the primary"),
             Remedy("again", "continues anyway", accept_data_loss=True),
         ]
-        raise ClusterError(Rule.FENCING.cite(reason), node=old.name, remedy=named or unnamed)
+        raise ClusterError(FailoverSafetyRule.FENCING.cite(reason), node=old.name, remedy=named or unnamed)
 
 
 def check_unresponsive(node: Node) -> None:
     """Raise ClusterError if a server responds, even with an error: no replica may be promoted while it is alive."""
     if is_responding(node):
         reason = "it responds, though it may refuse connections: it is not dead"
-        remedies = text_remedy("wait until it accepts connections, or stop it first")
-        raise ClusterError(Rule.FENCING.cite(reason), node=node.name, remedy=remedies)
+        remedies = make_text_remedy("wait until it accepts connections, or stop it first")
+        raise ClusterError(FailoverSafetyRule.FENCING.cite(reason), node=node.name, remedy=remedies)
 
 
 def is_only_primary(cluster: Cluster, old: Node) -> bool:
@@ -111,22 +115,22 @@ class OldPrimary:
         self.node, self.lsn, self.sync_setting, self._timeline = node, lsn, sync_setting, timeline
         self.was_monitored = sync_setting is not None
         self._last_log_line = ""
-        self._evidence = PrimaryEvidence()
+        self._evidence = FailedPrimaryEvidence()
         self.diverged: set[str] = set()
 
-    def mark_diverged(
+    def mark_diverged_replicas(
         self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
     ) -> list[SurveyedReplica]:
         """Return the survivors with `stray` set on those that have diverged.
 
         They are compared with the old primary's timeline history, or with that of a survivor that is already promoted.
         """
-        if any((s.timeline or 1) > 1 or not s.answers for s in survivors) or divergence.read_diverged(cluster):
+        if any((s.timeline or 1) > 1 or not s.answers for s in survivors) or divergence.read_diverged_nodes(cluster):
             primary = next((cluster.node(s.name) for s in survivors if s.role == "primary"), self.node)
-            self.diverged = divergence.find_diverged(cluster, primary, sessions, last=self.was_monitored)
+            self.diverged = divergence.find_diverged_nodes(cluster, primary, sessions, last=self.was_monitored)
         return [replace(s, stray=s.name in self.diverged) for s in survivors]
 
-    def diverged_after_promoting(self, new: Node, survivors: Sequence[SurveyedReplica]) -> set[str]:
+    def list_diverged_after_promoting(self, new: Node, survivors: Sequence[SurveyedReplica]) -> set[str]:
         """Return the names of the nodes that count as diverged once `new` is the primary."""
         if new.name not in self.diverged:
             return self.diverged
@@ -147,7 +151,7 @@ class OldPrimary:
         """
         self._last_log_line = self.node.control.log_tail(1)
         unresponsive = [cluster.node(s.name) for s in survivors if not s.answers]
-        rejoin_states = [journal.read_rejoin(cluster, s.name) for s in survivors]
+        rejoin_states = [journal.read_rejoin_state(cluster, s.name) for s in survivors]
         lowered = any(rejoin.replication is not None for rejoin in rejoin_states)
         if self.was_monitored and self.sync_setting is not None:
             settings = [self.sync_setting]
@@ -159,31 +163,32 @@ class OldPrimary:
             primary_settings = [in_files] if in_files is not None else []
             settings = [*replica_settings.values(), *primary_settings]
             intended = [
-                pending_sync_config.read_pending(cluster, name) or setting for name, setting in replica_settings.items()
+                pending_sync_config.read_pending_setting(cluster, name) or setting
+                for name, setting in replica_settings.items()
             ]
-            self.sync_setting = replication.strictest([*intended, *primary_settings])
+            self.sync_setting = replication.choose_strictest_setting([*intended, *primary_settings])
         if any(rejoin.raising for rejoin in rejoin_states):
             settings.append(Replication("off"))
         if self._timeline is None:
             self._timeline = offline_state.read_timeline(self.node)
         replayed_until = (
             _query_last_replayed_commit_time(survivors, sessions)
-            if rules.weakest_setting(settings).guaranteed_replicas
+            if rules.pick_weakest_sync_setting(settings).guaranteed_replicas
             else None
         )
         if (
             self.was_monitored
-            and rules.is_quorum_proven(survivors, rules.weakest_setting(settings))
+            and rules.is_quorum_proven(survivors, rules.pick_weakest_sync_setting(settings))
             and not _read_sync_replication_history(cluster, self.node, settings).why_unproven(
                 replayed_until, replayed_until
             )
         ):
-            self._evidence = PrimaryEvidence(settings, self._timeline, is_end=False)
+            self._evidence = FailedPrimaryEvidence(settings, self._timeline, is_end=False)
             return
         # The setting in the configuration files may be newer than the one that the primary last reported.
         if self.was_monitored and (in_files := offline_state.read_sync_setting(self.node)) is not None:
             settings.append(in_files)
-            self.sync_setting = replication.strictest(settings)
+            self.sync_setting = replication.choose_strictest_setting(settings)
         ends = {self.node: offline_state.read_primary_wal_end(self.node)}
         ends |= {node: offline_state.read_last_lsn(node) for node in unresponsive if node.name not in self.diverged}
         timelines = {s.name: s.timeline or 0 for s in survivors if not s.stray} | {self.node.name: self._timeline or 0}
@@ -191,7 +196,7 @@ class OldPrimary:
         promoted = next((cluster.node(s.name) for s in survivors if s.role == "primary"), None)
         was_last = promoted or timelines[newest.name] == max(timelines.values())
         end = ends[newest] if was_last and ends[self.node] is not None else None
-        lacks = partial(offline_state.measure_loss, newest, end)
+        lacks = partial(offline_state.measure_unreplicated_wal, newest, end)
         rivals = divergence.find_split_brain_nodes(cluster, self.diverged, ends, promoted or newest)
         # The old primary is no second primary here: `decide_after_promotion` counts its lost commits.
         if promoted and rivals == [self.node.name]:
@@ -202,7 +207,7 @@ class OldPrimary:
             replayed_until,
             end is not None,
         )
-        self._evidence = PrimaryEvidence(settings, self._timeline, end is not None, lacks, rivals, why_unproven)
+        self._evidence = FailedPrimaryEvidence(settings, self._timeline, end is not None, lacks, rivals, why_unproven)
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
 
     def has_restarted(self) -> bool:
@@ -213,24 +218,28 @@ class OldPrimary:
         """Return the highest timeline of any node, including the old primary."""
         return max(self._timeline or 1, *(survivor.timeline or 1 for survivor in survivors))
 
-    def decide(self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int, to: str | None = None) -> Decision:
+    def decide(
+        self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int, to: str | None = None
+    ) -> PromotionDecision:
         """Decide which surviving replica may replace the old primary."""
         assert self.sync_setting is not None
         return candidates.choose_candidate(survivors, self.sync_setting, self.lsn, max_lag_bytes, self._evidence, to)
 
-    def decide_after_promotion(self, decision: Decision, promoted: sql.Connection, *, by_hand: bool) -> Decision:
+    def decide_after_promotion(
+        self, decision: PromotionDecision, promoted: sql.Connection, *, by_hand: bool
+    ) -> PromotionDecision:
         """Update the decision for a node that is already promoted, counting the loss from where the timelines fork.
 
         If the node was promoted `by_hand`, the old primary may have kept committing, with other replicas as its quorum.
         """
         on_quorum = rules.is_quorum_proven(
-            decision.survivors, rules.weakest_setting(self._evidence.promised), decision.chosen
+            decision.survivors, rules.pick_weakest_sync_setting(self._evidence.promised), decision.chosen
         )
         on_quorum = on_quorum and not by_hand and self.node.name not in self.diverged
         why_unproven = self._evidence.why_unproven
         if self._evidence.rivals or (on_quorum and why_unproven is None):
             return decision
-        old_history = None if self.node.name in self.diverged else offline_state.read_history(self.node)
+        old_history = None if self.node.name in self.diverged else offline_state.read_timeline_history(self.node)
         fork_lsn = timeline_history.read_from_server(promoted).common_wal_end(old_history) if old_history else 0
         # The old primary has already rejoined.
         if fork_lsn is None:
@@ -238,7 +247,7 @@ class OldPrimary:
         end = offline_state.read_primary_wal_end(self.node)
         loss: rules.UnreplicatedWal | None = rules.UnreplicatedWal(0, node=self.node.name)
         if fork_lsn and end is not None:
-            loss = offline_state.measure_loss(
+            loss = offline_state.measure_unreplicated_wal(
                 self.node, end, SurveyedReplica("", received=fork_lsn, timeline=self._timeline)
             )
         unproven = why_unproven(loss) if on_quorum and why_unproven else ""
@@ -247,16 +256,18 @@ class OldPrimary:
         return replace(decision, loss=loss, unconfirmed=None, unproven=unproven)
 
 
-def _read_sync_replication_history(cluster: Cluster, primary: Node, settings: Sequence[Replication]) -> SyncHistory:
+def _read_sync_replication_history(
+    cluster: Cluster, primary: Node, settings: Sequence[Replication]
+) -> SyncReplicationHistory:
     """Parse a primary's log, checking it against the weakest of the `settings` that it may have had."""
-    needed = rules.weakest_setting(settings).guaranteed_replicas
+    needed = rules.pick_weakest_sync_setting(settings).guaranteed_replicas
     if not needed:
-        return SyncHistory()
+        return SyncReplicationHistory()
     for lines in _LOG_LINES:
         log = primary.control.log_tail(lines)
         if offline_state.STARTUP_MESSAGE in log:
             break
-    return offline_state.parse(log, [node.name for node in cluster.nodes], needed)
+    return offline_state.parse_sync_history(log, [node.name for node in cluster.nodes], needed)
 
 
 def _query_last_replayed_commit_time(
@@ -273,13 +284,13 @@ def _query_last_replayed_commit_time(
 
 
 def _explain_unproven_quorum(
-    log: SyncHistory, replayed_until: float | None, wal_was_read: bool, loss: rules.UnreplicatedWal | None
+    log: SyncReplicationHistory, replayed_until: float | None, wal_was_read: bool, loss: rules.UnreplicatedWal | None
 ) -> str:
     """Explain why commits that a replica lacks may have been acknowledged; return "" if they cannot have been."""
     # Without the WAL, no commit is known to be missing. The log was probably lost with the same disk, so an
     # inconclusive log is no reason to refuse.
     if not wal_was_read:
-        return log.evidence_against(replayed_until)
+        return log.find_evidence_against_quorum(replayed_until)
     if loss is None or loss.commits == 0:
         return ""
     return log.why_unproven(loss.oldest_commit_at or replayed_until, replayed_until)

@@ -6,12 +6,12 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from labkit._internal.progress import log
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.units import count
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.capabilities import Isolatable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.errors import ClusterError
 from labkit.ha.failover import FailoverSteps, Policy, Refused, journal, logical_slots, rejoining, switchover
 from labkit.ha.failover.rules import format_commit_count
@@ -35,10 +35,10 @@ def fail_over(
             if on_promoted is not None:
                 on_promoted(new)
 
-        if not failed and journal.read_failover(cluster) is None and "primary" in cluster.roles().values():
+        if not failed and journal.read_failover_progress(cluster) is None and "primary" in cluster.roles().values():
             remedies = [
-                text_remedy("kill, freeze or partition it first"),
-                text_remedy("`cluster.switchover()` replaces it"),
+                make_text_remedy("kill, freeze or partition it first"),
+                make_text_remedy("`cluster.switchover()` replaces it"),
             ]
             serving = next(name for name, role in cluster.roles().items() if role == "primary")
             raise ClusterError(
@@ -54,7 +54,7 @@ def fail_over(
                 reason = "the node is running as primary again: the failover is aborted"
                 reason += "".join(f"; {node.name} does not respond" for node in unresponsive)
                 raise ClusterError(
-                    reason, node=steps.old.name, remedy=[rejoin_remedy(cluster, n) for n in unresponsive]
+                    reason, node=steps.old.name, remedy=[build_rejoin_remedy(cluster, n) for n in unresponsive]
                 )
             new = steps.run(handle_promotion)
     assert steps.decision is not None
@@ -86,14 +86,14 @@ def switch_over(cluster: Cluster, successor: str) -> Node:
 
 def rejoin(cluster: Cluster, node: Node) -> str:
     """Heal, resume, start or rewind a node until it streams from the primary; return what was done."""
-    with journal.failover_lock(cluster):
+    with journal.hold_failover_lock(cluster):
         primary = rejoining.find_source_primary(cluster, node)
         cluster.check_connected(primary, f"{node.name} cannot follow it")
         cluster.heal(node)
         if node.control.running():
             node.resume()
             # Kill a running server that refuses connections, or the recovery below would wait for it.
-            if role_or_none(node) is None:
+            if query_role_or_none(node) is None:
                 node.kill()
         outcome = recover_node(cluster, node, primary) or "it follows again"
         with node.session() as connection:
@@ -103,7 +103,7 @@ def rejoin(cluster: Cluster, node: Node) -> str:
     return outcome
 
 
-def rejoin_remedy(cluster: Cluster, node: Node) -> Remedy:
+def build_rejoin_remedy(cluster: Cluster, node: Node) -> Remedy:
     return cluster.remedy("rejoin", "brings it back", node=node.name)
 
 
@@ -112,20 +112,20 @@ def check_all_reachable(cluster: Cluster, consequence: str) -> None:
     for node in cluster.nodes:
         cluster.check_connected(node, consequence)
         if node.is_frozen():
-            remedies = text_remedy("its `resume()` unfreezes it")
+            remedies = make_text_remedy("its `resume()` unfreezes it")
             raise ClusterError(f"the node is frozen, so {consequence}", node=node.name, remedy=remedies)
 
 
 def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
     """Raise ClusterError if too few replicas would follow a new primary for `synchronous_standby_names`."""
     with primary.session() as connection:
-        setting, streaming = sync_replication.read_setting(connection), sql.streaming_replicas(connection, 0)
+        setting, streaming = sync_replication.read_setting(connection), sql.list_streaming_replicas(connection, 0)
     not_streaming = [n for n in cluster.nodes if n is not primary and not (n.name in streaming and n.control.running())]
     if (left := len(cluster.nodes) - 1 - len(not_streaming)) < setting.guaranteed_replicas:
         reason = f"a switchover would lower {setting}: {count(left, 'replica')} would follow the new primary"
         remedies = [
-            *(rejoin_remedy(cluster, node) for node in not_streaming),
-            text_remedy("`cluster.synchronous()` can require fewer replicas"),
+            *(build_rejoin_remedy(cluster, node) for node in not_streaming),
+            make_text_remedy("`cluster.synchronous()` can require fewer replicas"),
         ]
         raise ClusterError(reason, remedy=remedies)
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from psycopg.sql import SQL, Identifier
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import connection_reuse, sql
 from labkit.clusters.capabilities import SignalTiming
@@ -55,7 +55,7 @@ def read_primary_rows(node: Node, table: str = AppendRows.table) -> tuple[Int64A
             raise ClusterError(
                 "the node is still in recovery: rows that it has not replayed yet would count as lost",
                 node=node.name,
-                remedy=text_remedy("promote it first"),
+                remedy=make_text_remedy("promote it first"),
             )
         return read_rows(connection, table)
 
@@ -74,7 +74,7 @@ class ReplicaSnapshot:
         self._connection = connection or node.connect()
 
         def has_replayed_received_wal() -> bool:
-            return (sql.wal_position(self._connection).replayed or 0) >= (received or 0)
+            return (sql.read_wal_position(self._connection).replayed or 0) >= (received or 0)
 
         wait_until(has_replayed_received_wal, deadline_s, "the replay of all received WAL", node, interval_s=0.002)
         self._connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
@@ -100,7 +100,7 @@ def record_rows(run: Run, block: int, view: View, node: str, keys: Int64Array, x
         )
 
 
-class TrialRecorder:
+class FailoverTrialRecorder:
     """The recorder of one failover trial: its events, the rows read from the nodes, and the audit's verdict.
 
     `views` maps each view that was read to its node, keys and transaction ids. `record_fault` sets `done`, and
@@ -173,7 +173,9 @@ class TrialRecorder:
             record_rows(self.run, self.block, view, *read)
         self.writes, present = self.run.table("writes", block=self.block), self.primary_keys
         self.judged = judged = (
-            audit.unknown_audit(why_unread) if present is None else audit.audit_writes(self.writes, present, read_ns)
+            audit.make_unknown_audit(why_unread)
+            if present is None
+            else audit.audit_writes(self.writes, present, read_ns)
         )
         self.record_step(trial_events.Audited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
         # The writers were not redirected; they searched for the new primary themselves.

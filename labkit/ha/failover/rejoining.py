@@ -14,7 +14,7 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import replication
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import (
     connection_reuse,
@@ -60,17 +60,17 @@ def rejoin(
     control = _stop_for_rejoin(old, new)
     if _lacks_program(old, "pg_rewind"):
         check_can_rebuild(old, new)
-    divergence.refresh_diverged(cluster, new)
-    progress = journal.read_rejoin(cluster, old.name)
+    divergence.refresh_diverged_nodes(cluster, new)
+    progress = journal.read_rejoin_state(cluster, old.name)
     if keep is not None and progress.kept != str(keep):
         if progress.replacing:
-            remedy = text_remedy("do not ask for a copy")
+            remedy = make_text_remedy("do not ask for a copy")
             raise ClusterError("its old data is gone: a rejoin was interrupted", node=old.name, remedy=remedy)
         control.copy_to(keep)
     kept = str(keep) if keep else progress.kept
-    wanted = replication or pending_sync_config.read_pending(cluster, old.name) or progress.replication
+    wanted = replication or pending_sync_config.read_pending_setting(cluster, old.name) or progress.replication
     progress = replace(progress, replication=wanted, begun=True, kept=kept)
-    journal.write_rejoin(cluster, old.name, progress)
+    journal.write_rejoin_state(cluster, old.name, progress)
     with new.session() as connection:
         since = sql.flush_wal(connection)
         sql.create_slot(connection, old.name)
@@ -78,7 +78,7 @@ def rejoin(
         connection.execute("CHECKPOINT")
 
     def record_data_is_consistent() -> None:
-        journal.write_rejoin(cluster, old.name, replace(progress, replacing=False, stray=False))
+        journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=False, stray=False))
 
     method = "pg_rewind"
     try:
@@ -89,7 +89,7 @@ def rejoin(
         if progress.stray and not _timeline_shows_divergence(old, new):
             raise ClusterError(f"its timeline ID may denote a different history on {new.name}", node=old.name)
         _stop_cleanly(old, control, deadline_s)
-        journal.write_rejoin(cluster, old.name, replace(progress, replacing=True))
+        journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
         _rewind(new, control)
         _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
     except ClusterError as error:
@@ -98,13 +98,13 @@ def rejoin(
         new.role()  # raises if the new primary has failed meanwhile, before any data is deleted
         check_can_rebuild(old, new)
         method = "a copy" if _lacks_program(old, "pg_basebackup") else "pg_basebackup"
-        journal.write_rejoin(cluster, old.name, replace(progress, replacing=True))
+        journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
         _replace_with_base_backup(new, old, control)
         _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
     if progress.replication is not None:
         restore_sync_replication(cluster, new, progress.replication, since, old, deadline_s)
-    journal.remove_rejoin(cluster, old.name)
-    failover = journal.read_failover(cluster)
+    journal.remove_rejoin_state(cluster, old.name)
+    failover = journal.read_failover_progress(cluster)
     if failover and failover.old == old.name and not cluster.detached_replicas():
         journal.remove_failover(cluster)  # the failover was interrupted at its very end, so nothing is left to resume
     if log is not None:
@@ -142,15 +142,15 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
     Returns None if the number cannot be determined. Raises ClusterError, WaitTimeout.
     """
     _stop_for_rejoin(old, new)
-    has_diverged = old.name in divergence.refresh_diverged(cluster, new)
-    if journal.read_rejoin(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
+    has_diverged = old.name in divergence.refresh_diverged_nodes(cluster, new)
+    if journal.read_rejoin_state(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
         # The node's data is already gone, so the rejoin discards nothing more.
         return 0
-    old_history = offline_state.read_history(old)
+    old_history = offline_state.read_timeline_history(old)
     if old_history is None or (has_diverged and not _timeline_shows_divergence(old, new)):
         return None
     with new.session() as connection:
-        new_history, flushed = timeline_history.read_from_server(connection), sql.wal_position(connection).flushed
+        new_history, flushed = timeline_history.read_from_server(connection), sql.read_wal_position(connection).flushed
     shared, old_timeline, new_timeline = (
         new_history.common_wal_end(old_history),
         old_history.timeline,
@@ -165,11 +165,11 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
     new_position = SurveyedReplica(
         new.name, received=shared or flushed, timeline=old_timeline if shared else new_timeline
     )
-    loss = offline_state.measure_loss(old, end, new_position)
+    loss = offline_state.measure_unreplicated_wal(old, end, new_position)
     return loss.commits if loss else 0
 
 
-def sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) -> Replication:
+def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) -> Replication:
     """Return the synchronous replication setting from before the failover lowered it.
 
     This is the strictest of the settings on the responsive nodes, in the files of `old`, and in the journal of an
@@ -180,15 +180,15 @@ def sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) -> Repl
     for node in (new, *(node for node in cluster.replicas() if node is not old)):
         with node.session() as connection:
             settings.append(
-                (node is not new and pending_sync_config.read_pending(cluster, node.name))
+                (node is not new and pending_sync_config.read_pending_setting(cluster, node.name))
                 or sync_replication.read_setting(connection)
             )
-    if later := pending_sync_config.read_pending(cluster, old.name):
+    if later := pending_sync_config.read_pending_setting(cluster, old.name):
         settings.append(later)
     else:
-        recorded = journal.read_rejoin(cluster, old.name).replication
+        recorded = journal.read_rejoin_state(cluster, old.name).replication
         settings += [setting for setting in (offline_state.read_sync_setting(old), recorded) if setting is not None]
-    return replication.strictest(settings)  # the new primary's setting wins a tie
+    return replication.choose_strictest_setting(settings)  # the new primary's setting wins a tie
 
 
 @connection_reuse.reuse_connections()
@@ -205,7 +205,7 @@ def restore_sync_replication(
     roles = cluster.roles()
     responsive = [node for node in cluster.nodes if roles[node.name] is not None]  # a hung node cannot be configured
     with new.session() as source:
-        streaming = sql.streaming_replicas(source, since) - cluster.cut_from(new)
+        streaming = sql.list_streaming_replicas(source, since) - cluster.cut_from(new)
         counted = [
             node.name
             for node in responsive
@@ -221,7 +221,7 @@ def restore_sync_replication(
                 others = rules.order_followers_first(
                     [other.name for other in cluster.nodes if other is not node], counted
                 )
-                node.configure(sync_replication.node_settings(capped if node is new else wanted, others))
+                node.configure(sync_replication.build_node_settings(capped if node is new else wanted, others))
             sync_replication.wait_until_enforced(new, source, capped, deadline_s)
 
 
@@ -231,12 +231,12 @@ def _journal_added_sync_standby(cluster: Cluster, back: Node | None) -> Iterator
     if back is None:
         yield
         return
-    before = journal.read_rejoin(cluster, back.name)
-    journal.write_rejoin(cluster, back.name, replace(before, raising=True))
+    before = journal.read_rejoin_state(cluster, back.name)
+    journal.write_rejoin_state(cluster, back.name, replace(before, raising=True))
     try:
         yield
     except WaitTimeout:
-        journal.write_rejoin(cluster, back.name, before)
+        journal.write_rejoin_state(cluster, back.name, before)
         raise
 
 
@@ -247,8 +247,8 @@ def restore_sync_if_lowered(cluster: Cluster, back: Node, new: Node) -> None:
     """
     with new.session() as connection:
         now = sync_replication.read_setting(connection)
-    if sync_setting_before_failover(cluster, back, new).guaranteed_replicas > now.guaranteed_replicas:
-        with restoring_sync_afterwards(cluster, back, new), back.session() as session:
+    if read_sync_setting_before_failover(cluster, back, new).guaranteed_replicas > now.guaranteed_replicas:
+        with restore_sync_replication_on_exit(cluster, back, new), back.session() as session:
             back.wait_following(new, session)
 
 
@@ -257,24 +257,24 @@ def _can_acknowledge_commits(replica: Node, wanted: Replication, new: Node, sour
     if wanted.level != "remote_apply":
         return True
     with replica.session() as session:
-        return followers.why_replay_stalls(replica, session, new, source) is None
+        return followers.explain_stalled_replay(replica, session, new, source) is None
 
 
 @contextlib.contextmanager
-def restoring_sync_afterwards(cluster: Cluster, old: Node, new: Node) -> Iterator[None]:
+def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> Iterator[None]:
     """Restore synchronous replication after the with-block, in which the caller makes `old` a replica.
 
     Raises ClusterError, WaitTimeout.
     """
-    before = sync_setting_before_failover(cluster, old, new)
-    journal.write_rejoin(
-        cluster, old.name, replace(journal.read_rejoin(cluster, old.name), replication=before, begun=True)
+    before = read_sync_setting_before_failover(cluster, old, new)
+    journal.write_rejoin_state(
+        cluster, old.name, replace(journal.read_rejoin_state(cluster, old.name), replication=before, begun=True)
     )
     with new.session() as connection:
         since = sql.flush_wal(connection)
     yield
     restore_sync_replication(cluster, new, before, since, old)
-    journal.remove_rejoin(cluster, old.name)
+    journal.remove_rejoin_state(cluster, old.name)
 
 
 def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
@@ -287,11 +287,11 @@ def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
         raise ClusterError(
             f"the node cannot become a replica of {what}",
             node=old.name,
-            remedy=text_remedy("promote another node first"),
+            remedy=make_text_remedy("promote another node first"),
         )
     control = old.control
     if not isinstance(control, SupportsOfflineFileAccess):
-        remedy = text_remedy("rebuild it by hand")
+        remedy = make_text_remedy("rebuild it by hand")
         raise ClusterError("its provider cannot access its files", node=old.name, remedy=remedy)
     if isinstance(control, Isolatable):
         control.rejoin_network()
@@ -306,7 +306,10 @@ def _lacks_program(node: Node, program: str) -> bool:
 def _timeline_shows_divergence(old: Node, new: Node) -> bool:
     """Return whether the timeline ID alone shows that `old` has diverged, which is all that pg_rewind checks."""
     with new.session() as connection:
-        new_history, old_history = timeline_history.read_from_server(connection), offline_state.read_history(old)
+        new_history, old_history = (
+            timeline_history.read_from_server(connection),
+            offline_state.read_timeline_history(old),
+        )
     return (
         old_history is not None
         and new_history.conflicts_with(old_history) is False
@@ -389,7 +392,7 @@ def _start_as_replica(
     old.wait_ready(deadline_s)
     on_consistent()
     with old.session() as connection, new.session() as source:
-        too_low = replay_blockers.settings_lower_than_primary(source, connection)
+        too_low = replay_blockers.find_settings_lower_than_primary(source, connection)
     if too_low:  # if pg_rewind has nothing to rewind, it does not copy the configuration either
         with old.session() as connection:
             sql.configure(connection, {name: str(value) for name, value in too_low.items()})

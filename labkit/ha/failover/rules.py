@@ -28,7 +28,7 @@ from labkit.clusters.sql import Role
 DEFAULT_PRIORITY = 100
 
 
-class Rule(Enum):
+class FailoverSafetyRule(Enum):
     """The rules that can refuse a failover. Each refusal cites its rule."""
 
     ELIGIBILITY = "rule 1: eligibility"
@@ -78,7 +78,7 @@ class SurveyedReplica:
 
     def resume_remedy(self, effect: str) -> Remedy:
         """Return the remedy that resumes the replica's paused replay."""
-        return replay_blockers.resume_remedy(self.lacks, effect, self.name)
+        return replay_blockers.make_resume_remedy(self.lacks, effect, self.name)
 
 
 @dataclass(frozen=True)
@@ -114,46 +114,46 @@ def may_be_promoted(survivor: SurveyedReplica) -> bool:
     return survivor.answers and not survivor.replay_paused and survivor.priority > 0
 
 
-def best_candidate(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
+def pick_best_candidate(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
     """Choose the replica to promote.
 
     Ties are broken by priority, then by having no apply delay, then by the most WAL replayed, then by name. A promotion
     must finish replay first, and a reader may be blocking the replica that has replayed less.
     """
     eligible = sorted(filter(may_be_promoted, survivors), key=lambda s: s.name)
-    return max(eligible, key=lambda s: (candidate_rank(s), s.replayed or 0), default=None)
+    return max(eligible, key=lambda s: (rank_candidate(s), s.replayed or 0), default=None)
 
 
-def candidate_rank(survivor: SurveyedReplica) -> tuple[int, ...]:
+def rank_candidate(survivor: SurveyedReplica) -> tuple[int, ...]:
     """Return a sort key for candidates that does not change as replay progresses."""
     return not survivor.stray, survivor.timeline or 0, survivor.has, survivor.priority, not survivor.delayed
 
 
-def timeline_refusals(
+def find_timeline_refusals(
     chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica], primary_timeline: int | None
 ) -> list[str]:
     """Return the refusals for a candidate whose timeline has diverged or is older than another node's."""
     if chosen.stray:
         reason = f"{chosen.name} is on a timeline that the primary was never on: it lacks the primary's commits"
-        return [Rule.ELIGIBILITY.cite(reason)]
+        return [FailoverSafetyRule.ELIGIBILITY.cite(reason)]
     if chosen.timeline is None:
         return []
     known = {"the primary": primary_timeline} | {s.name: s.timeline for s in survivors if not s.stray}
     newer = {name: timeline for name, timeline in known.items() if (timeline or 0) > chosen.timeline}
     others = " and ".join(f"{name} has timeline {timeline}" for name, timeline in newer.items())
     reason = f"{chosen.name} has timeline {chosen.timeline}, but {others}: it lacks every commit on the newer timeline"
-    return [Rule.ELIGIBILITY.cite(reason)] if newer else []
+    return [FailoverSafetyRule.ELIGIBILITY.cite(reason)] if newer else []
 
 
 # --- 2. Proof of no data loss -------------------------------------------------------------------------------------
 
 
-def weakest_setting(promised: Iterable[Replication]) -> Replication:
+def pick_weakest_sync_setting(promised: Iterable[Replication]) -> Replication:
     """Return the synchronous replication setting that waits for the fewest replicas."""
     return min(promised, key=lambda setting: setting.guaranteed_replicas)
 
 
-def replicas_with_unknown_wal(survivors: Iterable[SurveyedReplica], chosen: SurveyedReplica | None) -> list[str]:
+def list_replicas_with_unknown_wal(survivors: Iterable[SurveyedReplica], chosen: SurveyedReplica | None) -> list[str]:
     """Return the replicas whose end of WAL is unknown, except `chosen`, whose promotion replays all of its WAL."""
     return [s.name for s in survivors if s.may_have_more and not (chosen and chosen.name == s.name)]
 
@@ -165,25 +165,25 @@ def is_quorum_proven(
 
     A diverged replica does not count: when it streams, it acknowledges WAL that it cannot replay.
     """
-    unknown = replicas_with_unknown_wal(survivors, chosen)
+    unknown = list_replicas_with_unknown_wal(survivors, chosen)
     return setting.guaranteed_replicas > sum(s.stray or not s.answers or s.name in unknown for s in survivors)
 
 
-def replicas_ahead_of(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica]) -> list[SurveyedReplica]:
+def list_replicas_ahead_of(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica]) -> list[SurveyedReplica]:
     """Return the replicas that have more WAL than `chosen` on the same timeline."""
     return [s for s in survivors if s.has > chosen.has and (s.timeline, s.stray) == (chosen.timeline, chosen.stray)]
 
 
-def second_primary_refusal(rivals: Sequence[str]) -> str:
+def describe_split_brain_refusal(rivals: Sequence[str]) -> str:
     """Return the refusal for `rivals`, the nodes with commits of a second primary.
 
     No failover or rejoin has abandoned their history yet, so it may be the one that clients wrote to.
     """
     reason = f"there was a second primary: its commits are only on {' and '.join(rivals)}"
-    return Rule.NO_DATA_LOSS.cite(reason)
+    return FailoverSafetyRule.NO_DATA_LOSS.cite(reason)
 
 
-def data_loss_refusals(
+def find_data_loss_refusals(
     chosen: SurveyedReplica,
     survivors: Sequence[SurveyedReplica],
     promised: Sequence[Replication],
@@ -198,14 +198,14 @@ def data_loss_refusals(
     if primary_end is not None and (chosen.has >= primary_end or (loss is not None and loss.commits == 0)):
         return []
     reasons = []
-    weakest_known = weakest_setting(promised)
+    weakest_known = pick_weakest_sync_setting(promised)
     missing = [s.name for s in survivors if not s.answers]
     if any(setting.guaranteed_replicas for setting in promised) and not is_quorum_proven(
         survivors, weakest_known, chosen
     ):
         unresponsive = f"{', '.join(missing)} {'does' if len(missing) == 1 else 'do'} not respond"
         where = f"{unresponsive} and may have a commit's only copy" if missing else "so they may be nowhere else"
-        if not missing and (unknown := replicas_with_unknown_wal(survivors, chosen)):
+        if not missing and (unknown := list_replicas_with_unknown_wal(survivors, chosen)):
             where = f"a commit's only copy may be on {' or '.join(unknown)}, whose WAL cannot be read after a restart"
         waited = (
             f"commits waited for {weakest_known}"
@@ -213,8 +213,8 @@ def data_loss_refusals(
             else "some commits may have waited for no replica"
         )
         reasons.append(f"the quorum cannot be proven: {waited}, and {where}")
-    ahead = replicas_ahead_of(chosen, survivors)
-    if better := best_candidate(ahead):
+    ahead = list_replicas_ahead_of(chosen, survivors)
+    if better := pick_best_candidate(ahead):
         reasons.append(f"{chosen.name} has {count(better.has - chosen.has, 'byte')} of WAL less than {better.name}")
     elif ahead:
         paused = [s.why_paused for s in ahead if s.replay_paused]
@@ -228,7 +228,7 @@ def data_loss_refusals(
             f"how far {chosen.name} is behind is not known: the primary's WAL cannot be read, and commits waited for "
             "no replica"
         )
-    return [Rule.NO_DATA_LOSS.cite(reason) for reason in reasons]
+    return [FailoverSafetyRule.NO_DATA_LOSS.cite(reason) for reason in reasons]
 
 
 # --- 3. Fencing ---------------------------------------------------------------------------------------------------

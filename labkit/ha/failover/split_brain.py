@@ -6,7 +6,7 @@ import contextlib
 from dataclasses import dataclass
 
 from labkit._internal.lsn import parse_lsn
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql, timeline_history, wal
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -29,7 +29,7 @@ class CompetingPrimary:
     own_commits: int | None
 
 
-def find_primaries(cluster: Cluster) -> list[CompetingPrimary]:
+def find_competing_primaries(cluster: Cluster) -> list[CompetingPrimary]:
     """Describe the primaries if there is more than one; else return an empty list. Raises ClusterError."""
     nodes = [cluster.node(name) for name, role in cluster.roles().items() if role == "primary"]
     if len(nodes) < 2:
@@ -38,19 +38,21 @@ def find_primaries(cluster: Cluster) -> list[CompetingPrimary]:
     described = []
     for node, (own_history, end) in states.items():
         forks = [
-            own_history.divergence_lsn(other_history)
+            own_history.find_divergence_lsn(other_history)
             for other, (other_history, _) in states.items()
             if other is not node
         ]
         commits = None
         if None not in forks:
-            loss = offline_state.measure_loss(node, end, SurveyedReplica("", received=max(filter(None, forks))))
+            loss = offline_state.measure_unreplicated_wal(
+                node, end, SurveyedReplica("", received=max(filter(None, forks)))
+            )
             commits = loss.commits if loss else 0
         described.append(CompetingPrimary(node.name, own_history.timeline, commits))
     return described
 
 
-def build_error(cluster: Cluster, competing: list[CompetingPrimary]) -> ClusterError:
+def build_split_brain_error(cluster: Cluster, competing: list[CompetingPrimary]) -> ClusterError:
     """Return, without raising it, an error that describes the split brain. The user must choose the primary to keep."""
     facts = "; ".join(
         f"{p.node} is on timeline {p.timeline} and has {format_commit_count(p.own_commits)} that no other has"
@@ -62,7 +64,9 @@ def build_error(cluster: Cluster, competing: list[CompetingPrimary]) -> ClusterE
     ]
     return ClusterError(
         f"cluster {cluster.name} has more than one primary: {facts}",
-        remedy=rejoins if len(competing) == 2 else text_remedy("stop all but the one to keep, and rejoin the others"),
+        remedy=rejoins
+        if len(competing) == 2
+        else make_text_remedy("stop all but the one to keep, and rejoin the others"),
     )
 
 
@@ -70,8 +74,10 @@ def _read_timeline_history_and_wal_end(node: Node) -> tuple[TimelineHistory, int
     """Return a primary's timeline history, and an LSN up to which all commits so far are in its WAL files."""
     with node.session() as connection:
         ((inserted,),) = connection.execute("SELECT pg_current_wal_insert_lsn()::text")
-        target = wal.last_record_end(parse_lsn(inserted))
+        target = wal.find_last_record_end(parse_lsn(inserted))
         # A timeout is harmless: WAL records after the last commit may stay in the WAL buffers.
         with contextlib.suppress(WaitTimeout):
-            wait_until(lambda: sql.wal_position(connection).furthest >= target, _ASYNC_FLUSH_S, "WAL to be written")
-        return timeline_history.read_from_server(connection), sql.wal_position(connection).furthest
+            wait_until(
+                lambda: sql.read_wal_position(connection).furthest >= target, _ASYNC_FLUSH_S, "WAL to be written"
+            )
+        return timeline_history.read_from_server(connection), sql.read_wal_position(connection).furthest

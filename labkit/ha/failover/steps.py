@@ -19,22 +19,31 @@ from typing import NoReturn, TypeVar
 
 import psycopg
 
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import promotion, replay_blockers, sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
-from labkit.ha.failover import candidates, divergence, fencing, journal, offline_state, old_primary, rules, survivors
-from labkit.ha.failover.candidates import Decision, SurveyedReplica
-from labkit.ha.failover.followers import Followers
+from labkit.ha.failover import (
+    candidates,
+    divergence,
+    fencing,
+    journal,
+    offline_state,
+    old_primary,
+    rules,
+    surviving_replicas,
+)
+from labkit.ha.failover.candidates import PromotionDecision, SurveyedReplica
+from labkit.ha.failover.followers import FollowingReplicas
 from labkit.ha.failover.journal import FailoverProgress
 from labkit.ha.failover.liveness import enforce_timeout
 from labkit.ha.failover.old_primary import OldPrimary
 from labkit.ha.failover.policy import Policy
-from labkit.ha.failover.rules import Rule
+from labkit.ha.failover.rules import FailoverSafetyRule
 from labkit.results import failover_steps
-from labkit.results.failover_steps import Step
+from labkit.results.failover_steps import StepDefinition
 from labkit.results.schema import trial_events
 
 Log = Callable[..., None]
@@ -50,7 +59,12 @@ class Refused(ClusterError):
     """
 
     def __init__(
-        self, reasons: list[str], decision: Decision | None, *, overridable: bool, remedies: Sequence[Remedy] = ()
+        self,
+        reasons: list[str],
+        decision: PromotionDecision | None,
+        *,
+        overridable: bool,
+        remedies: Sequence[Remedy] = (),
     ) -> None:
         self.reasons, self.decision = reasons, decision
         override = Remedy("again", "promotes anyway", accept_data_loss=True)
@@ -84,7 +98,7 @@ class FailoverSteps:
         cluster.check_owned("failed over")
         self.cluster, self.policy = cluster, policy or Policy()
         self.primary_lsn, self.replication = primary_lsn, replication
-        self.decision: Decision | None = None
+        self.decision: PromotionDecision | None = None
         self.new: Node | None = None
         self._survivors: list[SurveyedReplica] = []
         self._fenced_nodes: list[Node] = []
@@ -93,7 +107,7 @@ class FailoverSteps:
         self.times_ns: dict[str, int] = {}
         """The time at which each step ended, on the monotonic clock, by step name."""
         self._sessions = dict(sessions or {})
-        self._followers = Followers(cluster, self._sessions)
+        self._followers = FollowingReplicas(cluster, self._sessions)
         self.left_behind = self._followers.left_behind
         """For each replica that cannot follow the new primary now, an error with the reason and remedies."""
         self.weakened = ""
@@ -101,9 +115,9 @@ class FailoverSteps:
         self._log = log
         self._lock = contextlib.ExitStack()
         try:
-            self._lock.enter_context(journal.failover_lock(cluster))
-            before = journal.read_failover(cluster)
-            self.old = old or (cluster.node(before.old) if before else old_primary.identify(cluster))
+            self._lock.enter_context(journal.hold_failover_lock(cluster))
+            before = journal.read_failover_progress(cluster)
+            self.old = old or (cluster.node(before.old) if before else old_primary.identify_failed_primary(cluster))
         except ClusterError:
             self.close()
             raise
@@ -122,7 +136,7 @@ class FailoverSteps:
             old_primary.check_has_failed(self.old, fenced=fenced, certain=certain, others=self._surviving_nodes)
         with self._track_step(failover_steps.SURVEY) as details:
             promoting = self._progress.promoting
-            if promoting and offline_state.promotion_crashed(self.cluster.node(promoting)):
+            if promoting and offline_state.has_crashed_during_promotion(self.cluster.node(promoting)):
                 fencing.withdraw_crashed_candidate(self.cluster.node(promoting))
                 self._save_progress(new=None, promoting=None)
             self._survey_nodes()
@@ -132,7 +146,7 @@ class FailoverSteps:
             details["replication"] = f"{self._require_sync_setting()}/{self._require_sync_setting().level}"
         return self._survivors
 
-    def decide(self) -> Decision:
+    def decide(self) -> PromotionDecision:
         """Choose the replica to promote. Raises Refused, after which the replicas keep waiting for the old primary."""
         with self._track_step(failover_steps.DECIDE) as details:
             self.decision = decision = self._decide_on_candidate()
@@ -164,7 +178,9 @@ class FailoverSteps:
             details["problems"] = problems
             if problems:
                 self._undo_and_refuse_failover(
-                    [Rule.ELIGIBILITY.cite(problem) for problem in problems], overridable=False, remedies=suggested
+                    [FailoverSafetyRule.ELIGIBILITY.cite(problem) for problem in problems],
+                    overridable=False,
+                    remedies=suggested,
                 )
         return problems
 
@@ -191,7 +207,7 @@ class FailoverSteps:
             else:
                 suspects = [self.old, *suspects]
             self._apply_to_nodes_or_refuse(suspects, old_primary.check_unresponsive)
-            divergence.record_diverged(
+            divergence.record_diverged_nodes(
                 self.cluster, self._old_primary.diverged
             )  # fencing hides which nodes were primaries
             # If the failover is refused, standby.signal is removed again from these nodes only.
@@ -200,7 +216,9 @@ class FailoverSteps:
                 problem for node in unmarked if (problem := self._write_standby_signal(node))
             ]
             if unfenced and not self.policy.accept_data_loss:
-                self._undo_and_refuse_failover([Rule.FENCING.cite(problem) for problem in unfenced], overridable=True)
+                self._undo_and_refuse_failover(
+                    [FailoverSafetyRule.FENCING.cite(problem) for problem in unfenced], overridable=True
+                )
             ended = any(self._apply_to_nodes_or_refuse(suspects, fencing.kill_server))
             self._apply_to_nodes_or_refuse(replicas, fencing.cancel_promotion)
             if self._promoted is None and (ended or self._old_primary.has_restarted()):
@@ -218,7 +236,9 @@ class FailoverSteps:
                 crashed[self._require_chosen_replica().name] = crash
                 self._choose_next_candidate(crash)
             new = self._require_chosen_replica()
-            self._followers.exclude_unfit([s for s in self._survivors if s.name not in crashed], new)
+            self._followers.exclude_replicas_unable_to_follow(
+                [s for s in self._survivors if s.name not in crashed], new
+            )
             for name, crash in crashed.items():
                 rejoin = self.cluster.remedy("rejoin", "brings it back", node=name)
                 self.left_behind[name] = ClusterError(crash.reason, node=name, remedy=[*crash.remedies, rejoin])
@@ -233,10 +253,10 @@ class FailoverSteps:
         with self._track_step(failover_steps.REPAIR) as details:
             new = self._require_chosen_replica()
             # Remove the journal entry that an almost finished, interrupted rejoin may have left.
-            journal.remove_rejoin(self.cluster, new.name)
+            journal.remove_rejoin_state(self.cluster, new.name)
             if not self._has_old_primary_rejoined():
                 journal.record_sync_setting(self.cluster, self.old.name, self._require_sync_setting())
-            wanted = sync_replication.node_settings(
+            wanted = sync_replication.build_node_settings(
                 self._choose_sync_setting(held=self.policy.hold_writes), self._order_sync_standby_names()
             )
             inherited = sql.read_settings_fast(self._get_session(new), wanted)
@@ -265,12 +285,13 @@ class FailoverSteps:
             # Reset the standby settings: they would apply again after a demotion, and in base backups of this node.
             sql.configure(
                 self._get_session(new),
-                dict.fromkeys(("primary_conninfo", "primary_slot_name", survivors.APPLY_DELAY_SETTING)),
+                dict.fromkeys(("primary_conninfo", "primary_slot_name", surviving_replicas.APPLY_DELAY_SETTING)),
             )
             quorum = self._choose_sync_setting(held=True)
             if not self.policy.hold_writes or len(followers) < held:
                 sql.configure(
-                    self._get_session(new), sync_replication.node_settings(quorum, self._order_sync_standby_names())
+                    self._get_session(new),
+                    sync_replication.build_node_settings(quorum, self._order_sync_standby_names()),
                 )
             self.weakened = rules.describe_weakened_sync(self._require_sync_setting(), quorum)
             details |= {"followers": followers, "left_behind": self._followers.reasons()}
@@ -291,8 +312,8 @@ class FailoverSteps:
 
     def give_up(self) -> None:
         """Abort the failover because the old primary is back, and point the replicas at it again."""
-        survivors.connect(self._surviving_nodes, self._sessions)
-        survivors.reattach_to_old_primary(self.old, self.cluster, self._sessions)
+        surviving_replicas.connect(self._surviving_nodes, self._sessions)
+        surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions)
         journal.remove_failover(self.cluster)
 
     def run(self, on_promoted: Callable[[Node], None] | None = None) -> Node:
@@ -318,13 +339,15 @@ class FailoverSteps:
 
     def _require_chosen_replica(self) -> Node:
         if self.new is None:
-            raise ClusterError("no candidate is chosen yet", remedy=text_remedy("survey() and decide() come first"))
+            raise ClusterError(
+                "no candidate is chosen yet", remedy=make_text_remedy("survey() and decide() come first")
+            )
         return self.new
 
     def _require_sync_setting(self) -> Replication:
         if self.replication is None:
             raise ClusterError(
-                "the synchronous replication setting is not known yet", remedy=text_remedy("survey() comes first")
+                "the synchronous replication setting is not known yet", remedy=make_text_remedy("survey() comes first")
             )
         return self.replication
 
@@ -333,7 +356,7 @@ class FailoverSteps:
         journal.write_failover(self.cluster, self._progress)
 
     @contextlib.contextmanager
-    def _track_step(self, step: Step) -> Iterator[dict[str, object]]:
+    def _track_step(self, step: StepDefinition) -> Iterator[dict[str, object]]:
         if missing := step.missing(self.times_ns):
             first = ", then ".join(f"{name}()" for name in missing)
             raise ClusterError(f"{step}() cannot run yet: {first} must come first")
@@ -353,7 +376,7 @@ class FailoverSteps:
         """Return the survivor that is already a primary, if any, as after an interrupted failover."""
         primaries = [survivor.name for survivor in surveyed if survivor.role == "primary"]
         if len(primaries) > 1:
-            suggested = text_remedy("stop the outdated primary")
+            suggested = make_text_remedy("stop the outdated primary")
             raise ClusterError(f"{' and '.join(primaries)} are both primaries", remedy=suggested)
         return self.cluster.node(primaries[0]) if primaries else None
 
@@ -364,23 +387,24 @@ class FailoverSteps:
     def _survey_nodes(self) -> None:
         """Stop the WAL receivers, then survey the survivors and gather evidence about the old primary."""
         others = self._surviving_nodes
-        survivors.connect(others, self._sessions)
+        surviving_replicas.connect(others, self._sessions)
         self._apply_to_nodes_or_refuse(
-            [self.old], lambda old: survivors.stop_receivers(old, others, self._sessions, self.policy.deadline_s)
+            [self.old],
+            lambda old: surviving_replicas.stop_wal_receivers(old, others, self._sessions, self.policy.deadline_s),
         )
-        surveyed = survivors.survey_nodes(others, self._sessions, self.policy.priorities)
-        self._survivors = self._old_primary.mark_diverged(self.cluster, surveyed, self._sessions)
+        surveyed = surviving_replicas.read_node_states(others, self._sessions, self.policy.priorities)
+        self._survivors = self._old_primary.mark_diverged_replicas(self.cluster, surveyed, self._sessions)
         self._old_primary.gather_evidence(self.cluster, self._survivors, self._sessions)
         self.primary_lsn, self.replication = self._old_primary.lsn, self._old_primary.sync_setting
 
-    def _decide_on_candidate(self) -> Decision:
+    def _decide_on_candidate(self) -> PromotionDecision:
         decision = self._old_primary.decide(self._survivors, self.policy.max_lag_bytes, self.policy.to)
         if self._promoted is None:
             return candidates.prefer_pending_promotion(decision, self._progress.promoting)
         by_hand = self._promoted.name != self._progress.promoting
         return self._old_primary.decide_after_promotion(decision, self._get_session(self._promoted), by_hand=by_hand)
 
-    def _recheck_decision(self) -> Decision:
+    def _recheck_decision(self) -> PromotionDecision:
         """Survey and decide again, because the old primary may have committed more since the first survey."""
         self._survey_nodes()
         self.decision = decision = candidates.keep_earlier_choice(
@@ -389,7 +413,9 @@ class FailoverSteps:
         if decision.chosen is None or decision.chosen.name != self._require_chosen_replica().name:
             reason = f"{self._require_chosen_replica().name} no longer has the most WAL"
             self._undo_and_refuse_failover(
-                [Rule.ELIGIBILITY.cite(reason)], overridable=False, remedies=[text_remedy("run the failover again")]
+                [FailoverSafetyRule.ELIGIBILITY.cite(reason)],
+                overridable=False,
+                remedies=[make_text_remedy("run the failover again")],
             )
         if decision.refusals and not self.policy.accept_data_loss:
             suggested = self.cluster.remedy("up", f"starts {self.old.name} again, which has all commits")
@@ -406,7 +432,9 @@ class FailoverSteps:
     def _try_promote_replica(self, new: Node) -> ClusterError | None:
         """Promote a replica. If it dies while still in recovery, leave it a replica and return the error."""
         self._save_progress(new=new.name, promoting=new.name)
-        divergence.record_diverged(self.cluster, self._old_primary.diverged_after_promoting(new, self._survivors))
+        divergence.record_diverged_nodes(
+            self.cluster, self._old_primary.list_diverged_after_promoting(new, self._survivors)
+        )
         promotion.skip_timelines(self._get_session(new), self._old_primary.newest_timeline(self._survivors))
         self._log_event(trial_events.PromoteCalled.default_kind(), node=new.name)
         try:
@@ -452,7 +480,7 @@ class FailoverSteps:
 
     def _has_old_primary_rejoined(self) -> bool:
         """Return whether the old primary already streams from the new one, as it may when a failover is resumed."""
-        return self._promoted is not None and self.old.name in sql.streaming_replicas(
+        return self._promoted is not None and self.old.name in sql.list_streaming_replicas(
             self._get_session(self._promoted), 0
         )
 
@@ -460,7 +488,7 @@ class FailoverSteps:
         self, reasons: list[str], *, overridable: bool, remedies: Sequence[Remedy] = ()
     ) -> NoReturn:
         """Undo the failover's changes and raise Refused. Nodes stay fenced if a promotion was already requested."""
-        survivors.reattach_to_old_primary(self.old, self.cluster, self._sessions)
+        surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions)
         if self._progress.promoting is None:
             marked = {*self._fenced_nodes, *([self.old] if self._progress.fenced else [])}
             if self.old in {node for node in marked if fencing.remove_standby_signal(node)}:
@@ -497,12 +525,14 @@ def _find_promotion_problems(
 
     `surveyed` is the survey result for `new`. `others` are the other replicas that respond.
     """
-    problems, remedies = [f"{new.name}: {problem}" for problem in promotion.preflight_problems(session)], []
-    if too_low := replay_blockers.settings_too_low_for_pending_wal(new.control, session, surveyed.has, old.control):
+    problems, remedies = [f"{new.name}: {problem}" for problem in promotion.find_preflight_problems(session)], []
+    if too_low := replay_blockers.find_settings_too_low_for_pending_wal(
+        new.control, session, surveyed.has, old.control
+    ):
         problems.append(f"{new.name}: {replay_blockers.describe_pause(too_low, yet=False)}")
-        remedies.append(replay_blockers.resume_remedy(too_low, "lets it be promoted", new.name))
+        remedies.append(replay_blockers.make_resume_remedy(too_low, "lets it be promoted", new.name))
     for node in others:
         if offline_state.has_begun_promotion(node):
             problems.append(f"{node.name} is being promoted, and would be a second primary")
-            remedies.append(text_remedy(f"wait until {node.name} is the primary, or restart it"))
+            remedies.append(make_text_remedy(f"wait until {node.name} is the primary, or restart it"))
     return problems, remedies

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from labkit._internal.progress import log as logger
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
@@ -13,7 +13,7 @@ from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.steps import FailoverSteps, Log
 
 
-def priorities_for_successor(cluster: Cluster, to: str) -> dict[str, int]:
+def build_successor_priorities(cluster: Cluster, to: str) -> dict[str, int]:
     """Return priorities that make every node except `to` ineligible, or no priorities if `to` is empty."""
     return {node.name: 0 for node in cluster.nodes if to and node.name != to}
 
@@ -21,7 +21,7 @@ def priorities_for_successor(cluster: Cluster, to: str) -> dict[str, int]:
 def check_successor(cluster: Cluster, old: Node, to: str) -> None:
     """Raise ClusterError if `to` is given and cannot replace `old`, so that `old` is not stopped in vain."""
     if to and cluster.node(to) is old:
-        raise ClusterError("the node is the primary already", node=to, remedy=text_remedy("specify another node"))
+        raise ClusterError("the node is the primary already", node=to, remedy=make_text_remedy("specify another node"))
     if to:
         cluster.node(to).role()
 
@@ -34,7 +34,7 @@ def switch_over(cluster: Cluster, old: Node, to: str, deadline_s: float, log: Lo
     with a warning. Raises Refused, ClusterError, WaitTimeout.
     """
     old.control.stop("fast")
-    policy = Policy(priorities=priorities_for_successor(cluster, to), deadline_s=deadline_s, old_returns=True)
+    policy = Policy(priorities=build_successor_priorities(cluster, to), deadline_s=deadline_s, old_returns=True)
     with contextlib.closing(FailoverSteps(cluster, old, policy, log=log)) as steps:
         new = steps.run()
     for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):

@@ -31,7 +31,7 @@ class UnreplicatedRows:
     commit_utc: list[str]
 
 
-def read_old_primary(old: Node, deadline_s: float = 60.0) -> tuple[Int64Array, Int64Array, int, int]:
+def read_old_primary_rows(old: Node, deadline_s: float = 60.0) -> tuple[Int64Array, Int64Array, int, int]:
     """Start the fenced old primary in isolation, and return its keys, xids, last LSN and timeline.
 
     It follows no primary, replays its own WAL to the end, and accepts no writes. Afterwards it is stopped cleanly, as
@@ -47,8 +47,8 @@ def read_old_primary(old: Node, deadline_s: float = 60.0) -> tuple[Int64Array, I
             if sql.role(connection) == "primary":
                 raise ClusterError("the node restarted as a primary: it was not fenced", node=old.name)
             keys, xids = readback.read_rows(connection)
-            last = sql.wal_position(connection).replayed or 0
-            return keys, xids, last, sql.newest_timeline(connection)
+            last = sql.read_wal_position(connection).replayed or 0
+            return keys, xids, last, sql.read_newest_timeline(connection)
     finally:
         old.control.stop("fast")
 
@@ -58,8 +58,8 @@ def find(
 ) -> UnreplicatedRows:
     """Return the rows of `old` that are not in `surviving`, with their commit records from pg_waldump.
 
-    `own` comes from `read_old_primary`. `forked_at` is the LSN up to which the new primary had received WAL. Raises
-    ClusterError.
+    `own` comes from `read_old_primary_rows`. `forked_at` is the LSN up to which the new primary had received WAL.
+    Raises ClusterError.
     """
     keys, xids, last, timeline = own
     only_here = ~np.isin(keys, surviving)

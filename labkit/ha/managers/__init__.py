@@ -15,7 +15,7 @@ from labkit.errors import BadInput, ProviderUnavailable
 from labkit.ha.managers import manager_record
 
 if TYPE_CHECKING:
-    from labkit.ha.managers.base_manager import EmbeddedManager
+    from labkit.ha.managers.embedded_manager import EmbeddedManager
     from labkit.ha.managers.managed_cluster import ManagedCluster
 
 _MANAGER_CLASSES: dict[names.Manager, tuple[str, str]] = {

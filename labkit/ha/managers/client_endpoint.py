@@ -6,7 +6,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit.clusters.node import Node
-from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, syntax_problem
+from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, find_syntax_problem
 from labkit.errors import BadInput
 from labkit.loadgen.generator.proxied_writers import START_TIME_SQL
 
@@ -17,7 +17,7 @@ SELECT {START_TIME_SQL}, current_database(), current_setting('synchronous_commit
 
 def validate_uri(through: str) -> list[str]:
     """Return the reasons why `through` is not a valid URI for one host. The messages never contain a password."""
-    if problem := syntax_problem(through):
+    if problem := find_syntax_problem(through):
         return [problem]
     keywords = conninfo_to_dict(through)
     if "," in str(keywords.get("host", "")):
@@ -25,7 +25,7 @@ def validate_uri(through: str) -> list[str]:
     return ["its port is not a number"] * (not str(keywords.get("port") or 5432).isdecimal())
 
 
-def writer_conninfo(through: str) -> str:
+def build_writer_conninfo(through: str) -> str:
     """Return the writers' connection string. Its application_name lets a later run find a killed run's sessions."""
     return make_conninfo(through, application_name="labkit")
 
@@ -35,7 +35,7 @@ def check_reaches_primary(through: str, primary: Node, table: str) -> None:
     with primary.session() as connection:
         ((started, database, level, oid, _),) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table])
     try:
-        with psycopg.connect(writer_conninfo(through), autocommit=True, connect_timeout=10) as connection:
+        with psycopg.connect(build_writer_conninfo(through), autocommit=True, connect_timeout=10) as connection:
             (reached,) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table], prepare=False)
     except psycopg.Error as error:
         raise BadInput(f"through: {' '.join(str(error).split())}") from None

@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from labkit._internal import names
-from labkit._internal.remedies import Argument, Remedy, Verb, text_remedy
+from labkit._internal.remedies import Argument, Remedy, Verb, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import Killable, Network, SignalTiming
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover import logical_slots
-from labkit.ha.managers.fault import ManagedFault
+from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class ManagedSpec:
 
 
 @dataclass(frozen=True)
-class Member:
+class ClusterMember:
     """A node as its manager reports it. `state` is the manager's own term; values that it does not report are None."""
 
     node: str
@@ -90,7 +90,11 @@ class ManagedCluster(Cluster):
     manager: names.Manager
 
     def __init__(
-        self, cluster: Cluster, agents: Mapping[str, Agent], stores: Sequence[Agent], links: Relays | None
+        self,
+        cluster: Cluster,
+        agents: Mapping[str, BackgroundAgent],
+        stores: Sequence[BackgroundAgent],
+        links: Relays | None,
     ) -> None:
         super().__init__(
             cluster.name,
@@ -112,9 +116,9 @@ class ManagedCluster(Cluster):
 
     def check_owned(self, verb: str) -> None:
         """Raise ClusterError: if labkit and the manager both promoted nodes, there could be two primaries."""
-        raise self.role_change_error(verb)
+        raise self.build_role_change_error(verb)
 
-    def role_change_error(self, verb: str) -> ClusterError:
+    def build_role_change_error(self, verb: str) -> ClusterError:
         """Build the error which explains that only the manager may change the roles of these servers."""
         return ClusterError(
             f"cluster {self.name} cannot be {verb} by hand: its primary is chosen by {self.title}",
@@ -123,11 +127,11 @@ class ManagedCluster(Cluster):
 
     def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
         if verb == "failover":
-            return text_remedy(f"wait until {self.title} promotes a replica")
+            return make_text_remedy(f"wait until {self.title} promotes a replica")
         return super().remedy(verb, effect, **arguments)
 
     @abstractmethod
-    def members(self) -> list[Member]:
+    def members(self) -> list[ClusterMember]:
         """Return the nodes as the manager reports them, in node order. Raises ClusterError if it does not respond."""
 
     def leader(self) -> str | None:
@@ -144,7 +148,7 @@ class ManagedCluster(Cluster):
 
     def failover(self, *_: object, **__: object) -> NoReturn:
         """Raise ClusterError: the manager itself promotes a replica when the primary fails."""
-        raise self.role_change_error("failed over")
+        raise self.build_role_change_error("failed over")
 
     def switchover(self, to: Node | str | None = "", deadline_s: float = 60.0) -> str:  # type: ignore[override]
         """Have the manager switch over to `to`, or to a node of its choice. Return the new primary's name.
@@ -165,7 +169,9 @@ class ManagedCluster(Cluster):
     def _network(self, verb: str) -> Network:
         if self.links is None:
             reason = f"cluster {self.name} cannot be {verb}: its nodes and {self.title} connect without relays"
-            raise ClusterError(reason, remedy=text_remedy("the experiment managed-failover injects network faults"))
+            raise ClusterError(
+                reason, remedy=make_text_remedy("the experiment managed-failover injects network faults")
+            )
         return self.links
 
     def wait_healthy(self, deadline_s: float = 120.0) -> None:
@@ -242,7 +248,7 @@ class ManagedCluster(Cluster):
             raise BadInput(f"fault: {fault} is not possible: {reason}")
         if kind.links and links is None:
             reason = f"fault: {fault} needs relays between the nodes, and cluster {self.name} has none"
-            raise BadInput(reason, remedy=text_remedy("bring the cluster up with `links`"))
+            raise BadInput(reason, remedy=make_text_remedy("bring the cluster up with `links`"))
         assert isinstance(node.control, Killable)
         agent = self.agents.get(node.name) if kind.agent else None
         signalled = SignalTiming(time.monotonic_ns())
@@ -291,10 +297,12 @@ class ManagedCluster(Cluster):
             self.start_agent(node.name)
 
 
-def streaming_replicas(primary: Node) -> set[str]:
+def query_streaming_replicas(primary: Node) -> set[str]:
     """Return the application_name of each streaming replica in pg_stat_replication. Raises ClusterError."""
     with primary.session() as connection:
-        return {row["application_name"] for row in sql.stat_replication(connection) if row["state"] == "streaming"}
+        return {
+            row["application_name"] for row in sql.read_pg_stat_replication(connection) if row["state"] == "streaming"
+        }
 
 
 def read_log_lines(file: Path) -> Iterator[str]:

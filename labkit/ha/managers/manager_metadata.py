@@ -30,7 +30,7 @@ _CHECK_INTERVAL_UNITS = {
 
 
 @dataclass(frozen=True)
-class Preset:
+class TimingPreset:
     """A set of timings for one manager, with that manager's own setting names and units.
 
     Attributes:
@@ -70,7 +70,7 @@ class ManagerDeclaration:
     name: names.Manager
     title: str
     store: str
-    presets: Mapping[str, Preset]
+    presets: Mapping[str, TimingPreset]
     least: Mapping[str, int] = field(default_factory=dict)
     majors: tuple[int, ...] = ()
     rule: Callable[[Mapping[str, int]], str] | None = None
@@ -112,7 +112,7 @@ def _validate_patroni_timings(timings: Mapping[str, int]) -> str:
     )
 
 
-def _build_patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> Preset:
+def _build_patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> TimingPreset:
     """Build a Patroni preset, with the bounds from Patroni's documentation.
 
     The outage bound is the "Worst case failover time for primary failure" under primary_start_timeout. ttl is "the
@@ -120,7 +120,7 @@ def _build_patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_
     documentation does not say how long that process takes.
     """
     restart_s = primary_start_timeout + loop_wait if primary_start_timeout else 0
-    return Preset(
+    return TimingPreset(
         {
             "ttl": ttl,
             "loop_wait": loop_wait,
@@ -133,7 +133,7 @@ def _build_patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_
     )
 
 
-def _build_pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> Preset:
+def _build_pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> TimingPreset:
     """Build a Patroni preset from a mode of Pigsty's pg_rto_plan, with the best and worst case of its published phases.
 
     PostgreSQL killed: detection 0 to loop_wait, restart 0 to primary_start_timeout, detection by a replica 0 to
@@ -143,7 +143,7 @@ def _build_pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_s
     """
     server = 0.1, loop_wait + primary_start_timeout + loop_wait + 2
     node = ttl - loop_wait + 0.1, ttl + loop_wait + 2
-    return Preset(
+    return TimingPreset(
         _build_patroni_preset(ttl, loop_wait, retry_timeout, primary_start_timeout).timings,
         {"postgres-killed": server, "node-killed": node},
         "https://pigsty.io/docs/concept/ha/failure",
@@ -156,14 +156,14 @@ def _build_pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_s
 
 def _build_pg_auto_failover_preset(
     period: int, timeout: int, retries: int, delay: int, unhealthy: int, demote: int, grace: int, partition: int
-) -> Preset:
+) -> TimingPreset:
     """Build a pg_auto_failover preset, with the bounds from its documentation. `partition` is in s, the rest in ms.
 
     According to the FAQ, an unavailable node is replaced after `unhealthy` plus "the delay between health checks and
     the retry policy". According to the configuration reference, the promotion then waits for `demote`.
     """
     checks_ms, min_outage_ms = period + retries * delay, unhealthy + demote
-    return Preset(
+    return TimingPreset(
         {
             "health_check_period": period,
             "health_check_timeout": timeout,
@@ -193,7 +193,7 @@ def _validate_pg_auto_failover_sync(mode: Replication, replicas: int) -> str:
     return ""
 
 
-def _build_repmgr_preset(monitor_interval_secs: int, reconnect_attempts: int, reconnect_interval: int) -> Preset:
+def _build_repmgr_preset(monitor_interval_secs: int, reconnect_attempts: int, reconnect_interval: int) -> TimingPreset:
     """Build a repmgr preset, with the bounds from repmgr's documentation.
 
     repmgrd checks the primary every monitor_interval_secs, then retries reconnect_attempts times "before initiating a
@@ -204,7 +204,7 @@ def _build_repmgr_preset(monitor_interval_secs: int, reconnect_attempts: int, re
     retries_s = max(0, reconnect_attempts - 1) * reconnect_interval
     detection = retries_s, monitor_interval_secs + retries_s
     bounds = retries_s, detection[1] + 60
-    return Preset(
+    return TimingPreset(
         {
             "monitor_interval_secs": monitor_interval_secs,
             "reconnect_attempts": reconnect_attempts,
@@ -216,7 +216,7 @@ def _build_repmgr_preset(monitor_interval_secs: int, reconnect_attempts: int, re
     )
 
 
-def _add_repmgr_fencing(preset: Preset, check_s: int, timeout_s: int, sender_ms: int) -> Preset:
+def _add_repmgr_fencing(preset: TimingPreset, check_s: int, timeout_s: int, sender_ms: int) -> TimingPreset:
     """Add the fencing from repmgr's manual, "Monitoring standby disconnections on the primary node", to a preset.
 
     The primary's repmgrd checks pg_stat_replication every `check_s`, and stops its server once no replica has been
@@ -242,8 +242,8 @@ BUILTIN = ManagerDeclaration(
     {
         # The interval between queries to the primary, and their timeout. After a timeout the query is retried once
         # on a new connection, with the same timeout.
-        DEFAULT_PRESET: Preset({"interval_ms": 20, "patience_ms": 1000}),
-        FASTEST_PRESET: Preset({"interval_ms": 5, "patience_ms": 100}),
+        DEFAULT_PRESET: TimingPreset({"interval_ms": 20, "patience_ms": 1000}),
+        FASTEST_PRESET: TimingPreset({"interval_ms": 5, "patience_ms": 100}),
     },
     least={"interval_ms": 5, "patience_ms": 100},
     lacks={"agent": "the built-in manager has one watcher for all nodes"},
@@ -298,7 +298,7 @@ EXTERNAL = ManagerDeclaration(
     "external",
     "the servers' own manager",
     "unknown",
-    {DEFAULT_PRESET: Preset()},
+    {DEFAULT_PRESET: TimingPreset()},
     lacks=dict.fromkeys(get_args(Component), "labkit injects no faults into attached servers"),
 )
 

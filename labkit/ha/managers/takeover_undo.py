@@ -12,7 +12,7 @@ from labkit._internal import files
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
-from labkit.clusters.providers.embedded.server import EmbeddedServer, server_of
+from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.system import processes
 from labkit.ha.managers import manager_record
 
@@ -21,7 +21,7 @@ _AUTO_CONF, _SLOT_FOLDER = "postgresql.auto.conf", "pg_replslot"
 
 def save_node_state(node: Node, manager: str) -> None:
     """Save a node's role, replication slots and postgresql.auto.conf before the takeover changes them."""
-    server = server_of(node)
+    server = get_embedded_server(node)
     saved = {"primary": server.starts_as_primary, "slots": server.list_files(_SLOT_FOLDER)}
     files.write_atomically(_get_saved_state_path(node, manager, "json"), json.dumps(saved), mode=0o600)
     files.write_atomically(
@@ -40,17 +40,19 @@ def restore_cluster(name: str, manager: str) -> None:
     cluster = EmbeddedProvider().find(name)
     assert cluster is not None
     for node in cluster.nodes:
-        processes.kill_in_folder(server_of(node).state.data)  # a server that was only just starting has no pid file yet
+        processes.kill_in_folder(
+            get_embedded_server(node).state.data
+        )  # a server that was only just starting has no pid file yet
         if (saved := _get_saved_state_path(node, manager, "conf")).exists():
-            server_of(node).put(_AUTO_CONF, saved.read_text(encoding="utf-8"))
+            get_embedded_server(node).put(_AUTO_CONF, saved.read_text(encoding="utf-8"))
     primary = max(
         cluster.nodes,
         key=lambda node: (
-            *_rank_by_latest_write(server_of(node)),
+            *_rank_by_latest_write(get_embedded_server(node)),
             _read_saved_node_state(node, manager).get("primary", False),
         ),
     )
-    server_of(primary).remove_file(
+    get_embedded_server(primary).remove_file(
         "standby.signal"
     )  # Patroni starts even the primary as a standby, and then promotes it
     primary.control.start()
@@ -65,7 +67,7 @@ def restore_cluster(name: str, manager: str) -> None:
         _drop_slots(
             other, names if replaced else names - set(_read_saved_node_state(other, manager).get("slots", names))
         )
-        if replaced and not server_of(other).starts_as_primary:
+        if replaced and not get_embedded_server(other).starts_as_primary:
             _repoint_stopped_replica(other, primary)
     primary.control.stop()
     for node in cluster.nodes:
@@ -74,7 +76,7 @@ def restore_cluster(name: str, manager: str) -> None:
     manager_record.delete(name)
 
 
-def newest_timeline(server: EmbeddedServer) -> int:
+def read_newest_timeline(server: EmbeddedServer) -> int:
     """Return the highest timeline in a server's pg_wal; 0 if it has no WAL."""
     return max(
         (int(file[:8], 16) for file in server.list_files("pg_wal") if re.fullmatch("[0-9A-F]{24}", file)), default=0
@@ -92,13 +94,13 @@ def _rank_by_latest_write(server: EmbeddedServer) -> tuple[int, bool, int]:
     control_data = server.program("pg_controldata", "-D", server.data)
     lsn = re.search(r"Latest checkpoint location:\s+(\w+)/(\w+)", control_data)
     assert lsn is not None
-    return newest_timeline(server), server.starts_as_primary, int(lsn[1], 16) << 32 | int(lsn[2], 16)
+    return read_newest_timeline(server), server.starts_as_primary, int(lsn[1], 16) << 32 | int(lsn[2], 16)
 
 
 def _drop_slots(stopped: Node, names: set[str]) -> None:
     """Delete slots of a stopped node. Patroni creates one for every other node, and unused slots retain WAL forever."""
     for name in names:
-        if (slot := server_of(stopped).state.data / _SLOT_FOLDER / name).exists():
+        if (slot := get_embedded_server(stopped).state.data / _SLOT_FOLDER / name).exists():
             shutil.rmtree(slot)
 
 
@@ -117,4 +119,4 @@ def _read_saved_node_state(node: Node, manager: str) -> dict[str, Any]:
 
 
 def _get_saved_state_path(node: Node, manager: str, suffix: str) -> Path:
-    return server_of(node).state.folder / f"before-{manager}.{suffix}"
+    return get_embedded_server(node).state.folder / f"before-{manager}.{suffix}"

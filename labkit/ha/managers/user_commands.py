@@ -17,7 +17,7 @@ from typing import IO
 
 from labkit._internal.masking import mask_secrets
 from labkit._internal.progress import print_notice, print_outside_report
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 
@@ -26,14 +26,14 @@ _TERMINATE_TIMEOUT_S = 2.0
 _TAIL_BYTES, _TAIL_LINES = 65_536, 10
 
 
-def node_variables(prefix: str, node: Node | None) -> dict[str, str]:
+def build_node_environment(prefix: str, node: Node | None) -> dict[str, str]:
     """Return environment variables with a node's name, host and port. Their values are empty if `node` is None."""
     values = (node.name, node.host, str(node.port)) if node else ("", "", "")
     return dict(zip((prefix, f"{prefix}_HOST", f"{prefix}_PORT"), values, strict=True))
 
 
 @dataclass(frozen=True)
-class UserCommand:
+class UserShellCommand:
     """A user's shell command. `name` is the parameter that supplied it."""
 
     name: str
@@ -94,7 +94,7 @@ class UserCommand:
         # Skip a truncated first line: it may have lost the keyword by which a secret is recognized.
         for line in tail.splitlines()[size > _TAIL_BYTES :][-_TAIL_LINES:]:
             print_outside_report(f"{self.name} said: {mask_secrets(line)[:500]}")
-        raise ClusterError(f"{self.name} {outcome}", remedy=text_remedy(hint))
+        raise ClusterError(f"{self.name} {outcome}", remedy=make_text_remedy(hint))
 
 
 def _terminate_process_group(process: subprocess.Popen[bytes]) -> None:

@@ -11,13 +11,13 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import frozen_time, paths
 from labkit._internal.progress import log
-from labkit._internal.remedies import Argument, Remedy, Verb, text_remedy
+from labkit._internal.remedies import Argument, Remedy, Verb, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, User, detached_reason
+from labkit.clusters.node import Node, User, explain_why_detached
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.stall_diagnosis import GRACE_PERIOD_S
 from labkit.clusters.system import account, processes
@@ -25,8 +25,8 @@ from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import journal
-from labkit.ha.failover.operations import check_all_reachable, rejoin_remedy
-from labkit.ha.temporary.snapshot import FolderSnapshot, SnapshotStore, Trash
+from labkit.ha.failover.operations import build_rejoin_remedy, check_all_reachable
+from labkit.ha.temporary.snapshot import BackgroundDeletionFolder, FolderSnapshot, SnapshotStore
 
 _PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
 """For each labkit command, the Python call that a test uses instead."""
@@ -65,7 +65,9 @@ class TemporaryNode(Node):
         """Connect as `Node.connect` does, but raise ClusterError at once if the node is frozen."""
         frozen_time.use_real_time()
         if self.is_frozen():
-            raise ClusterError("the node is frozen", node=self.name, remedy=text_remedy("its `resume()` unfreezes it"))
+            raise ClusterError(
+                "the node is frozen", node=self.name, remedy=make_text_remedy("its `resume()` unfreezes it")
+            )
         return super().connect(user, **kwargs)
 
 
@@ -76,7 +78,7 @@ class TemporaryCluster(Cluster):
     `failover` and `rejoin`.
     """
 
-    def __init__(self, made: Cluster, folder: Path, port: int, trash: Trash) -> None:
+    def __init__(self, made: Cluster, folder: Path, port: int, trash: BackgroundDeletionFolder) -> None:
         self._folder, self._port, self._trash, self._data = folder, port, trash, paths.data()
         self._ports = {node.name: node.port for node in made.nodes}
         self._links = control.start_relays(folder, self._ports, primary=port)
@@ -110,16 +112,16 @@ class TemporaryCluster(Cluster):
             super().wait_for_catchup(deadline_s)
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
-        if reason := detached_reason(node, self.without(self.primary().name).nodes):
+        if reason := explain_why_detached(node, self.without(self.primary().name).nodes):
             # The node may stream from another replica. Its own status is unreliable: it notices a lost WAL sender late.
             try:
                 wait_until(
-                    lambda: (sql.wal_position(connection).replayed or 0) >= target,
+                    lambda: (sql.read_wal_position(connection).replayed or 0) >= target,
                     min(deadline_s, GRACE_PERIOD_S),
                     "replay",
                 )
             except WaitTimeout:
-                raise ClusterError(reason, node=node.name, remedy=rejoin_remedy(self, node)) from None
+                raise ClusterError(reason, node=node.name, remedy=build_rejoin_remedy(self, node)) from None
 
     # --- snapshot and reset ---------------------------------------------------------------------------------------
 
@@ -131,11 +133,11 @@ class TemporaryCluster(Cluster):
         primary = self.primary()
         check_all_reachable(self, "no snapshot can be taken")
         with primary.session() as connection:
-            following = sql.streaming_replicas(connection, 0)
+            following = sql.list_streaming_replicas(connection, 0)
         for node in self.nodes:
             if node is not primary and node.name not in following:
                 reason = f"the node does not follow {primary.name}, so no snapshot can be taken"
-                raise ClusterError(reason, node=node.name, remedy=rejoin_remedy(self, node))
+                raise ClusterError(reason, node=node.name, remedy=build_rejoin_remedy(self, node))
         log.info("taking a snapshot of cluster %s", self.name)
         try:
             _snapshot_servers(self, self._snapshots)
@@ -145,7 +147,9 @@ class TemporaryCluster(Cluster):
     def reset(self) -> None:
         """Restore the cluster to the last `snapshot`, from any state. URLs stay valid, but connections are closed."""
         if (snapshot := self._snapshots.last) is None:
-            raise ClusterError("there is no snapshot to restore", remedy=text_remedy("`cluster.snapshot()` takes one"))
+            raise ClusterError(
+                "there is no snapshot to restore", remedy=make_text_remedy("`cluster.snapshot()` takes one")
+            )
         with self._use_cluster_data_folder():
             _kill_servers(self, self._folder)
             self.network = self._links = control.start_relays(self._folder, self._ports, primary=self._port)
@@ -157,7 +161,7 @@ class TemporaryCluster(Cluster):
     def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
         """Return a remedy phrased as a Python call, because labkit's commands refuse a cluster that is in use."""
         call = _PYTHON_CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
-        return text_remedy(f"`{call}` {effect}".strip())
+        return make_text_remedy(f"`{call}` {effect}".strip())
 
     def _build_primary_url(self, user: User) -> Url:
         return Url.of(conninfo_to_dict(self.nodes[0].url_for(user)) | {"host": self.nodes[0].host, "port": self._port})
@@ -174,7 +178,7 @@ class TemporaryCluster(Cluster):
 
 def _snapshot_servers(cluster: Cluster, snapshots: SnapshotStore) -> None:
     """Stop the servers, and take a snapshot of their folders. Raises ClusterError, WaitTimeout."""
-    servers = sorted(map(server_of, cluster.nodes), key=lambda server: not server.starts_as_primary)
+    servers = sorted(map(get_embedded_server, cluster.nodes), key=lambda server: not server.starts_as_primary)
     # Stop the primary first, so that it sends its last WAL to the replicas.
     for server in servers:
         server.stop("fast")
@@ -185,20 +189,20 @@ def _snapshot_servers(cluster: Cluster, snapshots: SnapshotStore) -> None:
 
 def _kill_servers(cluster: Cluster, folder: Path) -> None:
     """Kill the servers, whatever their state, and any PostgreSQL tools working in `folder`. Raises WaitTimeout."""
-    for server in map(server_of, cluster.nodes):
+    for server in map(get_embedded_server, cluster.nodes):
         with contextlib.suppress(ClusterError):  # the server is not running
             server.kill()
     processes.kill_in_folder(folder)
 
 
-def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: Trash) -> None:
+def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: BackgroundDeletionFolder) -> None:
     """Restore the snapshot on stopped servers, clear the failover journal, and start them.
 
     Raises ClusterError, WaitTimeout.
     """
     journal.remove_failover(cluster)
     for node in cluster.nodes:
-        journal.remove_rejoin(cluster, node.name)
+        journal.remove_rejoin_state(cluster, node.name)
     with _translate_disk_errors("restored"), trash.batch() as discarded:
         snapshot.restore(discarded)
         _start_servers(cluster)
@@ -206,7 +210,7 @@ def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: Trash) -
 
 def _start_servers(cluster: Cluster) -> None:
     """Start all servers, and wait until the replicas stream. Raises ClusterError, WaitTimeout."""
-    checks.start_all(cluster, READY_DEADLINE_S)
+    checks.start_all_nodes(cluster, READY_DEADLINE_S)
     cluster.wait_streaming(READY_DEADLINE_S)
 
 

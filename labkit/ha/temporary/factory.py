@@ -12,19 +12,19 @@ from psycopg.sql import SQL, Identifier
 
 from labkit._internal import frozen_time, paths
 from labkit._internal.progress import log
-from labkit._internal.remedies import env_variable_remedy
+from labkit._internal.remedies import make_env_variable_remedy
 from labkit.clusters.node import DATABASE, USERS
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.system import local_ports
 from labkit.errors import ClusterError
 from labkit.ha import cluster_leases
 from labkit.ha.temporary.cluster import TemporaryCluster
-from labkit.ha.temporary.snapshot import Trash
+from labkit.ha.temporary.snapshot import BackgroundDeletionFolder
 
 DEFAULT_SETTINGS = {
     # With PostgreSQL's default, a killed server keeps every acknowledged commit.
@@ -52,15 +52,15 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
     PostgreSQL settings for every node. Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot
     run servers.
     """
-    name, all_settings = cluster_leases.unique_name(), DEFAULT_SETTINGS | dict(settings or {})
+    name, all_settings = cluster_leases.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
     checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))
     frozen_time.use_real_time()
-    with _reserve_ports(replicas + 2) as ports, cluster_leases.reserve_temporary(EMBEDDED.name, name):
+    with _reserve_ports(replicas + 2) as ports, cluster_leases.reserve_temporary_cluster(EMBEDDED.name, name):
         log.info("making cluster %s", name)
         created = EmbeddedProvider().up(ClusterSpec(name, replicas, ports[1], all_settings))
         passwords.update(state.read_passwords(paths.clusters(), name).values())
-        folder = server_of(created.nodes[0]).state.folder.parent
-        with contextlib.closing(Trash(folder / "trash")) as trash:
+        folder = get_embedded_server(created.nodes[0]).state.folder.parent
+        with contextlib.closing(BackgroundDeletionFolder(folder / "trash")) as trash:
             ready = TemporaryCluster(created, folder, ports[0], trash)
             _prepare_for_application(ready)
             try:
@@ -74,7 +74,7 @@ def _prepare_for_application(created: TemporaryCluster) -> None:
     primary, *replicas = created.nodes
     app = Identifier(USERS["app"])
     for node in created.nodes:
-        server_of(node).add_hba_lines(_HBA_ANY_ROLE)
+        get_embedded_server(node).add_hba_lines(_HBA_ANY_ROLE)
         node.reload()
     for node in replicas:
         node.repoint(primary)
@@ -96,7 +96,7 @@ def _reserve_ports(count: int) -> Iterator[range]:
     once both have SO_REUSEADDR (socket(7)). On other systems the ports are only checked, not reserved. Raises
     ClusterError, BadInput.
     """
-    allowed = local_ports.port_range()
+    allowed = local_ports.read_port_range()
     starts = range(allowed.start, allowed.stop - count + 1)
     # Use SystemRandom, because tests may give `random` the same seed in every worker.
     for first in random.SystemRandom().sample(starts, len(starts)):
@@ -108,7 +108,7 @@ def _reserve_ports(count: int) -> Iterator[range]:
                 yield ports
                 return
     reason = f"no {count} consecutive free ports between {allowed[0]} and {allowed[-1]}"
-    raise ClusterError(reason, remedy=env_variable_remedy("LABKIT_PORTS", "a wider range, such as 20000-20999"))
+    raise ClusterError(reason, remedy=make_env_variable_remedy("LABKIT_PORTS", "a wider range, such as 20000-20999"))
 
 
 def _try_bind_port(holder: socket.socket, port: int) -> bool:

@@ -12,13 +12,13 @@ import uuid
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
-from labkit.clusters.system.account import Account
+from labkit.clusters.system.account import ServerAccount
 
 _OLD_TIMESTAMPS = (1, 1)
 """The timestamps given to copied files, so that any later write changes the mtime even with a coarse clock."""
 
 
-class Trash:
+class BackgroundDeletionFolder:
     """A folder whose contents are deleted in the background. It must be on the same file system as the files.
 
     On some disks, deleting a thousand files takes seconds, while moving them takes almost no time.
@@ -52,7 +52,7 @@ class FolderSnapshot:
     No process may use the folders while they are copied or restored.
     """
 
-    def __init__(self, folders: Sequence[Path], place: Path, owner: Account) -> None:
+    def __init__(self, folders: Sequence[Path], place: Path, owner: ServerAccount) -> None:
         self.place, self._owner = place, owner
         self._copies = {folder: place / folder.name for folder in folders}
         self._unchanged: dict[str, tuple[int, ...]] = {}
@@ -101,7 +101,7 @@ class FolderSnapshot:
 class SnapshotStore:
     """The snapshots of a cluster, stored in `folder`. Only the latest snapshot of each scope is kept."""
 
-    def __init__(self, folder: Path, trash: Trash) -> None:
+    def __init__(self, folder: Path, trash: BackgroundDeletionFolder) -> None:
         self.scope: object = None
         """The scope of the next snapshot. The pytest plugin sets it to the session, module, class or test."""
         self._folder, self._trash = folder, trash
@@ -111,7 +111,7 @@ class SnapshotStore:
     def last(self) -> FolderSnapshot | None:
         return next(reversed(self._by_scope.values()), None)
 
-    def take(self, folders: Sequence[Path], owner: Account) -> None:
+    def take(self, folders: Sequence[Path], owner: ServerAccount) -> None:
         """Take a snapshot for the current `scope`. Raises OSError, in which case the earlier snapshots are kept."""
         self._folder.mkdir(mode=0o700, exist_ok=True)
         place = self._folder / uuid.uuid4().hex

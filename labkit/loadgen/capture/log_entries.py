@@ -20,8 +20,8 @@ from labkit.loadgen.capture.log_wrappers import (
     LogItem,
     MessageOrigin,
     Record,
-    peek,
-    unwrap,
+    peek_text_lines,
+    remove_wrappers,
 )
 
 _DATABASE, _PID, _SESSION, _SEVERITY, _MESSAGE, _DETAIL = 2, 3, 5, 11, 13, 14  # columns of csvlog
@@ -64,7 +64,7 @@ class LogEntry(NamedTuple):
 
 def parse_entries(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
     """Detect the wrappers and the format of a log, and yield its entries. Count everything else in `skipped`."""
-    head, items = peek(unwrap(lines, skipped))
+    head, items = peek_text_lines(remove_wrappers(lines, skipped))
     if any(map(CSVLOG.match, head)):
         return _parse_csvlog((item for item in items if isinstance(item, str)), skipped)
     return _parse_stderr(items, skipped)

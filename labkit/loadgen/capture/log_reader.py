@@ -71,7 +71,9 @@ class LogReader:
         before = self.tally[STATEMENTS]
         try:
             with text_files.open_text(file, "utf-8" if self.encoding else "") as text:
-                for call in join_calls(parse_entries(_read_lines(file, text.stream), self.tally), self.tally):
+                for call in assemble_logged_calls(
+                    parse_entries(_read_lines(file, text.stream), self.tally), self.tally
+                ):
                     self._count_call(call)
         except sqlite3.Error as error:
             raise BadInput(f"{file} cannot be sorted in a temporary file: {error}; set TMPDIR") from error
@@ -97,7 +99,7 @@ class LogReader:
             )
         return notes
 
-    def no_statements_error(self, files: Iterable[Path]) -> BadInput:
+    def make_no_statements_error(self, files: Iterable[Path]) -> BadInput:
         """Return the error for logs that hold no statement, with the cause that their entries suggest."""
         cause = next((cause for kind, cause in _NO_STATEMENT_CAUSES.items() if self.tally[kind]), _UNKNOWN_FORMAT)
         return BadInput(
@@ -112,14 +114,14 @@ class LogReader:
         with contextlib.suppress(UnicodeError, LookupError):
             database = self._decode_entry_text(database)
         if not call.is_complete:  # A truncated DELETE may have lost its WHERE clause.
-            return self.counts.add_unusable(_TRUNCATED, 1, call.time_ms, database)
+            return self.counts.add_unusable_calls(_TRUNCATED, 1, call.time_ms, database)
         try:
             sql, detail = self._decode_entry_text(call.sql), self._decode_entry_text(call.detail)
         except (UnicodeError, LookupError):
             why = f"not in {self.encoding or 'UTF-8'}; specify the encoding of the log, as in --encoding latin1"
-            return self.counts.add_unusable(why, 1, call.time_ms, database)
+            return self.counts.add_unusable_calls(why, 1, call.time_ms, database)
         parameters = dict(_PARAMETER.findall(detail)) if detail[:11].lower() == "parameters:" else {}
-        return self.counts.add_logged(sql, parameters, call.time_ms, database)
+        return self.counts.add_logged_query(sql, parameters, call.time_ms, database)
 
     def _decode_entry_text(self, text: str) -> str:
         """Decode one entry's non-UTF-8 bytes. Each database logs in its own encoding, so a log may mix several."""
@@ -148,7 +150,7 @@ class _SessionParseState:
     awaits_duration: bool = False
 
 
-def join_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> Iterator[LoggedCall]:
+def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> Iterator[LoggedCall]:
     """Join each statement with the parameters and duration that its session logs in later entries.
 
     Yield a call when its session logs the next statement or the log ends. Count the entries by kind in `tally`.

@@ -70,7 +70,7 @@ _LINE_NUMBER: Final = re.compile(r"\[\d+\]: \[(\d{1,18})-1\]")
 _DECODER: Final = json.JSONDecoder()
 
 
-def parse_line(line: str) -> Record | None:
+def parse_json_line(line: str) -> Record | None:
     """Return the record on a line, or None if the line is damaged."""
     try:
         record = json.loads(line)
@@ -79,7 +79,7 @@ def parse_line(line: str) -> Record | None:
     return record if isinstance(record, dict) else None
 
 
-def parse_document(lines: Iterator[str]) -> Iterator[Record | None]:
+def parse_json_document(lines: Iterator[str]) -> Iterator[Record | None]:
     """Yield the records of an array or of a series of indented objects, and None for each damaged record."""
     text, at = "", 0
     while True:
@@ -123,7 +123,7 @@ def sort_oldest_first(records: Iterable[Record | None]) -> Iterator[Record | Non
             spool.execute("INSERT INTO records VALUES (?, ?)", (last[0], json.dumps(record)))
         ties = "DESC" if first and last and first > last else "ASC"
         for (text,) in spool.execute(f"SELECT record FROM records ORDER BY time, rowid {ties}"):
-            yield parse_line(text)
+            yield parse_json_line(text)
 
 
 class MessageOrigin(NamedTuple):
@@ -133,7 +133,7 @@ class MessageOrigin(NamedTuple):
     pid: str = ""
 
 
-class Fragment(NamedTuple):
+class LogFragment(NamedTuple):
     """A log line without its collector's prefix.
 
     For syslog's `[5-2]`, `sequence` is 5 and `chunk` is 2; `[2]` sets only `chunk`.
@@ -156,7 +156,7 @@ class _PendingMessage:
     texts: dict[int, str] = field(default_factory=dict)
 
 
-def peek(items: Iterator[LogItem]) -> tuple[list[str], Iterator[LogItem]]:
+def peek_text_lines(items: Iterator[LogItem]) -> tuple[list[str], Iterator[LogItem]]:
     """Return the first text lines and an iterator over all items. Look far ahead: initdb's output may come first."""
     head, characters = list[LogItem](), 0
     for item in itertools.islice(items, _PEEK_ITEMS):
@@ -175,21 +175,21 @@ def strip_markup(line: str) -> str:
     return line.replace("\xa0", " ") if "\xa0" in unquoted else line
 
 
-def unwrap(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator[LogItem]:
+def remove_wrappers(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator[LogItem]:
     """Remove each wrapper, the outermost first. Count the records that hold no log text in `skipped`."""
     for _ in range(_MAX_WRAPPERS):
-        head, items = peek(items)
+        head, items = peek_text_lines(items)
         if (fragments := _remove_outermost_wrapper(head, items, skipped)) is None:
             break
-        items = reassemble(fragments)
+        items = reassemble_messages(fragments)
     return items
 
 
 def _remove_outermost_wrapper(
     head: list[str], items: Iterator[LogItem], skipped: Counter[str]
-) -> Iterator[Fragment | Record] | None:
+) -> Iterator[LogFragment | Record] | None:
     if _JSON_DOCUMENT.match("".join(line[:100] for line in head)):
-        records = parse_document(item for item in items if isinstance(item, str))
+        records = parse_json_document(item for item in items if isinstance(item, str))
         return _unwrap_json(records, head, skipped)
     for line in head:
         if CSVLOG.match(line):
@@ -212,14 +212,14 @@ def _parse_json_lines(items: Iterable[LogItem]) -> Iterator[Record | None]:
         elif isinstance(item, dict):
             yield item
         elif item.startswith("{"):
-            yield parse_line(item)
+            yield parse_json_line(item)
         else:
             yield {"log": item, "stream": source}
 
 
 def _unwrap_json(
     records: Iterable[Record | None], head: list[str], skipped: Counter[str]
-) -> Iterator[Fragment | Record]:
+) -> Iterator[LogFragment | Record]:
     if any('"textPayload"' in line or '"jsonPayload"' in line for line in head):
         records = sort_oldest_first(records)
     # Docker ends each complete line with a newline. Collectors that forward its records may strip all of them.
@@ -229,7 +229,7 @@ def _unwrap_json(
 
 def _extract_payloads(
     records: Iterable[Record | None], skipped: Counter[str], *, keeps_newlines: bool
-) -> Iterator[Fragment | Record]:
+) -> Iterator[LogFragment | Record]:
     for record in records:
         if record is None:
             skipped[DAMAGED] += 1
@@ -244,14 +244,14 @@ def _extract_payloads(
             skipped[NOT_POSTGRESQL_FORMAT] += 1
         elif key == "log" and (keeps_newlines or record[key].endswith("\n")):
             is_terminal = record.get("stream") == "stdout"
-            yield Fragment(origin, record[key].replace("\r\n", "\n") if is_terminal else record[key])
+            yield LogFragment(origin, record[key].replace("\r\n", "\n") if is_terminal else record[key])
         else:  # Each record is one message. Its continuation lines may have lost their leading tab.
             first, *rest = strip_markup(record[key]).removesuffix("\n").split("\n")
             rest = [line if line.startswith("\t") or _CLOUD_SQL_PREFIX.match(line) else f"\t{line}" for line in rest]
-            yield Fragment(origin, "\n".join([first, *rest, ""]))
+            yield LogFragment(origin, "\n".join([first, *rest, ""]))
 
 
-def _join_partial_lines(fragments: Iterable[Fragment | Record]) -> Iterator[Fragment | Record]:
+def _join_partial_lines(fragments: Iterable[LogFragment | Record]) -> Iterator[LogFragment | Record]:
     """Rejoin long lines, which container runtimes split into 16 KiB fragments. Only the last has a newline."""
     partial: dict[MessageOrigin, list[str]] = {}
     for fragment in fragments:
@@ -260,11 +260,11 @@ def _join_partial_lines(fragments: Iterable[Fragment | Record]) -> Iterator[Frag
             continue
         partial.setdefault(fragment.origin, []).append(fragment.text)
         if fragment.text.endswith("\n"):
-            yield Fragment(fragment.origin, "".join(partial.pop(fragment.origin)))
-    yield from (Fragment(origin, "".join(texts)) for origin, texts in partial.items())
+            yield LogFragment(fragment.origin, "".join(partial.pop(fragment.origin)))
+    yield from (LogFragment(origin, "".join(texts)) for origin, texts in partial.items())
 
 
-def _unwrap_containers(items: Iterable[LogItem]) -> Iterator[Fragment | Record]:
+def _unwrap_containers(items: Iterable[LogItem]) -> Iterator[LogFragment | Record]:
     origin = MessageOrigin("")
     for item in items:
         if isinstance(item, dict):
@@ -273,27 +273,27 @@ def _unwrap_containers(items: Iterable[LogItem]) -> Iterator[Fragment | Record]:
             origin = item
         elif prefix := _CONTAINER.match(item):
             origin, text = MessageOrigin(prefix["stream"] or prefix["name"] or ""), item[prefix.end() :]
-            yield Fragment(origin, text.removesuffix("\n") if prefix["tag"] == "P" else text)
+            yield LogFragment(origin, text.removesuffix("\n") if prefix["tag"] == "P" else text)
         else:
-            yield Fragment(origin, item)
+            yield LogFragment(origin, item)
 
 
-def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[Fragment | Record]:
-    last = Fragment(MessageOrigin(""), "")
+def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[LogFragment | Record]:
+    last = LogFragment(MessageOrigin(""), "")
     for item in items:
         if isinstance(item, dict):
             yield item
         elif isinstance(item, MessageOrigin):
-            last = Fragment(item, "")
+            last = LogFragment(item, "")
         elif header := _SYSLOG.match(item):
             origin = MessageOrigin(header["host"] or header["host5424"], header["pid"] or header["pid5424"])
             text = _ESCAPE.sub(lambda escape: chr(int(escape[0][1:], 8)), item[header.end() :])
-            yield (last := Fragment(origin, text, header["sequence"] or "", int(header["chunk"] or 0)))
+            yield (last := LogFragment(origin, text, header["sequence"] or "", int(header["chunk"] or 0)))
         else:  # a line without a header continues the previous line
             yield last._replace(text=re.sub(r"^ +\t", "\t", item), chunk=0)
 
 
-def reassemble(fragments: Iterable[Fragment | Record]) -> Iterator[LogItem]:
+def reassemble_messages(fragments: Iterable[LogFragment | Record]) -> Iterator[LogItem]:
     """Yield the origin and the lines of each message, in the order in which the messages began."""
     waiting: OrderedDict[int, _PendingMessage] = OrderedDict()
     keys: dict[int, tuple[MessageOrigin, str]] = {}

@@ -90,7 +90,7 @@ class StatementCounts:
         """Iterate over the statements, most frequent first."""
         return iter(sorted(self._statements.values(), key=lambda counted: (-counted.calls, counted.shape)))
 
-    def add_unusable(self, why: str, calls: int = 1, time_ms: float = 0.0, database: str = "") -> None:
+    def add_unusable_calls(self, why: str, calls: int = 1, time_ms: float = 0.0, database: str = "") -> None:
         """Count calls whose text is unusable, grouped by the reason."""
         counted = self._statements.setdefault(
             (database, PLACEHOLDER + why), CountedStatement("", (), database, refused=why)
@@ -98,7 +98,7 @@ class StatementCounts:
         counted.calls += calls
         counted.time_ms += time_ms
 
-    def add_logged(self, sql: str, parameters: Mapping[str, str], time_ms: float, database: str) -> None:
+    def add_logged_query(self, sql: str, parameters: Mapping[str, str], time_ms: float, database: str) -> None:
         """Count one logged query. If it contains several statements, its duration is split evenly among them."""
         try:
             if not (statements := normalize_sql(sql)):
@@ -108,7 +108,7 @@ class StatementCounts:
                     "a string has \\', so its end depends on the session's standard_conforming_strings"
                 )
         except UnusableStatement as why:
-            return self.add_unusable(str(why), 1, time_ms, database)
+            return self.add_unusable_calls(str(why), 1, time_ms, database)
         for shape, tokens in statements:
             constants = tuple(parameters.get(token, token) for token in tokens) if parameters else tokens
             if parameters and _INTERVAL.search("".join(constants)):
@@ -126,7 +126,7 @@ class StatementCounts:
         try:
             statements = normalize_sql(sql)
         except UnusableStatement as why:
-            return self.add_unusable(str(why), calls, time_ms)
+            return self.add_unusable_calls(str(why), calls, time_ms)
         for shape, constants in statements[:1]:
             if counted := self._add_calls(shape, constants, repr(constants), calls, time_ms, ""):
                 counted.rows = (counted.rows or 0) + rows
@@ -138,7 +138,9 @@ class StatementCounts:
         key = database, " ".join(shape.split()) + key_suffix
         if (counted := self._statements.get(key)) is None:
             if len(self._statements) >= _MAX_SHAPES or self._stored_chars > _MAX_STORED_CHARS:
-                self.add_unusable("first seen when there were too many different statements", calls, time_ms, database)
+                self.add_unusable_calls(
+                    "first seen when there were too many different statements", calls, time_ms, database
+                )
                 return None
             counted = self._statements[key] = CountedStatement(shape, constants, database)
             self._stored_chars += 2 * len(shape) + _estimate_stored_size(constants)

@@ -96,7 +96,7 @@ def _find_cte(table: exp.Table) -> exp.CTE | None:
     return None
 
 
-def referenced_tables(tree: _Node) -> list[tuple[str, str]]:
+def find_referenced_tables(tree: _Node) -> list[tuple[str, str]]:
     """Return (schema, name) for each referenced table or view. The schema is empty if the name is unqualified."""
     named = (
         table
@@ -125,7 +125,7 @@ class ColumnResolver:
     def __init__(self, catalogue: ServerCatalogue | None) -> None:
         self._catalogue = catalogue
 
-    def parameter_uses(self, tree: _Node) -> dict[int, ParameterUse]:
+    def classify_parameters(self, tree: _Node) -> dict[int, ParameterUse]:
         """Return the role of each parameter by its number, omitting parameters whose role is unclear."""
         numbered = (parameter for parameter in tree.find_all(exp.Parameter) if parameter.name.isdecimal())
         return {int(parameter.name): use for parameter in numbered if (use := self._classify_parameter(parameter))}

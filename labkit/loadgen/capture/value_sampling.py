@@ -70,7 +70,7 @@ _ARRAY_ELEMENT: Final = re.compile(r'"(?:[^"\\]|\\.)*+"|[^,{}"]+')
 REDACTION_NOTE: Final = "Values that may be a password, a token or a key were replaced with numbers from 0."
 
 
-def is_secret(column: str) -> bool:
+def is_secret_column(column: str) -> bool:
     return bool(_SECRET_NAME.search(column))
 
 
@@ -103,8 +103,8 @@ def redact_secrets(counted: CountedStatement, catalogue: ServerCatalogue | None)
         if _SECRET_NAME.search(counted.shape):
             raise UnusableStatement("the statement may contain a password, and labkit cannot parse it")
         return counted
-    uses = sql_analysis.ColumnResolver(catalogue).parameter_uses(tree)
-    secret = {number for number, use in uses.items() if use.column and is_secret(use.column.name)}
+    uses = sql_analysis.ColumnResolver(catalogue).classify_parameters(tree)
+    secret = {number for number, use in uses.items() if use.column and is_secret_column(use.column.name)}
     parameters = tree.find_all(exp.Parameter) if _SECRET_NAME.search(counted.shape) else ()
     secret |= {
         int(parameter.name)
@@ -131,9 +131,11 @@ def _touches_secret_column(node: exp.Expr) -> bool:
     listed = insert.this.expressions if insert and isinstance(insert.this, exp.Schema | exp.Tuple) else []
     while parent := node.parent:
         if isinstance(parent, exp.Predicate | exp.Kwarg):
-            return any(is_secret(name.name) for name in parent.find_all(exp.Identifier, exp.Var) if _is_column(name))
+            return any(
+                is_secret_column(name.name) for name in parent.find_all(exp.Identifier, exp.Var) if _is_column(name)
+            )
         if listed and isinstance(parent, exp.Tuple | exp.Select | exp.Unnest) and node.arg_key == "expressions":
-            return any(is_secret(name.name) for name in listed[node.index :][:1])
+            return any(is_secret_column(name.name) for name in listed[node.index :][:1])
         node = parent
     return False
 
@@ -152,7 +154,7 @@ class ScriptBody:
     remarks: list[str] = field(default_factory=list)
 
 
-def parameterize(counted: CountedStatement) -> tuple[str, list[int]]:
+def parameterize_statement(counted: CountedStatement) -> tuple[str, list[int]]:
     """Return the SQL with $1, $2, … for the constants that vary or are unknown, and the indexes of those constants."""
     samples = counted.samples or [counted.first]
     positions = [
@@ -172,9 +174,9 @@ class ScriptBodyBuilder:
         self._catalogue, self._max_values = catalogue, max_values
         self._body, self._names = ScriptBody(), Counter(AUTOMATIC_VARIABLES)
         self._counted = counted if counted.samples else self._guess_hidden_constants(counted)
-        sql, self._positions = parameterize(self._counted)
+        sql, self._positions = parameterize_statement(self._counted)
         self._tree = sql_analysis.parse_sql(sql)
-        uses = ColumnResolver(catalogue).parameter_uses(self._tree) if self._tree else {}
+        uses = ColumnResolver(catalogue).classify_parameters(self._tree) if self._tree else {}
         self._uses = {at: uses[number] for number, at in enumerate(self._positions, 1) if number in uses}
         self._choices: list[list[str]] = []
         self._shape = self._add_on_conflict(counted.shape)
@@ -206,7 +208,7 @@ class ScriptBodyBuilder:
         if not re.match(r"(?i)insert\b", shape) or re.search(r"(?i)\bon\s+conflict\b", shape):
             return shape
         if self._catalogue and self._tree:
-            target = self._catalogue.relation(*sql_analysis.referenced_tables(self._tree)[0])
+            target = self._catalogue.relation(*sql_analysis.find_referenced_tables(self._tree)[0])
             keys = [name for name, column in target.columns.items() if column.is_unique]
             listed = re.match(r"(?is)[^(]*?\(([^)]*)\)\s*(?:values|select|overriding)\b", shape)
             names = re.findall(r"[\w$]+", listed[1].lower()) if listed else None
@@ -311,7 +313,7 @@ class ScriptBodyBuilder:
 
         Prefer a visible constant: GROUP BY may still show one that is hidden in the select list, and both must match.
         """
-        tree = sql_analysis.parse_sql(parameterize(counted)[0])
+        tree = sql_analysis.parse_sql(parameterize_statement(counted)[0])
         if not tree or sql_analysis.modifies_existing_rows(tree):
             return counted
         guessed: dict[str, str] = {}
@@ -416,7 +418,7 @@ class ScriptBodyBuilder:
             if use.use != "stored" or column.refers or not default:
                 raise UnusableStatement(_NO_STATISTICS)
             return self._record_guess(default, f"The value stored in {column}")
-        if is_secret(column.name) and column.category not in "BDENT":
+        if is_secret_column(column.name) and column.category not in "BDENT":
             self._body.guesses.append(REDACTION_NOTE)
             return make_dummy_literal(values[0])
         if column.category == "N" and all(re.fullmatch(f"-?{NUMBER}", value) for value in values):

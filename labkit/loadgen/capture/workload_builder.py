@@ -31,7 +31,7 @@ from labkit.loadgen.capture.server_catalogue import (
     ServerCatalogue,
     open_catalogue,
 )
-from labkit.loadgen.capture.value_sampling import ScriptBodyBuilder, parameterize
+from labkit.loadgen.capture.value_sampling import ScriptBodyBuilder, parameterize_statement
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.script_files import MAX_SCRIPT_MIB, MAX_SCRIPTS, WEIGHTS_FILE
 
@@ -81,7 +81,7 @@ def strip_prepare(shape: str) -> str:
     return shape[prepare.end() :] if prepare else shape
 
 
-def statement_verb(sql: str) -> str:
+def parse_statement_verb(sql: str) -> str:
     """Return the statement's first keyword. Raises UnusableStatement unless the statement reads or changes rows."""
     first = re.search(r"[a-z]+", _strip_to_keywords(sql))
     word = first[0] if first else ""
@@ -94,8 +94,8 @@ def statement_verb(sql: str) -> str:
 
 def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
     """Return why the statement must run on the primary, or "" for a plain read. Raises UnusableStatement."""
-    word, bare, tree = statement_verb(sql), _strip_to_keywords(sql), sql_analysis.parse_sql(sql)
-    relations = sql_analysis.referenced_tables(tree) if tree else []
+    word, bare, tree = parse_statement_verb(sql), _strip_to_keywords(sql), sql_analysis.parse_sql(sql)
+    relations = sql_analysis.find_referenced_tables(tree) if tree else []
     is_system = any(
         schema in ("pg_catalog", "information_schema") or (not schema and name.startswith("pg_"))
         for schema, name in relations or [("", name) for name in re.findall(r"\b(?:from|join)\s+(pg_\w+)", bare)]
@@ -123,7 +123,9 @@ def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
     if not tree:
         return "labkit cannot parse it, so it may write"
     trees = [tree, *filter(None, map(sql_analysis.parse_sql, views.values()))]
-    for relation in (relation for parsed_tree in trees for relation in sql_analysis.referenced_tables(parsed_tree)):
+    for relation in (
+        relation for parsed_tree in trees for relation in sql_analysis.find_referenced_tables(parsed_tree)
+    ):
         if catalogue and catalogue.relation(*relation).is_unlogged:
             return f"{relation[1]} is unlogged, so a replica cannot read it"
     unknown = [
@@ -145,7 +147,9 @@ def _iter_view_definitions(
             seen.add(relation)
             yield relation[1], normalize_sql(definition)[0][0]
             tree = sql_analysis.parse_sql(definition)
-            yield from _iter_view_definitions(sql_analysis.referenced_tables(tree) if tree else [], catalogue, seen)
+            yield from _iter_view_definitions(
+                sql_analysis.find_referenced_tables(tree) if tree else [], catalogue, seen
+            )
 
 
 def _strip_to_keywords(sql: str) -> str:
@@ -303,7 +307,7 @@ def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCata
     with show_waiting("reading the log", about_s=5):
         empty = [log for log in request.logs if not reader.read(log)]
     if len(empty) == len(request.logs):
-        raise reader.no_statements_error(empty)
+        raise reader.make_no_statements_error(empty)
     calls: dict[str, int] = {}
     for counted in reader.counts:
         calls[counted.database] = calls.get(counted.database, 0) + counted.calls
@@ -344,7 +348,7 @@ def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, coun
             if (previous := earlier.get(key)) and previous.calls <= calls:
                 calls, time_ms, rows = calls - previous.calls, time_ms - previous.time_ms, rows - previous.rows
             if calls and row.refused:
-                counts.add_unusable(row.refused, calls, time_ms)
+                counts.add_unusable_calls(row.refused, calls, time_ms)
             elif calls:
                 counts.add_statistics_row(strip_prepare(row.sql), calls, time_ms, rows)
         if (times := server.fetch_dealloc_count() - dropped) > 0:
@@ -376,7 +380,7 @@ def _build_workload(
                 raise UnusableStatement(counted.refused)
             if _SETS_SEARCH_PATH_OR_ROLE.match(counted.shape):
                 notes.append("Sessions set search_path or their role, and the scripts do not; use PGOPTIONS.")
-            statement_verb(counted.shape)
+            parse_statement_verb(counted.shape)
             if len(scripts) == request.most:
                 raise UnusableStatement(f"rarer than the {count(request.most, 'statement')} that --most allows")
             scripts.append(_build_script(len(scripts) + 1, counted, catalogue, request.values, notes))
@@ -415,17 +419,17 @@ def _build_script(
     number: int, counted: CountedStatement, catalogue: ServerCatalogue | None, values: int, notes: list[str]
 ) -> CapturedScript:
     """Build the script for one statement. Raises UnusableStatement."""
-    sql, _ = parameterize(counted)
+    sql, _ = parameterize_statement(counted)
     writes = find_write_reason(sql, catalogue)
     redacted = value_sampling.redact_secrets(counted, catalogue)
     body = ScriptBodyBuilder(redacted, catalogue, values).build()
     body.guesses += [] if redacted is counted else [value_sampling.REDACTION_NOTE]
     tree = sql_analysis.parse_sql(sql)
-    tables = sql_analysis.referenced_tables(tree) if tree else []
+    tables = sql_analysis.find_referenced_tables(tree) if tree else []
     for relation in (catalogue.relation(*table) for table in tables) if catalogue else ():
         if not relation.is_on_path:
             notes.append(f"The scripts need the schema {relation.schema} in their user's search_path.")
-    label = re.sub(r"[^a-z0-9]+", "_", " ".join([statement_verb(sql), *(name for _, name in tables[:1])]).lower())
+    label = re.sub(r"[^a-z0-9]+", "_", " ".join([parse_statement_verb(sql), *(name for _, name in tables[:1])]).lower())
     name = f"{number:02}_{label[:40].strip('_')}.sql"
     averages = [f"{counted.time_ms / counted.calls:.3f} ms"] if counted.time_ms else []
     averages += [count(counted.rows / counted.calls, "row")] if counted.rows is not None else []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from psycopg import errors
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.node import Node
 from labkit.clusters.table_ownership import mark_table
 from labkit.errors import BadInput, Declined
@@ -34,7 +34,7 @@ def read_scale(node: Node) -> int | None:
         except errors.UndefinedTable:
             return None
         except errors.InsufficientPrivilege as error:
-            remedy = text_remedy("specify the scale with `define`: scale=10")
+            remedy = make_text_remedy("specify the scale with `define`: scale=10")
             reason = f":scale is read from pgbench_branches: {error.diag.message_primary}"
             raise BadInput(reason, remedy=remedy) from error
     return row[0] if row else None
@@ -45,7 +45,7 @@ def create_tables(node: Node, wanted: int) -> None:
     if (existing := read_scale(node)) is not None:
         if existing != wanted:
             reason = f"its pgbench tables have scale {existing}, not {wanted}"
-            raise Declined(reason, node=node.name, remedy=text_remedy("use that scale, or drop the tables"))
+            raise Declined(reason, node=node.name, remedy=make_text_remedy("use that scale, or drop the tables"))
         return
     with node.session() as connection:
         with connection.transaction():

@@ -15,8 +15,8 @@ import psycopg
 from psycopg.sql import SQL, Identifier
 
 from labkit._internal.progress import Progress
-from labkit._internal.remedies import env_variable_remedy, text_remedy
-from labkit._internal.units import GIB, count, gib
+from labkit._internal.remedies import make_env_variable_remedy, make_text_remedy
+from labkit._internal.units import GIB, count, format_gib
 from labkit.clusters import sql, table_ownership
 from labkit.clusters.table_ownership import check_replaceable, is_marked, mark_table
 from labkit.errors import ClusterError, Declined
@@ -68,13 +68,13 @@ def seed(cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, st
             raise ClusterError(
                 f"the users table is in use, so it could not be replaced within {_LOCK_TIMEOUT}",
                 node=primary.name,
-                remedy=text_remedy("stop the load or the other seeding, then seed again"),
+                remedy=make_text_remedy("stop the load or the other seeding, then seed again"),
             ) from error
         except psycopg.Error as error:
             raise ClusterError(
                 f"seeding {count(spec.users, 'user')} was interrupted: {' '.join(str(error).split()).rstrip('.')}",
                 node=primary.name,
-                remedy=text_remedy("remove the cause and seed again, which starts from the beginning"),
+                remedy=make_text_remedy("remove the cause and seed again, which starts from the beginning"),
             ) from error
 
 
@@ -204,7 +204,7 @@ def remove(cluster: Cluster) -> dict[str, bool]:
         except psycopg.Error as error:
             reason = f"the dataset could not be removed: {' '.join(str(error).split()).rstrip('.')}"
             raise ClusterError(
-                reason, node=primary.name, remedy=text_remedy("stop the sessions that use it, then try again")
+                reason, node=primary.name, remedy=make_text_remedy("stop the sessions that use it, then try again")
             ) from error
     return dropped
 
@@ -231,7 +231,7 @@ def _read_recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | Non
 
 def _have_replicas_caught_up(cluster: Cluster, connection: psycopg.Connection[Any]) -> bool:
     """Return whether the primary reports zero replay lag for all replicas. This is cheaper than polling each node."""
-    lags = [row["replay_lag_bytes"] for row in sql.stat_replication(connection)]
+    lags = [row["replay_lag_bytes"] for row in sql.read_pg_stat_replication(connection)]
     return lags == [0] * (len(cluster.nodes) - 1)
 
 
@@ -258,12 +258,12 @@ def check_disk_space(cluster: Cluster, spec: DatasetSpec) -> None:
         if need_bytes > free_bytes:
             raise Declined(
                 f"{count(spec.users, 'user')} on {', '.join(name for name, _ in nodes)} need about "
-                f"{gib(need_bytes)}, and the file system of {nodes[0][1]} has "
-                f"{gib(free_bytes)} free",
+                f"{format_gib(need_bytes)}, and the file system of {nodes[0][1]} has "
+                f"{format_gib(free_bytes)} free",
                 remedy=[
-                    text_remedy("free some space"),
-                    text_remedy("seed fewer users"),
-                    env_variable_remedy("LABKIT_DATA", "a larger disk"),
+                    make_text_remedy("free some space"),
+                    make_text_remedy("seed fewer users"),
+                    make_env_variable_remedy("LABKIT_DATA", "a larger disk"),
                 ],
             )
 

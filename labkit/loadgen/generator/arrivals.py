@@ -17,7 +17,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from labkit.errors import BadInput
-from labkit.loadgen.generator.targets import even_share
+from labkit.loadgen.generator.targets import compute_even_share
 
 ArrivalKind = Literal["poisson", "constant"]
 
@@ -114,9 +114,9 @@ class ClosedLoop:
         """Split the users into n groups, whose sizes add up to the total at the start and at the end of every stage."""
         return [
             ClosedLoop(
-                even_share(self.users, i, n),
+                compute_even_share(self.users, i, n),
                 self.think_s,
-                tuple(Stage(even_share(round(v), i, n), s) for v, s in self.stages),
+                tuple(Stage(compute_even_share(round(v), i, n), s) for v, s in self.stages),
             )
             for i in range(n)
         ]
@@ -146,7 +146,7 @@ class OpenLoop:
             OpenLoop(
                 self.rate / n,
                 self.kind,
-                even_share(self.max_in_flight, i, n),
+                compute_even_share(self.max_in_flight, i, n),
                 tuple(Stage(value / n, seconds) for value, seconds in self.stages),
                 (i + self.phase) / n,
             )

@@ -107,7 +107,7 @@ class BlockRunner:
     stop_file: Path | None = field(default=None, kw_only=True)
     """A block ends early when this file appears. By default, each block gets its own stop file."""
 
-    def on_measuring(self, from_ns: int, to_ns: int) -> None:
+    def on_block_start(self, from_ns: int, to_ns: int) -> None:
         """Handle the start of a block. The arguments are the bounds of its measurement window, in monotonic time."""
 
     def run_block(self, planned: PlannedBlock[TargetProvider]) -> LoadBlock:
@@ -151,7 +151,7 @@ class BlockRunner:
                 live.update()
 
         def on_start(start_ns: int) -> None:
-            self.on_measuring(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
+            self.on_block_start(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
 
         try:
             shards = self.generators.load(spec, show_progress, on_start)

@@ -16,7 +16,7 @@ from psycopg import OperationalError, pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit.loadgen.generator.arrivals import OpenLoop
-from labkit.loadgen.generator.connections import ConnectionSlot, NodePool
+from labkit.loadgen.generator.connections import ConnectionSlot, NodeConnectionPool
 from labkit.loadgen.generator.polling import Poller
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
@@ -40,11 +40,12 @@ _SESSION_ATTRS_BY_PASS = {"read-write": ("read-write",), "prefer-standby": ("sta
 """The target_session_attrs of each pass over the hosts. Like libpq, make a second pass if no standby is found."""
 
 
-def build_pools(spec: LoadSpec, transport: Transport, poller: Poller) -> list[NodePool]:
+def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller) -> list[NodeConnectionPool]:
     """Build the connection pools of a load: one per target, or a single one for `spec.clients`. Raises BadInput."""
     if spec.clients is None:
         node_pools = [
-            NodePool(i, t.name, transport.slots(t), poller, spec.fails_fast) for i, t in enumerate(spec.targets)
+            NodeConnectionPool(i, t.name, transport.slots(t), poller, spec.fails_fast)
+            for i, t in enumerate(spec.targets)
         ]
         if isinstance(spec.workload, ScriptWorkload) and isinstance(spec.arrivals, OpenLoop):
             warmup_requests = spec.arrivals.rate * spec.warmup_s / len(node_pools) / len(spec.workload.scripts)
@@ -60,7 +61,7 @@ def build_pools(spec: LoadSpec, transport: Transport, poller: Poller) -> list[No
         writers = [ProxiedConnection(hosts, spec.workload, servers) for _ in range(spec.clients.connections)]
         return [ClientPool(spec.clients, writers, poller)]
     if spec.clients.through:
-        hosts = BalancerSelector(spec.clients.through, spec.targets)
+        hosts = BalancerHostSelector(spec.clients.through, spec.targets)
     else:
         passes = [
             [make_conninfo(target.conninfo, target_session_attrs=wanted) for target in spec.targets]
@@ -85,11 +86,11 @@ class MultiHostSelector(HostSelector):
             return [host for hosts in self._passes[::-1] for host in reversed([*enumerate(hosts)])]
         return [host for hosts in self._passes[::-1] for host in random.sample([*enumerate(hosts)], len(hosts))]
 
-    def expiry_ns(self) -> int:
+    def compute_expiry_ns(self) -> int:
         return time.monotonic_ns() + int(self._lifetime_ns * random.uniform(0.9, 1.0))
 
 
-class BalancerSelector(HostSelector):
+class BalancerHostSelector(HostSelector):
     """Connects through a load balancer. Each new connection queries which node it has reached."""
 
     identity_query = b"SHOW port"
@@ -132,7 +133,7 @@ class _RotatingIdleList(list[ConnectionSlot]):
         return super().pop(max(len(self) - self._active, 0) if index is None else index)
 
 
-class ClientPool(NodePool):
+class ClientPool(NodeConnectionPool):
     """The connections of independent clients. Each searches for a node, backs off and retries separately."""
 
     def __init__(self, clients: ClientSpec, slots: Sequence[ConnectionSlot], poller: Poller) -> None:

@@ -15,7 +15,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 from pathlib import Path
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import LoadError
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -32,7 +32,7 @@ class ClockOffset:
     bound_ns: int
 
 
-def host_id() -> str:
+def read_host_id() -> str:
     """Return an ID for this machine's monotonic clock: the kernel's boot ID, which its containers share."""
     return _BOOT_ID.read_text(encoding="ascii").strip() if _BOOT_ID.exists() else platform.node()
 
@@ -41,20 +41,20 @@ def read_clock(nonce: int) -> tuple[str, int]:
     """Return this machine's `read_host_id` and monotonic time. `nonce` keeps an executor from caching the result."""
     del nonce
     time.sleep(_HOLD_S)  # Keep this worker busy, so that each probe goes to a different worker.
-    return host_id(), time.monotonic_ns()
+    return read_host_id(), time.monotonic_ns()
 
 
-def measure_offsets(
+def measure_clock_offsets(
     executor: Executor, workers: int, read: Callable[[int], tuple[str, int]] = read_clock
 ) -> dict[str, ClockOffset]:
     """Measure the clock offsets of an executor's machines, by host ID. Raises LoadError if a worker times out."""
     offsets: dict[str, ClockOffset] = {}
-    local_host = host_id()
+    local_host = read_host_id()
     for _ in range(_ROUNDS):
         probes = [_ClockProbe(executor, read) for _ in range(workers)]
         if concurrent.futures.wait([probe.future for probe in probes], _TIMEOUT_S).not_done:
             reason = f"not all {workers} workers responded within {_TIMEOUT_S:g} s"
-            raise LoadError(reason, remedy=text_remedy("check that the executor has that many workers"))
+            raise LoadError(reason, remedy=make_text_remedy("check that the executor has that many workers"))
         for probe in probes:
             host, clock = probe.result()
             if host == local_host:

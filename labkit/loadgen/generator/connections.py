@@ -17,7 +17,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from psycopg import OperationalError
 
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import LoadError
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.polling import IN, OUT, Poller
@@ -91,7 +91,7 @@ class ConnectionSlot(ABC):
     """How many connections may be opening at the same time to a reachable node."""
 
     def __init__(self) -> None:
-        self.pool: NodePool
+        self.pool: NodeConnectionPool
         self.state = DOWN
         self.fd = -1
         self.node = 0
@@ -146,7 +146,7 @@ class ConnectionSlot(ABC):
         """Wait until the server has cancelled the abandoned queries, at most until the monotonic time `until`."""
 
 
-class NodePool:
+class NodeConnectionPool:
     """The connections to one node, and the FIFO queue of requests that wait for a connection."""
 
     def __init__(
@@ -253,7 +253,7 @@ class NodePool:
         slot.fd, slot.state = -1, DOWN
         self.down.append(slot)
 
-    def watch_writes(self, slot: ConnectionSlot, wanted: bool) -> None:
+    def set_write_polling(self, slot: ConnectionSlot, wanted: bool) -> None:
         """Turn polling for writability on or off. It is needed only while a request is partly sent."""
         self._poller.modify(slot.fd, IN | OUT if wanted else IN)
 
@@ -297,7 +297,7 @@ class NodePool:
                 self._poller.unregister(slot.fd)
 
 
-def open_all_connections(pools: Sequence[NodePool], poller: Poller, by_fd: dict[int, ConnectionSlot]) -> None:
+def open_all_connections(pools: Sequence[NodeConnectionPool], poller: Poller, by_fd: dict[int, ConnectionSlot]) -> None:
     """Open every connection of every pool. Raises LoadError naming each node that cannot be reached, and why."""
     _raise_open_file_limit(sum(len(pool.slots) for pool in pools))
     deadline = time.monotonic_ns() + int(_OPEN_ALL_TIMEOUT_S * 1e9)
@@ -325,26 +325,31 @@ def _raise_open_file_limit(connections: int) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if resource.RLIM_INFINITY not in (soft, hard) and needed > hard:
         reason = f"{connections:,} connections are more than a process may open here ({hard:,} files)"
-        raise LoadError(reason, remedy=[Remedy("open_files", number=needed), text_remedy("use more load generators")])
+        raise LoadError(
+            reason, remedy=[Remedy("open_files", number=needed), make_text_remedy("use more load generators")]
+        )
     wanted = needed + 3 * connections  # Leave room for abandoned connections and their cancel requests.
     if soft != resource.RLIM_INFINITY and wanted > soft:
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(needed, min(wanted, hard)), hard))
 
 
-def _describe_connect_failure(pool: NodePool) -> str:
+def _describe_connect_failure(pool: NodeConnectionPool) -> str:
     reason = pool.problem or f"no answer within {_OPEN_ALL_TIMEOUT_S:g} s"
     name = f"{pool.name} is down" if "Connection refused" in reason and pool.name != "service" else pool.name
     return f"{name}: connection {pool.live + 1} of {len(pool.slots)} could not be opened: {reason}"
 
 
-def _suggest_connection_limit_remedies(pools: Sequence[NodePool]) -> list[Remedy]:
+def _suggest_connection_limit_remedies(pools: Sequence[NodeConnectionPool]) -> list[Remedy]:
     if any("too many connections for" in pool.problem for pool in pools):
         return [
-            text_remedy("use fewer connections"),
-            text_remedy("have the server's owner raise that CONNECTION LIMIT"),
+            make_text_remedy("use fewer connections"),
+            make_text_remedy("have the server's owner raise that CONNECTION LIMIT"),
         ]
     full = [p for p in pools if "too many clients" in p.problem or "connection slots are reserved" in p.problem]
     if not full:
         return []
     needed = max(len(pool.slots) for pool in full) + 20
-    return [text_remedy(f"set max_connections to at least {needed} there"), text_remedy("use fewer connections")]
+    return [
+        make_text_remedy(f"set max_connections to at least {needed} there"),
+        make_text_remedy("use fewer connections"),
+    ]

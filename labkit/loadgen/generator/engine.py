@@ -22,23 +22,23 @@ from psycopg import pq
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.cancellation import CANCEL_TIMEOUT_S
-from labkit.loadgen.generator.client_pools import build_pools
+from labkit.loadgen.generator.client_pools import build_connection_pools
 from labkit.loadgen.generator.connections import (
     BUSY,
     CONNECTION_ERRORS,
     IDLE,
     ConnectionSlot,
-    NodePool,
+    NodeConnectionPool,
     RequestNotSent,
     open_all_connections,
 )
 from labkit.loadgen.generator.fast_path import FastPath
 from labkit.loadgen.generator.ledger_writer import open_ledger
-from labkit.loadgen.generator.live_stats import LiveWriter
-from labkit.loadgen.generator.polling import OUT, WAIT_GRANULARITY_NS, minimal_timer_slack
-from labkit.loadgen.generator.records import Recorder, open_recorder
+from labkit.loadgen.generator.live_stats import LiveStatsWriter
+from labkit.loadgen.generator.polling import OUT, WAIT_GRANULARITY_NS, minimise_timer_slack
+from labkit.loadgen.generator.records import RequestRecorder, open_recorder
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.target_selection import RouteFile, build_picker_factory, with_latency_tracking
+from labkit.loadgen.generator.target_selection import RouteFile, add_latency_tracking, build_picker_factory
 from labkit.loadgen.generator.transports import create_transport
 from labkit.results.schema import LoadStats
 
@@ -62,7 +62,7 @@ def run_load(spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0) -> L
     with (
         open_recorder(spec) as recorder,
         contextlib.closing(LoadEngine(spec, recorder)) as engine,
-        records.gc_disabled(),
+        records.disable_garbage_collection(),
     ):
         return engine.run(
             wait_for_start, lambda: os.getppid() != parent or bool(spec.stop_file and spec.stop_file.exists())
@@ -72,24 +72,24 @@ def run_load(spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0) -> L
 class LoadEngine:
     """The event loop of one load, with its connection pools, virtual users and timers."""
 
-    def __init__(self, spec: LoadSpec, recorder: Recorder) -> None:
-        self._spec, self._recorder, self._live = spec, recorder, LiveWriter(spec.live_file, recorder)
+    def __init__(self, spec: LoadSpec, recorder: RequestRecorder) -> None:
+        self._spec, self._recorder, self._live = spec, recorder, LiveStatsWriter(spec.live_file, recorder)
         self._by_fd: dict[int, ConnectionSlot] = {}
         self._transport = create_transport(spec)
         self._poller = self._transport.poller()
         self._names = [target.name for target in spec.targets]
-        self._pools = build_pools(spec, self._transport, self._poller)
+        self._pools = build_connection_pools(spec, self._transport, self._poller)
         choose = build_picker_factory(spec)
         self._route = RouteFile(spec.route, self._pools, choose) if spec.route else None
         self._pick = self._route.pick if self._route else choose(self._pools)
         if spec.policy == "latency-weighted":
-            recorder.pack_into = with_latency_tracking(recorder.pack_into, self._pools)
+            recorder.pack_into = add_latency_tracking(recorder.pack_into, self._pools)
         self._ledger = open_ledger(spec)
         rng = np.random.default_rng(spec.seed)
         self._parameters, self._check = self._transport.requests(rng), self._transport.checker()
         self._timeout_ns = int(spec.timeout_s * 1e9)
         self._timers: list[int] = []  # This heap holds the times at which sleeping users send their next request.
-        self._refusing: list[NodePool] = []
+        self._refusing: list[NodeConnectionPool] = []
         self._free_refusals, self._sent = _MAX_FREE_REFUSALS, 0
         self._outstanding = 0
         self._sqlstates: Counter[str] = Counter()
@@ -106,7 +106,7 @@ class LoadEngine:
 
     # -- lifecycle --------------------------------------------------------------------------------------------
 
-    @minimal_timer_slack()
+    @minimise_timer_slack()
     def run(self, wait_for_start: Callable[[], int], should_stop: Callable[[], bool]) -> LoadStats:
         """Connect, warm up, measure and drain, then return the result. The load ends early if `should_stop()`."""
         open_all_connections(self._pools, self._poller, self._by_fd)
@@ -216,7 +216,7 @@ class LoadEngine:
                     continue
                 try:
                     if mask & OUT and not slot.flush():
-                        pool.watch_writes(slot, False)
+                        pool.set_write_polling(slot, False)
                     result = slot.consume()
                     if result is None:
                         busy, get = slot.busy, slot.get
@@ -281,7 +281,7 @@ class LoadEngine:
             self._ledger.record_intent(slot, now)
         try:
             if slot.send(parameters):
-                slot.pool.watch_writes(slot, True)
+                slot.pool.set_write_polling(slot, True)
         except RequestNotSent:
             self._requeue_and_reconnect(slot, start, now)
         except CONNECTION_ERRORS as error:
@@ -292,7 +292,7 @@ class LoadEngine:
         slot.pool.waiting.appendleft(start)
         slot.pool.reconnect(slot, now, self._by_fd)
 
-    def _send_queued_requests(self, pool: NodePool, now: int) -> None:
+    def _send_queued_requests(self, pool: NodeConnectionPool, now: int) -> None:
         while pool.idle and pool.waiting:
             self._send_request(pool.idle.pop(), pool.waiting.popleft(), now)
 
@@ -357,7 +357,7 @@ class LoadEngine:
         elif ready is False:
             self._fail_queued_requests(pool, now)
 
-    def _fail_queued_requests(self, pool: NodePool, now: int) -> None:
+    def _fail_queued_requests(self, pool: NodeConnectionPool, now: int) -> None:
         """Fail the queued requests of a node that has no open connection and cannot be reached."""
         if pool.live:
             return

@@ -13,9 +13,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from labkit.loadgen.generator.connections import IDLE, ConnectionSlot, NodePool
-from labkit.loadgen.generator.records import Recorder
-from labkit.loadgen.generator.wire_protocol import MAX_READ_BYTES, ONE_ROW_SUFFIX, SimpleResponse, abort_connection
+from labkit.loadgen.generator.connections import IDLE, ConnectionSlot, NodeConnectionPool
+from labkit.loadgen.generator.records import RequestRecorder
+from labkit.loadgen.generator.wire_protocol import (
+    MAX_READ_BYTES,
+    ONE_ROW_SUFFIX,
+    SimpleResponseParser,
+    abort_connection,
+)
 
 Events = list[tuple[int, int]]
 
@@ -25,20 +30,26 @@ class FastPath:
     """The engine state that the fast path uses. `send` and `dispatch` are the engine's methods, used as fallbacks."""
 
     by_fd: Mapping[int, ConnectionSlot]
-    pools: Sequence[NodePool]
+    pools: Sequence[NodeConnectionPool]
     pick: Callable[[], int]
     requests: Iterator[Any]
     check: Callable[[Any, Any], bool]
-    recorder: Recorder
+    recorder: RequestRecorder
     epoch_ns: int
     send: Callable[[ConnectionSlot, int, int, Any], None]
-    dispatch: Callable[[NodePool, int], None]
+    dispatch: Callable[[NodeConnectionPool, int], None]
 
     def wrap_wait(self, wait: Callable[[float, bool], Events]) -> Callable[..., Events]:
         """Wrap a poller's `wait` so that it handles simple responses itself and returns only the other events."""
         find, pools, pick, requests, recorder = self.by_fd.get, self.pools, self.pick, self.requests, self.recorder
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
-        read, write, clock, epoch, response = os.read, os.write, time.monotonic_ns, self.epoch_ns, SimpleResponse()
+        read, write, clock, epoch, response = (
+            os.read,
+            os.write,
+            time.monotonic_ns,
+            self.epoch_ns,
+            SimpleResponseParser(),
+        )
 
         def wait_and_handle_simple_responses(timeout_s: float, exact: bool) -> Events:
             unhandled, to_send = [], []

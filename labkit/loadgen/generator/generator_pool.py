@@ -29,10 +29,10 @@ import numpy as np
 from psycopg import pq
 
 from labkit._internal import files
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.system.worker_pool import CONTEXT, WorkerPool
 from labkit.errors import LoadError
-from labkit.loadgen.generator.clock_offsets import ClockOffset, host_id, measure_offsets
+from labkit.loadgen.generator.clock_offsets import ClockOffset, measure_clock_offsets, read_host_id
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import uses_http
@@ -121,13 +121,13 @@ class GeneratorPool:
             if wait:
                 self.wait_ready()
         else:
-            self.clocks = measure_offsets(self._executor, processes)
+            self.clocks = measure_clock_offsets(self._executor, processes)
 
     def wait_ready(self) -> None:
         """Wait until the local workers have started, and set `pids`."""
         self.pids = sorted({future.result() for future in self._starting})
 
-    def are_alive(self) -> bool:
+    def are_workers_alive(self) -> bool:
         """Return whether the workers can still take a load."""
         try:
             self._executor.submit(os.getpid)
@@ -247,7 +247,7 @@ class GeneratorPool:
         """Kill the remaining workers after one has died, and return the error to raise."""
         self.kill()
         reason = "a load generator process died; its last requests are lost"
-        return LoadError(reason, remedy=text_remedy("check that there is enough memory"))
+        return LoadError(reason, remedy=make_text_remedy("check that there is enough memory"))
 
     def kill(self) -> None:
         """Kill the local workers with SIGKILL. Their loads then raise LoadError."""
@@ -263,7 +263,7 @@ class GeneratorPool:
         if self.own:
             if not self._closing:
                 self._closing = True
-                if not self.are_alive():
+                if not self.are_workers_alive():
                     self.kill()  # after a worker dies, the executor sends the others SIGTERM, which they ignore
             self._executor.shutdown(wait=True, cancel_futures=True)
 
@@ -300,7 +300,7 @@ def _take_spare_generator() -> tuple[GeneratorPool, dict[str, str]] | None:
     with contextlib.suppress(IndexError):
         while True:
             generators, environment = _spares.pop()
-            if environment == os.environ and generators.are_alive():
+            if environment == os.environ and generators.are_workers_alive():
                 return generators, environment
             generators.close()
     return None
@@ -334,10 +334,10 @@ def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple
 
     Raises LoadError, also if this machine's clock offset was not measured.
     """
-    host = host_id()
+    host = read_host_id()
     if host not in clocks:
         reason = f"a shard was sent to a worker whose clock offset was not measured ({platform.node()})"
-        raise LoadError(reason, remedy=text_remedy("run the load again"))
+        raise LoadError(reason, remedy=make_text_remedy("run the load again"))
     clock = clocks[host]
     with tempfile.TemporaryDirectory(prefix="labkit-shard-") as folder:
         part = Path(folder) / spec.part.name

@@ -22,7 +22,7 @@ import numpy as np
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 from psycopg import pq
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import ConnectionSlot, RequestFailure, RequestNotSent
@@ -75,7 +75,7 @@ class HttpTransport:
         try:
             addresses = socket.getaddrinfo(url.hostname, port, type=socket.SOCK_STREAM)
         except OSError as error:
-            remedy = text_remedy("check the host name")
+            remedy = make_text_remedy("check the host name")
             raise LoadError(f"{target.name}: host {url.hostname} is unknown: {error}", remedy=remedy) from error
         family, _, _, _, address = addresses[0]
         prefix = f"GET {url.path.rstrip('/')}".encode()

@@ -55,7 +55,7 @@ class _PausableEngine(LoadEngine):
     """A closed-loop load that runs only in its own time slices. While it is paused, queued requests keep their node."""
 
     def __init__(self, spec: LoadSpec, should_stop: Callable[[], bool]) -> None:
-        super().__init__(spec, records.Recorder(None, spec.block, [target.name for target in spec.targets]))
+        super().__init__(spec, records.RequestRecorder(None, spec.block, [target.name for target in spec.targets]))
         assert isinstance(spec.arrivals, ClosedLoop)
         self._should_stop, self._vus = should_stop, spec.arrivals.users
         self._queued = [0] * len(self._pools)
@@ -151,7 +151,7 @@ def run_interleaved(spec: InterleavedSpec) -> InterleavedResult:
         }
         for engine in engines.values():
             engine.connect()
-        stack.enter_context(records.gc_disabled())
+        stack.enter_context(records.disable_garbage_collection())
         service_s = max(engine.warm_up() for engine in engines.values())
         turn_s, lead_in_s = max(MIN_TURN_S, _REQUESTS_PER_TURN * service_s), 0.0
         if turn_s > min(MAX_TURN_S, spec.duration_s / BATCHES):

@@ -26,7 +26,7 @@ import numpy as np
 import psutil
 
 from labkit._internal import paths
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.system import external_commands
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import k6_executable
@@ -172,7 +172,7 @@ class _K6Process:
 
     def build_error(self, reason: str) -> LoadError:
         output = b"".join(self.tail).decode(errors="replace")
-        return LoadError(reason, log_tail=output, remedy=text_remedy("see k6's output"))
+        return LoadError(reason, log_tail=output, remedy=make_text_remedy("see k6's output"))
 
     def __enter__(self) -> _K6Process:
         return self

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import shutil
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 
-INSTALL_ADVICE = text_remedy("install k6 (https://grafana.com/docs/k6/latest/set-up/install-k6) so that it is on PATH")
+INSTALL_ADVICE = make_text_remedy(
+    "install k6 (https://grafana.com/docs/k6/latest/set-up/install-k6) so that it is on PATH"
+)
 
 
 def find_path() -> str | None:

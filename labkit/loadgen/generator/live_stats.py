@@ -13,16 +13,16 @@ from pathlib import Path
 
 import numpy as np
 
-from labkit.loadgen.generator.records import SUCCESS_CODE, Recorder
+from labkit.loadgen.generator.records import SUCCESS_CODE, RequestRecorder
 
 _SECOND_NS = 1_000_000_000
 _LOG_BUCKET_WIDTH = np.log(1.02)
 
 
-class LiveWriter:
+class LiveStatsWriter:
     """Appends one JSON line per second to a file, with the fields of `PerSecondStats`."""
 
-    def __init__(self, path: Path | None, recorder: Recorder) -> None:
+    def __init__(self, path: Path | None, recorder: RequestRecorder) -> None:
         self._path, self._recorder = path, recorder
         self._next_ns = 0
 
@@ -51,7 +51,7 @@ class LiveWriter:
 
 
 @dataclass
-class SecondStats:
+class PerSecondStats:
     """The statistics of one second of a load, summed over all shards."""
 
     ok: int = 0
@@ -79,14 +79,14 @@ class SecondStats:
         return float("nan")
 
 
-class LiveReader:
+class LiveStatsReader:
     """Incrementally reads the statistics files of a load's shards."""
 
     def __init__(self, paths: Iterable[Path]) -> None:
         self._offsets = dict.fromkeys(paths, 0)
-        self._seconds: defaultdict[int, SecondStats] = defaultdict(SecondStats)
+        self._seconds: defaultdict[int, PerSecondStats] = defaultdict(PerSecondStats)
 
-    def seconds(self) -> dict[int, SecondStats]:
+    def seconds(self) -> dict[int, PerSecondStats]:
         """Return the statistics of all completed seconds in order, keyed by the second of the monotonic clock."""
         for path, offset in self._offsets.items():
             if not path.exists():

@@ -17,7 +17,7 @@ from typing import Any
 
 from labkit._internal.units import count
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
-from labkit.loadgen.generator.live_stats import LiveReader, SecondStats
+from labkit.loadgen.generator.live_stats import LiveStatsReader, PerSecondStats
 from labkit.results import layout
 from labkit.results.schema import LoadBlock, PlanPosition
 
@@ -32,7 +32,7 @@ _BAR_COUNT_RANGE = (24, 72)
 _TIME_TICKS_S = (1, 2, 5, 10, 20, 30, 60)
 
 
-def in_jupyter() -> bool:
+def is_in_jupyter() -> bool:
     """Return whether this process is a notebook kernel started by a Jupyter server, so that a user is watching.
 
     papermill starts its kernel without a session, and a script started from a notebook is not a kernel.
@@ -43,12 +43,12 @@ def in_jupyter() -> bool:
 
 
 @dataclass
-class ShownBlock:
+class ChartedBlock:
     """A block in the live chart: its plan position, a description of its load, and its per-second statistics so far."""
 
     cell: PlanPosition
     load: str
-    seconds: dict[int, SecondStats] = field(default_factory=dict)
+    seconds: dict[int, PerSecondStats] = field(default_factory=dict)
 
     @property
     def title(self) -> str:
@@ -68,9 +68,9 @@ class LiveView:
 
     def __init__(self, folder: Path, display: Callable[..., Any]) -> None:
         self._folder, self._display = folder, display
-        self._blocks: list[ShownBlock] = []
+        self._blocks: list[ChartedBlock] = []
         self._colours: dict[str, str] = {}
-        self._reader: LiveReader | None = None
+        self._reader: LiveStatsReader | None = None
         self._first_second, self._shown_at = 0, 0.0
         self._handle: Any = None
         self._short_blocks: list[LoadBlock] = []
@@ -92,10 +92,10 @@ class LiveView:
 
     def begin(self, cell: PlanPosition, arrivals: Arrivals, files: Sequence[Path]) -> None:
         """Start showing a new block, whose generators write their statistics to `files`."""
-        self._reader = LiveReader(files)
+        self._reader = LiveStatsReader(files)
         newest = max((at for block in self._blocks for at in block.seconds), default=0)
         self._blocks = [block for block in self._blocks if any(at > newest - _WINDOW_S for at in block.seconds)]
-        self._blocks.append(ShownBlock(cell, describe_arrivals(arrivals)))
+        self._blocks.append(ChartedBlock(cell, describe_arrivals(arrivals)))
         self._colours.setdefault(cell.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
 
     def update(self) -> None:
@@ -144,16 +144,16 @@ class _HtmlOutput:
         return self._text
 
 
-def create_view(folder: Path) -> LiveView | None:
+def create_live_view(folder: Path) -> LiveView | None:
     """Return a live view if running in Jupyter, and None otherwise."""
-    if not in_jupyter():
+    if not is_in_jupyter():
         return None
     from IPython.display import display
 
     return LiveView(folder, display)
 
 
-def render_time_series(blocks: Sequence[ShownBlock], colours: Mapping[str, str], first: int = 0) -> str:
+def render_time_series(blocks: Sequence[ChartedBlock], colours: Mapping[str, str], first: int = 0) -> str:
     """Render throughput and latency (log scale, p99 dashed) over time as SVG, headed by the latest block's values.
 
     The chart covers the last two minutes, and only blocks of the current workload, since workloads differ in scale. The
@@ -209,8 +209,8 @@ def _wrap_in_svg(body: str, height: int) -> str:
     return f'<svg xmlns="http://www.w3.org/2000/svg" {size} {style}>{body}</svg>'
 
 
-def _render_heading(current: ShownBlock, arms: Sequence[str], colours: Mapping[str, str]) -> str:
-    newest = current.seconds[max(current.seconds)] if current.seconds else SecondStats()
+def _render_heading(current: ChartedBlock, arms: Sequence[str], colours: Mapping[str, str]) -> str:
+    newest = current.seconds[max(current.seconds)] if current.seconds else PerSecondStats()
     figures = f"{newest.ok:,}/s, p99 {newest.percentile_ms(0.99):,.3g} ms" if newest.ok else "no response yet"
     text = f'<text x="8" y="16" font-weight="bold">{escape(current.title)}</text>'
     text += f'<text x="{_WIDTH}" y="34" text-anchor="end">{figures}</text>'
@@ -222,7 +222,7 @@ def _render_legend(arms: Sequence[str], colours: Mapping[str, str], y: int = 34)
     return f'<text x="8" y="{y}" xml:space="preserve">{spans}</text>'
 
 
-_Lines = Sequence[tuple[ShownBlock, Mapping[int, float]]]
+_Lines = Sequence[tuple[ChartedBlock, Mapping[int, float]]]
 
 
 @dataclass(frozen=True)
@@ -292,7 +292,7 @@ def _second_to_x_position(at: float, span: tuple[int, int]) -> float:
     return _LEFT + (at - span[0]) * (_WIDTH - _LEFT) / max(span[1] - span[0], 1)
 
 
-def _render_time_axis(base: int, begins: Sequence[tuple[ShownBlock, int]], span: tuple[int, int]) -> str:
+def _render_time_axis(base: int, begins: Sequence[tuple[ChartedBlock, int]], span: tuple[int, int]) -> str:
     """Render the time axis in seconds, with a faint vertical line at the start of each block."""
     step = next((step for step in _TIME_TICKS_S if (span[1] - span[0]) / step <= 10), _TIME_TICKS_S[-1])
     text = ""

@@ -72,7 +72,7 @@ class PollPoller:
 
 
 @contextlib.contextmanager
-def minimal_timer_slack() -> Iterator[None]:
+def minimise_timer_slack() -> Iterator[None]:
     """Minimise this thread's timer slack on Linux. The default 50 µs would add to the latency of timed requests."""
     if sys.platform != "linux":
         yield

@@ -79,7 +79,7 @@ class HostSelector:
         """Return (target index, conninfo) per host, in reverse order of trying. Index None keeps the slot's target."""
         return [(None, self._conninfo)]
 
-    def expiry_ns(self) -> int:
+    def compute_expiry_ns(self) -> int:
         """Return the monotonic time after which a connection opened now accepts no more requests."""
         return sys.maxsize
 
@@ -134,7 +134,7 @@ class PostgresConnection(ConnectionSlot):
             self.try_next_host(str(error))
             return OUT
         if not mask:
-            self.until_ns = self._hosts.expiry_ns()
+            self.until_ns = self._hosts.compute_expiry_ns()
         return mask
 
     def try_next_host(self, problem: str) -> None:
@@ -269,7 +269,7 @@ class PostgresConnection(ConnectionSlot):
         wire, self._direct_socket = self._direct_socket, None
         if wire is not None:
             with contextlib.suppress(*CONNECTION_ERRORS):
-                wire.hand_back()  # libpq can cancel only a request that it has sent itself
+                wire.hand_back_to_libpq()  # libpq can cancel only a request that it has sent itself
         if pgconn is not None and is_query_in_flight(pgconn):
             self._cancellers.append(QueryCanceller(pgconn, self._conninfo))
         elif pgconn is not None:

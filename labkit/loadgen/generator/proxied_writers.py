@@ -43,7 +43,7 @@ class ServerIdentifier:
         self._lock = threading.Lock()
         self._lookup_thread: threading.Thread | None = None
 
-    def cached_index(self, started: bytes) -> int:
+    def get_cached_target_index(self, started: bytes) -> int:
         """Return the target index for a start time if it is already known, and otherwise `unknown`."""
         return self._known.get(started, self.unknown)
 
@@ -125,7 +125,7 @@ class ProxiedConnection(PostgresConnection):
         result = self._pgconn.get_result()
         if result is not None and result.ntuples:
             self.started = bytes(result.get_value(0, 0) or b"")
-            self.node = self.servers.cached_index(self.started)
+            self.node = self.servers.get_cached_target_index(self.started)
         return result
 
     def diagnose(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:

@@ -57,7 +57,7 @@ _ROW_GROUP_SIZE = 1 << 14  # writing a row group blocks the event loop for a few
 _STRUCT_CODES = {1: "B", 4: "i", 8: "q"}
 
 
-class Recorder:
+class RequestRecorder:
     """A buffer of request records in front of a `PartWriter`.
 
     The hot path packs directly into `buffer` at `offset` (see `add` for the fields) and calls `flush` when `offset`
@@ -200,7 +200,7 @@ class RowBuffer:
 
 
 @contextlib.contextmanager
-def gc_disabled() -> Iterator[None]:
+def disable_garbage_collection() -> Iterator[None]:
     """Disable the garbage collector. A load creates no reference cycles, and a collection would stall every user."""
     collecting = gc.isenabled()
     gc.collect()
@@ -213,7 +213,7 @@ def gc_disabled() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def open_recorder(spec: LoadSpec) -> Iterator[Recorder]:
+def open_recorder(spec: LoadSpec) -> Iterator[RequestRecorder]:
     """Yield the recorder of a load, and flush and close its Parquet files on exit."""
     with contextlib.ExitStack() as parts:
         writer, scripts = parts.enter_context(PartWriter(spec.part, "ops")), None
@@ -221,7 +221,7 @@ def open_recorder(spec: LoadSpec) -> Iterator[Recorder]:
             names = ["", *(script.name for script in spec.workload.scripts)]
             scripts = parts.enter_context(PartWriter(spec.beside, "scripts")), names
         nodes = [target.name for target in spec.targets]
-        recorder = Recorder(writer, spec.block, nodes, keep_fresh=spec.live_file is not None, scripts=scripts)
+        recorder = RequestRecorder(writer, spec.block, nodes, keep_fresh=spec.live_file is not None, scripts=scripts)
         try:
             yield recorder
         finally:

@@ -224,7 +224,7 @@ class ScriptConnection(PostgresConnection):
 
     def on_partial_send(self) -> None:
         """Ask the poller to report when the socket can take the rest of a partly sent statement."""
-        self.pool.watch_writes(self, True)
+        self.pool.set_write_polling(self, True)
 
     # -- called by script steps -------------------------------------------------------------------------------
 

@@ -18,11 +18,11 @@ from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import RequestFailure
 from labkit.loadgen.generator.postgres import PostgresConnection
 from labkit.loadgen.generator.script_connection import TUPLES_OK, ScriptConnection
-from labkit.loadgen.generator.script_steps import StatementStep, statement_name
+from labkit.loadgen.generator.script_steps import StatementStep, make_statement_name
 from labkit.loadgen.generator.wire_protocol import EncodedRequest
 from labkit.loadgen.workloads.base import BATCH_SIZE
 from labkit.loadgen.workloads.script.evaluation import ExpressionCompiler
-from labkit.loadgen.workloads.script.parameter_types import types_for_values
+from labkit.loadgen.workloads.script.parameter_types import choose_types_for_values
 from labkit.loadgen.workloads.script.steps import ExpectedRows, Script, SetVariable, Statement, ValuesFromQuery
 from labkit.loadgen.workloads.script.values import ScriptError
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
@@ -35,7 +35,7 @@ def is_lookup(script: Script) -> bool:
         all(isinstance(step, SetVariable | ValuesFromQuery) for step in before)
         and isinstance(last, Statement)
         and last.into is None
-        and not last.changes_transaction
+        and not last.is_transaction_control
     )
 
 
@@ -108,12 +108,16 @@ class PresampledLookups:
     def requests(self, rng: np.random.Generator) -> Iterator[LookupRequest]:
         """Yield requests forever, choosing among the scripts by their weights."""
         streams = [self._generate_script_requests(i, rng) for i in range(len(self.limits))]
-        return streams[0] if len(streams) == 1 else (next(streams[i]) for i in self.workload.sample_scripts(rng, ""))
+        return (
+            streams[0]
+            if len(streams) == 1
+            else (next(streams[i]) for i in self.workload.sample_script_indexes(rng, ""))
+        )
 
     def _generate_script_requests(self, number: int, rng: np.random.Generator) -> Iterator[LookupRequest]:
         script = self.workload.scripts[number]
         at, (statement,) = len(script.steps) - 1, script.statements
-        step = StatementStep(statement, statement_name(number, at), 0, in_pipeline=False, script=script.name)
+        step = StatementStep(statement, make_statement_name(number, at), 0, in_pipeline=False, script=script.name)
         # Send through libpq if the workload writes, or if a column must be checked in every row, where libpq is faster.
         if self.workload.writes or not all(isinstance(expectation, ExpectedRows) for expectation in statement.expects):
             step.prepared.libpq_countdown = sys.maxsize
@@ -137,14 +141,18 @@ def presample_lookups(workload: ScriptWorkload) -> PresampledLookups | None:
         if not is_lookup(script):
             return None
         sets = {
-            step.name: evaluator.uniform_bounds(step.value) for step in script.steps if isinstance(step, SetVariable)
+            step.name: evaluator.find_uniform_bounds(step.value)
+            for step in script.steps
+            if isinstance(step, SetVariable)
         }
         ranges = {name: bounds for name, bounds in sets.items() if bounds is not None}
         (statement,) = script.statements
         if len(ranges) + 1 < len(script.steps) or not ranges.keys() >= {*statement.variables}:
             return None
         extremes = ([b"%d" % ranges[name][end] for name in statement.variables] for end in (0, 1))
-        if statement.types and any(types_for_values(statement.types, values) != statement.types for values in extremes):
+        if statement.types and any(
+            choose_types_for_values(statement.types, values) != statement.types for values in extremes
+        ):
             return None
         limits.append(ranges)
     return PresampledLookups(workload, limits)

@@ -12,12 +12,12 @@ from psycopg import pq
 
 from labkit.loadgen.generator.wire_protocol import PreparedStatement
 from labkit.loadgen.workloads.script.evaluation import CompiledExpression, ExpressionCompiler, Variables
-from labkit.loadgen.workloads.script.parameter_types import types_for_values
+from labkit.loadgen.workloads.script.parameter_types import choose_types_for_values
 from labkit.loadgen.workloads.script.steps import (
     Comparison,
     ExpectedRows,
-    Jump,
-    Pipeline,
+    JumpStep,
+    PipelineCommand,
     Script,
     SetVariable,
     Sleep,
@@ -66,7 +66,7 @@ class ScriptStep(Protocol):
         ...
 
 
-def statement_name(script: int, step: int) -> bytes:
+def make_statement_name(script: int, step: int) -> bytes:
     """Return the name under which every connection prepares a script's statement."""
     return b"labkit_%d_%d" % (script, step)
 
@@ -85,16 +85,18 @@ class CompiledScript:
         for i, step in enumerate(script.steps):
             if isinstance(step, Statement):
                 self.steps.append(
-                    StatementStep(step, statement_name(number, i), i + 1, in_pipeline=in_pipeline, script=self.name)
+                    StatementStep(
+                        step, make_statement_name(number, i), i + 1, in_pipeline=in_pipeline, script=self.name
+                    )
                 )
             elif isinstance(step, SetVariable):
                 self.steps.append(_SetVariableStep(step.name, evaluator.compile_expression(step.value), i + 1))
             elif isinstance(step, Sleep):
                 self.steps.append(_SleepStep(evaluator.compile_expression(step.time), step.unit_s, i + 1))
-            elif isinstance(step, Jump):
+            elif isinstance(step, JumpStep):
                 condition = _always_false if step.unless is None else evaluator.compile_expression(step.unless)
                 self.steps.append(_BranchStep(condition, step.to, i + 1))
-            elif isinstance(step, Pipeline):
+            elif isinstance(step, PipelineCommand):
                 in_pipeline = step.does != "end"
                 self.steps.append(_PipelineStep(step.does, i + 1))
             else:
@@ -155,7 +157,11 @@ class StatementStep:
                 ]
             except KeyError as error:
                 raise ScriptError(f"variable :{error.args[0]} has no value yet") from None
-        if parameters and self._types and (types := types_for_values(self._types, parameters)) is not self._types:
+        if (
+            parameters
+            and self._types
+            and (types := choose_types_for_values(self._types, parameters)) is not self._types
+        ):
             client.send_unprepared(self._sql, parameters, types, None, self.result_format)
         else:
             client.send_prepared(self.name, parameters, None, self.result_format)

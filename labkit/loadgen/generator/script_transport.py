@@ -13,18 +13,18 @@ from labkit.loadgen.generator import script_lookups
 from labkit.loadgen.generator.polling import Poller, create_poller
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.script_connection import ScriptConnection, SetupStatement, TimerPoller
-from labkit.loadgen.generator.script_steps import CompiledScript, statement_name
+from labkit.loadgen.generator.script_steps import CompiledScript, make_statement_name
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.generator.wire_protocol import encode_in_batches
 from labkit.loadgen.workloads.script.steps import Statement
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 
-def setup_statements(workload: ScriptWorkload) -> list[SetupStatement]:
+def list_setup_statements(workload: ScriptWorkload) -> list[SetupStatement]:
     """Return the statements that each new connection executes first, followed by the ones that it prepares."""
     first: list[SetupStatement] = [(None, sql.encode()) for sql in workload.first]
     return first + [
-        (statement_name(number, i), step.sql.encode(), *step.types)
+        (make_statement_name(number, i), step.sql.encode(), *step.types)
         for number, script in enumerate(workload.scripts)
         for i, step in enumerate(script.steps)
         if isinstance(step, Statement)
@@ -54,7 +54,7 @@ class ScriptTransport:
             if lookups_only
             else ScriptConnection
         )
-        self._statements = setup_statements(workload)
+        self._statements = list_setup_statements(workload)
 
     def poller(self) -> Poller:
         return self._alarms
@@ -78,7 +78,7 @@ class ScriptTransport:
             return encode_in_batches(self._presampled.requests(rng), script_lookups.encode_requests)
         compiled = compile_scripts(self._workload, Random(int(rng.integers(2**62))))
         for name, slots in self._slots.items():
-            next_script = map(compiled.__getitem__, self._workload.sample_scripts(rng, name)).__next__
+            next_script = map(compiled.__getitem__, self._workload.sample_script_indexes(rng, name)).__next__
             for slot in slots:
                 slot.next_script = next_script
         return itertools.repeat(())

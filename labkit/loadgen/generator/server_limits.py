@@ -25,14 +25,14 @@ WHERE datname = current_database() AND datconnlimit >= 0 AND rolname = session_u
 ORDER BY 1 LIMIT 1"""
 
 
-def free_connections(node: Node) -> tuple[int, str]:
+def count_free_connections(node: Node) -> tuple[int, str]:
     """Return how many more connections the role may open, and the name of the tightest limit. Raises ClusterError."""
     with node.session(user="app") as connection:
         ((free, limit),) = connection.execute(_FREE_CONNECTIONS_SQL)
     return max(0, int(free)), str(limit)
 
 
-def statement_timeout_ms(nodes: Iterable[Node], timeout_s: float) -> int:
+def choose_statement_timeout_ms(nodes: Iterable[Node], timeout_s: float) -> int:
     """Return the minimum of `timeout_s` and the role's statement_timeout on the nodes, in ms. Raises ClusterError."""
     timeouts_ms = [int(1000 * timeout_s)]
     for node in nodes:
@@ -41,7 +41,7 @@ def statement_timeout_ms(nodes: Iterable[Node], timeout_s: float) -> int:
     return min(filter(None, timeouts_ms))
 
 
-def timeout_warnings(nodes: Iterable[Node], timeout_s: float) -> list[str]:
+def list_timeout_warnings(nodes: Iterable[Node], timeout_s: float) -> list[str]:
     """Return a warning for each statement_timeout or idle_session_timeout that a load may hit. Raises ClusterError."""
     nodes_by_warning: dict[tuple[str, str], list[str]] = {}
     for node in nodes:

@@ -13,11 +13,11 @@ import numpy as np
 
 from labkit._internal import deprecation
 from labkit._internal.names import Policy
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import LoadError
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.targets import Target as Target
-from labkit.loadgen.generator.targets import even_share
+from labkit.loadgen.generator.targets import compute_even_share
 from labkit.loadgen.workloads.base import Workload
 from labkit.results import layout
 from labkit.results.schema import LoadStats
@@ -121,7 +121,8 @@ class LoadSpec:
                 part=layout.shard_path(self.part, i),
                 live_file=self.live_file and layout.shard_path(self.live_file, i),
                 ledger=self.ledger and layout.shard_path(self.ledger, i),
-                clients=self.clients and replace(self.clients, connections=even_share(self.clients.connections, i, n)),
+                clients=self.clients
+                and replace(self.clients, connections=compute_even_share(self.clients.connections, i, n)),
                 beside=self.beside and layout.shard_path(self.beside, i),
             )
             for i, arrivals in enumerate(shards)
@@ -135,7 +136,9 @@ class LoadSpec:
         """
         ends = itertools.accumulate(target.connections for target in self.targets)
         return tuple(
-            replace(target, connections=even_share(end, i, n) - even_share(end - target.connections, i, n))
+            replace(
+                target, connections=compute_even_share(end, i, n) - compute_even_share(end - target.connections, i, n)
+            )
             for target, end in zip(self.targets, ends, strict=True)
         )
 
@@ -152,7 +155,7 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         late_s = (first.from_ns - min(shard.from_ns for shard in shards)) / 1e9
         raise LoadError(
             f"a shard of the load began {late_s:.1f} s after the first one, so they did not run together",
-            remedy=text_remedy(f"check that there are {len(shards)} free workers, and each reaches the servers"),
+            remedy=make_text_remedy(f"check that there are {len(shards)} free workers, and each reaches the servers"),
         )
     return LoadStats(
         from_ns=min(shard.from_ns for shard in shards),

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from labkit._internal import files
-from labkit.loadgen.generator.connections import NodePool
+from labkit.loadgen.generator.connections import NodeConnectionPool
 from labkit.loadgen.generator.records import SUCCESS_CODE
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing.policies import Picker, make_picker, update_ewma
@@ -17,7 +17,9 @@ from labkit.loadgen.workloads.script.workload import ScriptWorkload
 class RouteFile:
     """Reads the route file, which names the nodes that currently serve a load."""
 
-    def __init__(self, path: Path, pools: Sequence[NodePool], choose: Callable[[Sequence[NodePool]], Picker]) -> None:
+    def __init__(
+        self, path: Path, pools: Sequence[NodeConnectionPool], choose: Callable[[Sequence[NodeConnectionPool]], Picker]
+    ) -> None:
         self._path, self._pools, self._choose = path, pools, choose
         self._file_version = (0, 0)
         self.serving: list[int] = []
@@ -45,7 +47,7 @@ def write_route_file(path: Path, *names: str) -> None:
     files.write_atomically(path, "\n".join(names) + "\n", durable=False)
 
 
-def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodePool]], Picker]:
+def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnectionPool]], Picker]:
     """Return a function that applies the load's routing policy to a list of pools, seeded for reproducibility.
 
     Scripts that write go to the writer node, and the policy routes all other scripts.
@@ -54,7 +56,7 @@ def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodePool]], Picke
     if not isinstance(load, ScriptWorkload) or not load.writer:
         return lambda pools: make_picker(spec.policy, pools, rng)
 
-    def split_reads_and_writes(pools: Sequence[NodePool]) -> Picker:
+    def split_reads_and_writes(pools: Sequence[NodeConnectionPool]) -> Picker:
         readers = [i for i, pool in enumerate(pools) if pool.name in load.readers]
         (writer,) = (i for i, pool in enumerate(pools) if pool.name == load.writer)
         pick, write_share = make_picker(spec.policy, [pools[i] for i in readers], rng), load.write_share
@@ -63,7 +65,7 @@ def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodePool]], Picke
     return split_reads_and_writes
 
 
-def with_latency_tracking(pack: Callable[..., None], pools: Sequence[NodePool]) -> Callable[..., None]:
+def add_latency_tracking(pack: Callable[..., None], pools: Sequence[NodeConnectionPool]) -> Callable[..., None]:
     """Wrap a recorder's `pack_into` to update each node's average latency, for the latency-weighted policy."""
 
     def pack_record_and_track_latency(

@@ -29,7 +29,7 @@ def uses_http(targets: Sequence[Target]) -> bool:
     return bool(services)
 
 
-def even_share(total: int, i: int, n: int) -> int:
+def compute_even_share(total: int, i: int, n: int) -> int:
     """Return the i-th of n nearly equal integer shares of `total`. The first shares get the remainder.
 
     The result counts the numbers below `total` that equal i modulo n, so the shares add up to `total`.

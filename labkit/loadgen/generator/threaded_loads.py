@@ -11,7 +11,7 @@ from pathlib import Path
 
 from labkit.errors import LoadError
 from labkit.loadgen.generator.engine import LoadEngine, run_load
-from labkit.loadgen.generator.records import Recorder
+from labkit.loadgen.generator.records import RequestRecorder
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import LoadStats
 
@@ -58,7 +58,7 @@ class EndlessLoad:
             return 0
 
         try:
-            recorder = Recorder(None, spec.block, [target.name for target in spec.targets])
+            recorder = RequestRecorder(None, spec.block, [target.name for target in spec.targets])
             with contextlib.closing(LoadEngine(spec, recorder)) as engine:
                 engine.run(signal_start, self._stopping.is_set)
         except Exception as error:  # `check` raises it in the caller's thread

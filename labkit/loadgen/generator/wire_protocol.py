@@ -104,7 +104,7 @@ def encode_in_batches(
     )
 
 
-class SimpleResponse:
+class SimpleResponseParser:
     """A parser for simple responses. It exposes the latest one through the attributes of libpq's PGresult."""
 
     __slots__ = ("_data", "_first_row_offset", "nfields", "ntuples", "status")
@@ -160,7 +160,7 @@ class DirectSocket:
     __slots__ = ("_fd", "_pgconn", "_response", "_slot")
 
     def __init__(self, slot: ConnectionSlot, pgconn: pq.abc.PGconn) -> None:
-        self._slot, self._pgconn, self._fd, self._response = slot, pgconn, pgconn.socket, SimpleResponse()
+        self._slot, self._pgconn, self._fd, self._response = slot, pgconn, pgconn.socket, SimpleResponseParser()
 
     def send(self, request: EncodedRequest) -> int:
         """Send a request, directly if possible. Return 1 if libpq has data left to flush. Raises OperationalError."""
@@ -180,7 +180,7 @@ class DirectSocket:
         self._pgconn.send_query_prepared(statement.name, values, statement.formats, statement.result_format)
         return self._pgconn.flush()
 
-    def consume(self) -> SimpleResponse | None:
+    def consume(self) -> SimpleResponseParser | None:
         """Return a simple response, or None after passing the input to libpq. Raises OperationalError, OSError."""
         slot = self._slot
         if not slot.direct:
@@ -195,12 +195,12 @@ class DirectSocket:
             return self._response
         slot.parameters[3].libpq_countdown = _LIBPQ_FALLBACK_REQUESTS
         slot.unread = data
-        self.hand_back()
+        self.hand_back_to_libpq()
         if not data:
             self._pgconn.consume_input()
         return None
 
-    def hand_back(self) -> None:
+    def hand_back_to_libpq(self) -> None:
         """Put libpq into the state it would have if it had sent the request in flight and received `slot.unread`.
 
         libpq sends the request again, to a fake server that replies with those bytes. Raises OSError.

@@ -119,7 +119,7 @@ def start_writers(
         )
         targets += (UNKNOWN_SERVER,) * bool(clients.through)
     else:
-        serving, route_file = cluster.primary().name, layout.route_path(run.path, block)
+        serving, route_file = cluster.primary().name, layout.writer_route_path(run.path, block)
         nodes = [node for node in cluster.nodes if node.control.running()]
         targets = tuple(Target(node.name, node.own_conninfo("app"), writers) for node in nodes)
         route_file.parent.mkdir(exist_ok=True)

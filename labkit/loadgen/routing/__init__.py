@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from labkit._internal.names import Policy
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.units import count
 from labkit.errors import BadInput
-from labkit.loadgen.generator.targets import Target, even_share
+from labkit.loadgen.generator.targets import Target, compute_even_share
 from labkit.loadgen.routing.arms import Arm
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class ServingNodes:
     @property
     def by_node(self) -> list[tuple[Node, int]]:
         """Each node with its share of the connections."""
-        return [(node, even_share(self.connections, i, len(self.nodes))) for i, node in enumerate(self.nodes)]
+        return [(node, compute_even_share(self.connections, i, len(self.nodes))) for i, node in enumerate(self.nodes)]
 
     @property
     def targets(self) -> tuple[Target, ...]:
@@ -67,10 +67,10 @@ class ServiceEndpoint:
 def resolve_arm(arm: Arm, cluster: Cluster, connections: int, policy: Policy = "round-robin") -> ServingNodes:
     """Resolve an arm to nodes and a connection count, using the nodes' current roles. Raises BadInput."""
     replicas = len(cluster.replicas()) if arm.more_connections else 0
-    return ServingNodes(nodes_for_arm(arm, cluster), arm.connections(connections, replicas), policy)
+    return ServingNodes(select_nodes_for_arm(arm, cluster), arm.connections(connections, replicas), policy)
 
 
-def nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
+def select_nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
     """Return the nodes that serve reads in an arm, using their current roles. Raises BadInput."""
     replicas = cluster.replicas() if arm.replicas or arm.more_connections else []
     if not replicas and arm.min_replicas:
@@ -80,7 +80,7 @@ def nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
     if len(replicas) < arm.min_replicas:
         raise BadInput(
             f"arm {arm} needs {count(arm.min_replicas, 'replica')}, cluster {cluster.name} has {len(replicas)} up",
-            remedy=text_remedy("choose other arms"),
+            remedy=make_text_remedy("choose other arms"),
         )
     chosen = replicas if arm.replicas == "all" else replicas[: arm.replicas]
     return [*([cluster.primary()] if arm.primary else []), *chosen]

@@ -50,6 +50,6 @@ REPLICAS_MORE = Arm(names.REPLICAS_MORE, primary=False, replicas="all", more_con
 ALL_NODES = Arm(names.ALL_NODES, primary=True, replicas="all")
 
 
-def first_replicas_arm(count: int) -> Arm:
+def make_first_replicas_arm(count: int) -> Arm:
     """Return the arm that reads from the first `count` replicas."""
-    return Arm(names.replica_count_arm(count), primary=False, replicas=count)
+    return Arm(names.replica_count_arm_name(count), primary=False, replicas=count)

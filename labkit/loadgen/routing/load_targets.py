@@ -19,7 +19,7 @@ _CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_NS / 1e9  # Use the same connect timeout as
 
 
 @dataclass(frozen=True)
-class WatchedNodes(ServingNodes):
+class HealthCheckedNodes(ServingNodes):
     """Load targets limited to the nodes listed in the file `route`, which `watch_replicas` keeps up to date."""
 
     route: Path | None = None
@@ -43,7 +43,7 @@ class PerConnectionRouting:
         return replace(load, clients=self.clients)
 
 
-def replicas_via_libpq(
+def route_to_replicas_via_libpq(
     replicas: Sequence[Node], connections: int, lifetime_s: float = UNLIMITED_LIFETIME_S
 ) -> PerConnectionRouting:
     """Route each connection like libpq with load_balance_hosts=random and target_session_attrs=prefer-standby."""
@@ -52,12 +52,12 @@ def replicas_via_libpq(
     )
 
 
-def primary_via_libpq(nodes: Sequence[Node], connections: int) -> PerConnectionRouting:
+def route_to_primary_via_libpq(nodes: Sequence[Node], connections: int) -> PerConnectionRouting:
     """Route each connection like libpq with target_session_attrs=read-write and all nodes as hosts."""
     return PerConnectionRouting(nodes, ClientSpec(connections, UNLIMITED_LIFETIME_S, _CONNECT_TIMEOUT_S, "read-write"))
 
 
-def via_balancer(balancer: str, conninfo: str, nodes: Sequence[Node], connections: int) -> PerConnectionRouting:
+def route_via_balancer(balancer: str, conninfo: str, nodes: Sequence[Node], connections: int) -> PerConnectionRouting:
     """Route each connection through the balancer at `conninfo`, which may forward it to any of `nodes`."""
     conninfo = make_conninfo(conninfo, require_auth=SCRAM)
     return PerConnectionRouting(

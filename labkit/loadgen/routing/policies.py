@@ -36,7 +36,7 @@ def make_picker(name: Policy, nodes: Sequence[NodeLoad], rng: random.Random | No
     """
     match name:
         case "round-robin":
-            return round_robin(nodes)
+            return make_round_robin_picker(nodes)
         case "round-robin-locked":
             return _make_locked_round_robin_picker(nodes)
         case "random":
@@ -51,7 +51,7 @@ def make_picker(name: Policy, nodes: Sequence[NodeLoad], rng: random.Random | No
             assert_never(name)
 
 
-def round_robin(nodes: Sequence[object]) -> Picker:
+def make_round_robin_picker(nodes: Sequence[object]) -> Picker:
     """Return a lock-free round-robin picker. A pick is a single C call, so it is atomic under the GIL."""
     return itertools.cycle(range(len(nodes))).__next__
 

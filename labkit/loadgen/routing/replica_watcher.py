@@ -15,7 +15,7 @@ from labkit.loadgen.routing.node_polling import POLL_INTERVAL_S, NodePoller, Nod
 _UNRESPONSIVE_S = 0.5
 
 
-def eligible_replicas(
+def select_eligible_replicas(
     seen: Mapping[str, NodeStatus], replicas: Sequence[str], now_s: float, silent_s: float, max_lag_bytes: int | None
 ) -> list[str]:
     """Return the replicas that responded recently and are within `max_lag_bytes` of the highest known LSN.
@@ -49,7 +49,9 @@ def watch_replicas(
     def keep_route_file_updated() -> None:
         current = names
         while not stop_event.wait(POLL_INTERVAL_S / 2):
-            eligible = eligible_replicas(poller.seen.copy(), names, time.monotonic(), _UNRESPONSIVE_S, max_lag_bytes)
+            eligible = select_eligible_replicas(
+                poller.seen.copy(), names, time.monotonic(), _UNRESPONSIVE_S, max_lag_bytes
+            )
             if eligible != current:
                 target_selection.write_route_file(path, *eligible)
                 current = eligible

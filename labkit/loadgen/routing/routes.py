@@ -33,7 +33,7 @@ class ReadRoute:
 
 
 def _make_policy_route(policy: names.Policy, *, watched: bool) -> ReadRoute:
-    return ReadRoute(names.health_checked_route(policy) if watched else policy, policy, watched)
+    return ReadRoute(names.health_checked_route_name(policy) if watched else policy, policy, watched)
 
 
 def _make_balancer_route(balancer: str, mode: str) -> ReadRoute:

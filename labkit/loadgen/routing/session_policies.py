@@ -116,13 +116,13 @@ def make_router(
         case "primary-after-write":
             return routers.primary_after_write
         case "token-skip":
-            return routers.skip_lagging
+            return routers.pick_caught_up_replica
         case "token-wait":
             return routers.poll_for_token
         case "wait-for-lsn":
-            return routers.wait_on_server
+            return routers.wait_for_token_on_server
         case "token-any":
-            return routers.any_replica
+            return routers.pick_after_any_replica_replayed
         case _:
             assert_never(policy)
 
@@ -149,7 +149,7 @@ class _ReadPolicyRouters:
             return self._servers.primary
         return self._pick_next_node(memory, self._servers.replicas)
 
-    async def skip_lagging(self, memory: SessionState) -> int:
+    async def pick_caught_up_replica(self, memory: SessionState) -> int:
         """Pick the session's replica or the next one that has replayed the token, or else the primary.
 
         The session's replica comes first because every switch costs a query: the next replica may lack rows that the
@@ -176,7 +176,7 @@ class _ReadPolicyRouters:
         memory.home = None
         return self._servers.primary
 
-    async def wait_on_server(self, memory: SessionState) -> int:
+    async def wait_for_token_on_server(self, memory: SessionState) -> int:
         """Wait for the session's replica with a single WAIT FOR LSN instead of polling."""
         replica = await self.sticky(memory)
         if replica in self._servers.replicas and await self._servers.wait_for_lsn(
@@ -186,7 +186,7 @@ class _ReadPolicyRouters:
         memory.home = None
         return self._servers.primary
 
-    async def any_replica(self, memory: SessionState) -> int:
+    async def pick_after_any_replica_replayed(self, memory: SessionState) -> int:
         """Drop the token as soon as any one replica has replayed it. This policy is deliberately wrong.
 
         GitLab's load balancer once had this bug (gitlab-org/gitlab, issue 413203).

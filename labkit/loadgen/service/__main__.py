@@ -25,9 +25,9 @@ from typing import TextIO
 import uvicorn
 import uvloop
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, LabkitError
-from labkit.loadgen.service.app import make_app, prepared_statements
+from labkit.loadgen.service.app import list_prepared_statements, make_app
 from labkit.loadgen.service.client_limits import make_limited_protocol
 from labkit.loadgen.service.metrics import Metrics
 from labkit.loadgen.service.node_pools import NodePools
@@ -74,7 +74,7 @@ def main() -> int:
 
 async def _serve_requests(spec: ServiceSpec, listener: socket.socket, status_out: TextIO, *, with_parent: bool) -> None:
     metrics = Metrics()
-    nodes = NodePools(spec, prepared_statements(), metrics)
+    nodes = NodePools(spec, list_prepared_statements(), metrics)
     if with_parent:
         await nodes.open()
     else:
@@ -119,9 +119,9 @@ def _create_listening_socket(spec: ServiceSpec) -> socket.socket:
         return socket.create_server((spec.host, spec.port), family=family, backlog=2048)
     except (OSError, UnicodeError) as error:
         if not isinstance(error, OSError) or isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
-            remedy = text_remedy("use 127.0.0.1 for local clients only, or 0.0.0.0 for all interfaces")
+            remedy = make_text_remedy("use 127.0.0.1 for local clients only, or 0.0.0.0 for all interfaces")
             raise BadInput(f"host: {spec.host!r} is not an address of this machine", remedy=remedy) from error
-        remedy = text_remedy("specify another port; 0 picks a free one")
+        remedy = make_text_remedy("specify another port; 0 picks a free one")
         raise BadInput(f"port {spec.port} of {spec.host} cannot be used: {error.strerror}", remedy=remedy) from error
 
 

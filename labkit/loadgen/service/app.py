@@ -25,7 +25,7 @@ from labkit.loadgen.service.node_pools import NodePools
 from labkit.loadgen.service.pool import NodeUnavailable
 from labkit.loadgen.service.timing import TIMING_SCOPE_KEY, TimedEndpoint
 from labkit.loadgen.workloads import READ_WORKLOADS, SERVICE_ENDPOINTS
-from labkit.loadgen.workloads.base import Endpoint
+from labkit.loadgen.workloads.base import HttpEndpoint
 
 logger = logging.getLogger("labkit.service")
 
@@ -34,7 +34,7 @@ RETRY_AFTER_S = 1
 _Handler = Callable[[Request], Awaitable[Response]]
 
 
-def prepared_statements() -> list[str]:
+def list_prepared_statements() -> list[str]:
     """Return the statements that every connection prepares."""
     return [_build_workload_sql(name) for name in SERVICE_ENDPOINTS]
 
@@ -102,7 +102,7 @@ def _build_workload_sql(name: str) -> str:
     return f"SELECT * FROM ({read.statement}) AS found LIMIT ${len(read.types) + 1}"
 
 
-def _make_read_handler(nodes: NodePools, statement: str, endpoint: Endpoint) -> _Handler:
+def _make_read_handler(nodes: NodePools, statement: str, endpoint: HttpEndpoint) -> _Handler:
     """Return the request handler for a workload's endpoint."""
     validate = TypeAdapter(openapi.request_model(endpoint)).validate_python
     has_query = any(f"{{{name}}}" not in path for name in endpoint.parameters for path in endpoint.paths)

@@ -27,7 +27,7 @@ class DurationHistogram:
         self._buckets[bisect_left(_BOUNDS_NS, duration_ns)] += 1
         self._sum_ns += duration_ns
 
-    def add_to(self, family: HistogramMetricFamily, node: str) -> None:
+    def add_to_metric_family(self, family: HistogramMetricFamily, node: str) -> None:
         """Add this histogram to a Prometheus metric family, as cumulative bucket counts."""
         bounds = [*map(str, BUCKETS_S), "+Inf"]
         family.add_metric([node], list(zip(bounds, accumulate(self._buckets), strict=True)), self._sum_ns / 1e9)
@@ -47,7 +47,7 @@ class PerNodeHistogram(Collector):
     def collect(self) -> Iterator[Metric]:
         family = HistogramMetricFamily(self._name, self._text, labels=["node"])
         for node, durations in self._nodes.items():
-            durations.add_to(family, node)
+            durations.add_to_metric_family(family, node)
         yield family
 
 

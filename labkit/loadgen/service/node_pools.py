@@ -13,7 +13,7 @@ import asyncpg
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.lsn import parse_lsn
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.units import count
 from labkit.errors import ClusterError
 from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
@@ -169,9 +169,9 @@ def _combine_connection_errors(errors: dict[Pool, BaseException]) -> ClusterErro
     """Combine the nodes' connection errors into one ClusterError."""
     remedies = []
     if any(isinstance(error, asyncpg.UndefinedTableError) for error in errors.values()):
-        remedies.append(text_remedy("seed the users first"))
+        remedies.append(make_text_remedy("seed the users first"))
     if any(isinstance(error, asyncpg.TooManyConnectionsError) for error in errors.values()):
-        remedies += [text_remedy("set a higher max_connections there"), text_remedy("use fewer connections")]
+        remedies += [make_text_remedy("set a higher max_connections there"), make_text_remedy("use fewer connections")]
     reasons = {pool.name: str(error) or type(error).__name__ for pool, error in errors.items()}
     if len(reasons) == 1:
         [(node, reason)] = reasons.items()

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 from pydantic import BaseModel, Field, TypeAdapter, create_model
 
 from labkit.loadgen.workloads import SERVICE_ENDPOINTS
-from labkit.loadgen.workloads.base import Endpoint
+from labkit.loadgen.workloads.base import HttpEndpoint
 
 DEFAULT_LIMIT, MAX_ROWS = 100, 1000
 
@@ -29,7 +29,7 @@ _Json = dict[str, Any]
 _PROBLEM = {"$ref": "#/components/schemas/Problem"}
 
 
-def request_model(endpoint: Endpoint) -> type[BaseModel]:
+def request_model(endpoint: HttpEndpoint) -> type[BaseModel]:
     """Return the model of an endpoint's parameters, in order, followed by `limit` if the endpoint returns a list."""
     fields: dict[str, Any] = {name: (_Text if kind is str else kind, ...) for name, kind in endpoint.parameters.items()}
     if not endpoint.one:
@@ -61,7 +61,7 @@ def build_document() -> _Json:
     }
 
 
-def _read_operation(endpoint: Endpoint, path: str) -> _Json:
+def _read_operation(endpoint: HttpEndpoint, path: str) -> _Json:
     """Return the OpenAPI operation for one path of a workload's endpoint."""
     request_schema, noun = request_model(endpoint).model_json_schema(), endpoint.row.__name__
     parameters = [

@@ -118,7 +118,7 @@ class HttpWorkload(Protocol):
 
 
 @dataclass(frozen=True)
-class Endpoint:
+class HttpEndpoint:
     """A workload's HTTP endpoint, from which the service builds its routes, validation and OpenAPI document.
 
     Attributes:
@@ -152,7 +152,7 @@ class ReadWorkload:
     name: ClassVar[str]
     statement: ClassVar[str]
     types: ClassVar[tuple[int, ...]]
-    endpoint: ClassVar[Endpoint | None] = None
+    endpoint: ClassVar[HttpEndpoint | None] = None
     k6_script: ClassVar[str] = "paths.js"
     """The script in configs/k6 that k6 runs. The default one samples from the first 10,000 `http_requests`."""
 

@@ -23,7 +23,7 @@ class SearchUsers(base.ReadWorkload):
     name = names.SEARCH_USERS
     statement = f"SELECT {base.USER_COLUMNS} FROM users WHERE first_name LIKE $1 AND second_name LIKE $2"
     types = (base.TEXT_OID, base.TEXT_OID)
-    endpoint = base.Endpoint(
+    endpoint = base.HttpEndpoint(
         "Users whose first and last names begin with these prefixes.",
         ("/user/search", "/v1/user/search"),
         {"first_name": str, "last_name": str},

@@ -79,16 +79,16 @@ def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None
     `read_ns` is when they were read, on the ledger's clock. A row acknowledged later makes the verdict unknown.
     """
     ok = writes["outcome"] == "ok"
-    acknowledged = keys_of(writes[ok])
-    failed = keys_of(writes[writes["outcome"] == "fail"])
-    unknown = keys_of(writes[~ok & (writes["outcome"] != "fail")])
+    acknowledged = collect_distinct_keys(writes[ok])
+    failed = collect_distinct_keys(writes[writes["outcome"] == "fail"])
+    unknown = collect_distinct_keys(writes[~ok & (writes["outcome"] != "fail")])
     attempted, entries = np.unique(_expand_keys(writes), return_counts=True)
     classes: dict[str, Any] = classify_keys(
         acknowledged, failed, unknown, present if present is not None else _make_empty_keys()
     )
     late = int((writes.loc[ok, "done_ns"] > read_ns).sum()) if read_ns is not None else 0
     if present is None:
-        return unknown_audit(
+        return make_unknown_audit(
             f"nothing was read back, of {count(int(writes.loc[ok, 'rows'].sum()), 'acknowledged row')}"
         )
     if len(twice := attempted[entries > 1]):
@@ -134,7 +134,7 @@ def _sort_unique_keys(keys: Keys) -> Keys:
     return np.unique(keys, return_counts=True)[0]
 
 
-def unknown_audit(reason: str) -> Audit:
+def make_unknown_audit(reason: str) -> Audit:
     """Return an `unknown` audit for rows that were not read back."""
     nothing: dict[str, Any] = dict.fromkeys(CLASSES, _make_empty_keys())
     return Audit("unknown", reason, **nothing, was_read=False)
@@ -146,9 +146,9 @@ def audit_run(run: Run, block: int | None = None) -> Audit:
     Raises RunUnreadable if the run has no ledger, and RunDamaged if the ledger or the saved rows were modified.
     """
     trials, writes = _select_trials(run, block), ledger.read_writes(run, block)
-    present = present_keys(run, "promoted", block)
+    present = read_present_keys(run, "promoted", block)
     if present is None and any("promoted" in trial.views for trial in trials):
-        return unknown_audit("the rows that were read back are not kept")
+        return make_unknown_audit("the rows that were read back are not kept")
     return audit_writes(writes, present, min((trial.read_ns for trial in trials), default=None))
 
 
@@ -162,7 +162,7 @@ def count_in_flight(run: Run) -> int:
     return int((writes["sqlstate"] == LAB_KILLED).sum())
 
 
-def present_keys(run: Run, view: View, block: int | None = None) -> Keys | None:
+def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | None:
     """Return the keys that were read back from the node that `view` names; None if they were not read."""
     if not run.has("survivors", block, view):
         return None
@@ -204,7 +204,9 @@ def count_lost_after_fault(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> i
     A server's processes are killed one by one, so the last of them may still acknowledge rows after the first signal.
     An instantaneous crash would not have allowed that.
     """
-    return int(np.isin(lost, keys_of(writes[(writes["outcome"] == "ok") & (writes["done_ns"] > fault_ns)])).sum())
+    return int(
+        np.isin(lost, collect_distinct_keys(writes[(writes["outcome"] == "ok") & (writes["done_ns"] > fault_ns)])).sum()
+    )
 
 
 def is_loss_allowed(judged: Audit, replication: Replication) -> bool:
@@ -213,7 +215,7 @@ def is_loss_allowed(judged: Audit, replication: Replication) -> bool:
     return judged.verdict == "false" and wrong == ["lost"] and not replication.guaranteed_replicas
 
 
-def keys_of(writes: pd.DataFrame) -> Keys:
+def collect_distinct_keys(writes: pd.DataFrame) -> Keys:
     """Return the sorted, distinct keys of a ledger's transactions."""
     return np.unique(_expand_keys(writes))
 

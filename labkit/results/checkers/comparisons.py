@@ -11,7 +11,14 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from typing import get_args
 
-from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Policy, direct_arm, multiprocess_arm
+from labkit._internal.names import (
+    PRIMARY_ONLY,
+    PRIMARY_ONLY_MORE,
+    REPLICAS,
+    Policy,
+    direct_arm_name,
+    multiprocess_arm_name,
+)
 from labkit._internal.replication import ASYNC, LEVELS, REMOTE_LEVELS
 from labkit._internal.units import count
 from labkit.results.schema import Block, Comparison, LoadBlock, QuorumCommitBlock, RouteBlock, SettingDifference
@@ -46,11 +53,11 @@ def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Compariso
 
 def _list_service_arm_pairs(sides: SettingsByArm) -> list[tuple[str, str]]:
     """Return the pairs that isolate the effects of replicas, the service, its process count and its policy."""
-    alone, spread = (PRIMARY_ONLY, direct_arm(PRIMARY_ONLY)), (REPLICAS, direct_arm(REPLICAS))
+    alone, spread = (PRIMARY_ONLY, direct_arm_name(PRIMARY_ONLY)), (REPLICAS, direct_arm_name(REPLICAS))
     policies = [name for name in get_args(Policy) if name in sides and name != ROUND_ROBIN]
     processes = [
-        (PRIMARY_ONLY, multiprocess_arm(PRIMARY_ONLY)),
-        (multiprocess_arm(PRIMARY_ONLY), multiprocess_arm(REPLICAS)),
+        (PRIMARY_ONLY, multiprocess_arm_name(PRIMARY_ONLY)),
+        (multiprocess_arm_name(PRIMARY_ONLY), multiprocess_arm_name(REPLICAS)),
     ]
     return [
         *zip(alone, spread, strict=True),

@@ -27,7 +27,7 @@ def find_problems(run: Run) -> list[str]:
         messages.append(_describe_missing_blocks(run, missing))
     elif messages and run.record.planned is None:
         messages[0] += f"; it has {count(sum(_is_finished(block) for block in run.blocks), 'finished block')}"
-    if run.state != "running" and (unfinished := run.tables.unfinished_parts()):
+    if run.state != "running" and (unfinished := run.tables.list_unfinished_parts()):
         names = ", ".join(part.relative_to(run.path).as_posix() for part in unfinished)
         messages.append(f"the files of an unfinished block are not listed in run.json, and are not read: {names}")
     damaged = [error.reason for error in run.damaged()]
@@ -36,7 +36,7 @@ def find_problems(run: Run) -> list[str]:
     return messages + damaged
 
 
-def no_results_error(run: Run) -> RunUnreadable | None:
+def make_no_results_error(run: Run) -> RunUnreadable | None:
     """Return the error for a run in which no block has results; None if one has."""
     if any(block.has_figures for block in run.blocks):
         return None

@@ -35,7 +35,7 @@ from labkit._internal import names
 from labkit._internal.percentiles import percentiles
 from labkit._internal.replication import Level
 from labkit.results.checkers import session_guarantees
-from labkit.results.checkers.session_guarantees import Numbers, Operations, StaleReads
+from labkit.results.checkers.session_guarantees import Numbers, SessionOperations, StaleReads
 from labkit.results.schema import (
     AnomalySummary,
     ConsistencyBlock,
@@ -64,7 +64,7 @@ class SnapshotConflicts:
     by: Numbers
 
 
-def find_conflicts(versions: Versions, node: Numbers) -> SnapshotConflicts:
+def find_snapshot_conflicts(versions: Versions, node: Numbers) -> SnapshotConflicts:
     """Find conflicting snapshots. `versions` is (snapshots, registers); `node` is each snapshot's node number."""
     by = np.full(len(versions), -1, np.int64)
     for chain in split_into_chains(versions, node):
@@ -140,14 +140,14 @@ def check_rows(
     levels: Sequence[Level] = (),
 ) -> ConsistencyResult:
     """Check the given rows of `sessions` and `snapshots`; see `check_block`."""
-    ops, bound_ns = Operations(sessions), int(bound_ms * 1e6)
+    ops, bound_ns = SessionOperations(sessions), int(bound_ms * 1e6)
     node = sessions["node"].astype("category")
     late = session_guarantees.find_bounded_staleness_violations(ops, bound_ns)
     ever_missed = session_guarantees.find_bounded_staleness_violations(ops)
-    own = session_guarantees.stale_own_writes(ops)
+    own = session_guarantees.find_read_your_writes_violations(ops)
     anomalies = [
         _summarize_anomaly("stale-own-write", own, ops, node),
-        _summarize_anomaly("older-than-before", session_guarantees.non_monotonic_reads(ops), ops, node),
+        _summarize_anomaly("older-than-before", session_guarantees.find_non_monotonic_reads(ops), ops, node),
         _summarize_anomaly("reply-before-original", session_guarantees.find_causality_violations(ops), ops, node),
         # The histograms cover all stale reads, including those within the bound.
         _summarize_anomaly("unseen-write", late, ops, node).changed(**_compute_staleness_fields(ever_missed)),
@@ -165,14 +165,16 @@ def check_rows(
     )
 
 
-def _summarize_reads_after_write(ops: Operations, own: StaleReads, levels: Sequence[Level]) -> list[ReadsAfterWrite]:
+def _summarize_reads_after_write(
+    ops: SessionOperations, own: StaleReads, levels: Sequence[Level]
+) -> list[ReadsAfterWrite]:
     """Summarize, per commit level, the reads that directly follow the session's write of the same register."""
     order = np.lexsort((ops.start_ns, ops.session))
     writes, reads = order[:-1], order[1:]
     follows = (
         np.isin(writes, ops.writes)
         & np.isin(reads, ops.reads)
-        & (ops.session_register_ids(writes) == ops.session_register_ids(reads))
+        & (ops.compute_session_register_ids(writes) == ops.compute_session_register_ids(reads))
     )
     writes, reads = writes[follows], reads[follows]
     pause_ms, missed = (ops.start_ns[reads] - ops.end_ns[writes]) / 1e6, np.isin(reads, own.reads)
@@ -196,7 +198,7 @@ def _summarize_reads_after_write(ops: Operations, own: StaleReads, levels: Seque
 
 
 def _compute_performance_fields(
-    ops: Operations, node: pd.Series[Any], measured_ns: tuple[int, int], primary_since: dict[str, int]
+    ops: SessionOperations, node: pd.Series[Any], measured_ns: tuple[int, int], primary_since: dict[str, int]
 ) -> dict[str, Any]:
     """Return the throughput, latency and primary-share fields of `ConsistencyResult`."""
     from_ns, to_ns = measured_ns
@@ -215,7 +217,7 @@ def _compute_performance_fields(
 
 
 def _find_uninterrupted_spans(
-    ops: Operations, node: pd.Series[Any], rows: Numbers, what: Literal["reads", "commits"]
+    ops: SessionOperations, node: pd.Series[Any], rows: Numbers, what: Literal["reads", "commits"]
 ) -> Sequence[ServingSpan]:
     """Return the spans in which each node served operations without a long pause."""
     spans = []
@@ -229,7 +231,7 @@ def _find_uninterrupted_spans(
 
 
 def _summarize_anomaly(
-    anomaly: names.Anomaly, missed: StaleReads, ops: Operations, node: pd.Series[Any]
+    anomaly: names.Anomaly, missed: StaleReads, ops: SessionOperations, node: pd.Series[Any]
 ) -> AnomalySummary:
     """Summarize one anomaly, with the stalest read as its example."""
     summary = AnomalySummary(
@@ -265,7 +267,7 @@ def _build_histogram(values: np.ndarray[Any, Any], bounds: np.ndarray[Any, Any])
     return [(float(bounds[bucket]), int(count)) for bucket, count in zip(buckets, counts, strict=True)]
 
 
-def _build_example_operations(rows: set[int], ops: Operations, node: pd.Series[Any]) -> list[ExampleOperation]:
+def _build_example_operations(rows: set[int], ops: SessionOperations, node: pd.Series[Any]) -> list[ExampleOperation]:
     """Convert rows of `sessions` to the operations of an example, in chronological order."""
     return [
         ExampleOperation(
@@ -280,13 +282,15 @@ def _build_example_operations(rows: set[int], ops: Operations, node: pd.Series[A
     ]
 
 
-def _summarize_long_forks(snapshots: pd.DataFrame | None, ops: Operations, node: pd.Series[Any]) -> AnomalySummary:
+def _summarize_long_forks(
+    snapshots: pd.DataFrame | None, ops: SessionOperations, node: pd.Series[Any]
+) -> AnomalySummary:
     """Summarize long forks, with the two conflicting snapshots that are closest in time as the example."""
     if snapshots is None or len(snapshots) < 2:
         return AnomalySummary(anomaly="long-fork", chances=0, count=0)
     versions = np.stack(snapshots["versions"].to_list()).astype(np.int32, copy=False)
     where = snapshots["node"].astype("category")
-    forked = find_conflicts(versions, np.asarray(where.cat.codes, np.int64))
+    forked = find_snapshot_conflicts(versions, np.asarray(where.cat.codes, np.int64))
     summary = AnomalySummary(anomaly="long-fork", chances=len(snapshots), count=len(forked.snapshots))
     if not summary.count:
         return summary

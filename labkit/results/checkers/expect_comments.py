@@ -20,6 +20,6 @@ _FORM: Final = re.compile(
 )
 
 
-def match_comment(comment: str) -> re.Match[str] | None:
+def match_expect_comment(comment: str) -> re.Match[str] | None:
     """Match a comment without its dashes. The groups are `comparison` and `number`, or `column`; None if no match."""
     return _FORM.fullmatch(comment.strip())

@@ -129,7 +129,7 @@ def _monotonic(series: Series, *, restarts: bool) -> tuple[npt.NDArray[np.int64]
     return times, np.concatenate([[0.0], np.cumsum(steps)])
 
 
-def average_usage(accounts: Sequence[tuple[HostCpu, float]]) -> HostCpu:
+def compute_average_usage(accounts: Sequence[tuple[HostCpu, float]]) -> HostCpu:
     """Return the weighted mean of several CPU usages of one machine. A field is None if it is None in any of them."""
     total_weight = sum(weight for _, weight in accounts)
 
@@ -171,7 +171,9 @@ def find_disturbed_blocks(known: Sequence[tuple[Block, HostCpu]]) -> dict[int, b
     by_block: dict[int, bool | None] = {}
     for group in groups.values():
         group_usage = (
-            group[0][1] if len(group) == 1 else average_usage([(usage, block.measured_s) for block, usage in group])
+            group[0][1]
+            if len(group) == 1
+            else compute_average_usage([(usage, block.measured_s) for block, usage in group])
         )
         by_block |= {
             block.block: group_usage.is_disturbed_and_saturated if block.measures_waiting else group_usage.disturbed

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from labkit.results.checkers.host_cpu import average_usage
+from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import DROPPED, LoadBlock
 
 ERROR_LIMIT = 0.01  # This is the highest tolerated share of failed requests.
@@ -50,7 +50,9 @@ def explain_load_limit(blocks: Sequence[LoadBlock]) -> str | None:
         return None
     max_rate = sum(users) / len(users) / think_s
     cpu_usages = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
-    if answered / seconds < _MIN_THINK_SHARE * max_rate or (cpu_usages and average_usage(cpu_usages).is_saturated):
+    if answered / seconds < _MIN_THINK_SHARE * max_rate or (
+        cpu_usages and compute_average_usage(cpu_usages).is_saturated
+    ):
         return None
     return (
         f"users with a think time of {think_s:g} s can send at most {max_rate:,.0f} requests/s; "

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from labkit._internal.percentiles import percentile
-from labkit.results.checkers.audit import Keys, keys_of
+from labkit.results.checkers.audit import Keys, collect_distinct_keys
 from labkit.results.schema import AcknowledgementSpan, Outage, SplitBrain
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ PAUSE_NS = 1_000_000_000
 Span = tuple[int, int]
 
 
-def acknowledgement_spans(writes: pd.DataFrame, present: Keys | None) -> list[AcknowledgementSpan]:
+def find_acknowledgement_spans(writes: pd.DataFrame, present: Keys | None) -> list[AcknowledgementSpan]:
     """Return the time spans in which each node acknowledged rows, in chronological order."""
     result = [
         AcknowledgementSpan(
@@ -33,7 +33,7 @@ def acknowledgement_spans(writes: pd.DataFrame, present: Keys | None) -> list[Ac
             from_ns=int(span["done_ns"].iloc[0]),
             to_ns=int(span["done_ns"].iloc[-1]),
             rows=int(span["rows"].sum()),
-            survived=None if present is None else int(np.isin(keys_of(span), present).sum()),
+            survived=None if present is None else int(np.isin(collect_distinct_keys(span), present).sum()),
         )
         for node, span in _split_at_pauses(writes, PAUSE_NS)
     ]
@@ -108,7 +108,7 @@ class PrimaryPeriod:
     first_ns: int
     last_ns: int
 
-    def overlap_with(self, other: PrimaryPeriod) -> Span | None:
+    def find_overlap_with(self, other: PrimaryPeriod) -> Span | None:
         """Return the span in which both nodes were primaries; None if one may have succeeded the other."""
         if self.node == other.node or self.last_ns <= other.first_ns or other.last_ns <= self.first_ns:
             return None
@@ -116,9 +116,9 @@ class PrimaryPeriod:
         return min(begin, end), max(begin, end)
 
 
-def find_overlaps(reigns: list[PrimaryPeriod]) -> list[Span]:
+def find_dual_primary_spans(reigns: list[PrimaryPeriod]) -> list[Span]:
     """Return the sorted, disjoint spans in which there was more than one primary."""
-    shared = [span for one, other in itertools.combinations(reigns, 2) if (span := one.overlap_with(other))]
+    shared = [span for one, other in itertools.combinations(reigns, 2) if (span := one.find_overlap_with(other))]
     merged: list[Span] = []
     for begin, end in sorted(shared):
         if merged and begin <= merged[-1][1]:
@@ -136,7 +136,7 @@ def split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int = PAUS
     never mistaken for split brain. Otherwise both were primaries at once.
     """
     spans_of_nodes = _split_at_pauses(writes, pause_ns)
-    shared = find_overlaps(
+    shared = find_dual_primary_spans(
         [PrimaryPeriod(n, int(s["done_ns"].min()), int(s["intent_ns"].max())) for n, s in spans_of_nodes]
     )
     if not shared:
@@ -144,7 +144,9 @@ def split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int = PAUS
     ok = writes[writes["outcome"] == "ok"]
     # Select the transactions that were acknowledged within one of these spans, or were in flight when it ended.
     within = np.logical_or.reduce([(ok["intent_ns"] <= end) & (ok["done_ns"] >= begin) for begin, end in shared])
-    rows = {str(node): keys_of(node_writes) for node, node_writes in ok[within].groupby("node", observed=True)}
+    rows = {
+        str(node): collect_distinct_keys(node_writes) for node, node_writes in ok[within].groupby("node", observed=True)
+    }
     return SplitBrain(
         from_ns=shared[0][0],
         to_ns=shared[-1][1],

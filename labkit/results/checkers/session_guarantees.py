@@ -44,7 +44,7 @@ class StaleReads:
     for_ns: Numbers  # how long the earliest missed version had been due when the read began
 
 
-class Operations:
+class SessionOperations:
     """The rows of a `sessions` table as arrays, one per column."""
 
     def __init__(self, sessions: pd.DataFrame) -> None:
@@ -57,36 +57,38 @@ class Operations:
         self.reads: Numbers = np.flatnonzero(ok & ~self.is_write)  # the rows of successful reads
         self.writes: Numbers = np.flatnonzero(ok & self.is_write)  # the rows of acknowledged writes
 
-    def session_register_ids(self, rows: Numbers, key: Numbers | None = None) -> Numbers:
+    def compute_session_register_ids(self, rows: Numbers, key: Numbers | None = None) -> Numbers:
         """Return an id for each row's (session, register) pair. `key` replaces the rows' own registers."""
         registers = int(self.key.max(initial=0)) + 2  # leaves room for key -1, from a reply without an original
         own: Numbers = self.session[rows] * registers + (self.key[rows] if key is None else key)
         return own
 
-    def versions_read(self, rows: Numbers) -> TimedVersions:
+    def get_versions_read(self, rows: Numbers) -> TimedVersions:
         """Return the versions that these reads returned, with their start times."""
-        return TimedVersions(self.session_register_ids(rows), self.start_ns[rows], self.version[rows], rows)
+        return TimedVersions(self.compute_session_register_ids(rows), self.start_ns[rows], self.version[rows], rows)
 
     def find_write(self, key: int, version: int) -> list[int]:
         """Return the row that wrote this version of a register, as a list; empty if it predates the recording."""
         return [int(row) for row in np.flatnonzero(self.is_write & (self.key == key) & (self.version == version))[:1]]
 
 
-def stale_own_writes(ops: Operations) -> StaleReads:
+def find_read_your_writes_violations(ops: SessionOperations) -> StaleReads:
     """Check read-your-writes: a read must return its session's last acknowledged write, or a newer version."""
     due = TimedVersions(
-        ops.session_register_ids(ops.writes), ops.end_ns[ops.writes], ops.version[ops.writes], ops.writes
+        ops.compute_session_register_ids(ops.writes), ops.end_ns[ops.writes], ops.version[ops.writes], ops.writes
     )
-    return find_stale_reads(due, ops.versions_read(ops.reads))
+    return find_stale_reads(due, ops.get_versions_read(ops.reads))
 
 
-def non_monotonic_reads(ops: Operations) -> StaleReads:
+def find_non_monotonic_reads(ops: SessionOperations) -> StaleReads:
     """Check monotonic reads: a read must return nothing older than its session's earlier, completed reads."""
-    due = TimedVersions(ops.session_register_ids(ops.reads), ops.end_ns[ops.reads], ops.version[ops.reads], ops.reads)
-    return find_stale_reads(due, ops.versions_read(ops.reads))
+    due = TimedVersions(
+        ops.compute_session_register_ids(ops.reads), ops.end_ns[ops.reads], ops.version[ops.reads], ops.reads
+    )
+    return find_stale_reads(due, ops.get_versions_read(ops.reads))
 
 
-def find_causality_violations(ops: Operations) -> StaleReads:
+def find_causality_violations(ops: SessionOperations) -> StaleReads:
     """Check causal consistency: once a session has read a reply, it must be able to read the original.
 
     A write with `reply_to` replies to that version of the preceding register. Reading the reply proves that it was
@@ -97,11 +99,13 @@ def find_causality_violations(ops: Operations) -> StaleReads:
     seen = pd.MultiIndex.from_arrays([ops.key[ops.reads], ops.version[ops.reads]])
     original = answers.reindex(seen, fill_value=0).to_numpy(np.int64)
     replies, original = ops.reads[original > 0], original[original > 0]
-    due = TimedVersions(ops.session_register_ids(replies, ops.key[replies] - 1), ops.end_ns[replies], original, replies)
-    return find_stale_reads(due, ops.versions_read(ops.reads))
+    due = TimedVersions(
+        ops.compute_session_register_ids(replies, ops.key[replies] - 1), ops.end_ns[replies], original, replies
+    )
+    return find_stale_reads(due, ops.get_versions_read(ops.reads))
 
 
-def find_bounded_staleness_violations(ops: Operations, bound_ns: int = 0) -> StaleReads:
+def find_bounded_staleness_violations(ops: SessionOperations, bound_ns: int = 0) -> StaleReads:
     """Find reads, by any session, that miss a write acknowledged at least `bound_ns` before they began.
 
     With a bound this is delta-atomicity: W. Golab, X. Li, M. A. Shah, "Analyzing Consistency Properties for Fun and

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from labkit._internal.lsn import lsn_text
+from labkit._internal.lsn import format_lsn
 from labkit._internal.replication import ASYNC, Level, Replication
 from labkit._internal.units import count
 from labkit.results.schema.base import VERDICT_WORDS, ReplicationMode, Verdict
@@ -109,7 +109,7 @@ class WalPositionsRead(StepCompleted):
         return "\n".join(
             f"{s.name} has received {_lsn(s.received)} and replayed {_lsn(s.replayed)}, timeline {s.timeline}"
             + (" on a different history from the primary's" if s.stray else "")
-            + (f", has WAL up to {lsn_text(s.on_disk)} on its disk" if s.on_disk else "")
+            + (f", has WAL up to {format_lsn(s.on_disk)} on its disk" if s.on_disk else "")
             + (", replays WAL with a delay" if s.delayed else "")
             + (", its replay is paused" if s.replay_paused else "")
             if s.answers
@@ -340,4 +340,4 @@ def _describe_sync_setting(settings: Mapping[str, str]) -> str:
 
 
 def _lsn(lsn: int | None) -> str:
-    return "nothing" if lsn is None else lsn_text(lsn)
+    return "nothing" if lsn is None else format_lsn(lsn)

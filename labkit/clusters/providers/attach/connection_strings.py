@@ -18,7 +18,7 @@ from psycopg import ConnectionInfo, pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.input_files import parse_yaml, read_text
-from labkit._internal.remedies import env_variable_remedy, text_remedy
+from labkit._internal.remedies import make_env_variable_remedy, make_text_remedy
 from labkit.errors import BadInput
 
 ATTACH_VARIABLE = "LABKIT_ATTACH"
@@ -50,7 +50,7 @@ def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -
             "their connection strings, such as 'postgresql://user@host1/labkit postgresql://user@host2/labkit', or to "
             "a YAML file that lists them"
         )
-        raise BadInput("no servers to attach", remedy=env_variable_remedy(ATTACH_VARIABLE, expected))
+        raise BadInput("no servers to attach", remedy=make_env_variable_remedy(ATTACH_VARIABLE, expected))
     is_file = value.endswith(_YAML_SUFFIXES) and not re.search("://|password *=", value)
     entries: Any = _read_yaml(Path(value).expanduser()) if is_file else value.split()
     if not is_file and not all(entry.startswith((*_URI_SCHEMES, *_PATRONI_SCHEMES)) for entry in entries):
@@ -67,7 +67,7 @@ def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -
     problems = [
         f"{name}: {problem}"
         for name, dsn in strings.items()
-        if (problem := syntax_problem(dsn) or _find_address_problem(str(dsn)))
+        if (problem := find_syntax_problem(dsn) or _find_address_problem(str(dsn)))
     ]
     if not problems and not pools:
         problems = _find_duplicate_servers({name: str(dsn) for name, dsn in strings.items()})
@@ -76,7 +76,7 @@ def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -
     return {name: str(dsn) for name, dsn in strings.items()}
 
 
-def replicas_parameter(environment: Mapping[str, str]) -> dict[str, int]:
+def derive_replicas_parameter(environment: Mapping[str, str]) -> dict[str, int]:
     """Return `{"replicas": N}` for the attached servers, or {} if LABKIT_ATTACH is invalid."""
     with contextlib.suppress(BadInput):
         return {"replicas": len(connection_strings(environment)) - 1}
@@ -85,7 +85,7 @@ def replicas_parameter(environment: Mapping[str, str]) -> dict[str, int]:
 
 def _expand_entry(name: str, dsn: object) -> list[tuple[str, object]]:
     """Expand one entry into (name, connection string) pairs, one per server. Return an invalid entry unchanged."""
-    if not isinstance(dsn, str) or syntax_problem(dsn):
+    if not isinstance(dsn, str) or find_syntax_problem(dsn):
         return [(name, dsn)]
     if dsn.startswith(_PATRONI_SCHEMES):
         return [(member, make_conninfo("", **keywords)) for member, keywords in _fetch_patroni_members(dsn)]
@@ -150,7 +150,7 @@ def _read_yaml(path: Path) -> list[Any] | dict[Any, Any]:
     return content
 
 
-def syntax_problem(dsn: object) -> str:
+def find_syntax_problem(dsn: object) -> str:
     """Return why libpq would reject or misparse a connection string; empty if it is well-formed.
 
     A misparsed string turns part of the password into a host or database, which messages display. libpq's own error
@@ -226,5 +226,7 @@ def _fetch_patroni_members(address: str) -> list[tuple[str, dict[str, str | int]
             for member in running
         ]
     except (OSError, ValueError, LookupError, TypeError, http.client.HTTPException) as error:
-        remedy = text_remedy("specify the servers themselves, or the REST API of a reachable Patroni, http://host:8008")
+        remedy = make_text_remedy(
+            "specify the servers themselves, or the REST API of a reachable Patroni, http://host:8008"
+        )
         raise BadInput(f"{url} does not list the members of a cluster: {error!r}", remedy=remedy) from error

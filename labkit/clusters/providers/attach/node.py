@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import KillScope, SignalTiming, StopMode
 from labkit.clusters.node import Node, User
@@ -125,4 +125,4 @@ class _AttachedControl:
 def refuse_operation(subject: str, verb: str) -> NoReturn:
     """Raise a ClusterError: the attached server or cluster `subject` cannot be `verb` (such as "stopped")."""
     reason = f"{subject} is attached, not owned by labkit: it cannot be {verb} from here"
-    raise ClusterError(reason, remedy=text_remedy("ask its owner"))
+    raise ClusterError(reason, remedy=make_text_remedy("ask its owner"))

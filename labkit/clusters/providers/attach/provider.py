@@ -21,7 +21,7 @@ from psycopg.rows import class_row
 from psycopg.sql import SQL
 
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql, stall_diagnosis
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
@@ -249,7 +249,7 @@ def _find_lag_problems(cluster: Cluster) -> list[str]:
     target, problems = cluster.primary().lsn().flushed or 0, []
     for node in cluster.replicas():
         with node.session() as connection:
-            if reason := stall_diagnosis.lag_reason(connection, target, _MAX_LAG_S, oldest_s=_MAX_LAG_S):
+            if reason := stall_diagnosis.explain_replica_lag(connection, target, _MAX_LAG_S, oldest_s=_MAX_LAG_S):
                 problems.append(f"{node.name} ({node.host}:{node.port}): {reason}; leave it out of {ATTACH_VARIABLE}")
     return problems
 
@@ -283,9 +283,11 @@ class AttachedCluster(Cluster):
         ]
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
-        if reason := stall_diagnosis.lag_reason(connection, target, deadline_s):
+        if reason := stall_diagnosis.explain_replica_lag(connection, target, deadline_s):
             raise WaitTimeout(
-                reason, node=node.name, remedy=text_remedy(f"leave {node.host}:{node.port} out of {ATTACH_VARIABLE}")
+                reason,
+                node=node.name,
+                remedy=make_text_remedy(f"leave {node.host}:{node.port} out of {ATTACH_VARIABLE}"),
             )
 
     def primary(self) -> Node:
@@ -299,7 +301,7 @@ class AttachedCluster(Cluster):
             else "no primary responds"
         )
         reasons = "; ".join([problem, *self.problems])
-        remedy = text_remedy(f"correct {ATTACH_VARIABLE}, or ask the owner of these servers")
+        remedy = make_text_remedy(f"correct {ATTACH_VARIABLE}, or ask the owner of these servers")
         raise ClusterError(reasons, remedy=remedy)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from labkit._internal import files
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.units import MIB
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.providers.docker import engine, stats
@@ -38,7 +38,7 @@ class ContainerServer:
     def __init__(self, source: Engine, cluster: str, name: str) -> None:
         self._engine, self.cluster, self.name = source, cluster, name
         self._stats = stats.StatsStream(
-            lambda: self._engine.stats(self.container()), lambda: self._engine.stats_stream(self.container())
+            lambda: self._engine.stats(self.container()), lambda: self._engine.stream_stats(self.container())
         )
         self._cpu_limit: float | None = None
         self._cpu_limit_container_id = ""
@@ -48,7 +48,7 @@ class ContainerServer:
         """Return the node's container in its current state. Raises ClusterError if it has been removed."""
         return self._engine.container(self.cluster, self.name)
 
-    def ended_at(self) -> float:
+    def read_exit_time(self) -> float:
         """Return the Unix time at which the container last exited. Raises ClusterError."""
         return dt.datetime.fromisoformat(self.container().attrs["State"]["FinishedAt"]).timestamp()
 
@@ -175,17 +175,17 @@ class ContainerServer:
 
     @property
     def not_measured(self) -> Mapping[str, str]:
-        if self.running() and stats.block_bytes(self._stats.newest(), "write") is None:
+        if self.running() and stats.sum_block_io_bytes(self._stats.newest(), "write") is None:
             return {"read_bytes": stats.NO_BLOCK_IO, "written_bytes": stats.NO_BLOCK_IO}
         return {}
 
     def usage(self) -> ResourceUsage:
         """Return the container's resource usage since its start. Raises ClusterError if it is not running."""
-        return self._read_usage(self._stats.newest_with_time)
+        return self._read_usage(self._stats.get_newest_reading_with_time)
 
     def usage_now(self) -> ResourceUsage:
         return self._read_usage(
-            self._stats.read_now if self._engine.has_stats_on_demand else self._stats.newest_with_time
+            self._stats.read_now if self._engine.has_stats_on_demand else self._stats.get_newest_reading_with_time
         )
 
     def _read_usage(self, read: Callable[[], tuple[stats.Reading, int]]) -> ResourceUsage:
@@ -247,7 +247,7 @@ class ContainerServer:
         The path's size and modification time are read before the fetch. They miss only a change within the same kernel
         clock tick, and that tick ends before the engine starts the fetch.
         """
-        key, fingerprint = (path, span), engine.fingerprint(container, path)
+        key, fingerprint = (path, span), engine.read_stat_signature(container, path)
         if fingerprint is None:
             return fetch()
         if key not in self._fetched or self._fetched[key][0] != fingerprint:
@@ -274,14 +274,14 @@ class ContainerServer:
         Raises BadInput if the folder exists, and ClusterError.
         """
         with files.create_atomically(folder, f"a copy of {self.name}") as target:
-            engine.copy_out(self.container(), f"{DATA}/.", target)
+            engine.copy_from_container(self.container(), f"{DATA}/.", target)
             (target / "postmaster.pid").unlink(missing_ok=True)  # this file would block a server's start in the copy
 
     def clear(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
             raise ClusterError(
-                "the server runs", node=self.name, remedy=text_remedy("stop it before its data is deleted")
+                "the server runs", node=self.name, remedy=make_text_remedy("stop it before its data is deleted")
             )
         engine.execute_in_sidecar(self.container(), ["rm", "-rf", DATA])
 
@@ -304,7 +304,7 @@ class ContainerServer:
             return None
         return not any(engine.file_exists(container, f"{DATA}/{name}") for name in ("standby.signal", "backup_label"))
 
-    def settings_text(self) -> str:
+    def read_experiment_settings(self) -> str:
         """Return the text of the node's experiment.conf."""
         return engine.read_text(self.container(), f"{VOLUME}/{EXPERIMENT_FILE}") or ""
 
@@ -366,8 +366,8 @@ class ContainerNetwork:
         if delay_ms:
             reason = "containers cannot be delayed: that takes tc and NET_ADMIN, and labkit's containers have neither"
             remedies = [
-                text_remedy("use embedded servers"),
-                text_remedy("set recovery_min_apply_delay to delay replay alone"),
+                make_text_remedy("use embedded servers"),
+                make_text_remedy("set recovery_min_apply_delay to delay replay alone"),
             ]
             raise ClusterError(reason, node=node, remedy=remedies)
 

@@ -28,14 +28,14 @@ from docker.errors import APIError, DockerException, NotFound
 from docker.models.containers import Container
 from docker.tls import TLSConfig
 
-from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
-from labkit.clusters.providers.docker.limits import Capacity
+from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
+from labkit.clusters.providers.docker.limits import EngineCapacity
 from labkit.clusters.system.external_commands import FIXED_LOCALE
 from labkit.errors import ClusterError, ProviderUnavailable
 
 __all__ = ["LABEL", "USE_EMBEDDED_REMEDY", "Container", "Engine", "translate_errors"]
 
-USE_EMBEDDED_REMEDY = text_remedy("use the provider embedded, which needs no Docker")
+USE_EMBEDDED_REMEDY = make_text_remedy("use the provider embedded, which needs no Docker")
 """The remedy for every error that is caused by a missing or unusable Docker."""
 
 LABEL = "labkit"
@@ -66,7 +66,7 @@ class Engine:
             raise ProviderUnavailable(
                 f"the Docker engine speaks API {version}, labkit needs {'.'.join(map(str, MIN_API_VERSION))} "
                 f"(Docker {MIN_ENGINE_VERSION}) or later",
-                remedy=[text_remedy("upgrade it"), USE_EMBEDDED_REMEDY],
+                remedy=[make_text_remedy("upgrade it"), USE_EMBEDDED_REMEDY],
             )
 
     def containers(self, cluster: str) -> dict[str, Container]:
@@ -98,7 +98,7 @@ class Engine:
             )
         return container
 
-    def cluster_names(self) -> list[str]:
+    def list_cluster_names(self) -> list[str]:
         """Return the sorted names of the clusters that have containers or volumes."""
         with translate_errors():
             containers = self._list_labelled_containers(LABEL)
@@ -145,16 +145,16 @@ class Engine:
                     raise ProviderUnavailable(
                         f"the image {image} is not on this machine and cannot be pulled: {_format_api_error(error)}",
                         remedy=[
-                            text_remedy("check the network"),
-                            env_variable_remedy("LABKIT_PG_IMAGE", "an image that is on this machine"),
+                            make_text_remedy("check the network"),
+                            make_env_variable_remedy("LABKIT_PG_IMAGE", "an image that is on this machine"),
                         ],
                     ) from error
 
-    def capacity(self) -> Capacity:
+    def capacity(self) -> EngineCapacity:
         """Return the CPUs and memory of the engine's host, and whether its kernel can limit them."""
         with translate_errors():
             info = self._client.info()
-        return Capacity(
+        return EngineCapacity(
             cpus=int(info["NCPU"]),
             memory_bytes=int(info["MemTotal"]),
             limits_cpus=bool(info.get("CpuCfsQuota", True)),
@@ -192,7 +192,7 @@ class Engine:
             reading: dict[str, Any] = self._client.api.stats(str(container.id), stream=False, one_shot=True)
         return reading
 
-    def stats_stream(self, container: Container) -> Generator[dict[str, Any], None, None]:
+    def stream_stats(self, container: Container) -> Generator[dict[str, Any], None, None]:
         """Yield one reading of a container's statistics per second, for as long as it runs."""
         # Use a separate client: the stream, which another thread reads, keeps its connection busy.
         client = _connect()
@@ -271,7 +271,7 @@ def file_exists(container: Container, path: str) -> bool:
     return False
 
 
-def fingerprint(container: Container, path: str) -> str | None:
+def read_stat_signature(container: Container, path: str) -> str | None:
     """Return a path's size, mode and modification time as a string that changes whenever the path does.
 
     Return None if that is unreliable: for a missing path, a symbolic link, or a modification time in whole seconds.
@@ -301,7 +301,7 @@ def write_file(container: Container, folder: str, name: str, text: str, owner: i
         container.put_archive(folder, tar.getvalue())
 
 
-def copy_out(container: Container, path: str, folder: Path) -> None:
+def copy_from_container(container: Container, path: str, folder: Path) -> None:
     """Copy the contents of a folder of a container, running or not, into `folder`. Raises ClusterError."""
     with translate_errors(), tempfile.TemporaryFile(dir=folder) as tar:
         chunks, _ = container.get_archive(path)
@@ -345,7 +345,7 @@ def translate_errors(node: str | None = None) -> Iterator[None]:
     try:
         yield
     except NotFound as error:
-        remedy = text_remedy("bring the cluster up again")
+        remedy = make_text_remedy("bring the cluster up again")
         raise ClusterError(f"{_format_api_error(error)}: it was removed", node=node, remedy=remedy) from error
     except APIError as error:
         reason = f"the Docker engine rejected the request: {_format_api_error(error)}"
@@ -354,7 +354,7 @@ def translate_errors(node: str | None = None) -> Iterator[None]:
         raise ProviderUnavailable(
             f"the Docker engine no longer responds ({error})",
             node=node,
-            remedy=text_remedy("start Docker and try again"),
+            remedy=make_text_remedy("start Docker and try again"),
         ) from error
 
 
@@ -413,9 +413,9 @@ def _check_engine_is_local(endpoint: _EngineEndpoint) -> None:
             f"the Docker engine at {endpoint.host} ({endpoint.named_by}) is on another machine, where neither "
             "configs/postgresql/ nor the nodes' ports on 127.0.0.1 can be reached",
             remedy=[
-                text_remedy("use an engine on this machine"),
-                text_remedy("run labkit on that machine"),
-                text_remedy("use the provider attach for servers that run there"),
+                make_text_remedy("use an engine on this machine"),
+                make_text_remedy("run labkit on that machine"),
+                make_text_remedy("use the provider attach for servers that run there"),
             ],
         )
 
@@ -425,8 +425,8 @@ def _make_unavailable_error(reason: str, *remedies: Remedy) -> ProviderUnavailab
         f"no Docker engine responds ({reason})",
         remedy=[
             *remedies,
-            text_remedy("start Docker"),
-            env_variable_remedy("DOCKER_HOST", "the address of a running engine"),
+            make_text_remedy("start Docker"),
+            make_env_variable_remedy("DOCKER_HOST", "the address of a running engine"),
             Remedy("use_context", "selects that context's engine", context="CONTEXT"),
             USE_EMBEDDED_REMEDY,
         ],
@@ -446,5 +446,5 @@ def _format_api_error(error: APIError) -> str:
 def _suggest_remedies(error: APIError) -> list[Remedy]:
     if "port is already allocated" in _format_api_error(error) or "address already in use" in _format_api_error(error):
         recreate = Remedy("recreate", "on other ports", name="NAME", provider="docker", base_port=0)
-        return [text_remedy("stop the process that holds the port"), recreate]
+        return [make_text_remedy("stop the process that holds the port"), recreate]
     return []

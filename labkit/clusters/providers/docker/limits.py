@@ -16,7 +16,7 @@ _UNITS = {"": 1, "b": 1, "k": 2**10, "kb": 2**10, "m": MIB, "mb": MIB, "g": GIB,
 
 
 @dataclass(frozen=True)
-class Capacity:
+class EngineCapacity:
     """The CPUs and memory of a Docker engine's host, and whether its kernel can limit them."""
 
     cpus: int
@@ -25,7 +25,7 @@ class Capacity:
     limits_memory: bool = True
 
 
-def check(environment: Mapping[str, str], capacity: Capacity) -> None:
+def check(environment: Mapping[str, str], capacity: EngineCapacity) -> None:
     """Raise BadInput, with all problems, if the requested limits are invalid or the engine cannot enforce them."""
     results = [
         _find_cpu_limit_problem(environment.get(CPUS_VARIABLE, ""), capacity),
@@ -44,7 +44,7 @@ def parse_memory(text: str) -> int:
     return int(float(number) * _UNITS[unit])
 
 
-def _find_cpu_limit_problem(text: str, capacity: Capacity) -> str | None:
+def _find_cpu_limit_problem(text: str, capacity: EngineCapacity) -> str | None:
     if not text:
         return None
     try:
@@ -63,7 +63,7 @@ def _find_cpu_limit_problem(text: str, capacity: Capacity) -> str | None:
     )
 
 
-def _find_memory_limit_problem(text: str, capacity: Capacity) -> str | None:
+def _find_memory_limit_problem(text: str, capacity: EngineCapacity) -> str | None:
     if not text:
         return None
     try:

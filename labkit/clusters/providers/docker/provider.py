@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from labkit._internal import paths
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS, Node
@@ -53,7 +53,7 @@ class ComposeProvider:
             existing = engine.containers(spec.name)
             is_new = not existing and not engine.volumes(spec.name)
             shrink = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
-            checks.check_replicas(spec, len(existing), shrink)
+            checks.check_replica_count(spec, len(existing), shrink)
             ports = _assign_ports(spec, existing)
             engine.ensure_image(os.environ.get(IMAGE) or DEFAULT_IMAGE)
             environment = self._build_compose_environment(spec.name, ports)
@@ -75,7 +75,7 @@ class ComposeProvider:
 
     def names(self) -> list[str]:
         """Return the sorted names of the clusters that have containers or volumes."""
-        return Engine().cluster_names()
+        return Engine().list_cluster_names()
 
     def down(self, name: str, *, purge: bool = False) -> None:
         """Stop every server, primaries first so that they send their last WAL.
@@ -136,7 +136,7 @@ class ComposeProvider:
         )
         settings_before = _apply_settings(cluster, spec.settings)
         try:
-            checks.start_all(cluster, READY_DEADLINE_S)
+            checks.start_all_nodes(cluster, READY_DEADLINE_S)
         except ClusterError:
             # Restore the old settings. The new ones may have caused the failure: stopped servers could not check them.
             for name, text in settings_before.items():
@@ -186,7 +186,7 @@ def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dic
         wanted = {node: spec.base_port + int(node.removeprefix("pg")) - 1 for node in spec.node_names}
         if moved := [node for node in existing if existing[node] != wanted[node]]:
             recreate = Remedy("recreate", "starts over without its rows", name=spec.name, provider="docker")
-            raise checks.port_mismatch_error(
+            raise checks.make_port_mismatch_error(
                 spec, existing.values(), recreate, f", which would move {', '.join(moved)}"
             )
     else:
@@ -211,8 +211,8 @@ def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, 
     Return the previous text of each node whose settings changed. Raises ClusterError if a running server rejects the
     settings; the old ones then stay in effect.
     """
-    text = conf_files.render(settings)
-    before = {node.name: _get_container_server(node).settings_text() for node in cluster.nodes}
+    text = conf_files.render_settings(settings)
+    before = {node.name: _get_container_server(node).read_experiment_settings() for node in cluster.nodes}
     before = {name: old for name, old in before.items() if old != text}
     differing = {line for old in before.values() for line in set(old.splitlines()) ^ set(text.splitlines())}
     names = {line.split(" = ")[0] for line in differing}
@@ -280,11 +280,11 @@ def _read_passwords(name: str) -> dict[str, str]:
         ) from error
     if missing := [user for user in USERS.values() if user not in passwords]:
         raise ClusterError(
-            f"{file} has no password of {', '.join(missing)}", remedy=text_remedy("restore the missing line")
+            f"{file} has no password of {', '.join(missing)}", remedy=make_text_remedy("restore the missing line")
         )
     return passwords
 
 
 def _suggest_lost_password_remedies(name: str) -> list[Remedy]:
     recreate = Remedy("recreate", "starts over without its rows", name=name, provider="docker")
-    return [text_remedy("restore the file"), recreate]
+    return [make_text_remedy("restore the file"), recreate]

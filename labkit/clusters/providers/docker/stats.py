@@ -35,8 +35,8 @@ def parse_usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: in
         cpu_s=cpu["cpu_usage"]["total_usage"] / 1e9,
         memory_bytes=_sum_counters(memory, f"{total}inactive_anon", f"{total}active_anon"),
         cached_bytes=_sum_counters(memory, f"{total}inactive_file", f"{total}active_file"),
-        read_bytes=block_bytes(reading, "read"),
-        written_bytes=block_bytes(reading, "write"),
+        read_bytes=sum_block_io_bytes(reading, "read"),
+        written_bytes=sum_block_io_bytes(reading, "write"),
         # An isolated node has no network interface, and its earlier counters disappeared with the interface.
         received_bytes=sum(network["rx_bytes"] for network in networks) if networks else None,
         sent_bytes=sum(network["tx_bytes"] for network in networks) if networks else None,
@@ -46,7 +46,7 @@ def parse_usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: in
     )
 
 
-def block_bytes(reading: Reading, operation: str) -> int | None:
+def sum_block_io_bytes(reading: Reading, operation: str) -> int | None:
     """Return the bytes read from or written to all block devices; None if the kernel does not count them."""
     entries = reading.get("blkio_stats", {}).get("io_service_bytes_recursive") or []
     values = [int(entry["value"]) for entry in entries if entry["op"].lower() == operation]
@@ -72,9 +72,9 @@ class StatsStream:
 
     def newest(self) -> Reading:
         """Return the newest reading. Raises ClusterError if the container is not running."""
-        return self.newest_with_time()[0]
+        return self.get_newest_reading_with_time()[0]
 
-    def newest_with_time(self) -> tuple[Reading, int]:
+    def get_newest_reading_with_time(self) -> tuple[Reading, int]:
         """Return the newest reading and its monotonic arrival time; the engine sends each reading without delay."""
         now = time.monotonic()
         with self._lock:

@@ -36,7 +36,7 @@ class ClusterTemplate:
         node_count = 1 + (self.replicas if replicas is None else replicas)
         kept, left_out = self._recorded.nodes[:node_count], self._recorded.nodes[node_count:]
         home = state.folder(clusters, name)
-        servers = account.server_folder(home / "servers", account.choose_server_account())
+        servers = account.choose_server_folder(home / "servers", account.choose_server_account())
         servers.mkdir(parents=True)
         servers.chmod(0o711)
         # cp keeps owners and modes, and is quicker than Python.

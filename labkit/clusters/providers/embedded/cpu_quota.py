@@ -10,14 +10,14 @@ import tempfile
 import weakref
 from pathlib import Path
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
 
 _PROGRAM = Path(procfs.__file__).with_name("cpu_throttle.py")
 
 
-class Quota:
+class CpuQuota:
     """The CPU quota of the server in one data directory. It remains set when the server restarts."""
 
     def __init__(self, cpus: float) -> None:
@@ -64,22 +64,22 @@ class Quota:
                 throttle.communicate(b"\n")  # closing the pipe is not enough if a forked child has inherited it
 
 
-_QUOTAS: dict[Path, Quota] = {}
+_QUOTAS: dict[Path, CpuQuota] = {}
 """The quotas by data directory, because one server can have several EmbeddedServer objects in a process."""
 
 
-def find(data: Path) -> Quota | None:
+def find(data: Path) -> CpuQuota | None:
     return _QUOTAS.get(data)
 
 
-def apply(data: Path, postmaster: int | None, cpus: float) -> None:
+def apply_quota(data: Path, postmaster: int | None, cpus: float) -> None:
     """Replace a server's quota. If the server is down, the quota takes effect when it starts. Raises ClusterError."""
     if not procfs.can_list_children():
         raise ClusterError(
-            "embedded servers can be throttled only on Linux", remedy=text_remedy("use the provider docker")
+            "embedded servers can be throttled only on Linux", remedy=make_text_remedy("use the provider docker")
         )
     remove_quota(data)
-    quota = Quota(cpus)
+    quota = CpuQuota(cpus)
     if postmaster is not None:
         quota.enforce(postmaster)
     _QUOTAS[data] = quota

@@ -15,19 +15,19 @@ from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
 
-from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit.clusters import connection_reuse, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import DATABASE, Node
-from labkit.clusters.providers.checks import CONNECTION_OPTIONS, check_replicas, port_mismatch_error
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.checks import CONNECTION_OPTIONS, check_replica_count, make_port_mismatch_error
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import conf_files, processes
-from labkit.clusters.system.account import Account
-from labkit.clusters.system.binaries import Binaries
+from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST
-from labkit.clusters.system.server_files import make_folder, write_secret
+from labkit.clusters.system.server_account_files import make_folder, write_secret
 from labkit.errors import ClusterError
 
 DEADLINE_S = 1800.0
@@ -36,14 +36,14 @@ INITIALIZATION_SETTINGS = {"fsync": "off", "shared_buffers": "16MB", "wal_keep_s
 _FSYNC_THREADS = 8  # a file system completes concurrent fsyncs with a single flush
 
 
-def write_passfile(node: NodeState, account: Account, user: str, password: str) -> None:
+def write_passfile(node: NodeState, account: ServerAccount, user: str, password: str) -> None:
     """Write the node's password file for replication, readable only by its server, unless the file exists."""
     if not node.passfile.exists():
         write_secret(node.passfile, f"*:*:*:{user}:{password}", account)
 
 
 def initdb(
-    node: NodeState, binaries: Binaries, account: Account, admin: str, password: str, *, sync: bool = True
+    node: NodeState, binaries: PostgresBinaries, account: ServerAccount, admin: str, password: str, *, sync: bool = True
 ) -> None:
     """Run initdb for a node, with data checksums and SCRAM authentication. Raises ClusterError.
 
@@ -72,13 +72,13 @@ def initdb(
         secret.unlink(missing_ok=True)
 
 
-def base_backup(
+def run_pg_basebackup(
     nodes: Sequence[NodeState],
     source_port: int,
     user: str,
     password: str,
-    binaries: Binaries,
-    account: Account,
+    binaries: PostgresBinaries,
+    account: ServerAccount,
     source_host: str = HOST,
     *,
     sync: bool = True,
@@ -113,7 +113,7 @@ def base_backup(
 
 
 def start_program(
-    command: Sequence[str], account: Account, folder: Path, variables: Mapping[str, str] | None = None
+    command: Sequence[str], account: ServerAccount, folder: Path, variables: Mapping[str, str] | None = None
 ) -> subprocess.Popen[str]:
     """Start one of PostgreSQL's programs as the servers' user, inside `folder`."""
     return subprocess.Popen(
@@ -149,7 +149,7 @@ def wait_for_programs(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> N
             process.wait()
 
 
-def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: Binaries) -> None:
+def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: PostgresBinaries) -> None:
     """Raise ClusterError if the cluster on disk is incompatible with the specification or the chosen binaries."""
     recreate = Remedy("recreate", "recreates the cluster and deletes its data", name=recorded.name)
     ready = [node for node in recorded.nodes if node.ready]
@@ -158,21 +158,24 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: Binari
     for node in (node for node in ready if node.has_data):
         major = (node.data / "PG_VERSION").read_text(encoding="utf-8").strip()
         if major != str(chosen.major):
-            remedies = [env_variable_remedy("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"), recreate]
+            remedies = [
+                make_env_variable_remedy("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"),
+                recreate,
+            ]
             with_extension = ""
             if recorded.extension:
                 with_extension = f" with the extension {recorded.extension}"
                 delete = Remedy("down", "deletes it first", name=recorded.name, purge=True)
-                remedies = [text_remedy("choose another name"), delete]
+                remedies = [make_text_remedy("choose another name"), delete]
             raise ClusterError(
                 f"its data directory is of PostgreSQL {major}, the binaries{with_extension} ({chosen.source}) are "
                 f"{chosen.version}",
                 node=node.name,
                 remedy=remedies,
             )
-    check_replicas(spec, len(ready), recreate)
+    check_replica_count(spec, len(ready), recreate)
     if spec.base_port and spec.base_port != recorded.base_port:
-        raise port_mismatch_error(spec, [node.port for node in ready], recreate)
+        raise make_port_mismatch_error(spec, [node.port for node in ready], recreate)
 
 
 def _get_program_name(process: subprocess.Popen[str]) -> str:
@@ -190,10 +193,10 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
         sql.grant_default_privileges(connection)
         connection.execute("SELECT pg_switch_wal()")  # a new replica would stream the current segment again
     primary.control.stop("fast")
-    server_of(primary).state.log.unlink()  # keep this setup shutdown out of the cluster's log
+    get_embedded_server(primary).state.log.unlink()  # keep this setup shutdown out of the cluster's log
 
 
-def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account: Account) -> None:
+def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account: ServerAccount) -> None:
     """Copy the data directory of a stopped server into all `nodes` in parallel. Raises ClusterError."""
     for node in nodes:
         make_folder(node.folder, account)
@@ -205,8 +208,10 @@ def configure_replicas(cluster: Cluster) -> None:
     """Configure all other nodes to start as replicas of the first node. Raises ClusterError."""
     primary, *replicas = cluster.nodes
     for node in replicas:
-        server_of(node).put("standby.signal", "")
-        server_of(node).put("postgresql.auto.conf", conf_files.render(node.following(primary)), append=True)
+        get_embedded_server(node).put("standby.signal", "")
+        get_embedded_server(node).put(
+            "postgresql.auto.conf", conf_files.render_settings(node.following(primary)), append=True
+        )
 
 
 @connection_reuse.reuse_connections()

@@ -12,10 +12,10 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql, wal
 from labkit.clusters.system import conf_files
-from labkit.clusters.system.account import Account
+from labkit.clusters.system.account import ServerAccount
 from labkit.errors import ClusterError
 
 _EMPTY_FOLDERS = ("pg_wal", "pg_replslot", "pg_dynshmem", "pg_notify", "pg_serial", "pg_snapshots", "pg_subtrans")
@@ -30,10 +30,12 @@ def check_no_tablespaces(primary: sql.Connection, node: str) -> None:
     """Raise ClusterError if the primary has tablespaces: a replica on this machine would need the same folders."""
     if names := ", ".join(name for (name,) in primary.execute(_TABLESPACES)):
         reason = f"its primary cannot be copied: a copy on this machine cannot have its tablespaces ({names})"
-        raise ClusterError(reason, node=node, remedy=text_remedy("drop the tablespaces first"))
+        raise ClusterError(reason, node=node, remedy=make_text_remedy("drop the tablespaces first"))
 
 
-def base_backup(primary: sql.Connection, target: Path, account: Account, settings: Mapping[str, str]) -> None:
+def take_base_backup(
+    primary: sql.Connection, target: Path, account: ServerAccount, settings: Mapping[str, str]
+) -> None:
     """Copy the primary into `target` as a replica with these settings. A slot must retain the WAL meanwhile.
 
     Call `check_no_tablespaces` first. The copy is renamed to `target` once it is complete. It is not fsynced, because
@@ -54,7 +56,7 @@ def base_backup(primary: sql.Connection, target: Path, account: Account, setting
         (staging / "backup_label").write_bytes(label.encode())
         (staging / "standby.signal").touch()
         with (staging / "postgresql.auto.conf").open("a", encoding="utf-8") as auto_conf:
-            auto_conf.write(conf_files.render(settings))
+            auto_conf.write(conf_files.render_settings(settings))
         _chown_tree(staging, account)
         staging.rename(target)
     finally:
@@ -75,7 +77,7 @@ def _copy_folder(source: Path, target: Path) -> None:
                 shutil.copyfile(entry.path, target / entry.name)
 
 
-def _chown_tree(folder: Path, account: Account) -> None:
+def _chown_tree(folder: Path, account: ServerAccount) -> None:
     """Make `account` the owner of a folder tree. Contents go first, so the account has no access until the end."""
     for path in folder.iterdir():
         if path.is_dir():

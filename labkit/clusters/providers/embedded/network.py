@@ -14,7 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit.clusters import sql
 from labkit.clusters.node import Node
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.system import conf_files
 from labkit.errors import ClusterError
@@ -72,7 +72,7 @@ class OnDemandRelays:
         (self._folder / _MARKER).touch()
         relays = control.start_relays(self._folder, {node.name: node.port for node in self._nodes})
         for replica, upstream in self._update_primary_conninfo(direct).items():
-            if replica in streaming and not server_of(upstream).is_paused():
+            if replica in streaming and not get_embedded_server(upstream).is_paused():
                 with replica.session() as connection:
                     replica.wait_following(upstream, connection)
         return relays
@@ -81,12 +81,12 @@ class OnDemandRelays:
         """Rewrite each `primary_conninfo` that names an address of `before`; return replica -> its upstream node."""
         known = {(host, str(port)): node for node in self._nodes for host, port in before[node.name]}
         upstreams = {}
-        for node in (node for node in self._nodes if server_of(node).state.has_data):
-            server = server_of(node)
+        for node in (node for node in self._nodes if get_embedded_server(node).state.has_data):
+            server = get_embedded_server(node)
             current = conninfo_to_dict(server.read_setting("primary_conninfo"))
             if upstream := known.get((str(current.get("host")), str(current.get("port")))):
                 # Edit the file instead of using ALTER SYSTEM, because the server may be stopped or frozen.
-                line = conf_files.render({"primary_conninfo": node.source(upstream)})
+                line = conf_files.render_settings({"primary_conninfo": node.source(upstream)})
                 server.put("postgresql.auto.conf", line, append=True)
                 server.reload()
                 upstreams[node] = upstream

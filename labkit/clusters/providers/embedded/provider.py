@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from labkit._internal import interrupts, paths
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.units import count
 from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
@@ -24,11 +24,11 @@ from labkit.clusters.node import USERS, Node
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
-from labkit.clusters.providers.embedded.server import EmbeddedServer, server_of
+from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
-from labkit.clusters.system import account, background_agents, binaries, local_ports, processes, server_files
+from labkit.clusters.system import account, background_agents, binaries, local_ports, processes, server_account_files
 from labkit.errors import ClusterError, WaitTimeout
 
 READY_DEADLINE_S = 60.0
@@ -111,15 +111,15 @@ class EmbeddedProvider:
             target = cluster.node(node)
             primary = cluster.source_for(node)
             user = account.choose_server_account()
-            chosen = account.accessible_binaries(binaries.find(recorded.extension), user)
-            target_state = server_of(target).state
+            chosen = account.ensure_accessible_binaries(binaries.find(recorded.extension), user)
+            target_state = get_embedded_server(target).state
             with primary.session() as connection:
-                server_of(target).check_base_backup(connection)
-            server_of(target).stop("immediate")
+                get_embedded_server(target).check_base_backup(connection)
+            get_embedded_server(target).stop("immediate")
             # Keep the node in cluster.json: after an interrupted rebuild it may be streaming, and hold the only copy of
             # a commit.
-            server_of(target).clear()
-            pair = self._build_cluster(recorded, [server_of(primary).state, target_state])
+            get_embedded_server(target).clear()
+            pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target_state])
             self._add_replicas(recorded, pair, [target_state], chosen, user)
             state.write(paths.clusters(), recorded)
 
@@ -134,11 +134,11 @@ class EmbeddedProvider:
                 node.ready = False
             state.write(paths.clusters(), recorded)
             for node in replicas:
-                server_files.kill_and_remove(node.folder)
+                server_account_files.kill_and_remove(node.folder)
             with primary.session() as connection:
                 for node in replicas:
                     sql.drop_slot(connection, node.name)
-            recorded.nodes = [server_of(primary).state]
+            recorded.nodes = [get_embedded_server(primary).state]
             state.write(paths.clusters(), recorded)
             return [node.name for node in replicas]
 
@@ -152,10 +152,10 @@ class EmbeddedProvider:
 
     def _create(self, spec: ClusterSpec) -> Cluster:
         user = account.choose_server_account()
-        chosen = account.accessible_binaries(binaries.find(self.extension), user)
+        chosen = account.ensure_accessible_binaries(binaries.find(self.extension), user)
         ports = local_ports.find_free_ports(len(spec.node_names), spec.base_port, spec.node_names)
         clusters = paths.clusters()
-        servers = account.server_folder(state.folder(clusters, spec.name) / "servers", user)
+        servers = account.choose_server_folder(state.folder(clusters, spec.name) / "servers", user)
         recorded = ClusterState(
             name=spec.name,
             phase="creating",
@@ -168,9 +168,11 @@ class EmbeddedProvider:
             nodes=[NodeState(name, port, servers / name) for name, port in zip(spec.node_names, ports, strict=True)],
         )
         try:
-            checks.check_disk(servers, checks.NODE_BYTES * len(recorded.nodes), count(len(recorded.nodes), "server"))
+            checks.check_disk_space(
+                servers, checks.NODE_BYTES * len(recorded.nodes), count(len(recorded.nodes), "server")
+            )
             state.write(clusters, recorded)
-            server_files.kill_and_remove(servers)  # a cluster that lost its cluster.json may remain
+            server_account_files.kill_and_remove(servers)  # a cluster that lost its cluster.json may remain
             passwords = state.make_passwords(clusters, spec.name, list(USERS.values()))
             creation.initdb(recorded.nodes[0], chosen, user, USERS["admin"], passwords[USERS["admin"]], sync=False)
             unsynced = replace(recorded, settings=recorded.settings | creation.INITIALIZATION_SETTINGS)
@@ -196,8 +198,8 @@ class EmbeddedProvider:
         recorded: ClusterState,
         cluster: Cluster,
         nodes: Sequence[NodeState],
-        chosen: binaries.Binaries,
-        user: account.Account,
+        chosen: binaries.PostgresBinaries,
+        user: account.ServerAccount,
     ) -> None:
         """Take a base backup of the primary into each of `nodes`, start them, and wait until all of them stream."""
         primary = cluster.primary()
@@ -210,14 +212,14 @@ class EmbeddedProvider:
             login = USERS["replication"], state.read_passwords(paths.clusters(), recorded.name)[USERS["replication"]]
             if "pg_basebackup" in chosen.missing_programs:
                 for node in nodes:
-                    server_files.make_folder(node.folder, user)
+                    server_account_files.make_folder(node.folder, user)
                     creation.write_passfile(node, user, *login)
                     with primary.session() as connection:
                         replica = cluster.node(node.name)
-                        server_of(replica).take_base_backup(connection, replica.following(primary))
+                        get_embedded_server(replica).take_base_backup(connection, replica.following(primary))
             else:
                 host, port = primary.upstream
-                creation.base_backup(nodes, port, *login, chosen, user, host, sync=recorded.uses_fsync)
+                creation.run_pg_basebackup(nodes, port, *login, chosen, user, host, sync=recorded.uses_fsync)
             for node in nodes:
                 cluster.node(node.name).control.start()
         for node in nodes:
@@ -231,12 +233,12 @@ class EmbeddedProvider:
     def _resume(self, recorded: ClusterState, spec: ClusterSpec) -> Cluster:
         user = account.choose_server_account()
         recorded.extension = self.extension or recorded.extension
-        chosen = account.accessible_binaries(binaries.find(recorded.extension), user)
+        chosen = account.ensure_accessible_binaries(binaries.find(recorded.extension), user)
         clusters = paths.clusters()
         creation.check_matches_spec(recorded, spec, chosen)
         without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:
-            server_files.kill_and_remove(node.folder)  # an earlier attempt to add the node was interrupted
+            server_account_files.kill_and_remove(node.folder)  # an earlier attempt to add the node was interrupted
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = chosen.folder, chosen.version
         OnDemandRelays(recorded.servers, self._build_cluster(recorded, recorded.nodes).nodes).remove()
@@ -247,11 +249,13 @@ class EmbeddedProvider:
         changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
         cluster = self._build_cluster(recorded, recorded.nodes)
         with_data = [node for node in cluster.nodes if node.name not in without_data]
-        checks.check_one_primary(cluster, [node.name for node in with_data if server_of(node).starts_as_primary])
+        checks.check_one_primary(
+            cluster, [node.name for node in with_data if get_embedded_server(node).starts_as_primary]
+        )
         if changed and not without_data:
             self._apply_settings(recorded, spec)
         cluster = self._build_cluster(recorded, recorded.nodes)
-        checks.start_all(cluster, READY_DEADLINE_S, without_data)
+        checks.start_all_nodes(cluster, READY_DEADLINE_S, without_data)
         if chosen.major >= 16 and (
             outdated := [node.name for node in recorded.nodes if processes.lacks_require_auth(node.data)]
         ):
@@ -265,8 +269,8 @@ class EmbeddedProvider:
             with cluster.primary().session() as connection:
                 low_level_backup.check_no_tablespaces(connection, missing[0])
             taken = [node.port for node in recorded.nodes]
-            size = max(server_of(node).disk_usage()["data_directory_bytes"] for node in cluster.nodes)
-            checks.check_disk(
+            size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster.nodes)
+            checks.check_disk_space(
                 recorded.servers, len(missing) * (size + checks.NODE_BYTES), count(len(missing), "more replica")
             )
             if spec.base_port:
@@ -279,7 +283,7 @@ class EmbeddedProvider:
             recorded.nodes = sorted([*recorded.nodes, *added], key=lambda node: node.name)
             state.write(clusters, recorded)
             for node in added:
-                server_files.kill_and_remove(node.folder)
+                server_account_files.kill_and_remove(node.folder)
             cluster = self._build_cluster(recorded, recorded.nodes)
             self._add_replicas(recorded, cluster, added, chosen, user)
         else:
@@ -292,15 +296,15 @@ class EmbeddedProvider:
 
         Raises ClusterError if a base port is requested.
         """
-        servers = [server_of(node) for node in self._build_cluster(recorded, recorded.nodes).nodes]
+        servers = [get_embedded_server(node) for node in self._build_cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:
                 local_ports.check_port_free(node.name, node.port)
             except ClusterError as error:
                 if spec.base_port:
                     error.remedies = (
-                        text_remedy("stop that process"),
-                        text_remedy("omit the base port to get a free one"),
+                        make_text_remedy("stop that process"),
+                        make_text_remedy("omit the base port to get a free one"),
                     )
                     raise
                 [port] = local_ports.find_free_ports(1, 0, [], [other.port for other in recorded.nodes])
@@ -324,11 +328,11 @@ class EmbeddedProvider:
         nodes = self._build_cluster(recorded, recorded.nodes).nodes
         try:
             for node in nodes:
-                server_of(node).write_settings()
+                get_embedded_server(node).write_settings()
         except ClusterError:
             recorded.settings = before
             for node in self._build_cluster(recorded, recorded.nodes).nodes:
-                server_of(node).write_settings()
+                get_embedded_server(node).write_settings()
             raise
         restart = checks.reload_and_find_pending_restart([node for node in nodes if node.control.running()], differing)
         state.write(paths.clusters(), recorded)
@@ -370,7 +374,7 @@ class EmbeddedProvider:
 
     def _stop_servers(self, recorded: ClusterState, mode: StopMode = "fast") -> None:
         """Stop every server, primaries first: in mode `fast` they send their last WAL before they end."""
-        background_agents.kill_all(recorded.servers)  # an HA manager would restart the servers, or promote one
+        background_agents.kill_all_agents(recorded.servers)  # an HA manager would restart the servers, or promote one
         user = account.choose_server_account()
         servers = [EmbeddedServer(node, recorded.binaries, user, recorded.settings) for node in recorded.nodes]
         for server in servers:
@@ -384,12 +388,14 @@ class EmbeddedProvider:
             server.end_orphans()
 
     def _remove_cluster(self, recorded: ClusterState) -> None:
-        server_files.kill_and_remove(recorded.servers)
+        server_account_files.kill_and_remove(recorded.servers)
         shutil.rmtree(state.folder(paths.clusters(), recorded.name), ignore_errors=True)
 
     def _remove_unrecorded_cluster(self, name: str) -> None:
         """Remove a cluster whose cluster.json is missing or unreadable, from the default location of its files."""
         home = state.folder(paths.clusters(), name)
         if home.exists():
-            server_files.kill_and_remove(account.server_folder(home / "servers", account.choose_server_account()))
-            server_files.kill_and_remove(home)
+            server_account_files.kill_and_remove(
+                account.choose_server_folder(home / "servers", account.choose_server_account())
+            )
+            server_account_files.kill_and_remove(home)

@@ -122,9 +122,9 @@ def _read_counters(pid: int, *, with_children: bool = False) -> tuple[float, int
     """Return one process's CPU seconds, private pages, bytes read and bytes written (proc(5))."""
     if with_children:
         _, fields = procfs.stat(pid)
-        cpu_s = (procfs.own_ticks(fields) + procfs.children_ticks(fields)) / procfs.TICKS_PER_S
+        cpu_s = (procfs.sum_own_cpu_ticks(fields) + procfs.sum_children_cpu_ticks(fields)) / procfs.TICKS_PER_S
     else:
-        cpu_s = procfs.exact_cpu_s(pid)
+        cpu_s = procfs.read_exact_cpu_s(pid)
     memory = procfs.read(f"/proc/{pid}/statm").split()
     # The file has name-value pairs: rchar, wchar, syscr, syscw, read_bytes, write_bytes, cancelled_write_bytes.
     io = procfs.read(f"/proc/{pid}/io").split()
@@ -139,7 +139,7 @@ def _read_counters_or_none(pid: int) -> tuple[float, int, int, int] | None:
         return None
 
 
-def disk_usage(data: Path) -> dict[str, int]:
+def measure_disk_usage(data: Path) -> dict[str, int]:
     """Return the bytes allocated on disk for the data directory, and for pg_wal, which is part of it."""
     wal = _sum_allocated_bytes(data / "pg_wal")
     return {"data_directory_bytes": _sum_allocated_bytes(data, skip="pg_wal") + wal, "pg_wal_bytes": wal}

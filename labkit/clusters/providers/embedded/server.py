@@ -15,14 +15,14 @@ from pathlib import Path
 import psutil
 
 from labkit._internal import files, paths
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import cpu_quota, low_level_backup, resource_usage
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system import conf_files, processes, shared_memory
-from labkit.clusters.system.account import Account
+from labkit.clusters.system.account import ServerAccount
 from labkit.clusters.system.binaries import has_program
 from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.clusters.system.processes import signal_simultaneously
@@ -50,7 +50,7 @@ class EmbeddedServer:
     can_move = True
     """Whether `up` may give the server another port. It may not if an HA manager has the port in its DCS."""
 
-    def __init__(self, state: NodeState, binaries: Path, account: Account, settings: Mapping[str, str]) -> None:
+    def __init__(self, state: NodeState, binaries: Path, account: ServerAccount, settings: Mapping[str, str]) -> None:
         self.state, self.binaries, self.account, self.settings = state, binaries, account, settings
         self._meter: resource_usage.UsageMeter | None = None
 
@@ -104,10 +104,10 @@ class EmbeddedServer:
                 error.remedies = (Remedy("up", "moves it to another port with its data", name="NAME"), *error.remedies)
             raise
         self.write_settings()
-        pid = processes.launch(self._command(), self.account, self.state.log, self.state.folder)
+        pid = processes.launch_detached(self._command(), self.account, self.state.log, self.state.folder)
         # Wait for postmaster.pid, which appears shortly after the process: until then `running` returns False.
         deadline = time.monotonic() + 30.0
-        while processes.recorded_pid(self.state.data) != pid:
+        while processes.read_postmaster_pid(self.state.data) != pid:
             processes.reap_children()
             if not psutil.pid_exists(pid) or time.monotonic() > deadline:
                 raise ClusterError("the server did not start", node=self.state.name, log_tail=self.log_tail())
@@ -127,7 +127,7 @@ class EmbeddedServer:
             with (self.state.folder / "pg_hba.conf").open("a", encoding="utf-8") as hba:
                 hba.write(extra_hba.read_text(encoding="utf-8"))
         experiment = self.state.folder / "experiment.conf"
-        experiment.write_text(conf_files.render(self.settings), encoding="utf-8")
+        experiment.write_text(conf_files.render_settings(self.settings), encoding="utf-8")
         self._own(experiment)
         # With -C the server reads and checks its whole configuration, prints one value and ends.
         checked = processes.run([*self._command(), "-C", "max_connections"], self.account, self.state.folder)
@@ -172,7 +172,7 @@ class EmbeddedServer:
         process = processes.find_postmaster(self.state.data)
         if process is None:
             return
-        members = processes.process_tree(process)
+        members = processes.list_process_tree(process)
         processes.signal_all([process], _SIGNALS[mode])
         # A paused process handles the signal only once it continues.
         processes.signal_all(members, signal.SIGCONT)
@@ -214,7 +214,7 @@ class EmbeddedServer:
 
     def resume(self) -> None:
         """Send SIGCONT to all server processes. Raises ClusterError if the server is not running."""
-        processes.signal_all(processes.process_tree(self._require_postmaster())[::-1], signal.SIGCONT)
+        processes.signal_all(processes.list_process_tree(self._require_postmaster())[::-1], signal.SIGCONT)
 
     def describe(self) -> Mapping[str, str | int | None]:
         """Return the server's pid, data directory and log file."""
@@ -244,7 +244,7 @@ class EmbeddedServer:
         if cpus is None:
             cpu_quota.remove_quota(self.state.data)
         elif MIN_CPUS <= cpus <= cores:
-            cpu_quota.apply(self.state.data, self.pid(), cpus)
+            cpu_quota.apply_quota(self.state.data, self.pid(), cpus)
         else:
             reason = f"the node cannot be limited to {cpus:g} CPUs: use {MIN_CPUS} to {cores}"
             raise ClusterError(reason, node=self.state.name)
@@ -254,7 +254,7 @@ class EmbeddedServer:
         return quota.cpus if quota and quota.cpus < (psutil.cpu_count() or 1) else None
 
     def disk_usage(self) -> Mapping[str, int]:
-        return resource_usage.disk_usage(self.state.data)
+        return resource_usage.measure_disk_usage(self.state.data)
 
     # --- SupportsOfflineFileAccess --------------------------------------------------------------------------------
 
@@ -309,7 +309,7 @@ class EmbeddedServer:
     def take_base_backup(self, primary: sql.Connection, settings: Mapping[str, str]) -> None:
         """Take a base backup without pg_basebackup. Raises ClusterError."""
         try:
-            low_level_backup.base_backup(primary, self.state.data, self.account, settings)
+            low_level_backup.take_base_backup(primary, self.state.data, self.account, settings)
         except OSError as error:
             raise ClusterError(f"its primary cannot be copied: {error}", node=self.state.name) from error
 
@@ -353,7 +353,9 @@ class EmbeddedServer:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
             raise ClusterError(
-                "the server is running", node=self.state.name, remedy=text_remedy("stop it before its data is deleted")
+                "the server is running",
+                node=self.state.name,
+                remedy=make_text_remedy("stop it before its data is deleted"),
             )
         processes.kill_in_folder(self.state.folder)  # includes programs that a killed labkit process left there
         if self.state.data.exists():
@@ -399,7 +401,7 @@ class EmbeddedServer:
         self.account.chown(path)
 
 
-def server_of(node: Node) -> EmbeddedServer:
+def get_embedded_server(node: Node) -> EmbeddedServer:
     """Return the EmbeddedServer that controls a node of an embedded cluster."""
     assert isinstance(node.control, EmbeddedServer)
     return node.control

@@ -11,9 +11,9 @@ from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.course.exercises.on_runs.grading import (
     RunExercise,
     Worksheet,
-    choice_check,
-    missing_data_error,
-    number_check,
+    build_choice_check,
+    build_missing_data_error,
+    build_number_check,
     parse_number,
     tolerance_bounds,
 )
@@ -27,7 +27,7 @@ _LATENCY_PARTS = ("query", "connection")
 def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     given, rate = parse_number(answer[0]), run.record.found_per_s
     if rate is None:
-        raise missing_data_error(run, "a rate that met the latency limit", "with a higher `p99_limit_ms` may")
+        raise build_missing_data_error(run, "a rate that met the latency limit", "with a higher `p99_limit_ms` may")
     return [
         RubricPoint(
             "most trials at this rate met the limit",
@@ -49,7 +49,7 @@ def _find_dominant_latency_parts(run: Run) -> set[str]:
     trials, rate = blocks(run), run.record.found_per_s
     failed = trials[~trials["holds"] & (trials["offered_per_s"] > (rate or 0))]
     if failed.empty:
-        raise missing_data_error(
+        raise build_missing_data_error(
             run, "what happens above the highest sustainable rate", "with a higher `rate_high` does"
         )
     first = next(iter_rows(failed.sort_values("offered_per_s")))
@@ -132,7 +132,7 @@ EXERCISES = (
         task="Just above the highest sustainable rate, the p99 latency is too high. What makes up most of it: the "
         "query, or the wait until it is sent on a connection? Answer query or connection.",
         experiment="max-throughput",
-        check=choice_check(
+        check=build_choice_check(
             "most of the latency comes from the {}",
             lambda _: _LATENCY_PARTS,
             _find_dominant_latency_parts,
@@ -177,7 +177,7 @@ EXERCISES = (
         task="With the most users that were tried, on the first arm: what is the mean latency, in milliseconds? The "
         "requests per second are all that you need. The tolerance is 5 %.",
         experiment="concurrency-sweep",
-        check=number_check(
+        check=build_number_check(
             "the mean latency is {} ms",
             _compute_mean_latency_bounds,
             "Users who never pause are always waiting for a response. Little's law gives the rest.",

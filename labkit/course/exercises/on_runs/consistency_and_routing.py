@@ -12,8 +12,8 @@ from labkit.course.exercises.on_runs.grading import (
     ParameterField,
     RunExercise,
     Worksheet,
-    choice_check,
-    missing_data_error,
+    build_choice_check,
+    build_missing_data_error,
     require_parameter_digest,
 )
 from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
@@ -45,13 +45,13 @@ def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
     require_parameter_digest(run)
     predictions = guesses(run)
     if not predictions:
-        raise missing_data_error(run, "what you expected", "with your guesses in the parameters `expect_…` does")
+        raise build_missing_data_error(run, "what you expected", "with your guesses in the parameters `expect_…` does")
     if left_out := [policy for policy in DEFAULT_POLICIES if policy not in predictions[0].policies]:
-        raise missing_data_error(
+        raise build_missing_data_error(
             run, f"what readers see under {', '.join(left_out)}", "with the default `policies` does"
         )
     if not any(guess.found for guess in predictions):
-        raise missing_data_error(run, "any anomaly", "with more `rounds` may")
+        raise build_missing_data_error(run, "any anomaly", "with more `rounds` may")
     return [
         RubricPoint(
             f"{guess.what}: you named the right policies",
@@ -71,11 +71,11 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
         raise BadInput(f"{answer[0]!r} is not a number of connections")
     chosen, per_s = int(answer[0]), pool_size.rates_by_round(run)
     if len(per_s.columns) < 2:
-        raise missing_data_error(run, "how many connections are enough", "with several `pool_sizes` does")
+        raise build_missing_data_error(run, "how many connections are enough", "with several `pool_sizes` does")
     enough = pool_size.find_sufficient_size(per_s)
     if enough.shown is None:
         remedy = "with more `step_rounds`, or larger `pool_sizes`, may"
-        raise missing_data_error(run, "that a pool smaller than the largest is enough", remedy)
+        raise build_missing_data_error(run, "that a pool smaller than the largest is enough", remedy)
     return [
         RubricPoint(
             f"{answer[0]} connections per node are not too few",
@@ -96,7 +96,7 @@ def _read_latency_breakdown(run: Run) -> pd.DataFrame:
     """Return the latency breakdown of the first workload on the first arm."""
     shares = attribution.latency_breakdown(run)
     if shares.empty:
-        raise missing_data_error(run, "where the time went", "with a `checked_share` above 0 does")
+        raise build_missing_data_error(run, "where the time went", "with a `checked_share` above 0 does")
     return filter_rows(shares, workload=shares["workload"].iloc[0], arm=shares["arm"].iloc[0])
 
 
@@ -119,7 +119,7 @@ def _find_most_available_routes(run: Run) -> set[str]:
     """Return the routes on which reads failed or hung for the shortest time. Times within 0.1 s count as equal."""
     results = route_tradeoffs(run).dropna(subset=["bad_s"])
     if results.empty:
-        raise missing_data_error(run, "what happens during failures", "with `trials` above 0 does")
+        raise build_missing_data_error(run, "what happens during failures", "with `trials` above 0 does")
     return set(results.loc[results["bad_s"] <= results["bad_s"].min() + 0.1, "route"])
 
 
@@ -154,7 +154,7 @@ EXERCISES = (
         experiment="read-consistency",
         check=_check_predicted_anomalies,
         blanks=tuple(
-            ParameterField(names.expectation_parameter(each), _ANOMALY_LABELS[each], DEFAULT_POLICIES)
+            ParameterField(names.expectation_parameter_name(each), _ANOMALY_LABELS[each], DEFAULT_POLICIES)
             for each in ANOMALIES
         ),
         shorter=(f"policies={','.join(DEFAULT_POLICIES)}",),
@@ -200,7 +200,7 @@ EXERCISES = (
         task="Take the service's first workload, on the primary alone. Where does a request spend most "
         f"of its time? Answer {', '.join(list(_PART_LABELS.values())[:-1])} or {_PART_LABELS['way_out']}.",
         experiment="service",
-        check=choice_check(
+        check=build_choice_check(
             "most of the latency comes from the {}",
             lambda _: _PART_LABELS.values(),
             _find_largest_latency_parts,
@@ -225,7 +225,7 @@ EXERCISES = (
         task="You want the fewest seconds with reads that fail or hang, over one failure of each kind. Which route "
         "do you take?",
         experiment="routing",
-        check=choice_check(
+        check=build_choice_check(
             "{} has the least time with failing reads",
             _list_route_names,
             _find_most_available_routes,

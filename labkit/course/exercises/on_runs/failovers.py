@@ -13,10 +13,10 @@ from labkit.course.exercises.on_runs.grading import (
     ParameterField,
     RunExercise,
     Worksheet,
-    missing_data_error,
-    number_check,
+    build_missing_data_error,
+    build_number_check,
+    build_prediction_check,
     parse_number,
-    prediction_check,
     require_choice,
     tolerance_bounds,
 )
@@ -37,7 +37,7 @@ _PHASE_END_COLUMNS = ["detected_ms", "elected_ms", "promoted_ms", "written_ms"]
 def _read_outage_bounds_ms(run: Run) -> tuple[float, float]:
     block = next((block for block in run.blocks if isinstance(block, TrialBlock)), None)
     if block is None or block.rto_ms is None:
-        raise missing_data_error(run, "an outage that was measured")
+        raise build_missing_data_error(run, "an outage that was measured")
     return block.rto_ms, block.rto_ms
 
 
@@ -45,7 +45,7 @@ def _read_sync_latency_ratio_bounds(run: Run) -> tuple[float, float]:
     """Return bounds on the commit latency at the first synchronous level, as a multiple of a local commit's."""
     times = quorum_commit.slowdown_limits(run)
     if times is None:
-        raise missing_data_error(run, "what waiting for a replica costs", "with three rounds or more does")
+        raise build_missing_data_error(run, "what waiting for a replica costs", "with three rounds or more does")
     return times
 
 
@@ -54,7 +54,7 @@ def _count_rows_missing_on_other_replica(run: Run) -> tuple[float, float]:
     lost = other.counts["lost"] if other is not None else None
     if not lost:
         what = "which rows the other replica had" if lost is None else "a row that the other replica lacked"
-        raise missing_data_error(run, what, "with two replicas and `fault=kill-one-behind` does")
+        raise build_missing_data_error(run, what, "with two replicas and `fault=kill-one-behind` does")
     return float(lost), float(lost)
 
 
@@ -71,7 +71,7 @@ class _ReplicationSettingResult:
     def safe(self) -> bool:
         return self.judged > 0 and not self.losing
 
-    def no_loss_point(self) -> RubricPoint:
+    def grade_no_rows_lost(self) -> RubricPoint:
         hint = "Count the trials that lost rows, over all faults."
         return RubricPoint(
             f"{self.name} lost no acknowledged row in this run",
@@ -96,10 +96,10 @@ def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[RubricP
     setting = settings[require_choice(settings, answer[0])]
     safe = [other.commit_ms for other in settings.values() if other.safe]
     if not safe:
-        raise missing_data_error(run, "a mode and level that lost nothing", "with the mode `ANY 1` may")
+        raise build_missing_data_error(run, "a mode and level that lost nothing", "with the mode `ANY 1` may")
     hint = "Compare the median commit latencies."
     return [
-        setting.no_loss_point(),
+        setting.grade_no_rows_lost(),
         RubricPoint(
             "no other safe setting has clearly faster commits",
             setting.commit_ms <= _LATENCY_TOLERANCE * min(safe),
@@ -115,7 +115,7 @@ def _check_loss_bound(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     setting, percent = settings[require_choice(settings, answer[0])], parse_number(answer[1])
     low, high = tolerance_bounds(100 * proportion_upper_bound(setting.losing, setting.judged), 0.15)
     return [
-        setting.no_loss_point(),
+        setting.grade_no_rows_lost(),
         RubricPoint(
             f"up to {answer[1]} % of such failovers could still lose a row",
             low <= percent <= high,
@@ -131,7 +131,7 @@ def _select_recovered_outages(run: Run) -> pd.DataFrame:
     results = managed.cells(run)
     recovered: pd.DataFrame = results[results["stopped"] & np.isfinite(results["written_ms"])]
     if recovered.empty:
-        raise missing_data_error(run, "that writes resumed")
+        raise build_missing_data_error(run, "that writes resumed")
     return recovered
 
 
@@ -144,7 +144,7 @@ def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     )
     ends = recovered.loc[recovered["manager"] == manager, _PHASE_END_COLUMNS].dropna()
     if ends.empty:
-        raise missing_data_error(run, f"all phases of {manager}")
+        raise build_missing_data_error(run, f"all phases of {manager}")
     durations = ends.diff(axis=1).fillna(ends).set_axis(list(_PHASES), axis=1).median()
     return [
         RubricPoint(
@@ -160,7 +160,7 @@ def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 def _build_audit_worksheet(run: Run) -> Worksheet:
     other = failover.audits(run).get("other")
     if other is None:
-        raise missing_data_error(run, "which rows the other replica had", "with two replicas does")
+        raise build_missing_data_error(run, "which rows the other replica had", "with two replicas does")
     kept, lost = other.counts["kept"] or 0, other.counts["lost"] or 0
     heads = ["acknowledged by the old primary", "found on the other replica"]
     return Worksheet("Rows, looked up key by key.", heads, [[f"{kept + lost:,}", f"{kept:,}"]])
@@ -194,7 +194,7 @@ EXERCISES = (
         task="The primary is killed once more. How many milliseconds will the write outage last? Predict it "
         "before the run, as `expect_outage_ms`; within a factor of two is right.",
         experiment="failover",
-        check=prediction_check(
+        check=build_prediction_check(
             "expect_outage_ms", "ms", _read_outage_bounds_ms, "Which step of a failover takes the longest?"
         ),
         blanks=(ParameterField("expect_outage_ms", "I expect an outage of (ms)"),),
@@ -217,7 +217,7 @@ EXERCISES = (
         task="By what factor does commit latency rise when the commit waits for a replica? Predict it before the run "
         "(`expect_times`). The extra time may be off by a factor of two: if it is 1.4, then 1.2 to 1.8 are right.",
         experiment="quorum-commit",
-        check=prediction_check(
+        check=build_prediction_check(
             "expect_times",
             "times",
             _read_sync_latency_ratio_bounds,
@@ -245,7 +245,7 @@ EXERCISES = (
         "the replica that has received the most WAL. How many acknowledged rows would have been lost with the other "
         "one?",
         experiment="failover",
-        check=number_check(
+        check=build_number_check(
             "{} rows would have been lost",
             _count_rows_missing_on_other_replica,
             "Every row that was acknowledged was looked up on both replicas.",

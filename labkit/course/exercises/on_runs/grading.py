@@ -93,7 +93,7 @@ class RunExercise:
         return max(graded, key=lambda candidate: sum(point.right for point in candidate[1]))
 
 
-def number_check(template: str, measured: Callable[[Run], tuple[float, float]], hint: str) -> Check:
+def build_number_check(template: str, measured: Callable[[Run], tuple[float, float]], hint: str) -> Check:
     """Build a check that accepts a number within the (low, high) bounds that `measured` returns.
 
     `template` is the feedback text, with {} in place of the number.
@@ -114,7 +114,7 @@ def number_check(template: str, measured: Callable[[Run], tuple[float, float]], 
     return grade_answer
 
 
-def choice_check(
+def build_choice_check(
     template: str, words: Callable[[Run], Collection[str]], right: Callable[[Run], Collection[str]], hint: str
 ) -> Check:
     """Build a check that requires one of `words`, and accepts those that `right` returns.
@@ -135,7 +135,7 @@ def choice_check(
     return grade_answer
 
 
-def prediction_check(
+def build_prediction_check(
     parameter: str, unit: str, measured: Callable[[Run], tuple[float, float]], hint: str, above: float = 0.0
 ) -> Check:
     """Build a check that compares the prediction in `parameter` with the (low, high) bounds from `measured`.
@@ -148,7 +148,7 @@ def prediction_check(
         require_parameter_digest(run)
         low, high = measured(run)
         if high <= above:
-            raise missing_data_error(run, f"more than {number(above)} {unit}")
+            raise build_missing_data_error(run, f"more than {number(above)} {unit}")
         expected = float(run.parameters.get(parameter) or 0)
         predicted = RubricPoint(
             "a prediction was made before the run",
@@ -203,6 +203,6 @@ def require_choice(words: Collection[str], given: str) -> str:
     return given
 
 
-def missing_data_error(run: Run, what: str, how: str = "") -> RunError:
+def build_missing_data_error(run: Run, what: str, how: str = "") -> RunError:
     """Build the error for a run that lacks the data to grade an answer. `how` describes a run that would have it."""
     return RunError(f"{run.id} does not show {what}", remedy=Remedy("run", how, experiment=run.experiment))

@@ -14,7 +14,7 @@ from labkit.analysis.statistics import compare
 from labkit.course.exercises.on_runs.grading import ParameterField, RunExercise, Worksheet, parse_number
 from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import RunError
-from labkit.results.checkers.expect_comments import match_comment
+from labkit.results.checkers.expect_comments import match_expect_comment
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run, RunStore, read_script
 
@@ -106,7 +106,7 @@ def _check_script_has_expect_comment(run: Run, _: Sequence[str]) -> list[RubricP
         RubricPoint(
             "the script checks its query results",
             any(
-                match_comment(line.rpartition("--")[2])
+                match_expect_comment(line.rpartition("--")[2])
                 for line in _read_recorded_scripts(run).splitlines()
                 if "--" in line
             ),

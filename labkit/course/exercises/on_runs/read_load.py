@@ -13,9 +13,9 @@ from labkit.analysis.statistics import compare
 from labkit.course.exercises.on_runs.grading import (
     RunExercise,
     Worksheet,
-    choice_check,
-    missing_data_error,
-    number_check,
+    build_choice_check,
+    build_missing_data_error,
+    build_number_check,
     tolerance_bounds,
 )
 from labkit.course.exercises.rubric import TeachingNotes
@@ -32,7 +32,7 @@ def _classify_throughput_change(run: Run) -> set[str]:
     """Return the accepted answers for the first workload. `unknown` is also accepted for a disturbed run."""
     comparisons = filter_rows(compare.arms(run, ["requests_per_s"]), arm=REPLICAS, against=PRIMARY_ONLY)
     if comparisons.empty:
-        raise missing_data_error(run, "what replicas change", "with both arms does")
+        raise build_missing_data_error(run, "what replicas change", "with both arms does")
     first = next(iter_rows(comparisons))
     direction = "more" if first.relative_low > 0 else "fewer" if first.relative_high < 0 else "unknown"
     return {direction, "unknown"} if frames.disturbances(run) else {direction}
@@ -41,7 +41,7 @@ def _classify_throughput_change(run: Run) -> set[str]:
 def _compute_pool_wait_bounds(run: Run) -> tuple[float, float]:
     utilisation = filter_rows(frames.utilisation(run), arm=PRIMARY_ONLY)
     if utilisation.empty:
-        raise missing_data_error(run, "how long requests waited", "on the primary alone does")
+        raise build_missing_data_error(run, "how long requests waited", "on the primary alone does")
     share = 100 * float(utilisation["wait_share"].iloc[0])
     return share - 3, share + 3
 
@@ -52,7 +52,7 @@ def _find_cpu_budget_with_speedup(run: Run) -> set[str]:
     largest = speedups[speedups["nodes"] == speedups["nodes"].max()]
     shared = largest["node_cpus"].isna()
     if shared.all() or not shared.any():
-        raise missing_data_error(run, "what a CPU budget changes", "under both budgets does")
+        raise build_missing_data_error(run, "what a CPU budget changes", "under both budgets does")
     helped = {
         budget for budget, rows in (("shared", shared), ("limited", ~shared)) if (largest.loc[rows, "low"] > 1).all()
     }
@@ -62,7 +62,9 @@ def _find_cpu_budget_with_speedup(run: Run) -> set[str]:
 def _compute_speedup_bounds(run: Run) -> tuple[float, float]:
     speedups = cpu_budget.speedup(run).dropna(subset=["node_cpus"])
     if speedups.empty:
-        raise missing_data_error(run, "what nodes with a CPU budget of their own do", "under the budget `limited` does")
+        raise build_missing_data_error(
+            run, "what nodes with a CPU budget of their own do", "under the budget `limited` does"
+        )
     return tolerance_bounds(float(speedups.sort_values("nodes")["ratio"].iloc[-1]), 0.1)
 
 
@@ -73,7 +75,7 @@ def _compute_overall_p99_bounds(run: Run) -> tuple[float, float]:
 def _count_false_positives(run: Run) -> tuple[float, float]:
     comparisons = honesty.self_comparisons(run)
     if comparisons.empty:
-        raise missing_data_error(run, "a comparison of a server with itself")
+        raise build_missing_data_error(run, "a comparison of a server with itself")
     alarms = float(comparisons["differs"].sum())
     return alarms, alarms
 
@@ -155,7 +157,7 @@ EXERCISES = (
         task="Did the replicas serve more requests per second than the primary alone, or fewer? Answer unknown if this "
         "run is inconclusive. If it has several queries, the first counts.",
         experiment="read-scaling",
-        check=choice_check(
+        check=build_choice_check(
             "the answer is `{}`",
             lambda _: _DIRECTIONS,
             _classify_throughput_change,
@@ -180,7 +182,7 @@ EXERCISES = (
         task="There are more users than connections. On the primary alone, for what percentage of its time "
         "does a request wait for a connection? If the run has several queries, the first counts.",
         experiment="read-scaling",
-        check=number_check(
+        check=build_number_check(
             "a request waits for {} % of its latency",
             _compute_pool_wait_bounds,
             "As many requests are in flight as there are users, and as many queries as there are connections.",
@@ -205,7 +207,7 @@ EXERCISES = (
         "Answer "
         f"{', '.join(_BUDGETS[:-1])} or {_BUDGETS[-1]}.",
         experiment="cpu-budget",
-        check=choice_check(
+        check=build_choice_check(
             "the answer is `{}`",
             lambda _: _BUDGETS,
             _find_cpu_budget_with_speedup,
@@ -229,7 +231,7 @@ EXERCISES = (
         task="Each node has a CPU budget of its own. How many times as many requests as the primary alone did the "
         "largest cluster serve? Compute it from the requests per second; within a tenth is right.",
         experiment="cpu-budget",
-        check=number_check(
+        check=build_number_check(
             "the largest cluster served {} times as many requests",
             _compute_speedup_bounds,
             "Compare the two arms under the budget `limited`, not with what they do when they share the machine.",
@@ -253,7 +255,7 @@ EXERCISES = (
         task="Requests arrived at a constant rate, and the server stalled meanwhile. What was the p99 latency of all "
         "of them, in milliseconds? Within 2 % is right.",
         experiment="measuring-honestly",
-        check=number_check(
+        check=build_number_check(
             "the p99 latency is {} ms",
             _compute_overall_p99_bounds,
             "The overall p99 is not the mean of per-interval p99s, and latency counts from when a request was due.",
@@ -277,7 +279,7 @@ EXERCISES = (
         name="count-the-false-alarms",
         task="A server was compared with itself, many times. How many of these comparisons found a difference?",
         experiment="measuring-honestly",
-        check=number_check(
+        check=build_number_check(
             "{} comparisons found a difference",
             _count_false_positives,
             "A comparison finds a difference if zero lies outside its confidence interval.",

@@ -5,14 +5,14 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.course.exercises.on_servers.exercise import (
     RELOAD_DELAY_S,
     Exercise,
     ExerciseRows,
-    becomes_true,
+    becomes_true_within,
     count_rows,
     is_streaming_from,
     parse_node_and_rows,
@@ -40,7 +40,7 @@ def _check_stale_replica(cluster: Cluster, answer: Sequence[str]) -> list[Rubric
     on_primary = count_rows(cluster.primary())
     behind = {node.name: on_primary - count_rows(node) for node in cluster.replicas()}
     if not any(behind.values()):
-        raise ClusterError("no replica is stale any more", remedy=text_remedy("begin the exercise again"))
+        raise ClusterError("no replica is stale any more", remedy=make_text_remedy("begin the exercise again"))
     return [
         RubricPoint(
             f"{named} is stale",
@@ -82,7 +82,7 @@ def _check_replicas_stream_with_slots(cluster: Cluster, _: Sequence[str]) -> lis
             return used is not None and used[0] >= len(replicas)
 
         # After primary_slot_name is set, the replica streams without the slot for a moment.
-        uses_slots = becomes_true(all_replicas_use_slots, RELOAD_DELAY_S)
+        uses_slots = becomes_true_within(all_replicas_use_slots, RELOAD_DELAY_S)
     return [
         RubricPoint(
             "every replica streams from the primary",

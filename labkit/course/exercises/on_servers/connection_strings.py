@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM
 from labkit.clusters.system import binaries, local_ports
@@ -156,7 +156,7 @@ def _reached_port(cluster: Cluster, conninfo: str) -> int:
             try:
                 local_ports.check_port_free(node.name, node.port)
             except ClusterError as error:
-                error.remedies = (text_remedy("end that process"), text_remedy("begin the exercise again"))
+                error.remedies = (make_text_remedy("end that process"), make_text_remedy("begin the exercise again"))
                 raise
     process = _query_port(cluster, conninfo)
     if process is None or process.returncode:

@@ -13,8 +13,8 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.sql import SQL, Literal
 
 from labkit._internal import files, paths
-from labkit._internal.lsn import lsn_text
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.lsn import format_lsn
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
@@ -69,21 +69,23 @@ class Exercise:
 
     def require_prepared(self, cluster: Cluster) -> None:
         """Raise BadInput unless the cluster was prepared for this exercise and still has its original size."""
-        current, servers = current_exercise(cluster), 1 + REPLICAS
+        current, servers = read_current_exercise(cluster), 1 + REPLICAS
         if current != self.name:
             problem = f"is the exercise {current}" if current else "was made for no exercise"
         elif len(cluster.nodes) != servers:
             problem = f"has {len(cluster.nodes)} servers, and the exercise began with {servers}"
         else:
             return
-        remedy = start_remedy(self.name, cluster.name if current else "", discard=bool(unsolved_exercise(cluster)))
+        remedy = build_start_exercise_remedy(
+            self.name, cluster.name if current else "", discard=bool(read_unsolved_exercise(cluster))
+        )
         raise BadInput(f"cluster {cluster.name} {problem}", remedy=remedy)
 
 
 _UNFINISHED = "that was cut off while it was set up"
 
 
-def start_remedy(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
+def build_start_exercise_remedy(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
     """Build the remedy that starts an exercise on `cluster`, or on the default cluster.
 
     `exercise` may be any non-empty result of `read_current_exercise`, including the marker of an interrupted setup.
@@ -105,13 +107,13 @@ def mark_solved(cluster: Cluster) -> None:
     _solved_marker_path(cluster).touch()
 
 
-def unsolved_exercise(cluster: Cluster) -> str:
+def read_unsolved_exercise(cluster: Cluster) -> str:
     """Return the name of the cluster's exercise if it is ready and still unsolved, or "" otherwise."""
-    begun = current_exercise(cluster)
+    begun = read_current_exercise(cluster)
     return "" if begun in ("", _UNFINISHED) or _solved_marker_path(cluster).exists() else begun
 
 
-def current_exercise(cluster: Cluster) -> str:
+def read_current_exercise(cluster: Cluster) -> str:
     """Return the name of the exercise that the cluster was prepared for, or "" if there is none."""
     if cluster.provider != EMBEDDED.name:
         return ""
@@ -123,9 +125,9 @@ def current_exercise(cluster: Cluster) -> str:
 
 def refuse_during_exercise(cluster: Cluster) -> None:
     """Raise BadInput on an exercise's cluster, so that a labkit command cannot do the student's work."""
-    if task := current_exercise(cluster):
-        restart = start_remedy(task, cluster.name, discard=bool(unsolved_exercise(cluster)))
-        remedies = [text_remedy("use SQL to query and change its servers"), restart]
+    if task := read_current_exercise(cluster):
+        restart = build_start_exercise_remedy(task, cluster.name, discard=bool(read_unsolved_exercise(cluster)))
+        remedies = [make_text_remedy("use SQL to query and change its servers"), restart]
         raise BadInput(f"cluster {cluster.name} is the exercise {task}, which is done by hand", remedy=remedies)
 
 
@@ -210,8 +212,8 @@ def is_streaming_from(node: Node, primary: Node) -> bool:
         if str(primary.port) not in str(conninfo.get("port")).split(","):
             return False
         with primary.session() as source:
-            expected = (primary.port, sql.newest_timeline(source), lsn_text(sql.flush_wal(source)))
-        return becomes_true(
+            expected = (primary.port, sql.read_newest_timeline(source), format_lsn(sql.flush_wal(source)))
+        return becomes_true_within(
             lambda: connection.execute(_IS_RECEIVING, expected).fetchone() is not None, STREAMING_TIMEOUT_S
         )
 
@@ -227,7 +229,7 @@ def frozen_server(node: Node) -> Iterator[None]:
         node.control.resume()
 
 
-def becomes_true(condition: Callable[[], bool], within_s: float) -> bool:
+def becomes_true_within(condition: Callable[[], bool], within_s: float) -> bool:
     """Return whether `condition` becomes true within `within_s`. A student's change may take a moment to apply."""
     with contextlib.suppress(WaitTimeout):
         return wait_until(condition, within_s, "the change to take effect")

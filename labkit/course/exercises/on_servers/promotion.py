@@ -55,7 +55,7 @@ def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[RubricPoi
         return [single_primary]
     (primary,) = primaries
     with primary.session() as connection:
-        has_all_rows, promoted = has_all_exercise_rows(connection), sql.newest_timeline(connection) > 1
+        has_all_rows, promoted = has_all_exercise_rows(connection), sql.read_newest_timeline(connection) > 1
     followers = [node for node in cluster.replicas() if is_streaming_from(node, primary)]
     return [
         single_primary,
@@ -113,7 +113,7 @@ def _list_preflight_problems(node: Node) -> list[str]:
     """Return the problems that the promotion preflight check finds on a replica."""
     try:
         with node.session() as connection:
-            return promotion.preflight_problems(connection) if sql.role(connection) == "replica" else []
+            return promotion.find_preflight_problems(connection) if sql.role(connection) == "replica" else []
     except ClusterError as error:
         return [error.reason]
 

@@ -32,8 +32,8 @@ _MAX_OUTPUT_BYTES = 20_000
 @contextlib.contextmanager
 def exercise_cluster(exercise: Exercise) -> Iterator[Cluster]:
     """Yield a new temporary cluster that is prepared for the exercise. Raises ClusterError."""
-    name = cluster_leases.unique_name()
-    with cluster_leases.reserve_temporary(EMBEDDED.name, name):
+    name = cluster_leases.make_temporary_cluster_name()
+    with cluster_leases.reserve_temporary_cluster(EMBEDDED.name, name):
         cluster = providers.get_provider(EMBEDDED.name).up(ClusterSpec(name, REPLICAS))
         cluster.wait_streaming()
         exercise.begin(cluster)

@@ -13,7 +13,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.course.exercises.on_servers.exercise import (
     RELOAD_DELAY_S,
     Exercise,
-    becomes_true,
+    becomes_true_within,
     frozen_server,
     is_streaming_from,
     kill_primary_and_promote,
@@ -130,7 +130,9 @@ def _is_commit_blocked_after_reload(primary: Node, min_wait_s: float) -> bool:
     with primary.session() as connection:
         row = connection.execute("SELECT extract(epoch FROM clock_timestamp() - pg_conf_load_time())").fetchone()
     assert row is not None
-    return becomes_true(lambda: _is_commit_blocked(primary, min_wait_s), max(0.0, RELOAD_DELAY_S - float(row[0])))
+    return becomes_true_within(
+        lambda: _is_commit_blocked(primary, min_wait_s), max(0.0, RELOAD_DELAY_S - float(row[0]))
+    )
 
 
 def _is_commit_blocked(primary: Node, min_wait_s: float) -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 import anywidget
 import traitlets
 
-from labkit.course.exercises.ui.controller import CardController, Click
+from labkit.course.exercises.ui.controller import ButtonClick, ExerciseCardController
 from labkit.course.exercises.ui.view import CardView
 from labkit.results.store import Run
 
@@ -22,7 +22,7 @@ class ExerciseCard(anywidget.AnyWidget):  # type: ignore[misc]
     view = traitlets.Dict().tag(sync=True)
 
     def __init__(self, notebook: str, run: Run | None) -> None:
-        self._controller = CardController(notebook, run, self._set_view)
+        self._controller = ExerciseCardController(notebook, run, self._set_view)
         super().__init__(view=asdict(self._controller.view()))
         self.on_msg(self._on_message)
 
@@ -32,7 +32,7 @@ class ExerciseCard(anywidget.AnyWidget):  # type: ignore[misc]
     def _on_message(self, _: object, message: object, __: object) -> None:
         match message:
             case {"verb": str(verb), "target": str(target), "filled": dict(filled)}:
-                click = Click(verb, target, {str(name): str(text) for name, text in filled.items()})
+                click = ButtonClick(verb, target, {str(name): str(text) for name, text in filled.items()})
                 threading.Thread(
                     target=self._controller.click, args=(click,), name="labkit-exercise", daemon=True
                 ).start()

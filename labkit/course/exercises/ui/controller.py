@@ -12,7 +12,7 @@ from labkit.course.exercises.on_runs.grading import ParameterField
 from labkit.course.exercises.on_servers.exercise import Exercise
 from labkit.course.exercises.rubric import RubricPoint
 from labkit.course.exercises.ui import registry, submissions
-from labkit.course.exercises.ui.view import CardView, FeedbackLine, InputField, SolvedPanel, TaskTab
+from labkit.course.exercises.ui.view import CardView, ExerciseTab, FeedbackLine, InputField, SolvedPanel
 from labkit.course.exercises.ui.workspaces import ClusterWorkspace, RunWorkspace
 from labkit.errors import BadInput, LabkitError
 from labkit.results.store import Run
@@ -34,7 +34,7 @@ _SERVER_CHECK_STATUS = "Checking your solution on the servers; the check may sto
 
 
 @dataclass(frozen=True)
-class Click:
+class ButtonClick:
     """A button click. `target` names an exercise or a server, and `filled` maps field names to their contents."""
 
     verb: str
@@ -56,20 +56,20 @@ class _ExerciseState:
         return bool(self.points) and all(point.right for point in self.points)
 
 
-class CardController:
+class ExerciseCardController:
     """The state and actions of one lesson's exercises. `show` receives each new view, in the thread of `click`."""
 
     def __init__(self, notebook: str, run: Run | None, show: Callable[[CardView], None]) -> None:
         self._pages = {
             task.name: _ExerciseState(ClusterWorkspace(task) if isinstance(task, Exercise) else RunWorkspace(task, run))
-            for task in registry.lesson_exercises(notebook)
+            for task in registry.list_lesson_exercises(notebook)
         }
         solved = submissions.solved_exercises()
         self._name = min(self._pages, key=lambda name: name in solved)
         self._show, self._status, self._running_verb = show, "", ""
         self._busy, self._view_lock = threading.Lock(), threading.Lock()
 
-    def click(self, click: Click) -> None:
+    def click(self, click: ButtonClick) -> None:
         """Handle a click, and return when its action has finished.
 
         While an action is running, only Hint and Stop are accepted. While a tab is opening, other clicks wait for it.
@@ -91,7 +91,7 @@ class CardController:
             return
         self._set_status(self._status)
 
-    def _run_action(self, page: _ExerciseState, click: Click) -> None:
+    def _run_action(self, page: _ExerciseState, click: ButtonClick) -> None:
         page.problem, self._running_verb = "", click.verb
         self._set_status(
             _SERVER_CHECK_STATUS
@@ -107,7 +107,7 @@ class CardController:
             page.problem = f"This is a bug in labkit: {error!r}"
             raise
 
-    def _dispatch_click(self, page: _ExerciseState, click: Click) -> None:
+    def _dispatch_click(self, page: _ExerciseState, click: ButtonClick) -> None:
         match click.verb, page.work:
             case "open", RunWorkspace() as work:
                 work.find_run()
@@ -205,7 +205,7 @@ def _describe_workspace(work: ClusterWorkspace | RunWorkspace) -> str:
     if isinstance(work, ClusterWorkspace):
         if work.is_started:
             return "These servers are yours to break. They are deleted when the kernel ends."
-        other = f" The servers of {work.replaced_exercise} are deleted." if work.replaced_exercise else ""
+        other = f" The servers of {work.exercise_to_be_replaced} are deleted." if work.exercise_to_be_replaced else ""
         return f"Start creates three servers for this task, in about 5 s.{other}"
     if work.run is not None:
         is_sample = work.run.path.is_relative_to(paths.sample_runs())
@@ -239,14 +239,14 @@ def _build_parameter_field(blank: ParameterField) -> InputField:
     return InputField(blank.parameter, blank.label, kind, blank.choices, blank.first)
 
 
-def _build_tab(task: registry.Task, is_solved: bool) -> TaskTab:
-    return TaskTab(task.name, registry.format_title(task), task.guide.difficulty, task.guide.minutes, is_solved)
+def _build_tab(task: registry.Task, is_solved: bool) -> ExerciseTab:
+    return ExerciseTab(task.name, registry.format_title(task), task.guide.difficulty, task.guide.minutes, is_solved)
 
 
 def _build_solved_panel(task: registry.Task, solved: set[str]) -> SolvedPanel:
-    is_code = registry.is_solved_by_code(task)
+    is_code = registry.has_code_solution(task)
     name, words, lesson = "", "You have solved them all.", ""
-    if following := registry.next_unsolved(task, solved):
+    if following := registry.find_next_unsolved(task, solved):
         name, words = following.name, f"Next: {registry.format_title(following)} ({following.guide.tag})"
         if following.lesson != task.lesson:
             words, lesson = f"{words}, in lesson {following.lesson[:2]}", following.lesson

@@ -27,7 +27,7 @@ def exercises(lesson: str | int | None = None, run: Run | None = None) -> Exerci
     numbers = {notebook.partition("_")[0]: notebook for notebook in outline.LESSONS}
     notebook = "" if lesson is None else numbers.get(str(lesson).partition("_")[0].zfill(2), "")
     problems = []
-    if lesson is not None and not (str(lesson) and registry.lesson_exercises(notebook)):
+    if lesson is not None and not (str(lesson) and registry.list_lesson_exercises(notebook)):
         problems.append(
             f"lesson: {lesson!r} has no exercises; lessons with exercises: {', '.join(_list_lessons_with_exercises())}"
         )
@@ -53,7 +53,8 @@ class ExercisesDisplay:
         if not self._notebook:
             return f"{registry.format_progress(solved)} exercises are solved; `labkit exercise` lists them."
         lines = [
-            f"labkit exercise {task.name}  # {task.guide.tag}" for task in registry.lesson_exercises(self._notebook)
+            f"labkit exercise {task.name}  # {task.guide.tag}"
+            for task in registry.list_lesson_exercises(self._notebook)
         ]
         return "\n".join(["Exercises, in JupyterLab or in a terminal:", *lines])
 
@@ -76,7 +77,7 @@ def _render_progress_html() -> str:
         + "\N{NO-BREAK SPACE}"
         + "".join("●" if task.name in solved else "○" for task in lesson_tasks)
         for notebook in outline.LESSONS
-        if (lesson_tasks := registry.lesson_exercises(notebook))
+        if (lesson_tasks := registry.list_lesson_exercises(notebook))
     ]
     unsolved = [task for task in registry.all_exercises().values() if task.name not in solved]
     following = [

@@ -42,11 +42,11 @@ def get_exercise(name: str) -> Task:
     raise BadInput(f"unknown exercise {name!r}; {hint}")
 
 
-def lesson_exercises(notebook: str) -> list[Task]:
+def list_lesson_exercises(notebook: str) -> list[Task]:
     return [task for task in all_exercises().values() if task.lesson == notebook]
 
 
-def next_unsolved(task: Task, solved: Collection[str]) -> Task | None:
+def find_next_unsolved(task: Task, solved: Collection[str]) -> Task | None:
     """Return the next unsolved exercise. Search the same lesson first, then later lessons, then earlier ones."""
     unsolved = [other for other in all_exercises().values() if other.name != task.name and other.name not in solved]
     return min(unsolved, key=lambda other: (other.lesson < task.lesson, other.lesson), default=None)
@@ -56,7 +56,7 @@ def format_title(task: Task) -> str:
     return task.name.replace("-", " ").capitalize().replace("P99", "p99")
 
 
-def is_solved_by_code(task: Task) -> bool:
+def has_code_solution(task: Task) -> bool:
     """Return whether the model solution is code rather than prose."""
     return isinstance(task, Exercise) or any(blank.file for blank in task.blanks)
 

@@ -24,7 +24,7 @@ _RESULT_PREFIX = "labkit-ended "
 
 
 @contextlib.contextmanager
-def run_parameters(task: RunExercise, filled: Mapping[str, str]) -> Iterator[dict[str, object]]:
+def prepare_run_parameters(task: RunExercise, filled: Mapping[str, str]) -> Iterator[dict[str, object]]:
     """Yield the run's parameters, built from the student's input. Temporary SQL files are deleted on exit.
 
     Raises BadInput.

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from labkit._internal import files, paths
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput
 
 DEFAULT_CLUSTER = "exercise"
@@ -37,7 +37,7 @@ def log_path() -> Path:
     """Return the path of the log. Raises BadInput if it is a special file such as a pipe, which could block."""
     path = paths.data() / "checks.jsonl"
     if path.exists() and not path.is_file():
-        raise BadInput(f"{path} is not a regular file", remedy=text_remedy("remove it"))
+        raise BadInput(f"{path} is not a regular file", remedy=make_text_remedy("remove it"))
     return path
 
 

@@ -9,7 +9,7 @@ from labkit.course.exercises.on_runs.grading import Worksheet
 
 
 @dataclass(frozen=True)
-class TaskTab:
+class ExerciseTab:
     name: str
     title: str
     difficulty: str
@@ -67,7 +67,7 @@ class CardView:
     """Everything that the card displays. `offers` maps the available actions to their button labels."""
 
     tally: str
-    tabs: Sequence[TaskTab]
+    tabs: Sequence[ExerciseTab]
     name: str
     task: str
     offers: dict[str, str]

@@ -50,7 +50,7 @@ class ClusterWorkspace:
         return (active := ClusterWorkspace._active) is not None and active.name == self.task.name
 
     @property
-    def replaced_exercise(self) -> str:
+    def exercise_to_be_replaced(self) -> str:
         """The name of the other exercise whose cluster `start` would delete, or "" if there is none."""
         return active.name if (active := ClusterWorkspace._active) and not self.is_started else ""
 
@@ -144,7 +144,7 @@ class RunWorkspace:
 
     def record_run(self, filled: Mapping[str, str], on_progress: Callable[[str], None]) -> None:
         self._process = run_process.RunProcess()
-        with run_process.run_parameters(self.task, filled) as values:
+        with run_process.prepare_run_parameters(self.task, filled) as values:
             background_tasks.stop_all()
             self.use_run(self._process.make(self.task.experiment, values, on_progress))
 

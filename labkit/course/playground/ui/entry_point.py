@@ -66,9 +66,9 @@ def playground(
 
 
 def _open_in_cell(plan: PlaygroundOptions) -> Playground:
-    from labkit.course.playground.ui.widget import CellPlayground
+    from labkit.course.playground.ui.widget import NotebookPlayground
 
     background_tasks.stop_all("Another playground has replaced this one.")
-    cell = CellPlayground(plan)
-    background_tasks.register(cell.end)
+    cell = NotebookPlayground(plan)
+    background_tasks.register_stop_callback(cell.end)
     return _DisplayedPlayground(cell.end)

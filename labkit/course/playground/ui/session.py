@@ -87,11 +87,15 @@ class PlaygroundSession:
 
     def _create_engine(self) -> PlaygroundEngine:
         if self._plan.manager is None:
-            return PlaygroundEngine(self._plan.settings(), cluster_control.unmanaged_cluster, self._report_startup_step)
+            return PlaygroundEngine(
+                self._plan.settings(), cluster_control.create_unmanaged_cluster, self._report_startup_step
+            )
         from labkit.course.playground import patroni  # slow to import, and only needed here
 
         return PlaygroundEngine(
-            self._plan.settings(), lambda: patroni.patroni_cluster(self._report_startup_step), self._report_startup_step
+            self._plan.settings(),
+            lambda: patroni.create_patroni_cluster(self._report_startup_step),
+            self._report_startup_step,
         )
 
     def _report_startup_step(self, step: str) -> None:

@@ -23,7 +23,7 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.relays.connection_owner import query_sock_diag
 from labkit.clusters.system.local_ports import HOST
 from labkit.course.playground.settings import PlaygroundOptions
@@ -201,7 +201,7 @@ def _listen_on_loopback(port: int) -> socket.socket:
     try:
         return socket.create_server((HOST, port))
     except OSError as error:
-        remedy = text_remedy("choose another port, or omit it to use a free one")
+        remedy = make_text_remedy("choose another port, or omit it to use a free one")
         raise BadInput(f"port: {port} cannot be used ({os.strerror(error.errno or 0)})", remedy=remedy) from error
 
 

@@ -47,7 +47,7 @@ class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
         return "The playground. Run this cell to play."
 
 
-class CellPlayground:
+class NotebookPlayground:
     """Starts the playground's process, and displays its widget in the current cell."""
 
     def __init__(self, plan: PlaygroundOptions) -> None:

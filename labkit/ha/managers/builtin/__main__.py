@@ -7,7 +7,7 @@ from pathlib import Path
 
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.builtin.manager import BuiltinManager
-from labkit.ha.managers.builtin.watcher import Watcher
+from labkit.ha.managers.builtin.watcher import FailoverWatcher
 from labkit.ha.managers.manager_metadata import BUILTIN
 
 
@@ -17,7 +17,7 @@ def main(name: str) -> None:
         sys.exit(f"the built-in manager has no cluster {name}")
     for node in cluster.nodes:
         node.host, node.port = node.peer  # connect through the relays, so that partitions affect the watcher too
-    Watcher(cluster.servers, BUILTIN.timings(stored.preset, stored.timings), Path.cwd()).run()
+    FailoverWatcher(cluster.servers, BUILTIN.timings(stored.preset, stored.timings), Path.cwd()).run()
 
 
 if __name__ == "__main__":

@@ -13,18 +13,18 @@ from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.relays.control import Relays
 from labkit.clusters.system import account
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.errors import ClusterError
 from labkit.ha.failover import journal
 from labkit.ha.failover.switchover import check_successor, switch_over
 from labkit.ha.managers.builtin import log
 from labkit.ha.managers.builtin.watcher import STATUS_FILE
 from labkit.ha.managers.managed_cluster import (
+    ClusterMember,
     FailoverLogEntry,
     ManagedCluster,
-    Member,
+    query_streaming_replicas,
     read_log_lines,
-    streaming_replicas,
 )
 
 
@@ -38,7 +38,7 @@ class BuiltinCluster(ManagedCluster):
 
     def __init__(self, cluster: Cluster, folder: Path, links: Relays | None) -> None:
         # The relays identify a process by its working directory, so the watcher must not run in a node's folder.
-        self.watcher = Agent("watcher", folder / "watcher")
+        self.watcher = BackgroundAgent("watcher", folder / "watcher")
         super().__init__(cluster, {}, [self.watcher], links)
         self.servers = cluster
         """The same nodes as a plain Cluster, for the failover steps: a ManagedCluster refuses manual failovers."""
@@ -53,11 +53,11 @@ class BuiltinCluster(ManagedCluster):
         inherited = {name: os.environ[name] for name in ("LABKIT_PG_USER",) if name in os.environ}
         command = [sys.executable, "-P", "-m", "labkit.ha.managers.builtin", self.name]
         # Run as the user who runs labkit, who may kill the servers and read their passwords.
-        self.watcher.start(command, account.current_account(), inherited | {"LABKIT_DATA": str(paths.data())})
+        self.watcher.start(command, account.get_current_account(), inherited | {"LABKIT_DATA": str(paths.data())})
 
     # --- status -----------------------------------------------------------------------------------------------------
 
-    def members(self) -> list[Member]:
+    def members(self) -> list[ClusterMember]:
         """Return the nodes as the watcher last saw them, in node order. Raises ClusterError if it is not running."""
         if not self.watcher.running():
             remedy = self.remedy("up", "starts it")
@@ -67,9 +67,11 @@ class BuiltinCluster(ManagedCluster):
         except FileNotFoundError:
             raise ClusterError("the watcher has found no primary yet", log_tail=self.watcher.log_tail()) from None
         return [
-            Member(node.name, "primary", "watched")
+            ClusterMember(node.name, "primary", "watched")
             if node.name == status["primary"]
-            else Member(node.name, "replica", "streaming" if node.name in status["streaming"] else "not streaming")
+            else ClusterMember(
+                node.name, "replica", "streaming" if node.name in status["streaming"] else "not streaming"
+            )
             for node in self.nodes
         ]
 
@@ -87,10 +89,10 @@ class BuiltinCluster(ManagedCluster):
             primary = self.primary()
             if primary.name != self.leader():
                 return f"the watcher reports {self.leader()} as primary, but {primary.name} is the primary"
-            streaming = streaming_replicas(primary)
+            streaming = query_streaming_replicas(primary)
             if absent := [n.name for n in self.nodes if n is not primary and n.application_name not in streaming]:
                 return f"{', '.join(absent)} does not stream from {primary.name}"
-            if returning := [node.name for node in self.nodes if journal.read_rejoin(self, node.name).begun]:
+            if returning := [node.name for node in self.nodes if journal.read_rejoin_state(self, node.name).begun]:
                 return f"the rejoin of {', '.join(returning)} has not finished"
         except ClusterError as error:
             return error.reason

@@ -6,13 +6,13 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import checks
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.relays import control
 from labkit.clusters.system import binaries
 from labkit.ha.managers import manager_record
-from labkit.ha.managers.base_manager import EmbeddedManager
 from labkit.ha.managers.builtin.cluster import BuiltinCluster
+from labkit.ha.managers.embedded_manager import EmbeddedManager
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.manager_metadata import BUILTIN
 from labkit.ha.managers.manager_record import ManagerRecord
@@ -55,7 +55,9 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
             control.start_relays(cluster_state.servers, {node.name: node.port for node in cluster.nodes})
         managed = self.wrap_cluster(cluster, stored)
         if not any(node.control.running() for node in managed.nodes):
-            checks.check_one_primary(managed, [n.name for n in managed.nodes if server_of(n).starts_as_primary])
+            checks.check_one_primary(
+                managed, [n.name for n in managed.nodes if get_embedded_server(n).starts_as_primary]
+            )
             for node in managed.nodes:
                 node.control.start()
         elif not stored.ready:
@@ -72,6 +74,6 @@ def _repoint_to_peer_address(cluster: Cluster) -> None:
     primary = cluster.primary()
     for node in cluster.replicas():
         with node.session() as connection:
-            is_following = sql.upstream_address(connection) in primary.addresses
+            is_following = sql.read_upstream_address(connection) in primary.addresses
         if not is_following:
             node.repoint(primary)

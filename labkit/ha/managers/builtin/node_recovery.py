@@ -6,9 +6,9 @@ import socket
 
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, detached_reason, role_or_none
+from labkit.clusters.node import Node, explain_why_detached, query_role_or_none
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import followers, journal, rejoining, survivors
+from labkit.ha.failover import followers, journal, rejoining, surviving_replicas
 from labkit.ha.failover.rules import format_commit_count
 
 _READY_TIMEOUT_S = 20.0
@@ -21,7 +21,7 @@ def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
     The description is empty if the node needs nothing or is unreachable. A node that only needs starting, or that
     already follows the primary and is catching up, keeps its data. Raises ClusterError, WaitTimeout.
     """
-    role = role_or_none(node)
+    role = query_role_or_none(node)
     if role is None and (node.control.running() or not _is_host_reachable(node)):
         # The node is paused, partitioned or still starting, and will come back without help.
         return ""
@@ -32,12 +32,12 @@ def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
         and not _is_detached_from_primary(cluster, node, primary)
         and not _needs_rejoin(cluster, node, primary)
     ):
-        if not journal.read_rejoin(cluster, node.name).begun:
+        if not journal.read_rejoin_state(cluster, node.name).begun:
             return ""
-        with rejoining.restoring_sync_afterwards(cluster, node, primary), node.session() as session:
+        with rejoining.restore_sync_replication_on_exit(cluster, node, primary), node.session() as session:
             node.wait_following(primary, session, _READY_TIMEOUT_S)
         return "its interrupted rejoin was completed"
-    replication = rejoining.sync_setting_before_failover(cluster, node, primary)
+    replication = rejoining.read_sync_setting_before_failover(cluster, node, primary)
     discarded = rejoining.count_discarded_commits(cluster, node, primary)
     method = rejoining.rejoin(cluster, node, primary, replication, _READY_TIMEOUT_S)
     loss_note = "" if discarded == 0 else f"; this discarded what only it had, {format_commit_count(discarded)}"
@@ -70,15 +70,15 @@ def _has_data_directory(node: Node) -> bool:
 
 
 def _is_detached_from_primary(cluster: Cluster, node: Node, primary: Node) -> bool:
-    return detached_reason(node, [other for other in cluster.nodes if other is not primary]) is not None
+    return explain_why_detached(node, [other for other in cluster.nodes if other is not primary]) is not None
 
 
 def _needs_rejoin(cluster: Cluster, node: Node, primary: Node) -> bool:
     """Return whether the node has WAL that the primary never had, or needs WAL that has been removed."""
     with node.session() as session, primary.session() as connection:
-        survivor = survivors.survey_node(node, session, {})
+        survivor = surviving_replicas.survey_node(node, session, {})
         return not survivor.replay_paused and bool(
-            followers.why_needs_rejoin(cluster, survivor, session, primary, connection)
+            followers.explain_required_rejoin(cluster, survivor, session, primary, connection)
         )
 
 

@@ -22,7 +22,7 @@ from labkit._internal import files
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.errors import ClusterError, LabkitError
 from labkit.ha.failover import FailoverSteps, journal, offline_state
 from labkit.ha.failover.failure_detector import FailureDetector
@@ -35,7 +35,7 @@ _RETRY_INTERVAL_S = 3.0
 _START_TIMEOUT_S = 60.0
 
 
-class Watcher:
+class FailoverWatcher:
     """Monitors `cluster` until the process exits. `timings` come from a preset in manager_metadata.py."""
 
     def __init__(self, cluster: Cluster, timings: Mapping[str, int], folder: Path) -> None:
@@ -90,7 +90,7 @@ class Watcher:
         """Keep sessions to the streaming replicas ready for a promotion, and recover the other nodes one at a time."""
         replicas = [node for node in self.cluster.nodes if node is not watch.node]
         streaming_nodes = [node for node in replicas if node.application_name in streaming]
-        watch.keep_connections(streaming_nodes)
+        watch.keep_replica_connections(streaming_nodes)
         self._members |= {node.name for node in streaming_nodes}
         files.write_atomically(
             self._folder / STATUS_FILE,
@@ -100,7 +100,7 @@ class Watcher:
         if self._returning is not None and self._returning.is_alive():
             return
         now = time.monotonic()
-        healthy = [node for node in streaming_nodes if not journal.read_rejoin(self.cluster, node.name).begun]
+        healthy = [node for node in streaming_nodes if not journal.read_rejoin_state(self.cluster, node.name).begun]
         absent = [node for node in replicas if node not in healthy and now >= self._retry_at.get(node.name, 0.0)]
         if absent:
             node = min(absent, key=lambda node: self._retry_at.get(node.name, 0.0))
@@ -147,7 +147,7 @@ class Watcher:
 
         Without a running primary, resume an interrupted failover or restart the last primary. Raises ClusterError.
         """
-        if (unfinished := journal.read_failover(self.cluster)) is not None:
+        if (unfinished := journal.read_failover_progress(self.cluster)) is not None:
             if unfinished.promoting is not None:
                 self._start_node(self.cluster.node(unfinished.promoting), "its promotion had been requested")
             return self._run_failover(FailoverSteps(self.cluster, log=self._log_step))
@@ -155,7 +155,7 @@ class Watcher:
         primaries = [node for node in self.cluster.nodes if roles[node.name] == "primary"]
         if primaries:
             return max(primaries, key=_query_timeline)
-        primaries_on_disk = [node for node in self.cluster.nodes if server_of(node).starts_as_primary]
+        primaries_on_disk = [node for node in self.cluster.nodes if get_embedded_server(node).starts_as_primary]
         if len(primaries_on_disk) != 1:
             listed = ", ".join(node.name for node in primaries_on_disk) or "no node"
             raise ClusterError(f"{listed} would start as the primary: it is not known which one is current")
@@ -186,4 +186,4 @@ class Watcher:
 
 def _query_timeline(node: Node) -> int:
     with node.session() as connection:
-        return sql.newest_timeline(connection)
+        return sql.read_newest_timeline(connection)

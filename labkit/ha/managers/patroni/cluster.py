@@ -16,29 +16,29 @@ from typing import Any
 import yaml
 
 from labkit._internal import names
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.replication import Level, Mode, Replication
 from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import role_or_none
-from labkit.clusters.providers.embedded.server import EmbeddedServer, server_of
+from labkit.clusters.node import query_role_or_none
+from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.relays import port_owner
 from labkit.clusters.relays.control import Relays
 from labkit.clusters.system import account
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.managers.managed_cluster import (
+    ClusterMember,
     FailoverLogEntry,
     ManagedCluster,
-    Member,
     parse_timestamped_lines,
     read_log_lines,
 )
 from labkit.ha.managers.patroni import configuration
-from labkit.ha.managers.patroni.http import HttpStatusError, NoResponse, basic_auth_header, request_json
+from labkit.ha.managers.patroni.http import HttpStatusError, NoHttpResponse, build_basic_auth_header, request_json
 
 _CONFIGURE_TIMEOUT_S = 30.0
 _START_TIMEOUT_S = 60.0
@@ -96,21 +96,28 @@ class PatroniCluster(ManagedCluster):
     manager = "patroni"
 
     def __init__(
-        self, cluster: Cluster, rest: Mapping[str, int], stores: Iterable[Agent], links: Relays | None, password: str
+        self,
+        cluster: Cluster,
+        rest: Mapping[str, int],
+        stores: Iterable[BackgroundAgent],
+        links: Relays | None,
+        password: str,
     ) -> None:
-        agents = {node.name: Agent("patroni", server_of(node).state.folder) for node in cluster.nodes}
+        agents = {
+            node.name: BackgroundAgent("patroni", get_embedded_server(node).state.folder) for node in cluster.nodes
+        }
         super().__init__(cluster, agents, list(stores), links)
-        self.rest, self._auth_header = dict(rest), basic_auth_header(configuration.REST_USER, password)
+        self.rest, self._auth_header = dict(rest), build_basic_auth_header(configuration.REST_USER, password)
         for node in self.nodes:
-            node.control = PatroniServer(server_of(node), agents[node.name])
+            node.control = PatroniServer(get_embedded_server(node), agents[node.name])
 
     # --- status -----------------------------------------------------------------------------------------------------
 
-    def members(self) -> list[Member]:
+    def members(self) -> list[ClusterMember]:
         """Return Patroni's view of the nodes, in node order. Raises ClusterError if no agent can read it from etcd."""
         by_name = {member["name"]: member for member in self._get_members()}
         return [
-            Member(
+            ClusterMember(
                 node=node.name,
                 role="primary" if _is_leader(by_name[node.name]) else "replica",
                 state=by_name[node.name]["state"],
@@ -126,7 +133,7 @@ class PatroniCluster(ManagedCluster):
         entries: list[FailoverLogEntry] = []
         for name, agent in self.agents.items():
             entries += parse_patroni_log(name, read_log_lines(agent.log))
-            entries += parse_postgres_log(name, read_log_lines(server_of(self.node(name)).state.log))
+            entries += parse_postgres_log(name, read_log_lines(get_embedded_server(self.node(name)).state.log))
         return sorted(entries, key=lambda entry: entry.at_s)
 
     def _read_log_tail(self) -> str:
@@ -141,7 +148,7 @@ class PatroniCluster(ManagedCluster):
         try:
             members, config, primary = self._get_members(), self._get_from_rest_api("/config"), self.primary()
             with primary.session() as connection:
-                rows, timeline = sql.stat_replication(connection), sql.newest_timeline(connection)
+                rows, timeline = sql.read_pg_stat_replication(connection), sql.read_newest_timeline(connection)
         except ClusterError as error:
             return error.reason
         streaming = [row["application_name"] for row in rows if row["state"] == "streaming"]
@@ -161,7 +168,7 @@ class PatroniCluster(ManagedCluster):
         old = self.leader()
         if old is None:
             raise ClusterError(
-                f"Patroni has no leader in cluster {self.name}", remedy=text_remedy("wait for an election")
+                f"Patroni has no leader in cluster {self.name}", remedy=make_text_remedy("wait for an election")
             )
         deadline = time.monotonic() + deadline_s
         request = {"leader": old, **({"candidate": to} if to else {})}
@@ -169,7 +176,7 @@ class PatroniCluster(ManagedCluster):
 
         def find_new_primary() -> str | None:
             new = self.leader()
-            return new if new and new != old and role_or_none(self.node(new)) == "primary" else None
+            return new if new and new != old and query_role_or_none(self.node(new)) == "primary" else None
 
         promoted = wait_until(
             find_new_primary, max(0.0, deadline - time.monotonic()), "the new primary", interval_s=0.05
@@ -187,7 +194,7 @@ class PatroniCluster(ManagedCluster):
 
         Raises ClusterError, WaitTimeout.
         """
-        file = configuration.config_path(server_of(self.node(node)).state.folder)
+        file = configuration.get_config_path(get_embedded_server(self.node(node)).state.folder)
         content = yaml.safe_load(file.read_text(encoding="utf-8"))
         file.write_text(yaml.safe_dump(content | {"tags": {"failover_priority": priority}}, sort_keys=False))
         self._send_rest_request("/reload", {}, node=node)
@@ -224,7 +231,7 @@ class PatroniCluster(ManagedCluster):
             return {}
         primary = self.primary()
         others = [node for node in self.nodes if node is not primary]
-        running = [node.name for node in others if role_or_none(node) is not None]
+        running = [node.name for node in others if query_role_or_none(node) is not None]
         wanted.check(len(running), [node.name for node in others if node.name not in running])
         before, change = self._get_from_rest_api("/config"), configuration.build_sync_config(wanted)
         self._patch_config(change)
@@ -233,7 +240,9 @@ class PatroniCluster(ManagedCluster):
         def is_applied() -> bool:
             nonlocal sync_states
             with primary.session() as connection:
-                sync_states = {row["application_name"]: row["sync_state"] for row in sql.stat_replication(connection)}
+                sync_states = {
+                    row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)
+                }
                 current_level = sql.settings(connection, ["synchronous_commit"])["synchronous_commit"]
             chosen, members = (
                 sorted(name for name, sync_state in sync_states.items() if sync_state in ("sync", "quorum")),
@@ -265,7 +274,10 @@ class PatroniCluster(ManagedCluster):
         for node, port in list(self.rest.items()):
             try:
                 response = request_json(port, path)
-            except (HttpStatusError, NoResponse) as error:  # an error status means that this agent cannot reach etcd
+            except (
+                HttpStatusError,
+                NoHttpResponse,
+            ) as error:  # an error status means that this agent cannot reach etcd
                 failures.append(f"{node}: {error}")
                 continue
             if not isinstance(response, dict):  # the agent exited in the middle of its response
@@ -304,14 +316,14 @@ class PatroniCluster(ManagedCluster):
         except HttpStatusError as refused:
             log_tail = self.agents[target].log_tail(12)  # the response may omit the reason
             raise ClusterError(f"Patroni refuses: {refused.body}", node=target, log_tail=log_tail) from refused
-        except NoResponse as silent:
+        except NoHttpResponse as silent:
             raise ClusterError(f"Patroni does not respond: {silent}", node=target) from silent
 
 
 class PatroniServer(EmbeddedServer):
     """An embedded server that is started and stopped through its Patroni agent. Metrics and faults work as usual."""
 
-    def __init__(self, server: EmbeddedServer, agent: Agent) -> None:
+    def __init__(self, server: EmbeddedServer, agent: BackgroundAgent) -> None:
         super().__init__(server.state, server.binaries, server.account, server.settings)
         self.agent = agent
 

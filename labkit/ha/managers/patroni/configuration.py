@@ -30,7 +30,7 @@ COMMAND_LINE_SETTINGS = (
 """Settings that Patroni passes on every server's command line, with its own defaults unless they are configured."""
 
 
-def config_path(folder: Path) -> Path:
+def get_config_path(folder: Path) -> Path:
     """Return the path of patroni.yml in a node's folder."""
     return folder / "patroni.yml"
 
@@ -76,7 +76,7 @@ def render_node_config(
             "connect_address": f"{server[0]}:{server[1]}",
             "data_dir": str(node.data),
             "bin_dir": str(binaries),
-            "bin_name": {"postgres": str(wrapper_path(node.folder))},
+            "bin_name": {"postgres": str(get_wrapper_script_path(node.folder))},
             # labkit's settings, including an experiment's. Patroni's own settings override them.
             "custom_conf": str(node.folder / "postgresql.conf"),
             "pgpass": str(node.folder / "patroni.pgpass"),
@@ -92,12 +92,12 @@ def render_node_config(
     return yaml.safe_dump(content, sort_keys=False)
 
 
-def wrapper_path(folder: Path) -> Path:
+def get_wrapper_script_path(folder: Path) -> Path:
     """Return the path of the wrapper script through which Patroni starts postgres."""
     return folder / "postgres"
 
 
-def render_wrapper(node: NodeState, binaries: Path) -> str:
+def render_wrapper_script(node: NodeState, binaries: Path) -> str:
     """Return the wrapper script, which redirects PostgreSQL's log so that it does not mix with Patroni's."""
     return f'#!/bin/sh\nexec {_shell_quote(binaries / "postgres")} "$@" 2>>{_shell_quote(node.log)}\n'
 

@@ -12,9 +12,9 @@ from labkit.clusters import sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import state
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
-from labkit.clusters.system import account, background_agents, local_ports, server_files
+from labkit.clusters.system import account, background_agents, local_ports, server_account_files
 from labkit.errors import ClusterError
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
@@ -82,7 +82,7 @@ class PatroniDeployment:
     def _build_etcd_key(self, name: str) -> str:
         return f"/service/{self.cluster.name}/{name}"
 
-    def leader_lease(self) -> tuple[str | None, int]:
+    def read_leader_lease(self) -> tuple[str | None, int]:
         """Return the holder of the leader lease and its remaining whole seconds. Raises ClusterError."""
         return self.etcd.get_with_ttl(self._build_etcd_key("leader"))
 
@@ -110,7 +110,7 @@ class PatroniDeployment:
             save_node_state(node, self.known.manager)
             # Values set by ALTER SYSTEM would override Patroni's.
             node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
-        for node in sorted(self.cluster.nodes, key=lambda node: not server_of(node).starts_as_primary):
+        for node in sorted(self.cluster.nodes, key=lambda node: not get_embedded_server(node).starts_as_primary):
             node.control.stop()
         self.etcd.put(
             self._build_etcd_key("config"),
@@ -119,11 +119,11 @@ class PatroniDeployment:
 
     def undo_takeover(self) -> None:
         """Stop Patroni, etcd and the relays, and leave the servers stopped and ready for the embedded provider."""
-        background_agents.kill_all(self.folder)
+        background_agents.kill_all_agents(self.folder)
         for node in self.cluster.nodes:
             node.control.stop()
         for agent in self.etcd.agents:
-            server_files.kill_and_remove(agent.folder)
+            server_account_files.kill_and_remove(agent.folder)
         restore_cluster(self.cluster.name, self.known.manager)
 
     # --- startup ----------------------------------------------------------------------------------------------------
@@ -137,7 +137,7 @@ class PatroniDeployment:
         """
         self._check_system_identifier()
         idle = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
-        primaries = [node for node in idle if server_of(node).starts_as_primary]
+        primaries = [node for node in idle if get_embedded_server(node).starts_as_primary]
         if len(idle) == len(self.cluster.nodes) and len(primaries) == 1:
             self.configure(_STARTUP_TIMINGS)
             self.etcd.put(self._build_etcd_key("leader"), primaries[0].name, _LEADER_KEY_TTL_S)
@@ -154,7 +154,7 @@ class PatroniDeployment:
             self.cluster.wait_healthy(_HEALTHY_TIMEOUT_S)
 
     def _start_agent(self, node: Node) -> None:
-        user, server = account.choose_server_account(), server_of(node)
+        user, server = account.choose_server_account(), get_embedded_server(node)
         python, node_state = interpreter.find_interpreter(user), server.state
         if not server.running():
             server.write_settings()
@@ -172,14 +172,14 @@ class PatroniDeployment:
             socket=server.socket,
             rest=self._relays.rest_address(node.name) if self._relays else (local_ports.HOST, rest_port),
         )
-        server_files.write_secret(configuration.config_path(node_state.folder), text, user)
-        script = configuration.wrapper_path(node_state.folder)
-        script.write_text(configuration.render_wrapper(node_state, server.binaries), encoding="utf-8")
+        server_account_files.write_secret(configuration.get_config_path(node_state.folder), text, user)
+        script = configuration.get_wrapper_script_path(node_state.folder)
+        script.write_text(configuration.render_wrapper_script(node_state, server.binaries), encoding="utf-8")
         script.chmod(0o700)
         node_state.log.touch()
         for file in (script, node_state.log):
             user.chown(file)
-        command = [*python.command, str(configuration.config_path(node_state.folder))]
+        command = [*python.command, str(configuration.get_config_path(node_state.folder))]
         # Patroni logs in local time, and its log is read together with the server's, which is in UTC.
         self.cluster.agents[node.name].start(command, user, {**python.environment, **_ANONYMOUS_CTL_LOGIN})
 
@@ -201,7 +201,7 @@ class PatroniDeployment:
         """Raise ClusterError if the system identifier that etcd has under this name belongs to another cluster."""
         in_etcd = self.etcd.get(self._build_etcd_key("initialize"))
         node = self.cluster.nodes[0]
-        control_data = server_of(node).program("pg_controldata", "-D", server_of(node).data)
+        control_data = get_embedded_server(node).program("pg_controldata", "-D", get_embedded_server(node).data)
         match = re.search(r"system identifier:\s+(\d+)", control_data)
         if in_etcd and match and in_etcd != match[1]:
             raise ClusterError(

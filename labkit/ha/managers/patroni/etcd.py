@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import Any
 
 from labkit.clusters.providers.embedded import creation
-from labkit.clusters.system import program_versions, server_files
-from labkit.clusters.system.account import Account
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system import program_versions, server_account_files
+from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha.managers.patroni.http import HttpStatusError, NoResponse, request_json
+from labkit.ha.managers.patroni.http import HttpStatusError, NoHttpResponse, request_json
 
 MIN_VERSION = (3, 4)
 USER = "root"
@@ -71,8 +71,8 @@ class Etcd:
     told: Sequence[str] = ()
 
     @property
-    def agents(self) -> list[Agent]:
-        return [Agent(f"etcd{n}", self.folder / f"etcd{n}") for n in range(1, len(self.ports) + 1)]
+    def agents(self) -> list[BackgroundAgent]:
+        return [BackgroundAgent(f"etcd{n}", self.folder / f"etcd{n}") for n in range(1, len(self.ports) + 1)]
 
     @property
     def addresses(self) -> list[str]:
@@ -84,7 +84,7 @@ class Etcd:
         folder = self.agents[0].folder
         return (str(folder / _CERTIFICATE), str(folder / _KEY)) if (folder / _CERTIFICATE).exists() else None
 
-    def start(self, program: str, user: Account) -> None:
+    def start(self, program: str, user: ServerAccount) -> None:
         """Start the members that are not running, and wait until all are healthy. Raises ClusterError, WaitTimeout."""
         if not self.agents[0].record_file.exists():
             self._create_certificate(user)
@@ -95,7 +95,7 @@ class Etcd:
         members = ",".join(f"etcd{n}={scheme}://{HOST}:{port}" for n, port in enumerate(self.peers, 1))
         for agent, port, peer, address in zip(self.agents, self.ports, self.peers, self.addresses, strict=True):
             if not agent.folder.exists():
-                server_files.make_folder(agent.folder, user)
+                server_account_files.make_folder(agent.folder, user)
             options = {
                 "name": agent.name,
                 "data-dir": str(agent.folder / "data"),
@@ -137,12 +137,12 @@ class Etcd:
             "/v3/kv/put", {"key": _encode_base64(key), "value": _encode_base64(value), **lease}
         )
 
-    def _create_certificate(self, user: Account) -> None:
+    def _create_certificate(self, user: ServerAccount) -> None:
         folder = self.agents[0].folder
-        server_files.make_folder(folder, user)
+        server_account_files.make_folder(folder, user)
         hosts = sorted({HOST, *(address.partition(":")[0] for address in self.addresses)})
         request = _OPENSSL_CONFIG.format(addresses=", ".join(f"IP:{host}" for host in hosts))
-        server_files.write_secret(folder / "request.conf", request, user)
+        server_account_files.write_secret(folder / "request.conf", request, user)
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-pkeyopt", "ec_param_enc:named_curve"]
         command = ["openssl", "req", "-x509", "-config", "request.conf", "-days", "7300", "-out", _CERTIFICATE]
         creation.wait_for_programs(
@@ -156,13 +156,13 @@ class Etcd:
         context.load_cert_chain(*self.tls)
         return context
 
-    def _wait_until_member_healthy(self, agent: Agent, port: int) -> None:
+    def _wait_until_member_healthy(self, agent: BackgroundAgent, port: int) -> None:
         def is_member_healthy() -> bool:
             if not agent.running():
                 raise ClusterError("etcd has exited", node=agent.name, log_tail=agent.log_tail())
             try:
                 return str(request_json(port, "/health", tls=self._create_ssl_context()).get("health")) == "true"
-            except (HttpStatusError, NoResponse):
+            except (HttpStatusError, NoHttpResponse):
                 return False
 
         wait_until(is_member_healthy, _READY_TIMEOUT_S, f"{agent.name} to be healthy", interval_s=0.02)
@@ -192,7 +192,7 @@ class Etcd:
         for agent, port in zip(self.agents, self.ports, strict=True):
             try:
                 return request_json(port, path, content, headers=headers, timeout_s=5.0, tls=self._create_ssl_context())
-            except (HttpStatusError, NoResponse) as error:
+            except (HttpStatusError, NoHttpResponse) as error:
                 failures.append(f"{agent.name}: {error}")
         raise ClusterError(f"etcd request {path} failed ({'; '.join(failures)})")
 

@@ -23,7 +23,7 @@ class HttpStatusError(Exception):
         self.status, self.body = status, body
 
 
-class NoResponse(Exception):
+class NoHttpResponse(Exception):
     """The server did not respond, or not within the timeout."""
 
 
@@ -51,7 +51,7 @@ def request_json(
     try:
         status, reason, text = _fetch_response(opener, request, timeout_s)
     except (OSError, http.client.HTTPException) as error:
-        raise NoResponse(str(error)) from error
+        raise NoHttpResponse(str(error)) from error
     if status is not None:
         # An HTML error page adds nothing to the status line.
         raise HttpStatusError(status, reason if text.lower().startswith(("<!doctype", "<html")) else text)
@@ -75,6 +75,6 @@ def _fetch_response(
         return error.code, error.reason, error.read().decode("utf-8", "replace").strip()
 
 
-def basic_auth_header(user: str, password: str) -> dict[str, str]:
+def build_basic_auth_header(user: str, password: str) -> dict[str, str]:
     """Return the Authorization header for HTTP Basic authentication."""
     return {"Authorization": f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}

@@ -24,9 +24,9 @@ from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 
-from labkit._internal.remedies import Remedy, env_variable_remedy
+from labkit._internal.remedies import Remedy, make_env_variable_remedy
 from labkit.clusters.system import account, processes
-from labkit.clusters.system.account import Account
+from labkit.clusters.system.account import ServerAccount
 from labkit.errors import ProviderUnavailable
 
 PYTHON_VARIABLE = "LABKIT_PYTHON"
@@ -54,7 +54,7 @@ __main__.main()
 
 
 @dataclass(frozen=True)
-class Interpreter:
+class PatroniInterpreter:
     """A Python interpreter that can run Patroni. `packages` is the folder for PYTHONPATH, if it needs one."""
 
     program: str
@@ -70,7 +70,7 @@ class Interpreter:
         return {"PYTHONPATH": str(self.packages)} if self.packages else {}
 
 
-def installed_version() -> str:
+def read_installed_patroni_version() -> str:
     """Return the version of Patroni in labkit's environment. Raises ProviderUnavailable if it is missing or too old."""
     install = Remedy("install", packages=PACKAGES)
     try:
@@ -86,29 +86,29 @@ def installed_version() -> str:
 def _find_installation_error() -> ProviderUnavailable | None:
     """Return an error if Patroni is missing or too old in labkit's environment; otherwise return None."""
     try:
-        installed_version()
+        read_installed_patroni_version()
     except ProviderUnavailable as error:
         return error
     return None
 
 
-def find_interpreter(user: Account) -> Interpreter:
+def find_interpreter(user: ServerAccount) -> PatroniInterpreter:
     """Return an interpreter that runs Patroni as `user`. Raises ProviderUnavailable, listing the candidates tried."""
     return _find_cached(user, os.environ.get(PYTHON_VARIABLE, ""))
 
 
 @functools.cache
-def _find_cached(user: Account, requested: str) -> Interpreter:
+def _find_cached(user: ServerAccount, requested: str) -> PatroniInterpreter:
     tried, missing = [], _find_installation_error()
     for program in _candidates(requested):
         probe = _probe_interpreter(program, user)
         if probe.version:
-            return Interpreter(program, probe.version)
+            return PatroniInterpreter(program, probe.version)
         if probe.python == sys.version_info[:2] and missing is None:
             packages = _copy_patroni_packages()
             probe = _probe_interpreter(program, user, packages)
             if probe.version:
-                return Interpreter(program, probe.version, packages)
+                return PatroniInterpreter(program, probe.version, packages)
         tried.append(f"{program}: {probe.problem}")
     if missing is not None and not requested:
         raise missing
@@ -117,8 +117,8 @@ def _find_cached(user: Account, requested: str) -> Interpreter:
         f"Patroni runs as user {user.name}, who has no Python {minor} for it ({'; '.join(tried)})",
         remedy=[
             Remedy("install", system=f"python{minor}"),
-            env_variable_remedy(PYTHON_VARIABLE, f"a Python {minor} that {user.name} may run"),
-            env_variable_remedy("LABKIT_PG_USER", "a user who may run labkit's own Python"),
+            make_env_variable_remedy(PYTHON_VARIABLE, f"a Python {minor} that {user.name} may run"),
+            make_env_variable_remedy("LABKIT_PG_USER", "a user who may run labkit's own Python"),
         ],
     )
 
@@ -132,7 +132,7 @@ class _ProbeResult:
     problem: str = ""
 
 
-def _probe_interpreter(program: str, user: Account, packages: Path | None = None) -> _ProbeResult:
+def _probe_interpreter(program: str, user: ServerAccount, packages: Path | None = None) -> _ProbeResult:
     extra = {"PYTHONPATH": str(packages)} if packages else None
     try:
         completed = processes.run([program, "-P", "-c", _PROBE_SCRIPT], user, Path("/"), extra, 60)
@@ -161,7 +161,7 @@ def _copy_patroni_packages() -> Path:
     """Copy Patroni and its dependencies to a world-readable folder, and return it. Raises ProviderUnavailable."""
     needed = _list_required_distributions()
     key = hashlib.sha256(repr((sorted((d.name, d.version) for d in needed), sys.version_info[:2])).encode())
-    copy = account.fallback_folder() / f"patroni-{metadata.version('patroni')}-{key.hexdigest()[:10]}"
+    copy = account.ensure_fallback_folder() / f"patroni-{metadata.version('patroni')}-{key.hexdigest()[:10]}"
     if copy.exists():
         return copy
     staging = copy.with_name(f"{copy.name}.{os.getpid()}")
@@ -193,7 +193,7 @@ def _list_required_distributions() -> list[metadata.Distribution]:
             # A missing dependency is required only on another platform or Python version.
             continue
         if distribution.files is None:
-            remedy = env_variable_remedy(PYTHON_VARIABLE, "an interpreter that has Patroni")
+            remedy = make_env_variable_remedy(PYTHON_VARIABLE, "an interpreter that has Patroni")
             raise ProviderUnavailable(f"the package {name} cannot be copied: it does not list its files", remedy=remedy)
         if name in distributions and not extras:
             continue

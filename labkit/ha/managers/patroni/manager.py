@@ -15,7 +15,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.system import account, program_versions
 from labkit.errors import BadInput
-from labkit.ha.managers.base_manager import EmbeddedManager
+from labkit.ha.managers.embedded_manager import EmbeddedManager
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.manager_metadata import PATRONI
 from labkit.ha.managers.manager_record import ManagerRecord
@@ -44,7 +44,7 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
             raise BadInput(f"stores: etcd has 1 member or 3, not {spec.stores}", subject="cluster specification")
         return self.add_relays_if_needed(spec)
 
-    def plan_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:
+    def build_manager_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:
         state.add_passwords(
             paths.clusters(), cluster.name, deployment.PASSWORD_NAMES
         )  # they must exist before the record does

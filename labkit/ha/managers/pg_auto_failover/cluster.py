@@ -16,21 +16,21 @@ from labkit._internal import names
 from labkit._internal.replication import Level, Mode, Replication
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.relays.control import Relays
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.managers.managed_cluster import (
+    ClusterMember,
     FailoverLogEntry,
     ManagedCluster,
-    Member,
     parse_server_messages,
+    query_streaming_replicas,
     read_log_lines,
-    streaming_replicas,
 )
 from labkit.ha.managers.manager_metadata import PG_AUTO_FAILOVER
 from labkit.ha.managers.pg_auto_failover.monitor import Monitor
-from labkit.ha.managers.pg_auto_failover.server import KeeperServer
+from labkit.ha.managers.pg_auto_failover.server import KeeperManagedServer
 
 FORMATION = "default"
 KEEPER_TIMINGS = ("network_partition_timeout",)
@@ -78,15 +78,15 @@ class PgAutoFailoverCluster(ManagedCluster):
         self.monitor = monitor
         self._in_transition: list[str] = []
 
-    def server(self, node: str) -> KeeperServer:
+    def server(self, node: str) -> KeeperManagedServer:
         return _get_keeper_server(self.node(node))
 
-    def members(self) -> list[Member]:
+    def members(self) -> list[ClusterMember]:
         """Return the monitor's view of the nodes. `state` is the last reported state, plus the goal if it differs."""
         rows = self.monitor.nodes()
         primary = next((row for row in rows if _is_primary(row)), None)
         return [
-            Member(
+            ClusterMember(
                 row["name"],
                 role="primary" if row is primary else "replica",
                 state=row["reported"] + ("" if row["goal"] == row["reported"] else f", to be {row['goal']}"),
@@ -177,7 +177,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         wanted = Replication.from_arguments(mode, k, level)
         primary = self.primary()
         others = [node.name for node in self.nodes if node is not primary]
-        responding = [name for name in others if role_or_none(self.node(name)) is not None]
+        responding = [name for name in others if query_role_or_none(self.node(name)) is not None]
         wanted.check(len(responding), [name for name in others if name not in responding])
         if problem := PG_AUTO_FAILOVER.waits(wanted, len(others)):
             raise BadInput(f"mode: {problem}", subject="synchronous replication")
@@ -196,7 +196,9 @@ class PgAutoFailoverCluster(ManagedCluster):
                 node_names = {node.application_name: node.name for node in self.nodes}
 
                 def is_applied() -> bool:
-                    rows = [row for row in sql.stat_replication(connection) if row["application_name"] in node_names]
+                    rows = [
+                        row for row in sql.read_pg_stat_replication(connection) if row["application_name"] in node_names
+                    ]
                     states = {node_names[row["application_name"]]: row["sync_state"] for row in rows}
                     return states == {name: expected[name] for name in responding}
 
@@ -212,7 +214,7 @@ class PgAutoFailoverCluster(ManagedCluster):
     def _apply_sync_settings(self, quorum: Mapping[str, bool], number: int, level: str, deadline: float) -> None:
         """Set synchronous_commit, then the quorum and number_sync_standbys in an order that the monitor accepts."""
         for node in self.nodes:
-            if role_or_none(node) is not None:
+            if query_role_or_none(node) is not None:
                 node.configure({"synchronous_commit": level})
 
         def set_replication_quorum() -> None:
@@ -261,12 +263,12 @@ class PgAutoFailoverCluster(ManagedCluster):
             return False
         with contextlib.suppress(ClusterError):
             primary = self.primary()
-            return primary.name == primaries[0] and streaming_replicas(primary).issuperset(replicas)
+            return primary.name == primaries[0] and query_streaming_replicas(primary).issuperset(replicas)
         return False
 
 
-def _get_keeper_server(node: Node) -> KeeperServer:
-    assert isinstance(node.control, KeeperServer)
+def _get_keeper_server(node: Node) -> KeeperManagedServer:
+    assert isinstance(node.control, KeeperManagedServer)
     return node.control
 
 

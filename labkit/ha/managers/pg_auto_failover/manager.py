@@ -15,20 +15,27 @@ import shutil
 import time
 
 from labkit._internal import paths
-from labkit._internal.remedies import env_variable_remedy
+from labkit._internal.remedies import make_env_variable_remedy
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS
 from labkit.clusters.providers.embedded import state
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.relays.control import Relays
-from labkit.clusters.system import account, background_agents, binaries, local_ports, program_versions, server_files
+from labkit.clusters.system import (
+    account,
+    background_agents,
+    binaries,
+    local_ports,
+    program_versions,
+    server_account_files,
+)
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.managers import manager_record
-from labkit.ha.managers.base_manager import EmbeddedManager
+from labkit.ha.managers.embedded_manager import EmbeddedManager
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.manager_metadata import PG_AUTO_FAILOVER
 from labkit.ha.managers.manager_record import ManagerRecord
@@ -39,8 +46,8 @@ from labkit.ha.managers.pg_auto_failover.server import (
     MAX_SOCKET_PATH_BYTES,
     PROGRAM,
     REPLICATION_USER,
-    Keeper,
-    KeeperServer,
+    KeeperManagedServer,
+    PgAutoctlKeeper,
 )
 from labkit.ha.managers.takeover_undo import restore_cluster, save_node_state
 
@@ -66,7 +73,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         _check_socket_path(spec)
         return spec
 
-    def plan_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
+    def build_manager_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
         return {
             "ports": {MONITOR: local_ports.find_free_ports(1, 0, [MONITOR], [node.port for node in cluster.nodes])[0]}
         }
@@ -79,8 +86,8 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         )
         program = shutil.which(PROGRAM) or PROGRAM
         for node in cluster.nodes:
-            keeper = Keeper(program, server_of(node).state, cluster_state.binaries, user)
-            node.control = KeeperServer(keeper, cluster_state.settings)
+            keeper = PgAutoctlKeeper(program, get_embedded_server(node).state, cluster_state.binaries, user)
+            node.control = KeeperManagedServer(keeper, cluster_state.settings)
             node.application_name = keeper.slot
         password = state.read_passwords(paths.clusters(), cluster.name)[USERS["admin"]]
         return PgAutoFailoverCluster(cluster, Monitor(cluster_state.servers, stored.ports[MONITOR], password), relays)
@@ -114,7 +121,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
             node.control.stop()
         managed = self.wrap_cluster(cluster, stored)
         monitor = managed.monitor
-        postgres = binaries.Binaries(cluster_state.binaries, cluster_state.version, "")
+        postgres = binaries.PostgresBinaries(cluster_state.binaries, cluster_state.version, "")
         monitor.create(postgres, user, passwords[NODE_USER], STARTUP_TIMINGS)
         logins = {name: passwords[name] for name in (USERS["admin"], REPLICATION_USER, NODE_USER)}
         for node in [primary, *replicas]:
@@ -160,20 +167,22 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
 
     def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
         """Remove pg_autoctl and the monitor, and leave the servers stopped and ready for the embedded provider."""
-        background_agents.kill_all(server_of(cluster.nodes[0]).state.folder.parent)
+        background_agents.kill_all_agents(get_embedded_server(cluster.nodes[0]).state.folder.parent)
         managed = self.wrap_cluster(cluster, stored)
         for node in cluster.nodes:
             server = managed.server(node.name)
             server.stop()
             server.remove_keeper_files()
-        server_files.kill_and_remove(managed.monitor.state.folder)
+        server_account_files.kill_and_remove(managed.monitor.state.folder)
         restore_cluster(cluster.name, stored.manager)
 
 
 def _start_relays(cluster: Cluster, stored: ManagerRecord) -> Relays:
     """Start the relays unless they are running. Raises ClusterError if a relay cannot use its node's port number."""
     servers = {node.name: node.port for node in cluster.nodes}
-    relays = control.start_relays(server_of(cluster.nodes[0]).state.folder.parent, servers, [stored.ports[MONITOR]])
+    relays = control.start_relays(
+        get_embedded_server(cluster.nodes[0]).state.folder.parent, servers, [stored.ports[MONITOR]]
+    )
     if any(relays.peer_address(name)[1] != port for name, port in servers.items()):
         raise ClusterError("pg_auto_failover needs a loopback address for each node, and this system has only one")
     return relays
@@ -212,7 +221,7 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
 
 def _check_socket_path(spec: ManagedSpec) -> None:
     """Raise BadInput if the path of a server's Unix socket, which pg_autoctl uses, would be too long."""
-    servers = account.server_folder(
+    servers = account.choose_server_folder(
         state.folder(paths.clusters(), spec.name) / "servers", account.choose_server_account()
     )
     socket = f"{servers}/pg{spec.replicas + 1}/.s.PGSQL.65535"
@@ -222,7 +231,7 @@ def _check_socket_path(spec: ManagedSpec) -> None:
             f"most {MAX_SOCKET_PATH_BYTES} bytes, {socket} "
             f"has {len(socket.encode())}",
             subject="cluster specification",
-            remedy=env_variable_remedy("LABKIT_DATA", "a folder with a shorter path"),
+            remedy=make_env_variable_remedy("LABKIT_DATA", "a folder with a shorter path"),
         )
 
 

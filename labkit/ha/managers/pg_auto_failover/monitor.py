@@ -21,10 +21,10 @@ from labkit.clusters import sql
 from labkit.clusters.node import SCRAM, USERS
 from labkit.clusters.providers.embedded import creation
 from labkit.clusters.providers.embedded.state import NodeState
-from labkit.clusters.system import server_files
-from labkit.clusters.system.account import Account
-from labkit.clusters.system.background_agents import Agent
-from labkit.clusters.system.binaries import Binaries
+from labkit.clusters.system import server_account_files
+from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system.background_agents import BackgroundAgent
+from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
@@ -56,17 +56,19 @@ class Monitor:
         return NodeState("monitor", self.port, self.servers / "monitor")
 
     @property
-    def agent(self) -> Agent:
-        return Agent("monitor", self.state.folder)
+    def agent(self) -> BackgroundAgent:
+        return BackgroundAgent("monitor", self.state.folder)
 
     @property
     def timings_file(self) -> Path:
         """The path of the timings file that the monitor's postgresql.conf includes."""
         return self.state.folder / "timings.conf"
 
-    def create(self, binaries: Binaries, user: Account, node_password: str, timings: Mapping[str, int]) -> None:
+    def create(
+        self, binaries: PostgresBinaries, user: ServerAccount, node_password: str, timings: Mapping[str, int]
+    ) -> None:
         """Create and start the monitor, and wait until nodes can register. Raises ClusterError, WaitTimeout."""
-        server_files.kill_and_remove(self.state.folder)
+        server_account_files.kill_and_remove(self.state.folder)
         creation.initdb(self.state, binaries, user, USERS["admin"], self.password)
         with (self.state.data / "postgresql.conf").open("a", encoding="utf-8") as file:
             file.write(f"include '../{self.timings_file.name}'\n")
@@ -79,7 +81,7 @@ class Monitor:
         with self.session() as connection:
             connection.execute(f"CREATE EXTENSION {EXTENSION} CASCADE")
 
-    def start(self, binaries: Path, user: Account) -> None:
+    def start(self, binaries: Path, user: ServerAccount) -> None:
         """Start the monitor if necessary, and wait until it responds. Raises ClusterError if its port is taken."""
         if not self.agent.running():
             check_port_free(self.state.name, self.port)

@@ -16,9 +16,9 @@ from labkit.clusters.capabilities import StopMode
 from labkit.clusters.node import DATABASE, USERS
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.embedded.state import NodeState
-from labkit.clusters.system import conf_files, processes, server_files
-from labkit.clusters.system.account import Account
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system import conf_files, processes, server_account_files
+from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -44,17 +44,17 @@ include '../server.conf'
 
 
 @dataclass(frozen=True)
-class Keeper:
+class PgAutoctlKeeper:
     """The pg_autoctl process of one node. `program` is the path of pg_autoctl."""
 
     program: str
     state: NodeState
     binaries: Path
-    user: Account
+    user: ServerAccount
 
     @property
-    def agent(self) -> Agent:
-        return Agent(PROGRAM, self.state.folder)
+    def agent(self) -> BackgroundAgent:
+        return BackgroundAgent(PROGRAM, self.state.folder)
 
     @property
     def passfile(self) -> Path:
@@ -127,10 +127,10 @@ class Keeper:
             raise ClusterError(f"pg_autoctl {' '.join(arguments)} failed", node=self.state.name, log_tail=output)
 
 
-class KeeperServer(EmbeddedServer):
+class KeeperManagedServer(EmbeddedServer):
     """A server that pg_autoctl starts, keeps running, and stops."""
 
-    def __init__(self, keeper: Keeper, settings: Mapping[str, str]) -> None:
+    def __init__(self, keeper: PgAutoctlKeeper, settings: Mapping[str, str]) -> None:
         super().__init__(keeper.state, keeper.binaries, keeper.user, settings)
         self.keeper = keeper
 
@@ -200,7 +200,7 @@ class KeeperServer(EmbeddedServer):
             "log_rotation_age": 0,
             "log_rotation_size": 0,
         }
-        (folder / "server.conf").write_text(conf_files.render(settings), encoding="utf-8")
+        (folder / "server.conf").write_text(conf_files.render_settings(settings), encoding="utf-8")
         self._own(folder / "server.conf")
         self.state.log.touch()
         self._own(self.state.log)
@@ -211,7 +211,7 @@ class KeeperServer(EmbeddedServer):
         self.put("postgresql.conf", _POSTGRESQL_CONF)
         self.keeper.passfile.unlink(missing_ok=True)
         lines = "\n".join(f"*:*:*:{name}:{password}" for name, password in passwords.items())
-        server_files.write_secret(self.keeper.passfile, lines, self.account)
+        server_account_files.write_secret(self.keeper.passfile, lines, self.account)
         run = self.state.folder / "run"  # pg_autoctl falls back to /tmp if this folder is missing
         if not run.exists():
             run.mkdir(mode=0o700)

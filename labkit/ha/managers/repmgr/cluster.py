@@ -19,19 +19,19 @@ from typing import get_args
 from labkit._internal import names
 from labkit.clusters import sql, timeline_history
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import USERS, Node, role_or_none
+from labkit.clusters.node import USERS, Node, query_role_or_none
 from labkit.clusters.relays.control import Relays
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.managers.managed_cluster import (
+    ClusterMember,
     FailoverLogEntry,
     ManagedCluster,
-    Member,
     parse_server_messages,
     parse_timestamped_lines,
+    query_streaming_replicas,
     read_log_lines,
-    streaming_replicas,
 )
-from labkit.ha.managers.repmgr.node_programs import DATABASE, EXIT_NODE_STATUS, RepmgrPrograms
+from labkit.ha.managers.repmgr.node_control import DATABASE, EXIT_NODE_STATUS, RepmgrNodeControl
 
 _REPMGRD_STATUS_SQL = "SELECT repmgr.get_repmgrd_pid(), repmgr.get_upstream_node_id(), repmgr.get_upstream_last_seen()"
 _MAX_LOG_BYTES = 1 << 20
@@ -80,12 +80,12 @@ class RepmgrCluster(ManagedCluster):
     manager: names.Manager = "repmgr"
 
     def __init__(
-        self, cluster: Cluster, programs: Mapping[str, RepmgrPrograms], links: Relays | None, interval_s: int
+        self, cluster: Cluster, programs: Mapping[str, RepmgrNodeControl], links: Relays | None, interval_s: int
     ) -> None:
         super().__init__(cluster, {name: node_programs.agent for name, node_programs in programs.items()}, (), links)
         self.programs, self._interval_s = programs, interval_s
 
-    def members(self) -> list[Member]:
+    def members(self) -> list[ClusterMember]:
         """Return the nodes as `repmgr cluster show` reports them on the node with the newest timeline.
 
         An old primary has the role `old primary`.
@@ -127,17 +127,17 @@ class RepmgrCluster(ManagedCluster):
         """
         deadline = time.monotonic() + deadline_s
         self._rejoin_single_node(node, deadline_s)
-        for other in self.diverged_replicas():
+        for other in self.find_diverged_replicas():
             self._rejoin_single_node(other, max(0.0, deadline - time.monotonic()))
 
-    def diverged_replicas(self) -> list[str]:
+    def find_diverged_replicas(self) -> list[str]:
         """Return the replicas that have WAL which the primary never had. Raises ClusterError."""
         diverged = []
         with self.primary().session() as primary:
             for node in self.replicas():
                 with node.session() as connection:
-                    shared = timeline_history.common_wal_end(primary, connection)
-                    if shared is not None and sql.wal_position(connection).furthest > shared:
+                    shared = timeline_history.find_common_wal_end(primary, connection)
+                    if shared is not None and sql.read_wal_position(connection).furthest > shared:
                         diverged.append(node.name)
         return diverged
 
@@ -170,7 +170,7 @@ class RepmgrCluster(ManagedCluster):
             self._clone_standby(programs, source, deadline_s)
         programs.start_repmgrd()
 
-    def _clone_standby(self, programs: RepmgrPrograms, source: Node, deadline_s: float) -> None:
+    def _clone_standby(self, programs: RepmgrNodeControl, source: Node, deadline_s: float) -> None:
         """Replace the node's data with a base backup of `source`, using `repmgr standby clone`."""
         host, port = source.peer
         source_options = [f"--host={host}", f"--port={port}", f"--username={USERS['admin']}", f"--dbname={DATABASE}"]
@@ -190,12 +190,12 @@ class RepmgrCluster(ManagedCluster):
         ranks = {}
         for node in self.nodes:
             with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
-                ranks[node.name] = sql.newest_timeline(connection), sql.role(connection) == "primary"
+                ranks[node.name] = sql.read_newest_timeline(connection), sql.role(connection) == "primary"
         if not ranks:
             raise ClusterError(f"no node of cluster {self.name} responds, and repmgr keeps its state there")
         return self.node(max(ranks, key=lambda name: ranks[name]))
 
-    def _is_monitored_by_repmgrd(self, node: str, primary: RepmgrPrograms) -> bool:
+    def _is_monitored_by_repmgrd(self, node: str, primary: RepmgrNodeControl) -> bool:
         """Return whether the node's repmgrd is running, is registered with its server, and sees the primary.
 
         Otherwise the other nodes would leave this node out of an election.
@@ -210,7 +210,7 @@ class RepmgrCluster(ManagedCluster):
 
     def _describe_health_problem(self) -> str:
         """Return why the cluster is not healthy. An old primary counts as a problem until `rejoin` is called."""
-        roles = {node.name: role_or_none(node) for node in self.nodes}
+        roles = {node.name: query_role_or_none(node) for node in self.nodes}
         primaries = [name for name, role in roles.items() if role == "primary"]
         if len(primaries) != 1 or None in roles.values():
             return ", ".join(f"{name} {role or 'does not respond'}" for name, role in roles.items())
@@ -218,7 +218,7 @@ class RepmgrCluster(ManagedCluster):
         try:
             if missing := [name for name in roles if not self._is_monitored_by_repmgrd(name, primary)]:
                 return f"repmgrd does not monitor {', '.join(missing)}"
-            streaming = streaming_replicas(self.node(primary.name))
+            streaming = query_streaming_replicas(self.node(primary.name))
             with self.node(primary.name).session(dbname=DATABASE) as connection:
                 registered = {name: columns for name, *columns in connection.execute(_REGISTERED_NODES_SQL)}
         except ClusterError as error:
@@ -253,7 +253,7 @@ def _open_nonblocking(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NONBLOCK | os.O_NOFOLLOW)
 
 
-def parse_cluster_show(table: str) -> list[Member]:
+def parse_cluster_show(table: str) -> list[ClusterMember]:
     """Parse the table that `repmgr cluster show` prints, keeping its order by node ID.
 
     `state` is repmgr's status, such as `* running` or `- failed`. `! running` marks an old primary that still runs
@@ -268,5 +268,5 @@ def parse_cluster_show(table: str) -> list[Member]:
         role = {"standby": "replica"}.get(role, role)
         if role == "primary" and status[:1] in ("-", "!"):
             role = "old primary"
-        members.append(Member(name, role, status, int(timeline) if re.fullmatch(r"\d+", timeline) else None))
+        members.append(ClusterMember(name, role, status, int(timeline) if re.fullmatch(r"\d+", timeline) else None))
     return members

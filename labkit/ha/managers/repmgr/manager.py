@@ -22,18 +22,18 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import USERS, Node
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
-from labkit.clusters.providers.embedded.server import server_of
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.system import account, background_agents, binaries, program_versions
 from labkit.errors import BadInput
 from labkit.ha.managers import manager_record
-from labkit.ha.managers.base_manager import EmbeddedManager
+from labkit.ha.managers.embedded_manager import EmbeddedManager
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.manager_metadata import REPMGR
 from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.repmgr.cluster import RepmgrCluster
-from labkit.ha.managers.repmgr.node_programs import DATABASE, SENDER_TIMEOUT, RepmgrPrograms, RepmgrServer, slot_name
-from labkit.ha.managers.takeover_undo import newest_timeline
+from labkit.ha.managers.repmgr.node_control import DATABASE, SENDER_TIMEOUT, RepmgrNodeControl, RepmgrServer, slot_name
+from labkit.ha.managers.takeover_undo import read_newest_timeline
 
 EXTENSION = "repmgr"
 _MIN_VERSION = (5, 3)
@@ -47,7 +47,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
     extension = EXTENSION
 
     def check(self) -> str:
-        postgres = account.accessible_binaries(binaries.find(EXTENSION), account.choose_server_account())
+        postgres = account.ensure_accessible_binaries(binaries.find(EXTENSION), account.choose_server_account())
         version = program_versions.check_version(
             postgres.program("repmgr"), "repmgr", _MIN_VERSION, f"postgresql-{postgres.major}-repmgr"
         )
@@ -68,8 +68,10 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         )
         relays = control.find_relays(cluster_state.servers) if stored.links else None
         for number, node in enumerate(cluster.nodes, 1):
-            node.control = RepmgrServer(server_of(node).state, cluster_state.binaries, user, cluster_state.settings)
-            programs[node.name] = RepmgrPrograms(
+            node.control = RepmgrServer(
+                get_embedded_server(node).state, cluster_state.binaries, user, cluster_state.settings
+            )
+            programs[node.name] = RepmgrNodeControl(
                 number, node.control, relays.peer_address(node.name) if relays else node.peer
             )
         return RepmgrCluster(cluster, programs, relays, stored.all_timings["monitor_interval_secs"])
@@ -86,11 +88,13 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
 
     def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:  # noqa: ARG002
         """Remove repmgr's processes, database and slots, and restore labkit's own replication settings."""
-        background_agents.kill_all(manager_record.read_cluster_state(cluster.name).servers)
+        background_agents.kill_all_agents(manager_record.read_cluster_state(cluster.name).servers)
         unmanaged = EmbeddedProvider().find(cluster.name)
         assert unmanaged is not None
         stopped = [
-            node for node in unmanaged.nodes if not node.control.running() and not server_of(node).starts_as_primary
+            node
+            for node in unmanaged.nodes
+            if not node.control.running() and not get_embedded_server(node).starts_as_primary
         ]
         # Start the stopped replicas to repoint them, because they still use repmgr's slot and a stopped relay.
         for node in stopped:
@@ -139,7 +143,7 @@ def _start_servers(cluster: RepmgrCluster) -> None:
     for node in cluster.nodes:
         if node.name not in old:
             node.wait_ready(READY_DEADLINE_S)
-    for name in [*old, *cluster.diverged_replicas()]:
+    for name in [*old, *cluster.find_diverged_replicas()]:
         cluster.rejoin(name)
     registered = _read_registered_nodes(cluster.primary())
     for node in cluster.replicas():
@@ -150,7 +154,7 @@ def _start_servers(cluster: RepmgrCluster) -> None:
 def _find_old_primaries(cluster: RepmgrCluster) -> list[str]:
     """Return the nodes whose data directory is a primary's, although another primary has a newer timeline."""
     timelines = {
-        name: newest_timeline(programs.server)
+        name: read_newest_timeline(programs.server)
         for name, programs in cluster.programs.items()
         if programs.server.starts_as_primary
     }

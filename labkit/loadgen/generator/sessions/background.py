@@ -23,7 +23,7 @@ _DRAIN_TIMEOUT_S = 30.0
 
 
 @contextlib.contextmanager
-def background_sessions(
+def run_background_sessions(
     cluster: Cluster,
     run: Run,
     generators: GeneratorPool,

@@ -11,10 +11,10 @@ import uvloop
 
 from labkit._internal.names import PRIMARY_ONLY
 from labkit.errors import LoadError
-from labkit.loadgen.generator.records import RowBuffer, gc_disabled
+from labkit.loadgen.generator.records import RowBuffer, disable_garbage_collection
 from labkit.loadgen.generator.sessions.node_connections import NodeTracker, NotConnected
 from labkit.loadgen.generator.sessions.script_runner import SessionScripts
-from labkit.loadgen.generator.sessions.session import LoadState, Session, SnapshotReader, open_row_buffers
+from labkit.loadgen.generator.sessions.session import Session, SharedSessionState, SnapshotReader, open_row_buffers
 from labkit.loadgen.generator.sessions.spec import SessionsSpec
 from labkit.results.schema import LoadStats
 
@@ -29,14 +29,14 @@ def run_sessions(spec: SessionsSpec) -> LoadStats:
     """Connect, run the sessions until the stop file appears, and return the result. Raises LoadError."""
     with (
         open_row_buffers(spec) as (operations, snapshots),
-        gc_disabled(),
+        disable_garbage_collection(),
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
         return runner.run(_run_clients_until_stopped(spec, operations, snapshots))
 
 
 async def _run_clients_until_stopped(spec: SessionsSpec, operations: RowBuffer, snapshots: RowBuffer) -> LoadStats:
-    nodes, state = NodeTracker(spec), LoadState(spec.epoch_ns)
+    nodes, state = NodeTracker(spec), SharedSessionState(spec.epoch_ns)
     scripts = SessionScripts(spec.scripts, spec.seed) if spec.scripts else None
     sessions = [Session(number, spec, nodes, operations, state, scripts) for number in range(spec.sessions)]
     observers = [

@@ -10,7 +10,7 @@ from typing import Any
 
 import asyncpg
 
-from labkit._internal.lsn import lsn_text
+from labkit._internal.lsn import format_lsn
 from labkit._internal.replication import Level
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.cancellation import CANCEL_TIMEOUT_S
@@ -124,7 +124,7 @@ class NodeConnections:
             return True
         # WAIT FOR takes no parameters, and asyncpg prepares any statement that it fetches rows from, which costs a
         # second round trip. So detect a timeout by its error, not by the row that NO_THROW returns.
-        statement = f"WAIT FOR LSN '{lsn_text(lsn)}' WITH (TIMEOUT '{max(1, round(timeout_s * 1000))}ms')"
+        statement = f"WAIT FOR LSN '{format_lsn(lsn)}' WITH (TIMEOUT '{max(1, round(timeout_s * 1000))}ms')"
         try:
             await self.open(replica)
             with self._track_statement(replica):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.table_ownership import is_marked, mark_table
 from labkit.errors import BadInput
@@ -28,16 +28,16 @@ SELECT pg_has_role(relowner, 'USAGE') OR pg_has_role(nspowner, 'USAGE')
 FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_class.oid = to_regclass(%s)"""
 
 
-def check_table(cluster: Cluster) -> None:
+def check_table_replaceable(cluster: Cluster) -> None:
     """Raise BadInput if attached servers have a table of this name that labkit did not create or cannot drop."""
     if PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
         return
     with cluster.primary().session() as connection:
         if is_marked(connection, TABLE) is False:
-            remedy = text_remedy(f"rename it, or use a database without it; labkit would replace {TABLE}")
+            remedy = make_text_remedy(f"rename it, or use a database without it; labkit would replace {TABLE}")
             raise BadInput(f"{TABLE}: that table already exists, and labkit did not create it", remedy=remedy)
         if connection.execute(_MAY_DROP_SQL, [TABLE]).fetchone() == (False,):
-            remedy = text_remedy(f"have its owner run DROP TABLE {TABLE}")
+            remedy = make_text_remedy(f"have its owner run DROP TABLE {TABLE}")
             raise BadInput(f"{TABLE}: another user of labkit left that table there, and owns it", remedy=remedy)
 
 

@@ -38,12 +38,12 @@ class SessionScripts:
     """The compiled scripts that all sessions share: read-only scripts for reads, and writing scripts for writes."""
 
     def __init__(self, workload: ScriptWorkload, seed: int) -> None:
-        self.workload, self.statements = workload, script_transport.setup_statements(workload)
+        self.workload, self.statements = workload, script_transport.list_setup_statements(workload)
         compiled, rng = script_transport.compile_scripts(workload, Random(seed)), np.random.default_rng(seed)
         split = dataclasses.replace(workload, writer="writes", readers=("reads",))
         kinds: tuple[ScriptKind, ...] = ("reads", "writes") if workload.writes else ("reads",)
         self.next: dict[ScriptKind, Callable[[], CompiledScript]] = {
-            kind: map(compiled.__getitem__, split.sample_scripts(rng, kind)).__next__ for kind in kinds
+            kind: map(compiled.__getitem__, split.sample_script_indexes(rng, kind)).__next__ for kind in kinds
         }
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import asyncpg
 
-from labkit.clusters.wal import last_record_end
+from labkit.clusters.wal import find_last_record_end
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.records import FAIL, OK, UNKNOWN, RowBuffer
@@ -63,7 +63,7 @@ def open_row_buffers(spec: SessionsSpec) -> Iterator[tuple[RowBuffer, RowBuffer]
 
 
 @dataclass
-class LoadState:
+class SharedSessionState:
     """The state that all sessions share: the stop event, and the count and first message of each SQLSTATE."""
 
     epoch_ns: int
@@ -106,7 +106,7 @@ class Session:
         spec: SessionsSpec,
         nodes: NodeTracker,
         operations: RowBuffer,
-        state: LoadState,
+        state: SharedSessionState,
         scripts: SessionScripts | None,
     ) -> None:
         self._number, self._nodes, self._add_row, self._state = number, nodes, operations.add, state
@@ -195,7 +195,7 @@ class Session:
         _, position, _ = await self._query_with_retry(
             self._pick_primary, lambda node: self.connections.fetch_row(node, registers.INSERT_LSN)
         )
-        self._memory.record_write(last_record_end(position[0]) if position else routing.UNKNOWN_LSN)
+        self._memory.record_write(find_last_record_end(position[0]) if position else routing.UNKNOWN_LSN)
 
     async def read(self, key: int) -> int | None:
         """Read a register on the node that the policy picks. Return its version, or None if the read failed.
@@ -223,7 +223,7 @@ class Session:
             if not on_primary:
                 self.connections.record_replay_lsn(node, position[0])
             self._memory.record_read(
-                node, last_record_end(position[0]) if on_primary else position[0], on_primary=on_primary
+                node, find_last_record_end(position[0]) if on_primary else position[0], on_primary=on_primary
             )
         elif not self._carries_tokens:
             self._memory.record_read(node, 0, on_primary=on_primary)
@@ -283,7 +283,13 @@ class SnapshotReader:
     """Repeatedly reads all shared registers on one node in a single statement, with the sessions' think time."""
 
     def __init__(
-        self, number: int, node: int, spec: SessionsSpec, nodes: NodeTracker, snapshots: RowBuffer, state: LoadState
+        self,
+        number: int,
+        node: int,
+        spec: SessionsSpec,
+        nodes: NodeTracker,
+        snapshots: RowBuffer,
+        state: SharedSessionState,
     ) -> None:
         self._number, self.node, self._nodes, self._add_row, self._state = number, node, nodes, snapshots.add, state
         self._registers, self._think_s = spec.registers, spec.think_s

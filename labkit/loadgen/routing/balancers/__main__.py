@@ -11,7 +11,7 @@ import signal
 import sys
 from pathlib import Path
 
-from labkit.clusters.system import server_files
+from labkit.clusters.system import server_account_files
 from labkit.errors import LabkitError
 from labkit.loadgen.routing.balancers import workdir
 from labkit.loadgen.routing.balancers.health_checks import serve_health_checks
@@ -27,7 +27,7 @@ def main() -> None:
         print(json.dumps({"error": error.as_dict()}), flush=True)
     finally:
         workdir.stop_balancer(Path(settings["folder"]), signal.Signals(settings["ended_by"]))
-        server_files.kill_and_remove(Path(settings["folder"]))
+        server_account_files.kill_and_remove(Path(settings["folder"]))
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.rows import dict_row
 
 from labkit._internal import files
-from labkit._internal.remedies import env_variable_remedy, text_remedy
+from labkit._internal.remedies import make_env_variable_remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM, Node, User
@@ -23,7 +23,15 @@ from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
 from labkit.loadgen.routing.balancers import workdir
-from labkit.loadgen.routing.balancers.spec import READ, WRITE, Backend, BalancerConfig, BalancerSpec, Frontend, Upstream
+from labkit.loadgen.routing.balancers.spec import (
+    READ,
+    WRITE,
+    BackendStatus,
+    BalancerConfig,
+    BalancerSpec,
+    FrontendEndpoint,
+    UpstreamNode,
+)
 from labkit.loadgen.routing.balancers.workdir import BalancerWorkdir
 
 DEFAULT_MAX_CLIENTS = 100
@@ -59,8 +67,8 @@ class Balancer:
             spec.check(version, mode or self.modes[0])
         if not (user := account.choose_server_account()).can_access(Path(str(program))):
             remedies = [
-                text_remedy(f"install {self.title} where every user can run it"),
-                env_variable_remedy("LABKIT_PG_USER", "another user"),
+                make_text_remedy(f"install {self.title} where every user can run it"),
+                make_env_variable_remedy("LABKIT_PG_USER", "another user"),
             ]
             raise ProviderUnavailable(f"user {user.name} cannot run {program}", remedy=remedies)
         return version
@@ -87,7 +95,7 @@ class Balancer:
         version, mode, nodes = self.check(mode), mode or self.modes[0], _list_upstreams(cluster)
         if max_lag_bytes is not None and self.declared.health_checks == "none":
             raise ClusterError(
-                f"{self.title} does not know how far a replica is behind", remedy=text_remedy("use HAProxy")
+                f"{self.title} does not know how far a replica is behind", remedy=make_text_remedy("use HAProxy")
             )
         over_http = self.declared.health_checks == "http"
         with contextlib.ExitStack() as stack:
@@ -99,7 +107,10 @@ class Balancer:
                 version=version,
                 mode=mode,
                 host=HOST,
-                endpoints=[Frontend(READ, ports[0], f"/replica{lag}"), Frontend(WRITE, ports[-1], "/primary")],
+                endpoints=[
+                    FrontendEndpoint(READ, ports[0], f"/replica{lag}"),
+                    FrontendEndpoint(WRITE, ports[-1], "/primary"),
+                ],
                 nodes=nodes,
                 health=health,
                 connections=connections,
@@ -168,7 +179,7 @@ class RunningBalancer:
             raise ClusterError(
                 f"{self._declared.title} does not know which node is primary: "
                 "after a failover it would still route to the old one",
-                remedy=text_remedy("connect to the primary itself, or through HAProxy"),
+                remedy=make_text_remedy("connect to the primary itself, or through HAProxy"),
             )
         return _build_endpoint_conninfo(self._cluster, self._plan.endpoints[1].port, user, self._declared.writer)
 
@@ -210,14 +221,14 @@ class RunningBalancer:
                 error.add_note(last_error)
             raise
 
-    def _list_backends(self) -> list[Backend]:
+    def _list_backends(self) -> list[BackendStatus]:
         try:
             return list(self._declared.look(self._plan))
         except (OSError, http.client.HTTPException, ValueError, psycopg.Error) as error:
             raise ClusterError(f"{self._declared.title} does not respond: {error}") from error
 
 
-def _list_upstreams(cluster: Cluster) -> list[Upstream]:
+def _list_upstreams(cluster: Cluster) -> list[UpstreamNode]:
     """Return the cluster's nodes with their current roles. Raises ClusterError if there is no replica."""
     if not (replicas := cluster.replicas()):
         raise ClusterError(
@@ -225,10 +236,10 @@ def _list_upstreams(cluster: Cluster) -> list[Upstream]:
             remedy=cluster.remedy("up", "adds some", replicas=2),
         )
 
-    def make_upstream(node: Node) -> Upstream:
+    def make_upstream(node: Node) -> UpstreamNode:
         app, admin = conninfo_to_dict(node.conninfo("app")), conninfo_to_dict(node.conninfo("admin"))
-        private, application_name = workdir.socket_dir_or_host(node), node.application_name or ""
-        return Upstream(node.name, node.host, node.port, private, application_name, node in replicas, app, admin)
+        private, application_name = workdir.get_socket_dir_or_host(node), node.application_name or ""
+        return UpstreamNode(node.name, node.host, node.port, private, application_name, node in replicas, app, admin)
 
     return [make_upstream(node) for node in cluster.nodes]
 

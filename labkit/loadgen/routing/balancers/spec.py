@@ -54,7 +54,7 @@ class BalancerSpec:
     writer: Mapping[str, str] = field(default_factory=dict)
     ended_by: signal.Signals = signal.SIGTERM
     programs: Callable[[BalancerConfig], Iterable[ProcessSpec]]
-    look: Callable[[BalancerConfig], Iterable[Backend]]
+    look: Callable[[BalancerConfig], Iterable[BackendStatus]]
     check: Callable[[str, str], None] | None = None
 
 
@@ -72,7 +72,7 @@ class ProcessSpec:
 
 
 @dataclass(frozen=True)
-class Backend:
+class BackendStatus:
     """A node behind an endpoint, as the balancer reports it. Its role may be wrong until `checked` is true."""
 
     endpoint: str
@@ -83,7 +83,7 @@ class Backend:
 
 
 @dataclass(frozen=True)
-class Frontend:
+class FrontendEndpoint:
     """An endpoint for clients. It forwards to the nodes that return 200 for the health check path `asks`."""
 
     name: str
@@ -92,7 +92,7 @@ class Frontend:
 
 
 @dataclass(frozen=True)
-class Upstream:
+class UpstreamNode:
     """The details of a node that a balancer configuration needs.
 
     `private_host` is the node's Unix socket directory, if it has one. Balancers that store passwords connect there,
@@ -121,8 +121,8 @@ class BalancerConfig:
     version: str
     mode: str
     host: str
-    endpoints: Sequence[Frontend]
-    nodes: Sequence[Upstream]
+    endpoints: Sequence[FrontendEndpoint]
+    nodes: Sequence[UpstreamNode]
     health: Mapping[str, int]
     connections: int
     max_lag_bytes: int | None
@@ -135,7 +135,7 @@ class BalancerConfig:
         return self.endpoints[0].port
 
     @property
-    def replicas(self) -> list[Upstream]:
+    def replicas(self) -> list[UpstreamNode]:
         """The nodes that were replicas when the balancer started."""
         return [node for node in self.nodes if node.is_replica]
 

@@ -21,15 +21,15 @@ from pathlib import Path
 from typing import IO, Any
 
 from labkit._internal import files, paths
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
-from labkit.clusters.system import account, background_agents, local_ports, server_files
-from labkit.clusters.system.account import Account
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system import account, background_agents, local_ports, server_account_files
+from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.errors import ClusterError, LabkitError
 from labkit.loadgen.routing.balancers.spec import BalancerSpec, ProcessSpec
 
@@ -44,19 +44,19 @@ class BalancerWorkdir:
 
     balancer: BalancerSpec
     folder: Path
-    user: Account
+    user: ServerAccount
     log: Path
 
     @property
-    def agents(self) -> list[Agent]:
+    def agents(self) -> list[BackgroundAgent]:
         """The balancer's processes: a single one, or one per server."""
         return background_agents.find_agents(self.folder)
 
     def start(self, spec: ProcessSpec) -> None:
         """Write the configuration files of one balancer process and start it. Raises ClusterError if it cannot run."""
-        agent = Agent(f"{self.balancer.name}-{spec.part}" if spec.part else self.balancer.name, self.folder)
+        agent = BackgroundAgent(f"{self.balancer.name}-{spec.part}" if spec.part else self.balancer.name, self.folder)
         for name, text in spec.files.items():
-            server_files.write_secret(self.folder / name, text, self.user)
+            server_account_files.write_secret(self.folder / name, text, self.user)
         agent.log.symlink_to(self.log)
         agent.start([str(find_executable(self.balancer)), *spec.arguments], self.user)
 
@@ -84,13 +84,13 @@ def allocate_ports(count: int, base_port: int, name: str) -> list[int]:
     except ClusterError as error:
         if base_port:
             error.remedies = (
-                text_remedy("stop that process"),
-                text_remedy("choose another first port (`--port`, `base_port`), or 0 for any free ones"),
+                make_text_remedy("stop that process"),
+                make_text_remedy("choose another first port (`--port`, `base_port`), or 0 for any free ones"),
             )
         raise
 
 
-def socket_dir_or_host(node: Node) -> str:
+def get_socket_dir_or_host(node: Node) -> str:
     """Return the node's Unix socket directory if it has one, otherwise its host."""
     return (node.control.socket if isinstance(node.control, EmbeddedServer) else None) or node.host
 
@@ -107,24 +107,26 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
 
     def build_already_running_error(process: str) -> ClusterError:
         running = f"{name} runs in front of cluster {cluster.name} already, in mode {mode} (process {process})"
-        return ClusterError(running, remedy=text_remedy("stop that balancer first"))
+        return ClusterError(running, remedy=make_text_remedy("stop that balancer first"))
 
     with files.hold_lock(folder.with_name(f".{folder.name}.lock"), build_already_running_error):
-        server_files.kill_and_remove(folder)  # Remove what an earlier labkit process left behind if it was killed.
-        server_files.make_folder(folder, user)
+        server_account_files.kill_and_remove(
+            folder
+        )  # Remove what an earlier labkit process left behind if it was killed.
+        server_account_files.make_folder(folder, user)
         log.parent.mkdir(parents=True, exist_ok=True)
         try:
             yield BalancerWorkdir(balancer, folder, user, log)
         finally:
-            server_files.kill_and_remove(folder)
+            server_account_files.kill_and_remove(folder)
 
 
-def _choose_workdir_path(cluster: Cluster, name: str, user: Account) -> Path:
+def _choose_workdir_path(cluster: Cluster, name: str, user: ServerAccount) -> Path:
     """Return the path of the working directory, next to the servers' directories if there are any."""
     recorded = state.read(paths.clusters(), cluster.name) if cluster.provider == EMBEDDED.name else None
     if recorded is not None:
         return recorded.servers / name
-    return account.server_folder(
+    return account.choose_server_folder(
         PROVIDER_DECLARATIONS[cluster.provider].root() / f"{cluster.name}-balancers" / name, user
     )
 

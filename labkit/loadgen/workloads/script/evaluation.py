@@ -34,7 +34,7 @@ class ExpressionCompiler:
         """Return a function that evaluates the expression for given variables. That function may raise ScriptError."""
         return self._compile_node(self._fold_constants(expression))
 
-    def uniform_bounds(self, expression: Expression) -> tuple[int, int] | None:
+    def find_uniform_bounds(self, expression: Expression) -> tuple[int, int] | None:
         """Return (low, high) if the expression is an integer constant or `random` with constant bounds, else None."""
         match self._fold_constants(expression):
             case Constant(int(value)) if type(value) is int:

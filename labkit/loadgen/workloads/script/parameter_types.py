@@ -23,7 +23,7 @@ _LITERAL: Final = re.compile(
 )
 
 
-def literal_type(text: bytes) -> int:
+def infer_literal_type(text: bytes) -> int:
     """Return the type OID that `text` has as an SQL literal; UNTYPED if it is neither a number nor a boolean."""
     match = _LITERAL.fullmatch(text)
     if not match:
@@ -34,15 +34,15 @@ def literal_type(text: bytes) -> int:
     return INT4 if -(2**31) <= number < 2**31 else INT8 if INT64_MIN <= number <= INT64_MAX else NUMERIC
 
 
-def most_common_type(texts: Iterable[bytes | None]) -> int:
+def find_most_common_type(texts: Iterable[bytes | None]) -> int:
     """Return the type OID to prepare a parameter with: the most common type among a sample of its values."""
-    counts = Counter(literal_type(text) for text in texts if text is not None)
+    counts = Counter(infer_literal_type(text) for text in texts if text is not None)
     if INT8 in counts:
         counts[INT8] += counts.pop(INT4, 0)
     return counts.most_common(1)[0][0] if counts else INT4
 
 
-def types_for_values(prepared: tuple[int, ...], parameters: Sequence[bytes | None]) -> tuple[int, ...]:
+def choose_types_for_values(prepared: tuple[int, ...], parameters: Sequence[bytes | None]) -> tuple[int, ...]:
     """Return the type OIDs to send `parameters` with: the prepared types, except where a value needs another."""
     types = prepared
     for at, text in enumerate(parameters):
@@ -51,7 +51,7 @@ def types_for_values(prepared: tuple[int, ...], parameters: Sequence[bytes | Non
             continue  # the common case
         if (
             current in _LITERAL_TYPES
-            and (needed := literal_type(text)) != current
+            and (needed := infer_literal_type(text)) != current
             and (needed, current) != INTEGER_TYPES
         ):
             types = (*types[:at], needed, *types[at + 1 :])

@@ -27,15 +27,15 @@ from labkit.loadgen.workloads.script.steps import (
     Comparison,
     ExpectedNotNull,
     ExpectedRows,
-    Jump,
-    Pipeline,
+    JumpStep,
+    PipelineCommand,
     Script,
     SetVariable,
     Sleep,
     Statement,
     ValuesFromQuery,
 )
-from labkit.results.checkers.expect_comments import NAME, match_comment
+from labkit.results.checkers.expect_comments import NAME, match_expect_comment
 
 AUTOMATIC_VARIABLES: Final = ("client_id", "scale", "random_seed", DEFAULT_SEED)
 """Variables that every script has."""
@@ -107,13 +107,13 @@ class _ScriptParser(SqlParser):
     def _inspect_token(self, token: re.Match[str], draft: StatementBuilder) -> None:
         if token.lastgroup == "parameter":
             raise ParseError(token.start(), f"{token[0]!r} has no meaning in a script; a variable is written as :name")
-        self._parse_comment(token.start(), token[0], within=draft.has_begun)
+        self._parse_comment(token.start(), token[0], within=draft.has_sql_tokens)
 
     def _parse_comment(self, at: int, text: str, *, within: bool) -> None:
         """Parse a comment that may be a directive. Raises ParseError if it is malformed or inside a statement."""
         body = text.removeprefix("--").strip()
         word, _, rest = body.partition(" ")
-        match = match_comment(body)
+        match = match_expect_comment(body)
         expects = match or _EXPECTS.match(body)
         values = _VALUES.fullmatch(text) if word == "values" else None
         names = tuple(name.strip() for name in values["names"].split(",")) if values else ()
@@ -212,8 +212,8 @@ class _ScriptParser(SqlParser):
 
     def _add_conditional_jump(self, at: int, begin: int, end: int) -> None:
         self._branches[-1].skip_jump = len(self._steps)
-        self._steps.append(Jump(Constant(True), 0, self._get_line_number(at)))
-        self._steps[-1] = Jump(self._parse_expression(begin, end), 0, self._get_line_number(at))
+        self._steps.append(JumpStep(Constant(True), 0, self._get_line_number(at)))
+        self._steps[-1] = JumpStep(self._parse_expression(begin, end), 0, self._get_line_number(at))
 
     def _parse_elif(self, at: int, begin: int, end: int) -> None:
         self._close_branch(at, "\\elif")
@@ -238,13 +238,13 @@ class _ScriptParser(SqlParser):
         if branch.skip_jump is None:
             raise ParseError(at, f"{command} after \\else")
         branch.end_jumps.append(len(self._steps))
-        self._steps.append(Jump(None, 0, self._get_line_number(at)))
+        self._steps.append(JumpStep(None, 0, self._get_line_number(at)))
         self._patch_jump_target(branch.skip_jump)
         branch.skip_jump = None
 
     def _patch_jump_target(self, jump: int) -> None:
         step = self._steps[jump]
-        assert isinstance(step, Jump)
+        assert isinstance(step, JumpStep)
         self._steps[jump] = dataclasses.replace(step, to=len(self._steps))
 
     def _parse_gset(self, at: int, begin: int, end: int) -> None:
@@ -278,7 +278,7 @@ class _ScriptParser(SqlParser):
             where = "within a pipeline" if self._pipeline is not None else "outside of a pipeline"
             raise ParseError(at, f"\\{name} {where}")
         self._pipeline = None if name == "endpipeline" else self._pipeline if name == "syncpipeline" else at
-        self._steps.append(Pipeline(_PIPELINE_COMMANDS[name], self._get_line_number(at)))
+        self._steps.append(PipelineCommand(_PIPELINE_COMMANDS[name], self._get_line_number(at)))
 
     # -- variables --------------------------------------------------------------------------------------------
 

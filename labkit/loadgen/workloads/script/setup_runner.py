@@ -15,7 +15,7 @@ from typing import Final
 import psycopg
 
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import Remedy, env_variable_remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
@@ -215,7 +215,10 @@ def _drop_replaced_objects(
         raise Declined(
             f"setup: replacing the objects of an earlier setup would drop objects that no setup created: "
             f"{', '.join(lost[:_MAX_LISTED])}{more}",
-            remedy=[text_remedy("use the existing tables: set `setup` to none"), text_remedy("drop these yourself")],
+            remedy=[
+                make_text_remedy("use the existing tables: set `setup` to none"),
+                make_text_remedy("drop these yourself"),
+            ],
         )
     return dropped
 
@@ -225,13 +228,13 @@ def _explain_missing_extension(extension: str, *, embedded: bool) -> tuple[str, 
     is_bundled = embedded and not os.environ.get("LABKIT_PG_BIN")
     cause = f'{"the bundled" if is_bundled else "the installed"} PostgreSQL lacks the extension "{extension}"'
     remedies = [
-        env_variable_remedy("LABKIT_PG_BIN", "the programs of a PostgreSQL that has it, and use a new cluster")
+        make_env_variable_remedy("LABKIT_PG_BIN", "the programs of a PostgreSQL that has it, and use a new cluster")
         if embedded
-        else text_remedy("install the extension's package on the servers, or in their image")
+        else make_text_remedy("install the extension's package on the servers, or in their image")
     ]
     if extension in ("uuid-ossp", "pgcrypto"):
         remedies.insert(
-            0, text_remedy("for random UUIDs, remove CREATE EXTENSION and call the built-in gen_random_uuid()")
+            0, make_text_remedy("for random UUIDs, remove CREATE EXTENSION and call the built-in gen_random_uuid()")
         )
     return cause, remedies
 
@@ -239,9 +242,9 @@ def _explain_missing_extension(extension: str, *, embedded: bool) -> tuple[str, 
 def _suggest_remedies(step: Statement, error: psycopg.Error) -> list[Remedy]:
     if error.sqlstate in _ALREADY_EXISTS:
         return [
-            text_remedy("use the existing tables: set `setup` to none"),
-            text_remedy("recreate it: begin the file with DROP … IF EXISTS"),
+            make_text_remedy("use the existing tables: set `setup` to none"),
+            make_text_remedy("recreate it: begin the file with DROP … IF EXISTS"),
         ]
     if error.sqlstate in ("42704", "42501") and re.search(r"\b(?:OWNER TO|GRANT|REVOKE)\b", step.sql):
-        return [text_remedy("leave roles out of the file: pg_dump does so with --no-owner --no-privileges")]
+        return [make_text_remedy("leave roles out of the file: pg_dump does so with --no-owner --no-privileges")]
     return []

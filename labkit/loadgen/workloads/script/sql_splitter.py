@@ -58,7 +58,7 @@ class StatementBuilder:
     def in_brackets(self) -> bool:
         return self._brackets > 0
 
-    def follows_value(self, at: int) -> bool:
+    def colon_follows_value(self, at: int) -> bool:
         """Return whether a colon at `at` follows a value or name, as in SQL's `a[1:n]` or `json_object('a':b)`."""
         # The colon must be adjacent, because the previous token may be a keyword or the end of DISTINCT ON (…).
         if self._kind == "word" or self._last == ")":
@@ -66,12 +66,12 @@ class StatementBuilder:
         return self._kind in ("quoted", "tag", "variable") or self._last == "]" or self._last[:1].isdigit()
 
     @property
-    def has_begun(self) -> bool:
+    def has_sql_tokens(self) -> bool:
         """Whether the statement has any token other than comments."""
         return self._begin is not None
 
     @property
-    def may_end(self) -> bool:
+    def can_end_at_semicolon(self) -> bool:
         """Whether a semicolon would end the statement, that is, outside parentheses and SQL function bodies."""
         return not self._parentheses and not self._blocks
 
@@ -193,9 +193,9 @@ class SqlParser(ABC):
             elif kind == "command":
                 self._finish_statement(draft, begin)
                 return self._parse_command(begin)
-            elif kind == "end" and draft.may_end:
+            elif kind == "end" and draft.can_end_at_semicolon:
                 break
-            elif kind == "psql" and not draft.follows_value(begin):
+            elif kind == "psql" and not draft.colon_follows_value(begin):
                 raise ParseError(begin, "quoted variables are psql syntax and are not supported; write :name")
             elif piece in ("'", '"'):
                 raise ParseError(begin, f"the quotation mark {piece} is not closed")
@@ -209,7 +209,7 @@ class SqlParser(ABC):
     def _parse_colon(self, token: re.Match[str], draft: StatementBuilder) -> None:
         """Parse `:name` as a variable, unless no such variable exists and the colon is valid SQL here."""
         name, at = token["variable"], token.start()
-        follows = draft.follows_value(at)
+        follows = draft.colon_follows_value(at)
         is_bound = draft.in_brackets and (
             self._text.startswith("(", token.end()) or not self._is_variable_possibly_set(name)
         )

@@ -111,7 +111,7 @@ class Statement:
         return _BEGIN.match(self.sql, self.first) is not None
 
     @property
-    def changes_transaction(self) -> bool:
+    def is_transaction_control(self) -> bool:
         """Whether this is a transaction control statement, such as BEGIN, COMMIT or SAVEPOINT."""
         return _TRANSACTION_CONTROL.match(self.sql, self.first) is not None
 
@@ -135,7 +135,7 @@ class Sleep:
 
 
 @dataclass(frozen=True)
-class Jump:
+class JumpStep:
     """A jump to step number `to`, skipped if the condition `unless` is true. \\if blocks compile to jumps."""
 
     unless: Expression | None
@@ -144,7 +144,7 @@ class Jump:
 
 
 @dataclass(frozen=True)
-class Pipeline:
+class PipelineCommand:
     """A pipeline command. Statements between `start` and `end` are sent without waiting for results."""
 
     does: Literal["start", "sync", "end"]
@@ -164,7 +164,7 @@ class ValuesFromQuery:
     """The query's result, filled in by validation."""
 
 
-Step = Statement | SetVariable | Sleep | Jump | Pipeline | ValuesFromQuery
+Step = Statement | SetVariable | Sleep | JumpStep | PipelineCommand | ValuesFromQuery
 
 
 @dataclass(frozen=True)
@@ -189,7 +189,7 @@ class Script:
             for i, step in enumerate(self.steps)
             if isinstance(step, Sleep) and isinstance(step.time, Constant)
         }
-        jumps = [(i, step.to) for i, step in enumerate(self.steps) if isinstance(step, Jump)]
+        jumps = [(i, step.to) for i, step in enumerate(self.steps) if isinstance(step, JumpStep)]
         unconditional = (seconds for i, seconds in sleeps.items() if not any(begin < i < end for begin, end in jumps))
         return max(sum(unconditional), *sleeps.values(), 0.0)
 

@@ -71,7 +71,7 @@ class ValidatedScripts:
         return tuple(map(bool, self.refused))
 
 
-def session_settings(connection: Connection, timeout_s: float, *, writes: bool) -> tuple[str, ...]:
+def build_session_settings(connection: Connection, timeout_s: float, *, writes: bool) -> tuple[str, ...]:
     """Return the SET statements that start a script's session, so that no statement outlives its client for long.
 
     They also set client_encoding to UTF8, unless the database is SQL_ASCII and passes bytes through unchanged.
@@ -165,7 +165,7 @@ class _ScriptValidator:
         self.problems: list[str] = []
         self.writes: list[str] = []
         for setting in (
-            *session_settings(connection, timeout_s, writes=False),
+            *build_session_settings(connection, timeout_s, writes=False),
             f"SET lock_timeout = {_LOCK_TIMEOUT_MS}",
         ):
             connection.execute(setting.encode())
@@ -280,7 +280,7 @@ class _ScriptValidator:
                 variables[name] = None if variables is self._variables else _SUBSTITUTE_VALUES.get(kind, "")
         if step.begins_transaction:
             self._try_begin_statement(step, place)
-        elif not step.changes_transaction and not unknown:
+        elif not step.is_transaction_control and not unknown:
             self._try_statement_read_only(step, prepared, key, parameters)
         return dataclasses.replace(
             step, binary=step.into is None and self._text_only_types.isdisjoint(columns.values())
@@ -299,7 +299,7 @@ class _ScriptValidator:
         If the server rejects that type, as in `name = 9`, let the server infer it, as with `pgbench -M prepared`.
         """
         usual = {
-            name: parameter_types.most_common_type(encode_parameter(sample.get(name)) for sample in self._samples)
+            name: parameter_types.find_most_common_type(encode_parameter(sample.get(name)) for sample in self._samples)
             for name in step.variables
         }
         wanted = tuple(self._column_types.get(name, usual[name]) for name in step.variables)
@@ -325,7 +325,7 @@ class _ScriptValidator:
             if name not in self._string_variables or not isinstance(text, str) or not text.strip() or text.isdigit():
                 continue
             is_cast = step.sql.startswith("::", step.marks[at] + len(f"${at + 1}"))
-            if parameter_types.literal_type(encode_parameter(text) or b"") or (
+            if parameter_types.infer_literal_type(encode_parameter(text) or b"") or (
                 is_cast and not text.endswith(("'", ")"))
             ):
                 continue
@@ -353,7 +353,7 @@ class _ScriptValidator:
         parameters, primary_state = self._trials.get(key, (values, b""))
         self._execute(b"BEGIN READ ONLY")
         self._pgconn.send_query_params(
-            step.sql.encode(), parameters, parameter_types.types_for_values(step.types, parameters)
+            step.sql.encode(), parameters, parameter_types.choose_types_for_values(step.types, parameters)
         )
         result = self._wait_for_result()
         after = self._execute(_WRITES_ALLOWED)

@@ -73,7 +73,7 @@ def _wrap_to_int64(number: int) -> int:
     return ((number + 2**63) & _UINT64_MASK) - 2**63
 
 
-def type_name(value: Value) -> str:
+def get_type_name(value: Value) -> str:
     """Return the name of the value's type, for error messages."""
     return {type(None): "null", bool: "boolean", int: "integer", float: "double", str: "text"}[type(value)]
 
@@ -81,7 +81,7 @@ def type_name(value: Value) -> str:
 def to_boolean(value: Value) -> bool:
     if isinstance(value, bool):
         return value
-    raise ScriptError(f"a boolean is needed, not the {type_name(value)} {value}")
+    raise ScriptError(f"a boolean is needed, not the {get_type_name(value)} {value}")
 
 
 def to_integer(value: Value) -> int:
@@ -91,7 +91,7 @@ def to_integer(value: Value) -> int:
         if math.isfinite(value) and INT64_MIN <= (nearest := round(value)) <= INT64_MAX:
             return nearest
         raise ScriptError(f"the double {value:g} does not fit into a bigint")
-    raise ScriptError(f"a number is needed, not {'null' if value is None else f'the {type_name(value)} {value}'}")
+    raise ScriptError(f"a number is needed, not {'null' if value is None else f'the {get_type_name(value)} {value}'}")
 
 
 def to_double(value: Value) -> float:

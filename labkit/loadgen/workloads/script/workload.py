@@ -57,7 +57,7 @@ class ScriptWorkload:
             for script, weight, kind in zip(self.scripts, self.weights, kinds, strict=True)
         )
 
-    def script_shares(self, target: str) -> np.ndarray[Any, Any]:
+    def compute_script_shares(self, target: str) -> np.ndarray[Any, Any]:
         """Return each script's share of the requests to `target`, or of all requests if `target` is empty."""
         shares = np.array(self.weights, dtype=float)
         if self.writer and target:
@@ -79,11 +79,11 @@ class ScriptWorkload:
 
     def requests(self, rng: np.random.Generator) -> Iterator[list[Any]]:
         """Yield `[script index]` forever, sampled by weight."""
-        return ([number] for number in self.sample_scripts(rng, ""))
+        return ([number] for number in self.sample_script_indexes(rng, ""))
 
-    def sample_scripts(self, rng: np.random.Generator, target: str) -> Iterator[int]:
+    def sample_script_indexes(self, rng: np.random.Generator, target: str) -> Iterator[int]:
         """Yield the index of the next script to run on `target`, forever."""
-        shares = self.script_shares(target)
+        shares = self.compute_script_shares(target)
         while True:
             yield from rng.choice(len(self.scripts), BATCH_SIZE, p=shares).tolist()
 

@@ -10,10 +10,10 @@ from typing import Any
 
 from labkit.loadgen.routing.balancers.spec import (
     ADMIN_SOCKET,
-    Backend,
+    BackendStatus,
     BalancerConfig,
     BalancerSpec,
-    Frontend,
+    FrontendEndpoint,
     ProcessSpec,
 )
 
@@ -36,7 +36,7 @@ def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
     )
 
 
-def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
+def _list_backends(plan: BalancerConfig) -> Iterator[BackendStatus]:
     """Read the backends from the admin API, "GET /clusters". Envoy listens only once it has checked all of them."""
     with closing(http.client.HTTPConnection("envoy")) as connection:
         connection.auto_open = False
@@ -51,7 +51,7 @@ def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
             active = {stat["name"]: int(stat.get("value", 0)) for stat in host["stats"]}["cx_active"]
             node = nodes[host["address"]["socket_address"]["port_value"]]
             up = not host["health_status"].get("failed_active_health_check", False)
-            yield Backend(cluster["name"], node, active, is_up=up, checked=checked)
+            yield BackendStatus(cluster["name"], node, active, is_up=up, checked=checked)
 
 
 BALANCER = BalancerSpec(
@@ -74,7 +74,7 @@ def _build_socket_address(host: str, port: int) -> dict[str, Any]:
     return {"socket_address": {"address": host, "port_value": port}}
 
 
-def _build_listener_config(endpoint: Frontend, plan: BalancerConfig) -> dict[str, Any]:
+def _build_listener_config(endpoint: FrontendEndpoint, plan: BalancerConfig) -> dict[str, Any]:
     # Disable the idle timeout, because pooled connections are often idle.
     settings = {"stat_prefix": endpoint.name, "cluster": endpoint.name, "idle_timeout": "0s", "max_connect_attempts": 3}
     tcp_proxy = {"name": "envoy.filters.network.tcp_proxy", "typed_config": {"@type": _TCP_PROXY, **settings}}
@@ -85,7 +85,7 @@ def _build_listener_config(endpoint: Frontend, plan: BalancerConfig) -> dict[str
     }
 
 
-def _build_cluster_config(endpoint: Frontend, plan: BalancerConfig) -> dict[str, Any]:
+def _build_cluster_config(endpoint: FrontendEndpoint, plan: BalancerConfig) -> dict[str, Any]:
     """Return the Envoy cluster for an endpoint.
 
     As with HAProxy, two consecutive health checks change a node's state, and connections to a node that fails its

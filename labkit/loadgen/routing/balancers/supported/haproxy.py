@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 from labkit.loadgen.routing.balancers.spec import (
     ADMIN_SOCKET,
-    Backend,
+    BackendStatus,
     BalancerConfig,
     BalancerSpec,
-    Frontend,
+    FrontendEndpoint,
     ProcessSpec,
 )
 
@@ -27,7 +27,7 @@ def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
     )
 
 
-def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
+def _list_backends(plan: BalancerConfig) -> Iterator[BackendStatus]:
     """Read the backends with "show stat" on the admin socket (see HAProxy's management.txt)."""
     with plan.connect_admin_socket() as connection:
         connection.sendall(b"show stat -1 4 -1\n")  # Request only the server rows, for all proxies.
@@ -35,7 +35,7 @@ def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
             rows = list(csv.DictReader(line for line in response if line.strip()))
     for row in rows:
         checked = row["check_status"].strip("* ") not in ("", "INI")
-        yield Backend(row["# pxname"], row["svname"], int(row["scur"]), row["status"].startswith("UP"), checked)
+        yield BackendStatus(row["# pxname"], row["svname"], int(row["scur"]), row["status"].startswith("UP"), checked)
 
 
 BALANCER = BalancerSpec(
@@ -54,7 +54,7 @@ BALANCER = BalancerSpec(
 )
 
 
-def _render_listen_section(endpoint: Frontend, plan: BalancerConfig) -> str:
+def _render_listen_section(endpoint: FrontendEndpoint, plan: BalancerConfig) -> str:
     servers = [
         f"    server {node.name} {node.host}:{node.port} check port {plan.health[node.name]}" for node in plan.nodes
     ]

@@ -11,15 +11,15 @@ import signal
 import sys
 from collections.abc import Iterator
 
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import ProviderUnavailable
 from labkit.loadgen.routing.balancers.spec import (
     READ,
-    Backend,
+    BackendStatus,
     BalancerConfig,
     BalancerSpec,
     ProcessSpec,
-    Upstream,
+    UpstreamNode,
     quote_config_value,
 )
 
@@ -37,8 +37,8 @@ def _check_platform_and_version(version: str, mode: str) -> None:
             f"PgBouncer {version} has no prepared statements in transaction pooling; "
             f"{'.'.join(map(str, _PREPARED_STATEMENTS_SINCE))} or later is needed",
             remedy=[
-                text_remedy("install a newer version, for example from apt.postgresql.org"),
-                text_remedy(f"use mode {_UNPREPARED_MODE}, and clients without prepared statements"),
+                make_text_remedy("install a newer version, for example from apt.postgresql.org"),
+                make_text_remedy(f"use mode {_UNPREPARED_MODE}, and clients without prepared statements"),
             ],
         )
 
@@ -67,13 +67,13 @@ def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
         yield ProcessSpec([file], {file: text, users: passwords}, part=node.name)
 
 
-def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
+def _list_backends(plan: BalancerConfig) -> Iterator[BackendStatus]:
     for node in plan.replicas:
         (servers,) = plan.ask("SHOW SERVERS", host=_get_admin_console_socket(node, plan), dbname="pgbouncer")
-        yield Backend(READ, node.name, len(servers))
+        yield BackendStatus(READ, node.name, len(servers))
 
 
-def _get_admin_console_socket(node: Upstream, plan: BalancerConfig) -> str:
+def _get_admin_console_socket(node: UpstreamNode, plan: BalancerConfig) -> str:
     """Return the abstract Unix socket (see unix(7)) that reaches the admin console of this node's PgBouncer."""
     return f"@labkit-{plan.port}-{node.name}"
 

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from labkit.loadgen.routing.balancers.spec import (
     READ,
     WRITE,
-    Backend,
+    BackendStatus,
     BalancerConfig,
     BalancerSpec,
     ProcessSpec,
-    Upstream,
+    UpstreamNode,
     quote_config_value,
 )
 
@@ -49,14 +49,14 @@ def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
     yield ProcessSpec(["-n", "-D", "-f", _CONFIG_FILE, "-a", _HBA_FILE, "-F", _PCP_FILE], files)
 
 
-def _list_backends(plan: BalancerConfig) -> Iterator[Backend]:
+def _list_backends(plan: BalancerConfig) -> Iterator[BackendStatus]:
     """Read the backends with SHOW POOL_NODES. They count as checked once Pgpool-II has found the primary."""
     nodes, pools = plan.ask("SHOW POOL_NODES", "SHOW POOL_POOLS", application_name=_WRITER_APP_NAME)
     connections = Counter(row["backend_id"] for row in pools if int(row["pool_backendpid"]))
     checked = any(row["role"] == "primary" and row["status"] == "up" for row in nodes)
     for node, row in zip(plan.nodes, nodes, strict=True):
         endpoint = WRITE if row["role"] == "primary" else READ
-        yield Backend(endpoint, node.name, connections[row["node_id"]], row["status"] == "up", checked)
+        yield BackendStatus(endpoint, node.name, connections[row["node_id"]], row["status"] == "up", checked)
 
 
 BALANCER = BalancerSpec(
@@ -77,7 +77,7 @@ BALANCER = BalancerSpec(
 )
 
 
-def _render_backend_settings(number: int, node: Upstream) -> str:
+def _render_backend_settings(number: int, node: UpstreamNode) -> str:
     settings = {
         "hostname": quote_config_value(node.private_host),
         "port": str(node.port),

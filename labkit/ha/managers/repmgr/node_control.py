@@ -15,7 +15,7 @@ from labkit._internal import files
 from labkit.clusters.node import USERS
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.system import conf_files, processes
-from labkit.clusters.system.background_agents import Agent
+from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.errors import ClusterError, WaitTimeout
 
 DATABASE = "repmgr"
@@ -64,7 +64,7 @@ class RepmgrServer(EmbeddedServer):
 
 
 @dataclass(frozen=True)
-class RepmgrPrograms:
+class RepmgrNodeControl:
     """The repmgr command and the repmgrd daemon of one node.
 
     `number` is the node_id, and `reached_at` is the address at which other nodes reach the node's server.
@@ -83,8 +83,8 @@ class RepmgrPrograms:
         return self.server.state.folder
 
     @property
-    def agent(self) -> Agent:
-        return Agent("repmgrd", self.folder)
+    def agent(self) -> BackgroundAgent:
+        return BackgroundAgent("repmgrd", self.folder)
 
     @property
     def slot(self) -> str:
@@ -141,7 +141,7 @@ class RepmgrPrograms:
         if "child_nodes_disconnect_timeout" in timings:
             stop = [str(self.server.binaries / "pg_ctl"), "stop", f"--pgdata={self.server.state.data}"]
             settings["child_nodes_disconnect_command"] = shlex.join([*stop, "--mode=immediate"])
-        return conf_files.render(settings)
+        return conf_files.render_settings(settings)
 
     def start_repmgrd(self) -> None:
         """Start repmgrd unless it is running, and resume it if it is paused."""

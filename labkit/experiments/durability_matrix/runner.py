@@ -10,7 +10,7 @@ from labkit._internal.progress import Progress
 from labkit._internal.replication import Replication
 from labkit._internal.units import count
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
-from labkit.experiments.failover.trial import TrialSettings, run_trial
+from labkit.experiments.failover.trial import FailoverTrialSettings, run_trial
 from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_interrupted_run, open_recorded_run, run_on_fresh_clusters
 from labkit.ha.failover import Policy
@@ -57,9 +57,9 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
 
 def _build_trial_settings(
     p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault
-) -> TrialSettings:
+) -> FailoverTrialSettings:
     rng = random.Random(f"{p.seed}:{number}")
     # This experiment measures data loss, which a refused failover would hide.
     policy = Policy(accept_data_loss=True, hold_writes=p.hold_writes)
     before_s = p.before_s * (1 + rng.random() / 2)
-    return TrialSettings(p, replication, fault, policy, before_s, rng.randrange(2**31), number)
+    return FailoverTrialSettings(p, replication, fault, policy, before_s, rng.randrange(2**31), number)

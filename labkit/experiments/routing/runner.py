@@ -37,7 +37,7 @@ from labkit.results.schema import SkippedCase
 from labkit.results.store import Run
 
 
-def check_requirements(p: Routing) -> list[SkippedCase]:
+def check_patroni_requirements(p: Routing) -> list[SkippedCase]:
     """Return the reason to skip the Patroni trials, or an empty list if they can run.
 
     They are skipped if Patroni is not installed, if the second cluster would lack the tables for the user's queries, or
@@ -63,7 +63,9 @@ def _get_patroni_cluster_name(p: Routing) -> str:
 
 
 @contextlib.contextmanager
-def start_cluster(p: Routing, reads: ReadLoad, pids: Sequence[int]) -> Iterator[tuple[ManagedCluster, ReadLoad]]:
+def start_patroni_cluster(
+    p: Routing, reads: ReadLoad, pids: Sequence[int]
+) -> Iterator[tuple[ManagedCluster, ReadLoad]]:
     """Start a Patroni cluster with the fastest timing preset and the same data. Yield it with the ReadLoad for it.
 
     The cluster is removed on exit. `pids` are the balancers' process IDs. Raises ClusterError, WaitTimeout.
@@ -100,7 +102,7 @@ def routing(parameters: Routing) -> Run:
     if p.run_id:
         return open_recorded_run(p)
     versions, missing = find_usable_routes(p.routes)
-    no_patroni = check_requirements(p) if "patroni-failover" in p.troubles else []
+    no_patroni = check_patroni_requirements(p) if "patroni-failover" in p.troubles else []
     routes, pids = list(versions), list[int]()
     replica_trials = [
         (number, failure) for number in range(p.trials) for failure in p.troubles if failure not in FAILOVERS
@@ -121,7 +123,7 @@ def routing(parameters: Routing) -> Run:
             if "failover" in p.troubles:
                 _run_failover_trials(reads, cluster, routes, "failover", pids, p)
             if p.trials and "patroni-failover" in p.troubles and not no_patroni:
-                with start_cluster(p, reads, pids) as (managed_cluster, managed_reads):
+                with start_patroni_cluster(p, reads, pids) as (managed_cluster, managed_reads):
                     _run_failover_trials(managed_reads, managed_cluster, routes, "patroni-failover", pids, p)
         for cost in measure_pick_costs():
             run.note(cost)

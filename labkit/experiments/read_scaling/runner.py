@@ -73,19 +73,21 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
 def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> None:
     """Compare primary and replicas in interleaved blocks with a CPU quota per node, or record why that was skipped."""
     (name, load), *_ = reads.loads.items()
-    workload, cpus = cpu_quota.workload_label(name, p.quota_cpus), p.quota_cpus
+    workload, cpus = cpu_quota.format_workload_label(name, p.quota_cpus), p.quota_cpus
     serving = {arm: reads.serving[arm] for arm in (PRIMARY_ONLY, REPLICAS) if arm in reads.serving}
     reason = f"it needs the arms {PRIMARY_ONLY} and {REPLICAS}"
-    if len(serving) < 2 or (reason := cpu_quota.why_unavailable(p.provider, len(serving[REPLICAS].nodes), cpus)):
+    if len(serving) < 2 or (
+        reason := cpu_quota.explain_quota_unavailable(p.provider, len(serving[REPLICAS].nodes), cpus)
+    ):
         _record_skipped_quota_comparison(reads.run, workload, cpus, reason)
         return
-    per_node = cpu_quota.connections_per_node(serving, cpus, p.generators)
+    per_node = cpu_quota.choose_connections_per_node(serving, cpus, p.generators)
     arrivals = arrivals_of(p)
     arms = [
         PlannedBlock(
             PlanPosition(workload=workload, arm=str(arm), round=0),
             load,
-            cpu_quota.with_connections(nodes, per_node),
+            cpu_quota.set_connections_per_node(nodes, per_node),
             arrivals,
             0,
         )
@@ -124,7 +126,7 @@ def _run_explain(
     if not isinstance(reads.own, ScriptWorkload) or not replicas:
         return
     replica, is_disabled = (
-        explain_statements.slowest_replica(run, list(replicas.values())),
+        explain_statements.find_slowest_replica(run, list(replicas.values())),
         not (owns or p.interventions_s),
     )
     per_s = math.inf if owns else p.rate or math.inf
@@ -155,7 +157,7 @@ def _yield_rounds_until_early_stop(
         next_ends_s = _get_elapsed_s(run) + (_get_elapsed_s(run) - began_s) / done
         why = _find_reason_to_stop(p, done, rates, next_ends_s)
         rows = [
-            paired_changes.paired_row(name, "requests/s", "more", *both, _get_ci_widening_factor(p))
+            paired_changes.build_paired_row(name, "requests/s", "more", *both, _get_ci_widening_factor(p))
             for name, both in rates.items()
         ]
         widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
@@ -163,7 +165,9 @@ def _yield_rounds_until_early_stop(
         if pair is None or len(widths) < len(rows) or p.rate:
             print_outside_report(f"{elapsed}.")
         else:
-            print_outside_report(f"{elapsed}: the change has a CI of about ± {formatting.abs_percent(max(widths))} %.")
+            print_outside_report(
+                f"{elapsed}: the change has a CI of about ± {formatting.format_abs_percent(max(widths))} %."
+            )
         if why:
             run.note(RoundsEnded(why=why, rounds=done))
             reads.bar.add_to_total(reads.bar.done + p.interventions_s - reads.bar.total)

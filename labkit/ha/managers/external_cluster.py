@@ -12,16 +12,16 @@ from typing import NoReturn
 
 from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.replication import Replication
 from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, role_or_none
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE
 from labkit.clusters.providers.attach.provider import AttachProvider
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha.managers.managed_cluster import FailoverLogEntry, ManagedCluster, Member
+from labkit.ha.managers.managed_cluster import ClusterMember, FailoverLogEntry, ManagedCluster
 from labkit.loadgen.generator import server_limits
 from labkit.loadgen.workloads.append_rows import AppendRows
 
@@ -53,12 +53,12 @@ class ExternalCluster(ManagedCluster):
         """Return the only node that is not in recovery. Raises ClusterError if there is none, or more than one."""
         return self._attached.primary()
 
-    def members(self) -> list[Member]:
-        return [Member(name, role, "answers") for name, role in self.roles().items() if role]
+    def members(self) -> list[ClusterMember]:
+        return [ClusterMember(name, role, "answers") for name, role in self.roles().items() if role]
 
     def check_owned(self, verb: str) -> NoReturn:
         reason = f"cluster {self.name} belongs to others: it cannot be {verb} from here"
-        raise ClusterError(reason, remedy=text_remedy("ask its owner"))
+        raise ClusterError(reason, remedy=make_text_remedy("ask its owner"))
 
     def _switch_over(self, to: str, deadline_s: float) -> str:  # noqa: ARG002
         self.check_owned("switched over")
@@ -79,7 +79,7 @@ def attach_cluster(name: str) -> Cluster:
     cluster = AttachProvider().find(name)
     if cluster is None:
         raise BadInput(
-            "no servers are specified", remedy=text_remedy(f"list all hosts of the cluster in {ATTACH_VARIABLE}")
+            "no servers are specified", remedy=make_text_remedy(f"list all hosts of the cluster in {ATTACH_VARIABLE}")
         )
     problems = list(cluster.problems)
     if len(cluster.nodes) < 2:
@@ -90,14 +90,14 @@ def attach_cluster(name: str) -> Cluster:
         )
     if problems:
         raise BadInput(problems, subject=f"servers of {ATTACH_VARIABLE}")
-    check_table(cluster.primary())
+    check_can_create_scratch_table(cluster.primary())
     return cluster
 
 
-def newest_primary(cluster: Cluster) -> Node | None:
+def find_newest_primary(cluster: Cluster) -> Node | None:
     """Return the primary with the newest timeline; None if there is no primary, or if two share a timeline."""
     timelines: dict[str, Node] = {}
-    for node in [node for node in cluster.nodes if role_or_none(node) == "primary"]:
+    for node in [node for node in cluster.nodes if query_role_or_none(node) == "primary"]:
         with contextlib.suppress(ClusterError), node.session() as connection:
             row = connection.execute(_TIMELINE_SQL).fetchone()
             assert row is not None
@@ -110,7 +110,7 @@ def newest_primary(cluster: Cluster) -> Node | None:
 def wait_healthy(cluster: Cluster, replication: Replication, deadline_s: float) -> Node:
     """Wait until there is one primary with the `replication` setting and all other nodes follow it. Return the primary.
 
-    Call this inside `scratch_table`. Raises WaitTimeout, with the remaining problem.
+    Call this inside `create_scratch_table`. Raises WaitTimeout, with the remaining problem.
     """
     mark, problem = secrets.token_hex(8), ""
 
@@ -161,14 +161,14 @@ def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Nod
 
 
 @contextlib.contextmanager
-def scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows]:
+def create_scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows]:
     """Create labkit's empty table, wait until every replica has it, and yield the workload that writes to it.
 
     On exit the table is dropped on every primary. Raises BadInput if a table of that name exists that labkit did not
     create, and leaves that table alone. Raises ClusterError, WaitTimeout.
     """
     workload, primary = AppendRows(table=TABLE), cluster.primary()
-    check_table(primary)
+    check_can_create_scratch_table(primary)
     with primary.session() as connection:
         connection.execute("SET synchronous_commit = local")  # the replicas may be down; they are awaited below
         connection.execute(_TERMINATE_WRITERS_SQL)
@@ -183,7 +183,7 @@ def scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[Append
         yield workload
     finally:
         with interrupts.defer_sigterm():
-            primaries = [node for node in cluster.nodes if role_or_none(node) == "primary"]
+            primaries = [node for node in cluster.nodes if query_role_or_none(node) == "primary"]
             for node in primaries:
                 _drop_scratch_table(node)
             if not primaries:
@@ -192,7 +192,7 @@ def scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[Append
                 )
 
 
-def check_table(primary: Node) -> None:
+def check_can_create_scratch_table(primary: Node) -> None:
     """Raise BadInput if labkit's table cannot be created on the primary, or if another table has its name."""
     query = "SELECT current_schema(), has_schema_privilege(current_schema(), 'CREATE')"
     with primary.session() as connection:
@@ -200,10 +200,10 @@ def check_table(primary: Node) -> None:
         is_own = table_ownership.is_marked(connection, TABLE)
     assert row is not None
     if is_own is False:
-        remedy = text_remedy("rename it, or attach another database")
+        remedy = make_text_remedy("rename it, or attach another database")
         raise BadInput(f"there is a table {TABLE} that labkit did not make: it is left alone", remedy=remedy)
     if not row[1]:
-        remedy = text_remedy(f'have their owner run GRANT CREATE ON SCHEMA "{row[0]}" TO that user on the primary')
+        remedy = make_text_remedy(f'have their owner run GRANT CREATE ON SCHEMA "{row[0]}" TO that user on the primary')
         raise BadInput(f"{primary.name}: the user may not create a table there", remedy=remedy)
 
 
@@ -213,7 +213,7 @@ def check_free_connections(cluster: Cluster, writers: int) -> None:
     Every server is checked, because any may become the primary. Raises ClusterError.
     """
     name, (free, limit) = min(
-        ((node.name, server_limits.free_connections(node)) for node in cluster.nodes), key=lambda item: item[1]
+        ((node.name, server_limits.count_free_connections(node)) for node in cluster.nodes), key=lambda item: item[1]
     )
     if writers > (max_writers := max(0, free - _MONITORING_CONNECTIONS) // 2):
         raise BadInput(

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import psycopg
 
 from labkit._internal.progress import Progress
-from labkit._internal.remedies import text_remedy
+from labkit._internal.remedies import make_text_remedy
 from labkit._internal.units import count
 from labkit.clusters import promotion, sql
 from labkit.clusters.capabilities import SupportsFileDamage, SupportsOfflineFileAccess
@@ -68,7 +68,7 @@ def _test_crash_cause(number: int, cause: TamperingCause, cluster: Cluster) -> P
     try:
         with damaged_standby_signal(replica, cause):
             with replica.session() as connection:
-                warnings = [f"{replica.name}: {problem}" for problem in promotion.preflight_problems(connection)]
+                warnings = [f"{replica.name}: {problem}" for problem in promotion.find_preflight_problems(connection)]
             if not warnings:  # The preflight replaced the damaged file with an ordinary one, so damage it again.
                 damage_standby_signal(replica, cause)
             result = attempt_promotion(replica)
@@ -116,7 +116,7 @@ def damaged_standby_signal(replica: Node, cause: TamperingCause) -> Iterator[Non
     if cause not in CAUSES:
         raise BadInput(f"cause: {cause!r} is not among {', '.join(CAUSES)}")
     if not isinstance(replica.control, SupportsFileDamage):
-        remedy = text_remedy("use provider embedded or docker")
+        remedy = make_text_remedy("use provider embedded or docker")
         raise BadInput(f"{replica.name}: labkit cannot access its data directory", remedy=remedy)
     try:
         damage_standby_signal(replica, cause)

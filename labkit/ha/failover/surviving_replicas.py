@@ -30,7 +30,9 @@ def connect(nodes: Sequence[Node], sessions: Sessions) -> None:
                 sessions[node.name] = node.connect(connect_timeout=2)
 
 
-def stop_receivers(old: Node, nodes: Sequence[Node], sessions: Mapping[str, sql.Connection], deadline_s: float) -> None:
+def stop_wal_receivers(
+    old: Node, nodes: Sequence[Node], sessions: Mapping[str, sql.Connection], deadline_s: float
+) -> None:
     """Make sure that no more WAL can arrive from `old`. Raises ClusterError, WaitTimeout.
 
     WAL receivers exit by themselves when the primary is down. If it hangs, primary_conninfo is cleared to stop them.
@@ -62,7 +64,7 @@ def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, 
     A replica that an earlier failover left behind is skipped: it lacks the timeline of `old`, which has no slot for it.
     """
     old_timeline = offline_state.read_timeline(old) or 0
-    diverged = divergence.find_diverged(cluster, old, {})
+    diverged = divergence.find_diverged_nodes(cluster, old, {})
     for name, session in sessions.items():
         if name in diverged:
             continue
@@ -71,7 +73,7 @@ def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, 
             enforce_timeout(STATEMENT_TIMEOUT_S, {name: session}),
         ):  # the node may be down
             conninfo = sql.settings(session, ["primary_conninfo"])["primary_conninfo"]
-            if sql.role(session) == "replica" and not conninfo and sql.newest_timeline(session) >= old_timeline:
+            if sql.role(session) == "replica" and not conninfo and sql.read_newest_timeline(session) >= old_timeline:
                 cluster.node(name).follow(old, session)
 
 
@@ -80,7 +82,7 @@ def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[
     priority = priorities.get(node.name, rules.DEFAULT_PRIORITY)
     if session is None:
         return SurveyedReplica(node.name, answers=False, priority=priority, timeline=offline_state.read_timeline(node))
-    position, timeline = sql.wal_position(session), sql.newest_timeline(session)
+    position, timeline = sql.read_wal_position(session), sql.read_newest_timeline(session)
     if position.role == "primary":
         return SurveyedReplica(
             node.name, role="primary", received=position.flushed, timeline=timeline, priority=priority
@@ -100,11 +102,11 @@ def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[
         # A replica starts streaming, and reports a received LSN, only after replaying all the WAL on its disk.
         may_have_more=position.received is None and on_disk is None,
         delayed=has_apply_delay(session),
-        lacks=replay_blockers.settings_too_low(node.control, session) if paused else {},
+        lacks=replay_blockers.find_settings_too_low(node.control, session) if paused else {},
     )
 
 
-def survey_nodes(
+def read_node_states(
     nodes: Sequence[Node], sessions: Mapping[str, sql.Connection], priorities: Mapping[str, int]
 ) -> list[SurveyedReplica]:
     """Read every node's state. Wait briefly for replay, so that momentary replay lag does not break a tie."""

@@ -111,9 +111,9 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
         while (elapsed := time.monotonic() - begun) < load_s + 1:
             if elapsed >= load_s:
                 stop.set()
-            position = sql.wal_position(connection)
+            position = sql.read_wal_position(connection)
             now = position.written or 0
-            for row in sql.stat_replication(connection):
+            for row in sql.read_pg_stat_replication(connection):
                 behind: dict[str, Any] = {
                     f"{name}_behind_bytes": now - parse_lsn(row[f"{name}_lsn"])
                     for name in ("sent", "write", "flush", "replay")

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Executor
 
-from labkit._internal.names import Policy, direct_arm, multiprocess_arm, pool_size_arm
+from labkit._internal.names import Policy, direct_arm_name, multiprocess_arm_name, pool_size_arm_name
 from labkit._internal.progress import print_notice
 from labkit.experiments.interleaved_turns import compare_arms
 from labkit.experiments.measured_rounds import measure_rounds
@@ -22,7 +22,7 @@ from labkit.experiments.service.parameters import ARMS, ThroughAService
 from labkit.loadgen.generator import k6
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.blocks import PlannedBlock
-from labkit.loadgen.generator.targets import Target, even_share
+from labkit.loadgen.generator.targets import Target, compute_even_share
 from labkit.loadgen.routing import ServiceEndpoint, ServingNodes
 from labkit.loadgen.routing.arms import REPLICAS
 from labkit.loadgen.routing.policy_benchmark import measure_pick_costs
@@ -71,8 +71,8 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                 }
                 for arm in ARMS if p.tries_several else ():
                     multi_process = services.start(reads.serving[arm], p.policies[0], p.service_processes)
-                    served[multiprocess_arm(str(arm))] = stack.enter_context(multi_process)
-                targets = served | {direct_arm(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
+                    served[multiprocess_arm_name(str(arm))] = stack.enter_context(multi_process)
+                targets = served | {direct_arm_name(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
                 plans = [[*services.plan_blocks(load, targets, p.rounds, p.block_s)] for load in reads.loads.values()]
                 measure_rounds(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
                 compare_arms(reads, [planned for plan in plans for planned in plan if planned.cell.arm in ARMS], p)
@@ -95,18 +95,20 @@ def _plan_pool_size_and_policy_sweeps(
     """Return the sweeps that follow the main arms, as phase -> arm -> (replica connections, routing policy)."""
     pools = {size: dataclasses.replace(replicas, connections=size * len(replicas.nodes)) for size in p.pool_sizes}
     return {
-        "pool size": {pool_size_arm(size): (pool, p.policies[0]) for size, pool in pools.items()},
+        "pool size": {pool_size_arm_name(size): (pool, p.policies[0]) for size, pool in pools.items()},
         "policy": {policy: (replicas, policy) for policy in p.policies},
     }
 
 
 def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
     """Count the planned blocks of each cell."""
-    arms = [name for arm in ARMS for name in (str(arm), *[direct_arm(str(arm))] * p.goes_past)]
-    arms += [multiprocess_arm(str(arm)) for arm in ARMS if p.tries_several]
+    arms = [name for arm in ARMS for name in (str(arm), *[direct_arm_name(str(arm))] * p.goes_past)]
+    arms += [multiprocess_arm_name(str(arm)) for arm in ARMS if p.tries_several]
     rounds = {(load, arm): p.rounds for load in p.workloads for arm in arms}
     if p.step_s:
-        rounds |= {(p.workloads[0], arm): p.step_rounds for arm in (*map(pool_size_arm, p.pool_sizes), *p.policies)}
+        rounds |= {
+            (p.workloads[0], arm): p.step_rounds for arm in (*map(pool_size_arm_name, p.pool_sizes), *p.policies)
+        }
     return Counter({PlanPosition(workload=load, arm=arm, round=0).name: n for (load, arm), n in rounds.items()})
 
 
@@ -114,7 +116,7 @@ def _estimate_run_duration_s(p: ThroughAService) -> float:
     """Return the total duration of all blocks, including warm-ups."""
     arms = len(p.workloads) * (1 + p.goes_past + p.tries_several) * len(ARMS) * (p.warmup_s * p.rounds + p.duration_s)
     steps = (len(p.pool_sizes) + len(p.policies)) * p.step_rounds * (min(p.warmup_s, _STEP_WARMUP_S) + p.step_s)
-    turns = len(p.workloads) * len(ARMS) * p.seconds_in_turns * p.interleaves
+    turns = len(p.workloads) * len(ARMS) * p.interleaved_duration_s * p.interleaves
     return arms + turns + (steps if p.step_s else 0)
 
 
@@ -156,11 +158,12 @@ class _ServiceLauncher:
         with contextlib.ExitStack() as stack:
             for i in range(processes):
                 served_nodes = (
-                    ServedNode(n.name, nodes.conninfo(n), even_share(count, i, processes)) for n, count in nodes.by_node
+                    ServedNode(n.name, nodes.conninfo(n), compute_even_share(count, i, processes))
+                    for n, count in nodes.by_node
                 )
                 url = stack.enter_context(self._start_process(tuple(served_nodes), policy))
                 name = SERVICE if processes == 1 else f"{SERVICE} {i + 1}"
-                started.append(ServiceEndpoint(url, even_share(self._p.vus, i, processes), name, tuple(pools)))
+                started.append(ServiceEndpoint(url, compute_even_share(self._p.vus, i, processes), name, tuple(pools)))
             yield _RunningService(tuple(started), pools, policy)
 
     @contextlib.contextmanager

@@ -10,7 +10,7 @@ from labkit._internal.units import count
 from labkit.experiments import cpu_quota
 from labkit.experiments.bottleneck_interventions import run_interventions
 from labkit.experiments.cpu_budget.parameters import CpuBudget
-from labkit.experiments.cpu_quota import workload_label as workload_label
+from labkit.experiments.cpu_quota import format_workload_label as format_workload_label
 from labkit.experiments.interleaved_turns import compare_arms
 from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
 from labkit.experiments.offered_load import arrivals_of
@@ -48,11 +48,11 @@ def _add_cpu_budget_to_block(
     reads: ReadLoad, cpus: float | None, limit: Callable[[float | None], None], planned: PlannedBlock[ServingNodes]
 ) -> PlannedBlock[ServingNodes]:
     """Return a copy of the planned block that limits each node to `cpus`, or uses shared CPU if `cpus` is None."""
-    per_node = cpu_quota.connections_per_node(reads.serving, cpus, reads.generators.shards) if cpus else None
+    per_node = cpu_quota.choose_connections_per_node(reads.serving, cpus, reads.generators.shards) if cpus else None
     budget = {"budget": "limited" if cpus else "shared", "node_cpus": cpus, "node_connections": per_node}
     return dataclasses.replace(
         planned,
-        cell=planned.cell.changed(workload=workload_label(planned.cell.workload, cpus), **budget),
-        serving=cpu_quota.with_connections(planned.serving, per_node),
+        cell=planned.cell.changed(workload=format_workload_label(planned.cell.workload, cpus), **budget),
+        serving=cpu_quota.set_connections_per_node(planned.serving, per_node),
         before=functools.partial(limit, cpus),
     )

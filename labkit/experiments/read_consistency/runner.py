@@ -23,14 +23,14 @@ from labkit.errors import BadInput, ClusterError
 from labkit.experiments import user_scripts
 from labkit.experiments.capacity_checks import check_sessions
 from labkit.experiments.paired_rounds import order_in_round
-from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, Scenario
+from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, FaultScenario
 from labkit.experiments.read_consistency.parameters import CONTROL, ReadConsistency
 from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_recorded_run, preserve_sync_replication, run_on_cluster
 from labkit.ha import up_down
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.generator.sessions.background import background_sessions
+from labkit.loadgen.generator.sessions.background import run_background_sessions
 from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.metrics.wal_positions import WalPositionRecorder
@@ -105,8 +105,8 @@ def _run_block(
     work = replace(SessionWorkload.from_parameters(p, p.seed + r, scripts), levels=tuple(levels))
     started = _read_postmaster_start_times(cluster) if scenario == "steady" else {}
     positions = WalPositionRecorder(cluster.nodes, run, number) if scenario == "failover" else contextlib.nullcontext()
-    with positions, background_sessions(cluster, run, generators, route, work, number, observed) as load:
-        injector = Scenario(scenario, cluster, run.now_ns, load.follow)
+    with positions, run_background_sessions(cluster, run, generators, route, work, number, observed) as load:
+        injector = FaultScenario(scenario, cluster, run.now_ns, load.follow)
         injector.play(p.warmup_s + p.block_s)
     injector.repair()
     gone = (
@@ -210,7 +210,7 @@ def _check_servers(p: ReadConsistency) -> None:
     else:
         attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # This only connects.
         problems = _check_wait_for_lsn_version(p, attached.version)
-        registers.check_table(attached)
+        registers.check_table_replaceable(attached)
         stall_diagnosis.check_sync_replicas(attached.primary())
         with attached.primary().session() as connection:
             replication = sync_replication.read_setting(connection)

@@ -6,10 +6,10 @@ import shutil
 from pathlib import Path
 
 from labkit.clusters.system import background_agents, processes
-from labkit.clusters.system.account import Account
+from labkit.clusters.system.account import ServerAccount
 
 
-def make_folder(folder: Path, account: Account) -> None:
+def make_folder(folder: Path, account: ServerAccount) -> None:
     """Create a node's folder, owned by `account` and private to it."""
     # Any user may traverse the parent folder, so that the servers' account can; only its owner may list it.
     if not folder.parent.exists():
@@ -20,7 +20,7 @@ def make_folder(folder: Path, account: Account) -> None:
     account.chown(folder)
 
 
-def write_secret(file: Path, text: str, account: Account) -> None:
+def write_secret(file: Path, text: str, account: ServerAccount) -> None:
     """Write a new file that only `account` can read."""
     file.touch(mode=0o600)
     file.write_text(text + "\n", encoding="utf-8")
@@ -31,6 +31,6 @@ def kill_and_remove(folder: Path) -> None:
     """Kill all agents and PostgreSQL processes in `folder`, which may hold several servers, and then delete it."""
     if not folder.exists():
         return
-    background_agents.kill_all(folder)
+    background_agents.kill_all_agents(folder)
     processes.kill_in_folder(folder)
     shutil.rmtree(folder)

@@ -23,7 +23,7 @@ from labkit.clusters.providers.embedded import state
 from labkit.clusters.system import processes
 from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
 from labkit.experiments.managed_failover.attached_trials import run_attached_trials
-from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFailover, TrialKind
+from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFailover, TrialCombination
 from labkit.experiments.managed_failover.trial import ManagedTrial
 from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_interrupted_run, open_recorded_run, run_on_custom_clusters, save_logs
@@ -39,10 +39,10 @@ _MAX_ATTEMPTS = 3
 _CPU_SAMPLE_INTERVAL_S = 1.0
 _TRIAL_S, _BUILTIN_TRIAL_S = 50.0, 10.0
 """Approximate duration of a trial with a manager's fastest preset, and with the built-in failover."""
-RecreateCluster = Callable[[TrialKind, str], ManagedCluster]
+RecreateCluster = Callable[[TrialCombination, str], ManagedCluster]
 Arm = tuple[Manager, str]
 """A manager and its preset. Each cluster is created for one arm."""
-Plan = Sequence[tuple[int, TrialKind]]
+Plan = Sequence[tuple[int, TrialCombination]]
 """Each trial's number and its combination of manager, preset, fault and mode."""
 
 
@@ -64,7 +64,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         return run_attached_trials(p)
     versions, missing = _check_managers_installed(p)
     plan = [(number, cell) for number, cell in enumerate(p.cells * p.trials) if cell.manager in versions]
-    names = cluster_names(p)
+    names = list_parallel_cluster_names(p)
     doing = f"{count(len(plan), 'trial')}: a fault, then waiting for the manager"
     about_s = sum(_BUILTIN_TRIAL_S if cell.manager == "labkit" else _TRIAL_S for _, cell in plan) / len(names)
     with (
@@ -92,7 +92,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     return run
 
 
-def _start_cluster(p: ManagedFailover, name: str, cell: TrialKind) -> ManagedCluster:
+def _start_cluster(p: ManagedFailover, name: str, cell: TrialCombination) -> ManagedCluster:
     """Start a healthy cluster under the cell's manager and preset."""
     links = any(other.fault.kind.links for other in p.cells if other.manager == cell.manager)
     stores = p.stores if cell.manager == "patroni" else 1
@@ -100,7 +100,7 @@ def _start_cluster(p: ManagedFailover, name: str, cell: TrialKind) -> ManagedClu
 
 
 def _run_trial(
-    p: ManagedFailover, number: int, cell: TrialKind, run: Run, lane: TrialWorker, recreate: RecreateCluster
+    p: ManagedFailover, number: int, cell: TrialCombination, run: Run, lane: TrialWorker, recreate: RecreateCluster
 ) -> None:
     """Run a trial and record it. Retry on a new cluster if the cluster or the trial fails before the fault."""
     for attempt in range(1, _MAX_ATTEMPTS + 1):
@@ -192,7 +192,7 @@ class TrialQueue:
 
     def __init__(self, plan: Plan, cells: int, lanes: int = 1) -> None:
         self._sticky_arms = lanes >= len({cell.arm for _, cell in plan})
-        self._lock, self._remaining = threading.Lock(), dict[tuple[int, Arm], list[tuple[int, TrialKind]]]()
+        self._lock, self._remaining = threading.Lock(), dict[tuple[int, Arm], list[tuple[int, TrialCombination]]]()
         for number, cell in plan:
             self._remaining.setdefault((number // cells, cell.arm), []).append((number, cell))
         self.closed = False
@@ -250,7 +250,7 @@ class OtherWorkerPids(Sequence[int]):
         return len(list(self._iter_postmaster_pids()))
 
 
-def cluster_names(p: ManagedFailover) -> list[str]:
+def list_parallel_cluster_names(p: ManagedFailover) -> list[str]:
     """Return the names of the clusters that are tested in parallel."""
     return [p.cluster, *(f"{p.cluster}-{number}" for number in range(2, p.at_once + 1))]
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Generic, TypeVar
 
 from labkit._internal import interrupts, paths
-from labkit._internal.remedies import Remedy, text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.units import count
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import checks
@@ -61,7 +61,7 @@ class EmbeddedManager(ABC, Generic[C]):
     def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
         """Undo the changes that an unfinished `take_over` has made."""
 
-    def plan_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
+    def build_manager_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
         """Return the manager-specific fields of a new manager record, such as ports."""
         return {}
 
@@ -96,7 +96,7 @@ class EmbeddedManager(ABC, Generic[C]):
                 with _lock(name):
                     ready = existing is not None and stored is not None and stored.ready
                     stored = ManagerRecord(self.declared.name, links=spec.links, ready=ready)
-                    stored = stored.with_changes(**timing_fields, **self.plan_record_fields(cluster, spec))
+                    stored = stored.with_changes(**timing_fields, **self.build_manager_record_fields(cluster, spec))
                     manager_record.write(name, stored)
                     managed = self.take_over(cluster, stored)
                     manager_record.write(name, stored.with_changes(ready=True))
@@ -139,7 +139,7 @@ class EmbeddedManager(ABC, Generic[C]):
         }
         if reasons := [reason for reason, differs in differences.items() if differs]:
             remedies = [
-                text_remedy("choose another name"),
+                make_text_remedy("choose another name"),
                 Remedy("recreate", "recreates the cluster and deletes its data", name=cluster.name),
             ]
             raise ClusterError(

@@ -178,7 +178,7 @@ def _start_replicas(nodes: list[Node], cluster: Cluster) -> None:
 
 def _read_sync_states(primary: Node) -> dict[str, str]:
     with primary.session() as connection:
-        return {row["application_name"]: row["sync_state"] for row in sql.stat_replication(connection)}
+        return {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
 
 
 def _has_row(node: Node, key: int) -> bool:

@@ -13,7 +13,7 @@ import pandas as pd
 from labkit._internal.units import count
 from labkit.experiments.imported import log_parsing, recording
 from labkit.experiments.imported.log_parsing import LogColumns
-from labkit.experiments.imported.recording import DEFAULT_WORKLOAD, SECOND_NS, Log, Recording
+from labkit.experiments.imported.recording import DEFAULT_WORKLOAD, SECOND_NS, Log, RequestRecording
 from labkit.results.schema import UNEXPLAINED
 
 Numbers = npt.NDArray[np.int64]
@@ -43,12 +43,12 @@ def build_log(
     `cause_columns` name the columns of the HTTP status, the error message and, optionally, an assertion's message.
     `appends` means that the tool appends a new test to an existing file without any marker.
     """
-    tick_ns = recording.coarse_clock_resolution_ns(time_ns)
+    tick_ns = recording.detect_coarse_clock_resolution_ns(time_ns)
     end_ns = time_ns + (tick_ns // 2 if tick_ns else 0 if time_is_end else latency_ns)
     state, error = _build_error_columns(columns.rows[list(cause_columns)], succeeded)
     workload = columns.names(by) if by else DEFAULT_WORKLOAD
-    rows = recording.request_rows(end_ns, latency_ns, workload=workload, state=state, error=error)
-    unsplit = Recording(rows, (columns.name,), tick_ns=tick_ns, errors_recorded=errors_recorded)
+    rows = recording.build_request_rows(end_ns, latency_ns, workload=workload, state=state, error=error)
+    unsplit = RequestRecording(rows, (columns.name,), tick_ns=tick_ns, errors_recorded=errors_recorded)
     parts = (
         _split_into_tests(unsplit, np.searchsorted(columns.restarts, columns.rows.index, "right"))
         if columns.restarts
@@ -70,19 +70,21 @@ def _build_error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]
 
 def _classify_error(status: str, message: str, assertion: str = "") -> tuple[str, str]:
     if not re.fullmatch(r"[1-5]\d\d", status):
-        return UNEXPLAINED, log_parsing.without_secrets(message or assertion)
+        return UNEXPLAINED, log_parsing.strip_url_secrets(message or assertion)
     if int(status) < 400:  # The HTTP status is a success, so the request failed for another reason.
-        return f"LK{status}", log_parsing.without_secrets(assertion or f"marked as failed in spite of status {status}")
+        return f"LK{status}", log_parsing.strip_url_secrets(
+            assertion or f"marked as failed in spite of status {status}"
+        )
     return f"LK{status}", f"status {status}"
 
 
-def _split_into_tests(unsplit: Recording, test_of_row: npt.NDArray[np.intp]) -> list[Recording]:
+def _split_into_tests(unsplit: RequestRecording, test_of_row: npt.NDArray[np.intp]) -> list[RequestRecording]:
     """Return one recording per test, or the unsplit recording if a test would be too short to have a rate."""
     tests = [replace(unsplit, rows=rows) for _, rows in unsplit.rows.groupby(test_of_row)]
     return tests if all(test.span_ns[1] - test.span_ns[0] > 1 for test in tests) else [unsplit]
 
 
-def _split_at_pauses(unsplit: Recording, appends: bool) -> list[Recording]:
+def _split_at_pauses(unsplit: RequestRecording, appends: bool) -> list[RequestRecording]:
     """Split the recording into tests wherever no request was in flight for ten minutes, if the tool `appends`.
 
     A shorter pause may also be think time or an outage, so thresholds on the rate become inconclusive. One or two
@@ -111,7 +113,7 @@ def _split_at_pauses(unsplit: Recording, appends: bool) -> list[Recording]:
     return [_add_pause_warning(test, starts[1:][is_pause], idle_ns[is_pause]) for test in tests]
 
 
-def _add_pause_warning(test: Recording, resumed_ns: Numbers, pauses_ns: Numbers) -> Recording:
+def _add_pause_warning(test: RequestRecording, resumed_ns: Numbers, pauses_ns: Numbers) -> RequestRecording:
     """Add a warning if the pauses within this test take a noticeable part of its time."""
     from_ns, to_ns = test.span_ns
     pauses_ns = pauses_ns[(resumed_ns - pauses_ns >= from_ns - test.tick_ns) & (resumed_ns <= to_ns + test.tick_ns)]
