@@ -135,7 +135,7 @@ def _cached_initdb(cache: Path) -> Callable[..., None]:
     kept: dict[tuple[Path, ServerAccount, str], Path] = {}
 
     def initdb(
-        node: NodeState, binaries: PostgresBinaries, user: ServerAccount, admin: str, password: str, *, sync: bool
+        node: NodeState, binaries: PostgresBinaries, user: ServerAccount, admin: str, password: str, *, sync: bool = True
     ) -> None:
         key = binaries.folder, user, admin
         if key not in kept:

@@ -105,7 +105,7 @@ def test_read_load_on_attached_servers_lists_the_unmeasurable_metrics(
         assert {(node, "connections_active"), (node, "connections_idle")} <= seen
         missing = run.record.not_measured[node]
         assert set(missing) == {*USAGE_METRICS.values(), *DISK_METRICS}
-        assert all("SQL" in reason for reason in missing.values())
+        assert all("query" in reason for reason in missing.values())
         assert not {metric for where, metric in seen if where == node} & set(missing)
     assert {(node, metric) for node in ("pg2", "pg3") for metric in ("lag_bytes", "lag_s")} <= seen
     kept = [path for path in run.path.rglob("*") if path.is_file()]

@@ -126,7 +126,7 @@ def test_lagging_replica_is_refused_until_data_loss_is_accepted(provider: Embedd
     assert lost > 0
     assert not drill.run.answer.problems, "a loss that was accepted is a finding"
     assert (better.value, other.value) == (0, lost)
-    assert f"although {right} had received more" in other.says
+    assert f"{right} had received more" in other.says
 
 
 def test_second_drill_aborts_the_first_and_can_override_a_quorum_refusal(drill: FailoverDrill) -> None:

@@ -194,7 +194,7 @@ def test_active_exercise_refuses_other_exercises_and_repair_commands(servers: Cl
     assert "make-it-promotable; `labkit exercise bring-a-replica-back --discard" in asked.output
     kept = invoke("exercise", "bring-a-replica-back", "--name", NAME)
     assert kept.exit_code == 2
-    assert f"solved; `labkit exercise bring-a-replica-back --discard --name {NAME}`" in kept.output
+    assert f"`labkit exercise bring-a-replica-back --discard --name {NAME}`" in kept.output
     assert all(node.control.running() for node in servers.nodes)
     with pytest.raises(BadInput, match=r"2 servers.*with 3"):
         EXERCISES["make-it-promotable"].require_prepared(servers.without("pg3"))

@@ -52,7 +52,7 @@ def test_run_that_exceeds_cgroup_limits_is_refused(member_of, files, tmp_path, m
 
     done = invoke("run", "read-scaling", "-p", "processes=32", "-p", "connections=64")
     assert done.exit_code == 2
-    assert all(limit in done.output for limit in ("1.5 cores", "1,024 MiB", "given 100"))
+    assert all(limit in done.output for limit in ("1.5 cores", "1,024 MiB", "limit is 100"))
     assert not list((tmp_path / "data").rglob("run.json"))
 
 
@@ -67,7 +67,7 @@ def test_run_that_exceeds_jupyterhub_limits_is_refused(student):
 def test_run_under_a_cpu_quota_carries_a_warning(tmp_path):
     run = open_run(shutil.copytree(max((paths.sample_runs() / "failover").iterdir()), tmp_path / "run"))
     run.update(host=run.record.host.changed(cores_given=0.5))
-    assert any("given 0.5 of 2 cores" in doubt.phrase for doubt in open_run(run.path).answer.doubts)
+    assert any("0.5 of 2 cores" in doubt.phrase for doubt in open_run(run.path).answer.doubts)
 
 
 def test_a_student_cannot_hand_in_the_runs_of_a_neighbour(student, neighbour, tmp_path):

@@ -150,7 +150,7 @@ def test_error_for_a_stopped_server_names_the_node(make_cluster: MakeCluster) ->
     node.control.stop()
     with pytest.raises(ClusterError, match=rf"pg1: .*port {node.port}"):
         node.role()
-    with pytest.raises(ClusterError, match=r"pg1: .*ended") as ended:
+    with pytest.raises(ClusterError, match=r"pg1: .*exited") as ended:
         node.wait_ready(30)
     assert "database system is shut down" in ended.value.log_tail
 

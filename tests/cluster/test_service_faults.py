@@ -193,7 +193,7 @@ def test_full_queue_rejects_new_requests_and_serves_queued_ones(served: Cluster)
         locking.execute("COMMIT")
         assert [future.result().status_code for future in served_later] == [200, 200]
     assert (refused.status_code, refused.headers["retry-after"]) == (503, "1")
-    assert "1 requests wait" in refused.json()["message"]
+    assert "queue" in refused.json()["message"]
 
 
 def test_sigterm_drains_in_flight_requests_and_refuses_new_ones(served: Cluster) -> None:

@@ -42,7 +42,7 @@ def test_busy_pool_is_not_the_bottleneck_when_more_connections_lower_throughput(
     limit, reason = primary_bottleneck(run)
     assert limit == "host"
     assert "1.95 of 2 cores (servers 1.30, load generator 0.60, lab 0.03, other programs 0.02) were busy" in reason
-    assert re.search("nothing.*10 %.*connections −2", reason)
+    assert re.search("no intervention.*10 %.*connections −2", reason)
     assert reason.endswith("; 95 % intervals, 4 short rounds")
     assert re.search("CPU.*machine", run.answer.next[1].answer)
     because = tables.bottleneck(run)["because"]
@@ -187,7 +187,7 @@ def test_loss_of_the_more_connections_arm_overrides_the_short_rounds(make_run: M
     )
     limit, reason = primary_bottleneck(with_more_connections(make_run, 0.72, changes=cost))
     assert limit == "host"
-    assert re.search("nothing.*10 %.*8 connections.*4 −2", reason)
+    assert re.search("no intervention.*10 %.*8 connections.*4 −2", reason)
     assert ", 4 measured rounds), half the users" in reason
     assert "twice the connections" not in reason
     limit, reason = primary_bottleneck(with_more_connections(make_run, 0.72, changes={}))

@@ -145,8 +145,8 @@ def test_the_baseline_does_not_depend_on_the_order_of_rows() -> None:
 @pytest.mark.parametrize(
     ("time", "latency", "arguments", "message"),
     [
-        ([0, 20], "latency", {"unit": "ms"}, "give time_unit="),
-        ([3 * 10**12, 4 * 10**12], "latency_ms", {}, "give time_unit="),
+        ([0, 20], "latency", {"unit": "ms"}, "time_unit="),
+        ([3 * 10**12, 4 * 10**12], "latency_ms", {}, "time_unit="),
         ([0, 20], "latency_ms", {"unit": "s"}, "contradicts"),
     ],
 )

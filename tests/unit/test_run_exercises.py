@@ -359,7 +359,8 @@ def test_expect_directive_added_after_the_run_is_rejected(expect: Callable[..., 
         script.write("\n-- expect rows=1")
     done = invoke(*checked)
     assert done.exit_code == 2
-    assert "orders.sql.log is not" in done.output
+    assert "orders.sql.log" in done.output
+    assert "checksum" in done.output
 
 
 def test_repeat_a_run_requires_equal_parameters_and_the_measured_difference(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -166,7 +166,7 @@ class ManagedCluster(Cluster):
     @abstractmethod
     def _switch_over(self, to: str, deadline_s: float) -> str: ...
 
-    def _network(self, verb: str) -> Network:
+    def _require_network(self, verb: str) -> Network:
         if self.links is None:
             reason = f"cluster {self.name} cannot be {verb}: its nodes and {self.title} connect without relays"
             raise ClusterError(

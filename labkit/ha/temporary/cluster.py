@@ -108,7 +108,7 @@ class TemporaryCluster(Cluster):
 
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
         """Wait as `Cluster.wait_for_catchup` does. Also raises ClusterError if a failover left a replica behind."""
-        with self._use_cluster_data_folder():
+        with self._operation_context():
             super().wait_for_catchup(deadline_s)
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
@@ -150,7 +150,7 @@ class TemporaryCluster(Cluster):
             raise ClusterError(
                 "there is no snapshot to restore", remedy=make_text_remedy("`cluster.snapshot()` takes one")
             )
-        with self._use_cluster_data_folder():
+        with self._operation_context():
             _kill_servers(self, self._folder)
             self.network = self._links = control.start_relays(self._folder, self._ports, primary=self._port)
             _restore_servers(self, snapshot, self._trash)
@@ -167,7 +167,7 @@ class TemporaryCluster(Cluster):
         return Url.of(conninfo_to_dict(self.nodes[0].url_for(user)) | {"host": self.nodes[0].host, "port": self._port})
 
     @contextlib.contextmanager
-    def _use_cluster_data_folder(self) -> Iterator[None]:
+    def _operation_context(self) -> Iterator[None]:
         """Switch to the cluster's data folder: the test may have changed its working directory or environment."""
         if not self._folder.exists():
             raise ClusterError(f"cluster {self.name} is gone: its with-block has ended")

@@ -203,7 +203,7 @@ class Pool:
     async def fetch(self, statement: str, *arguments: object, timing: RequestTiming) -> list[Any]:
         """Run a statement and return its rows. Raises NodeUnavailable, or asyncpg.PostgresError for an SQL error."""
         if self.in_flight - len(self._in_use) >= self._spec.max_waiting:
-            raise PoolExhausted(f"{self.name}: {self._spec.max_waiting} requests are already queued")
+            raise PoolExhausted(f"{self.name}: the queue is full ({self._spec.max_waiting} waiting)")
         self.in_flight += 1
         try:
             connection = await self._acquire_connection(timing)
