@@ -60,7 +60,7 @@ def _keys(cluster: Cluster) -> list[int]:
         return [int(row[0]) for row in connection.execute(f"SELECT key FROM {AppendRows.table} ORDER BY key")]
 
 
-def test_ledger_keys_match_the_rows_in_the_table(cluster: Cluster, run: Run, begin: Begin) -> None:
+def test_client_write_log_keys_match_the_rows_in_the_table(cluster: Cluster, run: Run, begin: Begin) -> None:
     rows_per_tx = 7
     with begin(rows_per_tx, duration_s=0.5, timeout_s=5) as load:
         load.future.result(20)
@@ -108,7 +108,7 @@ def _outcomes(load: WriteLoad) -> set[int]:
     return set(ledger.read(load.spec.ledger)[0]["outcome"][0].tolist())
 
 
-def test_ledger_keeps_every_intent_and_marks_in_flight_writes_after_sigkill(
+def test_client_write_log_keeps_every_attempt_and_marks_in_flight_writes_after_sigkill(
     cluster: Cluster, generators: GeneratorPool, begin: Begin
 ) -> None:
     load = begin(writers=4, timeout_s=5)
@@ -134,7 +134,7 @@ def _no_writer(connection: sql.Connection) -> bool:
     return row is not None and row[0] == 0
 
 
-def test_writers_follow_a_route_change(cluster: Cluster, run: Run, begin: Begin) -> None:
+def test_writers_switch_to_the_node_that_they_are_routed_to(cluster: Cluster, run: Run, begin: Begin) -> None:
     """A replica refuses writes: every refusal there is a plain `fail`, and back on the primary they succeed."""
     load = begin(writers=3, timeout_s=5)
     load.follow(cluster.replicas()[0])

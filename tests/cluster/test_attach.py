@@ -80,7 +80,7 @@ def run_read_scaling(**parameters: object) -> Run:
 
 
 @pytest.mark.usefixtures("steady")
-def test_read_load_on_attached_servers_lists_the_unmeasurable_metrics(
+def test_read_load_on_attached_servers_lists_the_metrics_that_cannot_be_measured(
     attached: Cluster, owned: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert attached.nodes

@@ -97,7 +97,9 @@ def wait_routes_to(cluster: Cluster, conninfo: str, *wanted: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_reads_are_spread_over_the_replicas(fronted: Cluster, fronts: Mapping[str, RunningBalancer], name: str) -> None:
+def test_each_balancer_spreads_reads_over_the_replicas(
+    fronted: Cluster, fronts: Mapping[str, RunningBalancer], name: str
+) -> None:
     running = fronts[name]
     wait_routes_to(fronted, running.read(), "pg2", "pg3")
     held = running.connections()

@@ -85,7 +85,7 @@ def test_lost_primary_is_replaced_and_rejoins_as_a_replica(cluster: ManagedClust
     cluster.synchronous("off")
 
 
-def test_old_primary_is_restarted_if_a_failover_could_lose_rows(cluster: ManagedCluster) -> None:
+def test_builtin_manager_restarts_the_old_primary_if_a_failover_could_lose_rows(cluster: ManagedCluster) -> None:
     cluster.synchronous("ANY", 1)
     cluster.wait_healthy(HEALTHY_S)
     primary, (replica, other), began_s = cluster.primary(), cluster.replicas(), time.time()
@@ -170,7 +170,7 @@ def test_partitioned_replica_triggers_no_failover(cluster: ManagedCluster) -> No
     assert cluster.read_failover_log(began_s) == []
 
 
-def test_no_failover_happens_while_the_watcher_is_down(cluster: ManagedCluster) -> None:
+def test_no_failover_happens_while_the_failover_watcher_is_down(cluster: ManagedCluster) -> None:
     """After its restart, the watcher finds the primary down and has no reason to replace it."""
     gone, killed = ManagedFault.parse("store-gone"), ManagedFault.parse("postgres-killed")
     primary = cluster.fault_target(gone)
@@ -188,7 +188,7 @@ class TestContract(ManagedContract):
     """What every manager guarantees."""
 
 
-def test_up_finds_the_running_cluster_and_accepts_new_timings(cluster: ManagedCluster) -> None:
+def test_up_reuses_a_running_managed_cluster_and_accepts_new_failover_timings(cluster: ManagedCluster) -> None:
     primary = cluster.primary().name
     assert isinstance(find_managed_cluster(NAME), BuiltinCluster)
     with pytest.raises(ClusterError, match=r"2 replicas.* 1;.*relays"):

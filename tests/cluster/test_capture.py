@@ -71,7 +71,9 @@ def check_capture_and_replay(shop: Shop, folder: Path) -> None:
         assert found_nothing == (["INTO visits"] if name == "without a server" else [])  # its keys are taken
 
 
-def test_every_source_yields_the_known_mix_and_its_scripts_find_rows(shop: Shop, tmp_path: Path) -> None:
+def test_capture_from_each_source_finds_the_query_mix_and_writes_scripts_that_return_rows(
+    shop: Shop, tmp_path: Path
+) -> None:
     check_capture_and_replay(shop, tmp_path)
     assert {file.stat().st_mode & 0o077 for file in [tmp_path / "counted", *(tmp_path / "counted").iterdir()]} == {0}
 
@@ -192,7 +194,9 @@ NEVER = [
 
 
 @pytest.mark.parametrize("from_log", [False, True], ids=["pg_stat_statements", "log"])
-def test_statements_of_many_kinds_run_or_are_named_as_left_out(shop: Shop, tmp_path: Path, from_log: bool) -> None:
+def test_captured_statements_of_many_kinds_are_runnable_or_listed_as_skipped(
+    shop: Shop, tmp_path: Path, from_log: bool
+) -> None:
     shop.sql(f'DROP VIEW IF EXISTS numbered CASCADE; DROP TABLE IF EXISTS "Odd:one"; {ODD_TABLES}; {RESET}')
     with shop.logged(tmp_path) as logs, psycopg.connect(shop.uri("app")) as connection:
         for sql in READS + WRITES + ONLY_IN_LOGS + NEVER:
@@ -234,7 +238,7 @@ def test_values_from_a_win1251_database_are_preserved(shop: Shop, tmp_path: Path
     assert "from the database postgres" in labkit("", *alone, "--encoding", "WIN1251").output
 
 
-def test_logged_parameters_stay_correlated_and_are_sampled_once_per_scan(shop: Shop, tmp_path: Path) -> None:
+def test_captured_bind_parameters_stay_correlated_and_are_sampled_once_per_scan(shop: Shop, tmp_path: Path) -> None:
     sql = "SELECT id FROM customers WHERE email = %s AND id = %s AND town = %s"
     with shop.logged(tmp_path) as logs, psycopg.connect(shop.uri("app"), autocommit=True) as connection:
         for row in shop.sql("SELECT email, id, town FROM customers LIMIT 60"):
@@ -249,7 +253,7 @@ def test_logged_parameters_stay_correlated_and_are_sampled_once_per_scan(shop: S
     assert not any("example.org" in str(line) for line in plan)
 
 
-def test_seconds_option_counts_only_the_calls_within_the_window(
+def test_capture_with_the_seconds_option_counts_only_the_calls_within_that_window(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop.sell(2)

@@ -93,7 +93,7 @@ def test_cpu_use_by_another_program_is_reported_and_leaves_the_bottleneck_unknow
     }
 
 
-def test_intervention_rounds_probe_the_bottleneck_and_are_excluded_from_results(
+def test_bottleneck_probing_rounds_are_recorded_but_excluded_from_the_results(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert cluster.nodes

@@ -74,7 +74,9 @@ def programs() -> list[psutil.Process]:
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_up_recovers_from_a_killed_up(labkit: Labkit, make_cluster: MakeCluster, moment: str) -> None:
+def test_up_recovers_a_cluster_after_an_earlier_up_was_killed(
+    labkit: Labkit, make_cluster: MakeCluster, moment: str
+) -> None:
     interrupt_up(labkit, moment, signal.SIGKILL)
     made = make_cluster()
     assert {row["application_name"]: row["state"] for row in made.replication()} == {
@@ -91,14 +93,16 @@ def test_up_recovers_from_a_killed_up(labkit: Labkit, make_cluster: MakeCluster,
 
 
 @pytest.mark.parametrize("moment", ["initdb works", "the replicas are copied"])
-def test_down_cleans_up_after_a_killed_up(labkit: Labkit, provider: EmbeddedProvider, moment: str) -> None:
+def test_down_cleans_up_after_the_up_command_was_killed(
+    labkit: Labkit, provider: EmbeddedProvider, moment: str
+) -> None:
     interrupt_up(labkit, moment, signal.SIGKILL)
     provider.down("own")
     assert not (paths.clusters() / "own").exists()
     assert programs() == []
 
 
-def test_kill_in_folder_also_kills_the_shell_that_initdb_started(tmp_path: Path) -> None:
+def test_killing_the_processes_of_a_folder_also_kills_the_shell_that_initdb_started(tmp_path: Path) -> None:
     """The shell would start a server after the cleanup. A link to bash stands in for initdb."""
     (tmp_path / "initdb").symlink_to("/bin/bash")
     command = [tmp_path / "initdb", "-c", "sh -c 'echo $$; exec sleep 60'; true"]
@@ -149,7 +153,7 @@ def test_interrupt_during_creation_removes_the_cluster(
     assert programs() == []
 
 
-def test_two_concurrent_ups_create_one_cluster(labkit: Labkit) -> None:
+def test_two_concurrent_up_commands_create_one_cluster(labkit: Labkit) -> None:
     both = [labkit("up", "--name", "own", "--replicas", "1", "--json") for _ in range(2)]
     with ThreadPoolExecutor() as pool:
         answers = list(pool.map(lambda process: process.communicate(timeout=120), both))

@@ -52,7 +52,7 @@ def test_every_node_holds_exactly_the_rows_of_the_spec(seeded):
         assert [[row[0].replace("-", ""), *row[1:]] for row in found] == expected, node.name
 
 
-def test_the_id_of_user_number_i_can_be_computed_in_sql(seeded):
+def test_seeded_user_ids_can_be_computed_in_sql_from_the_seed_and_row_number(seeded):
     numbered = "SELECT count(*) FROM generate_series(0, %s) i JOIN users ON id = md5('11:' || i)::uuid"
     assert fetch_one(seeded.primary(), numbered, [SPEC.users - 1]) == (SPEC.users,)
 
@@ -95,7 +95,7 @@ def test_seeded_table_is_vacuumed_and_analyzed(seeded):
     assert [fetch_one(node, statistics) for node in seeded.nodes] == [(7,)] * len(seeded.nodes)
 
 
-def test_warm_caches_reads_the_table_and_indexes_on_every_node(seeded):
+def test_cache_warming_reads_the_table_and_indexes_on_every_node(seeded):
     """Table and indexes are read in full, so that the first round does not compare cold caches with warm ones."""
     seeded.wait_for_catchup(20)
     read = (
@@ -131,7 +131,7 @@ def test_seeding_twice_is_a_no_op(seeded):
     assert fetch_one(seeded.primary(), "SELECT pg_relation_filenode('users')") == file
 
 
-def test_another_spec_replaces_the_rows(seeded):
+def test_seeding_with_another_dataset_spec_replaces_the_rows(seeded):
     report = dataset.seed(seeded, dataset.DatasetSpec(100, "en_US", 12))
     assert not report.already_there
     assert min(report.copy_s, report.index_s, report.analyze_s, report.checkpoint_s, report.table_bytes) > 0
@@ -205,7 +205,7 @@ def test_user_tables_are_kept_and_unmarked_labkit_tables_are_replaced(seeded):
     write_load.create_table(seeded, AppendRows())
 
 
-def test_reserved_users_table_can_be_shared_but_not_replaced(seeded):
+def test_users_table_in_use_by_another_job_can_be_read_but_not_reseeded_or_removed(seeded):
     with table_ownership.reserve_table([seeded.primary()], "users", SPEC.fingerprint):
         with table_ownership.reserve_table([seeded.primary()], "users", SPEC.fingerprint):
             assert dataset.seed(seeded, SPEC).already_there

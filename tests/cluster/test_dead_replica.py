@@ -87,7 +87,7 @@ def test_virtual_users_back_off_while_refused_and_resume_when_the_node_is_back(v
         ("service", {"service_processes": 1, "step_s": 0, "comparison": "rounds"}),
     ],
 )
-def test_a_run_fails_although_its_requests_avoid_the_dead_replica(
+def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(
     own_cluster, steady, monkeypatch, experiment, options
 ):
     drive, pg3, killed = ReadLoad.run_block, own_cluster.node("pg3"), []
@@ -120,7 +120,7 @@ def test_a_run_fails_although_its_requests_avoid_the_dead_replica(
 
 
 @pytest.mark.usefixtures("steady")
-def test_run_passes_only_if_every_outage_was_injected(own_cluster, tmp_path):
+def test_run_passes_only_if_every_node_outage_was_an_injected_fault(own_cluster, tmp_path):
     def load():
         return labkit.background_load(own_cluster, "SELECT 1", on="all", vus=6, sample_interval_s=0.25)
 
@@ -159,7 +159,7 @@ def test_hanging_node_counts_as_an_outage_although_no_request_fails(seeded, vict
 
 
 @pytest.mark.usefixtures("steady")
-def test_neither_a_node_without_load_nor_a_lost_sampler_session_is_an_outage(seeded, victim):
+def test_dead_unused_node_and_terminated_sampler_session_do_not_count_as_outages(seeded, victim):
     sampler = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'labkit-sampler'"
     with labkit.background_load(seeded, "get-user", on="primary", sample_interval_s=0.25) as load:
         victim.control.kill()

@@ -91,7 +91,7 @@ def test_replica_on_a_diverged_timeline_is_skipped_and_rebuilt(make_cluster: Mak
     assert (back["how"], back["discarded_commits"], rows(pg4)) == ("pg_basebackup", None, 6)
 
 
-def test_loss_is_reported_even_if_the_wrong_dead_primary_is_named(make_cluster: MakeCluster) -> None:
+def test_loss_is_reported_even_if_the_user_names_the_wrong_node_as_the_old_primary(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=3)
     fork_timeline_twice(cluster)
     insert(cluster.node("pg3"), 5)
@@ -124,7 +124,7 @@ def test_rebuilt_replica_is_no_longer_marked_diverged(make_cluster: MakeCluster)
     assert divergence.refresh_diverged_nodes(cluster, cluster.node("pg3")) == set()
 
 
-def test_loss_names_the_dead_one_of_two_manually_promoted_nodes(own_cluster: Cluster) -> None:
+def test_loss_report_names_the_dead_node_when_two_nodes_were_promoted_manually(own_cluster: Cluster) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     pg1.control.stop("fast")
     pg2.promote()

@@ -138,7 +138,7 @@ def test_health_check_fails_when_recovery_state_contradicts_standby_signal(conta
     assert containers.node("pg2").role() == "replica"
 
 
-def test_files_and_listings_are_read_again_after_a_change(containers: Cluster) -> None:
+def test_container_file_reads_and_directory_listings_are_not_served_from_a_stale_cache(containers: Cluster) -> None:
     control = server(containers, "pg2")
     shell = ("exec", "--user", "postgres", "--workdir", DATA, f"{NAME}-pg2", "sh", "-ec")
     docker(*shell, "printf abcdef >sample; ln -s sample link")
@@ -159,7 +159,7 @@ def test_a_removed_container_is_noticed_and_recreated_on_its_data(containers: Cl
     containers.nodes[:] = again.nodes
 
 
-def test_run_does_not_claim_user_volumes_whose_containers_were_removed() -> None:
+def test_run_refuses_to_take_ownership_of_user_volumes_whose_containers_were_removed() -> None:
     """As after `docker compose down`."""
     name = f"{NAME}-kept"
     try:

@@ -86,7 +86,7 @@ def test_cpu_time_grows_under_load_and_is_in_seconds(control: ContainerServer) -
     assert control.usage().cpu_s - before < (time.monotonic() - began + STALE_S) * os.cpu_count()
 
 
-def test_usage_now_returns_a_reading_taken_after_the_request(
+def test_on_demand_container_usage_is_newer_than_the_request_for_it(
     control: ContainerServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An older engine responds to the same request, only up to a second later."""

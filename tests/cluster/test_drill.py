@@ -129,7 +129,7 @@ def test_lagging_replica_is_refused_until_data_loss_is_accepted(provider: Embedd
     assert f"{right} had received more" in other.says
 
 
-def test_second_drill_aborts_the_first_and_can_override_a_quorum_refusal(drill: FailoverDrill) -> None:
+def test_second_failover_drill_aborts_the_first_and_can_override_a_quorum_refusal(drill: FailoverDrill) -> None:
     """With ANY 1 of two replicas and one down, the quorum cannot be proven. The refusal is then overridden."""
     drill.write()
     first, drill = drill, FailoverDrill(labkit.Failover.build(SMALL))

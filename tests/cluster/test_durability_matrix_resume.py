@@ -29,7 +29,7 @@ SMALL = {
 }
 
 
-def test_interrupted_matrix_resumes_after_the_last_finished_trial(
+def test_interrupted_durability_matrix_resumes_after_the_last_finished_trial(
     provider: EmbeddedProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Asynchronous commits are lost when no replica receives them; under ANY 1 no commit is acknowledged then."""
@@ -69,7 +69,7 @@ def test_interrupted_matrix_resumes_after_the_last_finished_trial(
         failover.durability_matrix(DurabilityMatrix.build({"resume": run.id}))
 
 
-def test_running_matrix_blocks_resume_a_second_run_and_down(
+def test_running_durability_matrix_blocks_the_resume_run_and_down_commands(
     provider: EmbeddedProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert provider.names() == ["shared"] or provider.names() == []

@@ -65,7 +65,7 @@ def alter_system(node: Node, **settings: str) -> None:
     psql(node, "SELECT pg_reload_conf()")
 
 
-def test_find_the_stale_replica_requires_the_node_and_its_missing_row_count(servers: Cluster) -> None:
+def test_stale_replica_exercise_requires_the_node_name_and_its_missing_row_count(servers: Cluster) -> None:
     EXERCISES["find-the-stale-replica"].begin(servers)
     rows = {node.name: psql(node, "SELECT count(*) FROM exercise") for node in servers.nodes}
     stale, fresh = sorted(servers.replicas(), key=lambda node: rows[node.name])
@@ -80,7 +80,7 @@ def test_find_the_stale_replica_requires_the_node_and_its_missing_row_count(serv
     psql(stale, "SELECT pg_wal_replay_resume()")
 
 
-def test_bring_a_replica_back_requires_a_permanent_replication_slot(servers: Cluster) -> None:
+def test_replica_recovery_exercise_requires_a_permanent_replication_slot(servers: Cluster) -> None:
     EXERCISES["bring-a-replica-back"].begin(servers)
     primary = servers.primary()
     with primary.session() as connection:
@@ -95,7 +95,7 @@ def test_bring_a_replica_back_requires_a_permanent_replication_slot(servers: Clu
     assert run_checks("bring-a-replica-back") == [True, True]
 
 
-def test_survive_a_replica_requires_quorum_commit(servers: Cluster) -> None:
+def test_exercise_on_surviving_a_replica_failure_requires_quorum_commit(servers: Cluster) -> None:
     EXERCISES["survive-a-replica"].begin(servers)
     assert run_checks("survive-a-replica") == [True, False]
     alter_system(servers.primary(), synchronous_standby_names="'FIRST 1 (pg2, pg3)'")
@@ -108,7 +108,7 @@ def test_survive_a_replica_requires_quorum_commit(servers: Cluster) -> None:
     alter_system(servers.primary(), synchronous_standby_names="''")
 
 
-def test_be_seen_by_all_requires_remote_apply_on_both_replicas(servers: Cluster) -> None:
+def test_exercise_on_commit_visibility_requires_remote_apply_on_both_replicas(servers: Cluster) -> None:
     EXERCISES["be-seen-by-all"].begin(servers)
     for replica in servers.replicas():
         replica.control.stop()
@@ -121,7 +121,7 @@ def test_be_seen_by_all_requires_remote_apply_on_both_replicas(servers: Cluster)
     alter_system(servers.primary(), synchronous_commit="on", synchronous_standby_names="''")
 
 
-def test_survive_a_pause_requires_load_balancing_and_connect_timeout(servers: Cluster) -> None:
+def test_paused_replica_exercise_requires_load_balance_hosts_and_connect_timeout(servers: Cluster) -> None:
     EXERCISES["survive-a-pause"].begin(servers)
     ports = ",".join(str(node.port) for node in servers.replicas())
     both = f"host=127.0.0.1,127.0.0.1 port={ports}"
@@ -134,7 +134,7 @@ def test_survive_a_pause_requires_load_balancing_and_connect_timeout(servers: Cl
         assert "connection string" in refused.output
 
 
-def test_find_and_follow_the_primary_accept_only_complete_solutions(night: Cluster) -> None:
+def test_exercises_on_finding_and_following_the_primary_accept_only_complete_solutions(night: Cluster) -> None:
     EXERCISES["find-the-primary"].begin(night)
     (replica,), primary = night.replicas(), night.primary()
     rows = str(psql(replica, "SELECT count(*) FROM exercise"))
@@ -158,7 +158,7 @@ def test_find_and_follow_the_primary_accept_only_complete_solutions(night: Clust
     ]  # relies on the current host order
 
 
-def test_have_commits_end_requires_repointing_the_synchronous_replica(night: Cluster) -> None:
+def test_hanging_commits_exercise_requires_repointing_the_synchronous_replica(night: Cluster) -> None:
     EXERCISES["have-commits-end"].begin(night)
     (replica,), primary = night.replicas(), night.primary()
     assert run_checks("have-commits-end", name=NIGHT) == [False, True]
@@ -171,7 +171,7 @@ def test_have_commits_end_requires_repointing_the_synchronous_replica(night: Clu
     assert run_checks("have-commits-end", name=NIGHT) == [True, True]
 
 
-def test_make_it_promotable_requires_standby_signal(servers: Cluster) -> None:
+def test_exercise_on_making_a_replica_promotable_requires_standby_signal(servers: Cluster) -> None:
     EXERCISES["make-it-promotable"].begin(servers)
     assert run_checks("make-it-promotable") == [True, False]
     (broken,) = [node for node in servers.replicas() if "standby.signal" not in node.control.list_files(".")]
@@ -217,7 +217,7 @@ def test_interrupted_exercise_setup_advises_starting_again(servers: Cluster) -> 
     assert f"`labkit exercise EXERCISE --name {NAME}`" in invoke("failover", "--name", NAME).output
 
 
-def test_promote_by_hand_requires_one_primary_with_all_rows_and_a_follower(servers: Cluster) -> None:
+def test_manual_promotion_exercise_requires_one_primary_with_all_rows_and_a_replica(servers: Cluster) -> None:
     """This test must be last, because it kills the shared cluster's primary."""
     EXERCISES["promote-by-hand"].begin(servers)
     assert "fix it" in invoke("status", "--name", NAME).output

@@ -112,7 +112,9 @@ def test_failover_from_a_healthy_node_is_refused(own_cluster: Cluster) -> None:
     assert own_cluster.node("pg2").role() == "replica"
 
 
-def test_any_2_of_3_fails_over_with_one_replica_down_which_then_rejoins(make_cluster: MakeCluster) -> None:
+def test_failover_under_any_2_of_3_succeeds_with_one_replica_down_which_later_rejoins(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = make_cluster(replicas=3)
     cluster.synchronous("ANY", 2, "on", deadline_s=20)
     faults.inject(cluster.node("pg3"), "kill")

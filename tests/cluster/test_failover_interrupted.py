@@ -195,7 +195,7 @@ def test_purge_after_a_killed_failover_leaves_no_process_file_or_journal(
     assert problem() == "None"
 
 
-def test_replicas_follow_a_resumed_primary_after_a_killed_or_refused_failover(
+def test_replicas_reconnect_to_an_unpaused_primary_after_a_killed_or_refused_failover(
     own_cluster: Cluster, interrupt_at: InterruptAt
 ) -> None:
     """The survey detaches a hanging primary's replicas. Neither a refusal nor SIGKILL may leave them detached."""

@@ -63,7 +63,7 @@ def commit_while_lowered(cluster, name=NAMES, value=""):
 
 
 @pytest.mark.parametrize(("name", "value"), [(NAMES, ""), ("synchronous_commit", "local")])
-def test_commits_made_while_a_setting_was_lowered_are_reported_as_lost(pair, name, value):
+def test_commits_made_while_sync_replication_was_weakened_are_reported_as_lost(pair, name, value):
     commit_while_lowered(pair, name, value)
     pair.node("pg1").kill()
     pair.node("pg2").start()
@@ -73,7 +73,7 @@ def test_commits_made_while_a_setting_was_lowered_are_reported_as_lost(pair, nam
     assert name in result["unproven"]
 
 
-def test_loss_after_a_lowered_setting_is_reported_with_a_failure_detector_too(pair):
+def test_failure_detector_does_not_hide_commits_lost_while_sync_replication_was_weakened(pair):
     pg1, pg2 = pair.nodes
     commit_while_lowered(pair)
     with FailureDetector(pg1) as watch:
@@ -85,7 +85,7 @@ def test_loss_after_a_lowered_setting_is_reported_with_a_failure_detector_too(pa
     assert steps.decision.loss.commits == 5
 
 
-def test_resumed_failover_reports_commits_lost_under_a_lowered_setting(pair):
+def test_resumed_failover_reports_commits_lost_while_sync_replication_was_weakened(pair):
     pg1, pg2 = pair.nodes
     commit_while_lowered(pair)
     pg1.kill()
@@ -111,7 +111,7 @@ def test_commits_made_before_a_restart_enabled_sync_replication_count_as_lost(pa
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
-def test_a_loss_of_unknown_size_after_a_lowered_setting_is_refused(pair, restarts):
+def test_failover_is_refused_if_sync_replication_was_weakened_and_the_loss_is_unknown(pair, restarts):
     pg1, pg2 = pair.nodes
     commit_while_lowered(pair)
     for _ in range(restarts):
@@ -156,7 +156,7 @@ def test_a_commit_that_still_waited_for_its_replica_is_not_reported_as_lost(pair
     assert (result["lost"], result["unconfirmed"]["commits"]) == (None, 1)
 
 
-def test_enabling_sync_replication_warns_of_statements_still_at_the_lower_level(own_cluster, caplog):
+def test_enabling_sync_replication_warns_of_running_statements_that_still_commit_asynchronously(own_cluster, caplog):
     primary = own_cluster.primary()
     configure(primary, "synchronous_commit", "off")
     with contextlib.closing(primary.connect()) as slow:
@@ -197,7 +197,7 @@ def test_failover_prefers_the_replica_whose_replay_is_not_blocked(own_cluster, f
     own_cluster.node("pg2").repoint(own_cluster.node("pg3"))
 
 
-def test_candidate_is_kept_when_the_other_replica_catches_up_before_the_fence(own_cluster):
+def test_promotion_candidate_is_kept_when_the_other_replica_catches_up_before_fencing(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     with contextlib.ExitStack() as stack:
         with blocking_reader(own_cluster, pg2, "pause"):
@@ -210,7 +210,7 @@ def test_candidate_is_kept_when_the_other_replica_catches_up_before_the_fence(ow
         assert steps.promote() is pg3
 
 
-def test_the_session_that_blocks_the_only_candidate_is_named(make_cluster, caplog):
+def test_failover_names_the_session_that_blocks_replay_on_the_only_promotion_candidate(make_cluster, caplog):
     cluster = make_cluster(replicas=1)
     with blocking_reader(cluster, cluster.node("pg2")) as pid:
         steps = FailoverSteps(cluster, "pg1", Policy(deadline_s=2))
@@ -246,7 +246,7 @@ def full_wal_disk(node, folder):
 
 
 @pytest.mark.skipif(not Path("/proc/mounts").exists(), reason="tmpfs needs Linux")
-def test_a_full_disk_is_named_and_the_next_replica_is_promoted(own_cluster):
+def test_failover_reports_a_full_disk_on_the_candidate_and_promotes_the_next_replica(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     folder = Path(pg2.control.data).with_name("small-disk")
     folder.mkdir()
@@ -307,7 +307,7 @@ def test_failover_after_a_candidate_crash_refuses_a_replica_that_would_lose_comm
 # --- status -----------------------------------------------------------------------------------------------------------
 
 
-def test_status_counts_the_commits_that_only_each_of_two_primaries_has(own_cluster):
+def test_status_counts_the_commits_unique_to_each_primary_in_a_split_brain(own_cluster):
     pg1, pg2, _ = own_cluster.nodes
     pg1.sql("CREATE TABLE acknowledged (id serial)")
     own_cluster.wait_for_catchup()

@@ -126,7 +126,9 @@ def test_stopped_replica_is_not_mistaken_for_the_old_primary(own_cluster: Cluste
     assert own_cluster.primary() is pg3
 
 
-def test_loss_is_counted_from_the_newest_wal_even_if_the_wrong_node_is_named(own_cluster: Cluster) -> None:
+def test_loss_is_counted_from_the_newest_wal_when_a_replica_is_mistaken_for_the_old_primary(
+    own_cluster: Cluster,
+) -> None:
     """pg3 is a replica that is down. Only pg1 has the last commits."""
     pg1, pg2, pg3 = own_cluster.nodes
     insert(pg1)

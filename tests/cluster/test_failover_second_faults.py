@@ -128,7 +128,7 @@ def test_replica_whose_wal_was_recycled_does_not_block_the_failover(make_cluster
     assert "replication is ANY 1, remote_apply" in on_own("rejoin", "pg3").stdout
 
 
-def test_quorum_that_stays_lowered_after_a_rejoin_is_not_proven(own_cluster: Cluster) -> None:
+def test_failover_is_refused_when_a_quorum_left_lowered_by_a_rejoin_cannot_rule_out_loss(own_cluster: Cluster) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 2, "on", deadline_s=20)
     pg1.control.stop("fast")

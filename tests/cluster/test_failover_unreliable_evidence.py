@@ -79,7 +79,7 @@ def test_stale_sync_setting_on_a_surviving_replica_is_not_trusted(own_cluster: C
     assert pg2.role() == "replica"
 
 
-def test_a_survivor_that_hangs_after_the_loss_is_surveyed_as_unresponsive(own_cluster: Cluster) -> None:
+def test_replica_that_hangs_after_the_primary_fails_is_reported_as_unresponsive(own_cluster: Cluster) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     with FailureDetector(pg1, [pg2, pg3]) as watch:

@@ -179,7 +179,7 @@ def test_stall_that_ends_before_fault_command_exits_counts_as_a_fault(
     assert run.answer.doubts[0].tag == "no failover"
 
 
-def test_through_address_of_another_server_is_refused_before_any_command(
+def test_client_address_that_leads_to_another_server_is_refused_before_the_fault_command_runs(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     attach(cluster, monkeypatch)

@@ -64,7 +64,7 @@ def test_every_correct_response_is_recorded(http_load: LoadSpec, how: str) -> No
 
 
 @pytest.mark.parametrize("hit_ratio", [0.0, 1.0])
-def test_searches_over_http_match_the_hit_ratio(http_load: LoadSpec, hit_ratio: float) -> None:
+def test_http_searches_return_rows_according_to_the_configured_hit_ratio(http_load: LoadSpec, hit_ratio: float) -> None:
     result, ops = drive(replace(http_load, workload=SearchUsers(DATA, hit_ratio), checked_share=0.5))
     assert not result.sqlstates, result.problems
     assert ((ops["rows"] > 0) == bool(hit_ratio)).all()

@@ -32,7 +32,7 @@ def scripted(tmp_path, statement, **more):
     return labkit.run("read-scaling", **SMALL | ONE_ROUND | {"workload": script} | more)
 
 
-def test_interleaved_turns_detect_a_known_difference_and_feed_every_figure(tmp_path, steady):
+def test_interleaved_time_slices_detect_a_known_difference_that_all_reports_then_show(tmp_path, steady):
     steady.never_skip_turns()
     steady.set_terms(pause_s=0)
     slower_on_replicas = "SELECT pg_sleep(CASE WHEN pg_is_in_recovery() THEN 0.02 ELSE 0.002 END);"
@@ -47,7 +47,7 @@ def test_interleaved_turns_detect_a_known_difference_and_feed_every_figure(tmp_p
     assert [decision.verdict for decision in labkit.expect(run, "requests/s > -10 %").worst_first] == ["broken"]
 
 
-def test_default_run_interleaves_keeps_all_metrics_and_skips_an_impossible_quota(steady):
+def test_default_run_interleaves_arms_records_all_metrics_and_skips_an_impossible_cpu_quota(steady):
     steady.never_skip_turns()
     run = labkit.run("read-scaling", **SMALL, duration_s=1.5, quota_cpus=64)
     assert run.record.interleaved[-1].skipped in run.answer.heading
@@ -65,7 +65,9 @@ def test_default_run_interleaves_keeps_all_metrics_and_skips_an_impossible_quota
     ("statement", "more", "reason"),
     [("SELECT pg_sleep(0.1);", {"vus": 4}, "too long"), ("SELECT 1;", {"think_s": 0.1}, "think time")],
 )
-def test_comparison_falls_back_to_rounds_for_slow_requests_or_think_time(tmp_path, statement, more, reason):
+def test_arms_are_compared_by_rounds_instead_of_time_slices_for_slow_requests_or_think_time(
+    tmp_path, statement, more, reason
+):
     run = scripted(tmp_path, statement, **more)
     assert reason in run.record.interleaved[0].skipped
     assert any(reason in note for note in run.answer.notes)
@@ -74,7 +76,7 @@ def test_comparison_falls_back_to_rounds_for_slow_requests_or_think_time(tmp_pat
     assert run.passed, run.problem
 
 
-def test_failed_requests_in_turns_are_counted(tmp_path, steady):
+def test_failed_requests_in_interleaved_time_slices_are_counted(tmp_path, steady):
     steady.never_skip_turns()
     run = scripted(tmp_path, "\\set n random(0, 9)\nSELECT 1 / (:n + (pg_backend_pid() < 0)::int);", turns_s=2)
     for arm in run.record.interleaved[0].arms.values():
@@ -82,7 +84,7 @@ def test_failed_requests_in_turns_are_counted(tmp_path, steady):
     assert "interleaved turns" in run.problem
 
 
-def test_a_replica_that_dies_during_the_turns_invalidates_the_run(own_cluster, steady):
+def test_replica_that_dies_during_the_interleaved_time_slices_invalidates_the_run(own_cluster, steady):
     steady.never_skip_turns()
     steady.hold_turns.touch()
 

@@ -101,7 +101,7 @@ def test_read_workload_without_data_explains_how_to_seed(own_cluster):
     assert run.resources().groupby("node").role.last().tolist() == ["down", "replica", "replica"]
 
 
-def test_targets_at_a_rate_are_compared_in_rounds(cluster, tmp_path):
+def test_fixed_rate_load_test_compares_two_target_servers_by_p99_latency(cluster, tmp_path):
     (script := tmp_path / "one.sql").write_text("SELECT pg_sleep(0.05 * pg_is_in_recovery()::int)", encoding="utf-8")
     run = labkit.load_test(cluster, script, on={"fast": "primary", "slow": "pg2"}, rate=60, connections=8, **BRIEF)
     (row,) = run.answer.rows
@@ -110,7 +110,7 @@ def test_targets_at_a_rate_are_compared_in_rounds(cluster, tmp_path):
     assert row.value >= 50
 
 
-def test_two_loads_follow_a_failover_and_record_it(own_cluster):
+def test_two_background_loads_follow_a_failover_and_record_it(own_cluster):
     own_cluster.synchronous("ANY", 1)
     old = own_cluster.primary()
     with (
@@ -215,7 +215,7 @@ print(load.run.path)
     assert labkit.open_run(ended.stdout.strip()).status == "complete", ended.stderr
 
 
-def test_attached_servers_accept_loads_but_reject_unsafe_ones(attached, capsys):
+def test_attached_servers_accept_load_tests_but_reject_unsafe_scripts_and_connection_counts(attached, capsys):
     labkit.seed(attached, users=500)
     with labkit.background_load(attached, "insert", rate=100, connections=4) as writes:
         reads = labkit.load_test(attached, "get-user", on="replicas", rate=100, connections=4, **BRIEF)

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
 
 
 @needs("docker")
-def test_documented_kit_programs_give_expected_results_in_docker(tmp_path):
+def test_documented_library_example_programs_give_expected_results_in_docker(tmp_path):
     name = f"homework-{os.getpid()}"
     try:
         kit_programs.run_as_script(kit_programs.cells("docker", name), tmp_path)

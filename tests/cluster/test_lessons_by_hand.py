@@ -43,7 +43,7 @@ def test_animation_frame_after_each_drill_step_agrees_with_the_audit() -> None:
     assert steps_ms < drill.run.blocks[0].rto_ms - 1000, "the time between the steps is left out"
 
 
-def test_promotion_crash_scene_crashes_shows_the_log_and_recovers() -> None:
+def test_promotion_crash_demo_crashes_the_replica_shows_its_log_and_recovers() -> None:
     scene = PromotionCrashDemo()
     with scene.running():
         scene.current_view().press("rm standby.signal")

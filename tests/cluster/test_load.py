@@ -92,7 +92,7 @@ def test_requests_are_spread_evenly_over_replicas(load: LoadSpec, seeded: Cluste
 
 
 @pytest.mark.parametrize("hit_ratio", [0.0, 0.5, 1.0])
-def test_searches_match_the_hit_ratio(load: LoadSpec, hit_ratio: float) -> None:
+def test_searches_return_rows_according_to_the_configured_hit_ratio(load: LoadSpec, hit_ratio: float) -> None:
     result, ops = drive_until(replace(load, workload=SearchUsers(DATA, hit_ratio)), 500)
     assert not result.sqlstates
     assert (ops["rows"] > 0).mean() == pytest.approx(hit_ratio, abs=0.1)
@@ -218,7 +218,7 @@ def test_requests_to_a_paused_node_time_out_and_the_load_recovers(cluster: Clust
     assert running.result.sqlstates[records.DEADLINE] >= 20
 
 
-def test_two_processes_share_the_rate_and_lose_no_record(load: LoadSpec) -> None:
+def test_two_generator_processes_share_the_request_rate_and_lose_no_record(load: LoadSpec) -> None:
     """The rate is shared out, the shards run at the same time, and no record is lost."""
     with GeneratorPool(processes=2) as generators:
         shards = generators.load(replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1))
@@ -229,7 +229,7 @@ def test_two_processes_share_the_rate_and_lose_no_record(load: LoadSpec) -> None
     assert max(shard.from_ns for shard in shards) < min(shard.to_ns for shard in shards)
 
 
-def test_merging_shards_requires_that_they_ran_concurrently() -> None:
+def test_load_generator_shards_are_merged_only_if_they_ran_concurrently() -> None:
     def result(begins_s: float) -> LoadStats:
         at_ns = int(begins_s * 1e9)
         return a_load(from_ns=at_ns, warm_until_ns=at_ns, to_ns=at_ns + 5 * 10**9)
@@ -284,7 +284,7 @@ def test_thousand_users_survive_a_node_that_is_killed_paused_and_restarted(clust
     assert most_users(ops[at > back_ns]) == 1000
 
 
-def test_shard_that_cannot_start_does_not_block_the_others(load: LoadSpec) -> None:
+def test_load_generator_shard_that_cannot_start_does_not_block_the_others(load: LoadSpec) -> None:
     """The failing shard's error is raised at once, and the generators remain usable."""
     target = load.targets[0]
     nowhere = replace(load, targets=(replace(target, conninfo=make_conninfo(target.conninfo, port=1)),))

@@ -54,7 +54,7 @@ def count_workloads(run):
     return run.table().workload.nunique()
 
 
-def test_primary_is_busy_in_its_own_arm_and_nearly_idle_in_the_replica_arm(made):
+def test_primary_is_busy_in_the_primary_only_arm_and_nearly_idle_when_replicas_serve_reads(made):
     run, _ = made
     usage = labkit.resources(run).query("metric == 'cpu_percent'")
     for workload in [GET_USER] if run.record.provider == "docker" else [GET_USER, SEARCH_USERS]:
@@ -98,7 +98,7 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
         assert [arm.connections for arm in run.record.interleaved[-1].arms.values()] == [4, 8]
 
 
-def test_the_page_shows_every_metric_without_a_click(made):
+def test_report_page_shows_every_metric_without_a_click(made):
     run, _ = made
     page = run.page.read_text(encoding="utf-8")
     visible = page[page.index("<main") : page.index("<details")]
@@ -117,7 +117,7 @@ def test_the_page_shows_every_metric_without_a_click(made):
     assert max(len(html_embedding._plain_text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
 
 
-def test_make_variables_set_the_size_and_one_continuous_block_per_arm():
+def test_make_variables_set_dataset_size_users_and_duration_of_a_single_round():
     words = arguments_of("report", "USERS=5000", "VUS=70", "DURATION=300")
     given = dict(word.split("=") for word in words if "=" in word)
     p = labkit.ReadScaling.load(paths.home() / words[words.index("-f") + 1], given)

@@ -52,7 +52,7 @@ def test_stall_delays_every_due_request_in_open_loop_but_one_per_user_in_closed_
 
 
 @pytest.mark.usefixtures("lab_data", "steady")
-def test_measuring_honestly_records_a_stall_and_self_comparisons() -> None:
+def test_coordinated_omission_experiment_records_a_stall_and_same_server_comparisons() -> None:
     p = MeasuringHonestly.build(
         {"cluster": "own-honest", "replicas": 0, "users": 2000, "connections": 8, "vus": 2, "rate": 200}
         | {"comparisons": 2, "pairs": 3, "pair_block_s": 0.1, "warmup_s": 0.05, "block_s": 2, "little_levels": "1"}

@@ -110,7 +110,7 @@ def test_multi_host_clients_find_the_new_primary_while_the_old_one_hangs(
     assert found.rto_ms > 4_000
 
 
-def test_ledger_shows_split_brain_when_writers_reach_two_primaries(
+def test_client_write_log_shows_split_brain_when_writers_reach_two_primaries(
     own_cluster: Cluster, run: Run, begin: Begin
 ) -> None:
     """A replica is promoted and the old primary lives: new connections land on either of them."""

@@ -70,7 +70,7 @@ def test_run_under_a_cpu_quota_carries_a_warning(tmp_path):
     assert any("0.5 of 2 cores" in doubt.phrase for doubt in open_run(run.path).answer.doubts)
 
 
-def test_a_student_cannot_hand_in_the_runs_of_a_neighbour(student, neighbour, tmp_path):
+def test_student_cannot_submit_the_runs_of_another_os_user_through_a_symlink(student, neighbour, tmp_path):
     for user in (student, neighbour):
         user.run("mkdir", "-pm", "700", user.data)
     neighbour.run("sh", "-c", "mkdir labkit/runs && cd labkit/runs && echo solved > run.json && truncate -s 1T huge")

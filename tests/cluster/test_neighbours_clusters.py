@@ -28,7 +28,7 @@ def holds(user: User, lock: Path) -> bool:
     return not user.run("flock", "--nonblock", lock, "true").returncode
 
 
-def test_a_neighbour_cannot_hold_a_lock(student: User, neighbour: User) -> None:
+def test_another_os_user_cannot_hold_a_cluster_lock(student: User, neighbour: User) -> None:
     lock = student.data / "clusters" / ".lab.lock"
     student.run("sh", "-c", 'mkdir -p "$0/clusters" "$0/runs"; touch "$1"', student.data, lock)
     assert holds(neighbour, lock), "as earlier releases have left it"
@@ -38,7 +38,7 @@ def test_a_neighbour_cannot_hold_a_lock(student: User, neighbour: User) -> None:
 
 
 @pytest.mark.usefixtures("provider")
-def test_cluster_moves_off_taken_ports_and_neighbours_cannot_hold_its_locks(neighbour: User) -> None:
+def test_cluster_moves_off_taken_ports_and_other_os_users_cannot_hold_its_locks(neighbour: User) -> None:
     before = labkit.up("own", 1)
     insert(before.primary(), 2)
     assert not any(holds(neighbour, lock) for lock in paths.clusters().glob(".own.*lock"))

@@ -57,7 +57,9 @@ def kernel(student: User) -> Iterator[Path]:
     assert not sockets.exists()
 
 
-def test_a_kernel_works_and_the_neighbour_cannot_connect_to_it(kernel: Path, student: User, neighbour: User) -> None:
+def test_notebook_kernel_works_and_another_os_user_cannot_connect_to_it(
+    kernel: Path, student: User, neighbour: User
+) -> None:
     client = BlockingKernelClient(connection_file=str(kernel))
     client.load_connection_file()
     assert client.transport == "ipc"
@@ -77,6 +79,8 @@ def test_a_kernel_works_and_the_neighbour_cannot_connect_to_it(kernel: Path, stu
 
 @pytest.mark.usefixtures("kernel")
 @pytest.mark.parametrize("name", ["my_notebooks", "my_notebooks/00_start_here.ipynb", "data"])
-def test_neighbour_cannot_read_the_notebooks_or_data_of_a_student(name: str, student: User, neighbour: User) -> None:
+def test_another_os_user_cannot_read_the_notebooks_or_data_of_a_student(
+    name: str, student: User, neighbour: User
+) -> None:
     for user, code in ((student, 0), (neighbour, 1)):
         assert user.run("test", "-r", student.home / "work" / name).returncode == code

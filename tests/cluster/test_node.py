@@ -100,7 +100,7 @@ def test_lag_grows_while_replay_is_paused_until_resume_or_promotion(
         assert held.execute("SELECT count(*) FROM filled").fetchone() == (50001,)
 
 
-def test_settings_are_changed_and_reset_by_name(make_cluster: MakeCluster) -> None:
+def test_node_settings_are_changed_and_reset_by_name(make_cluster: MakeCluster) -> None:
     node = make_cluster(replicas=0).primary()
     configured = node.settings(["work_mem", "synchronous_standby_names"])
     node.configure({"work_mem": "7MB", "synchronous_standby_names": "ANY 1 (pg2, pg3)"})

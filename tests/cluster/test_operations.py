@@ -43,12 +43,12 @@ def test_rows_survive_partition_failover_rejoin_and_switchover(own_cluster):
     assert [rows(node) for node in cluster.nodes] == [2, 2, 2]
 
 
-def test_synchronous_accepts_the_mode_strings_of_experiments(own_cluster):
+def test_synchronous_method_accepts_mode_strings_such_as_any_1_and_async(own_cluster):
     assert set(own_cluster.synchronous("ANY 1").values()) == {"quorum"}
     assert set(own_cluster.synchronous("async").values()) == {"async"}
 
 
-def test_a_delay_lasts_through_a_restart_but_not_through_down_and_up(own_cluster):
+def test_injected_network_delay_survives_a_restart_but_not_down_and_up(own_cluster):
     primary, stopped, _ = own_cluster.nodes
     own_cluster.synchronous("ANY", 2)
     stopped.stop()

@@ -98,7 +98,7 @@ for owner, step in (etcd.Etcd, "put"), (deployment.PatroniDeployment, "start"):
 """
 
 
-def test_killed_takeover_is_recorded_as_unfinished_and_can_be_retried(plain: Cluster) -> None:
+def test_killed_adoption_by_patroni_is_recorded_as_unfinished_and_can_be_retried(plain: Cluster) -> None:
     """Kill `up` just before it writes to etcd, then before Patroni starts. The `managed` fixture finishes the job."""
     words = [sys.executable, "-c", KILLED_UP, plain.name]
     ended = subprocess.run(words, stdout=subprocess.PIPE, text=True, timeout=240, check=True).stdout.split()
@@ -108,7 +108,7 @@ def test_killed_takeover_is_recorded_as_unfinished_and_can_be_retried(plain: Clu
     assert not known.ready
 
 
-def test_takeover_keeps_rows_roles_and_settings(managed: PatroniCluster) -> None:
+def test_adoption_by_patroni_keeps_rows_roles_and_settings(managed: PatroniCluster) -> None:
     assert rows(managed) == ROWS
     assert managed.leader() == managed.primary().name == "pg1"
     assert [member.state for member in managed.members()] == ["running", "streaming", "streaming"]
@@ -133,7 +133,7 @@ for scheme in ("http", "https"):
 """
 
 
-def test_neighbour_cannot_raise_an_etcd_alarm(managed: PatroniCluster, neighbour) -> None:
+def test_another_os_user_cannot_raise_an_etcd_alarm(managed: PatroniCluster, neighbour) -> None:
     port = manager_record.read(managed.name).ports["etcd1.client"]
     assert neighbour.python(ALARM, str(port)).stdout.split() == ["refused", "refused"]
 
@@ -202,7 +202,7 @@ def test_switchover_promotes_the_requested_node_and_haproxy_follows(managed: Pat
         )
 
 
-def test_synchronous_sets_the_mode_and_rejects_an_impossible_quorum(managed: PatroniCluster) -> None:
+def test_synchronous_method_sets_the_patroni_mode_and_rejects_an_impossible_quorum(managed: PatroniCluster) -> None:
     replicas = [node.name for node in managed.replicas()]
     assert managed.synchronous("FIRST", 1, "remote_apply") in (
         dict(zip(replicas, states, strict=True)) for states in (("sync", "async"), ("async", "sync"))
@@ -334,7 +334,7 @@ def test_purge_after_a_killed_up_leaves_nothing(prepared: ClusterTemplate) -> No
     assert left_of(servers) == []
 
 
-def test_failed_takeover_restores_the_unmanaged_cluster(
+def test_failed_adoption_by_patroni_restores_the_unmanaged_cluster(
     prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, embedded = "patroni-not", EmbeddedProvider()
@@ -359,7 +359,7 @@ def test_failed_takeover_restores_the_unmanaged_cluster(
 
 
 @pytest.mark.parametrize("last", ["pg1", "pg2"])
-def test_interrupted_takeover_restores_the_last_writable_server_as_primary(
+def test_interrupted_adoption_by_patroni_restores_the_last_writable_server_as_primary(
     prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch, last: str
 ) -> None:
     """Interrupt while all nodes are standbys, as Patroni starts them: initially, or after a promotion."""

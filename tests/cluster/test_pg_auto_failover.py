@@ -63,7 +63,9 @@ def cluster(taken_over: PgAutoFailoverCluster) -> PgAutoFailoverCluster:
     return taken_over
 
 
-def test_failed_takeover_restores_the_unmanaged_cluster(plain: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_adoption_by_pg_auto_failover_restores_the_unmanaged_cluster(
+    plain: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def never(cluster: PgAutoFailoverCluster, _deadline_s: float) -> None:
         with cluster.node("pg1").session() as connection:
             sql.drop_slot(connection, "pg2")  # as the last steps of taking over do
@@ -80,7 +82,7 @@ def test_failed_takeover_restores_the_unmanaged_cluster(plain: Cluster, monkeypa
         assert sql.list_physical_slots(connection) == ["pg2", "pg3"]
 
 
-def test_takeover_keeps_rows_and_replicas(cluster: PgAutoFailoverCluster) -> None:
+def test_adoption_by_pg_auto_failover_keeps_rows_and_replicas(cluster: PgAutoFailoverCluster) -> None:
     assert seen(cluster.primary()) == {"before"}
     assert [(member.node, member.role, member.state) for member in cluster.members()] == [
         ("pg1", "primary", "primary"),
@@ -174,7 +176,9 @@ def test_killed_primary_is_replaced_by_the_replica_with_the_most_wal(cluster: Pg
     assert cluster.primary().name == new.name, "the old primary is now a replica"
 
 
-def test_synchronous_rejects_unsupported_modes_and_can_be_turned_off(cluster: PgAutoFailoverCluster) -> None:
+def test_synchronous_method_rejects_unsupported_modes_and_can_turn_sync_replication_off(
+    cluster: PgAutoFailoverCluster,
+) -> None:
     for mode, k, problem in (("FIRST", 1, "has no FIRST k"), ("ANY", 2, "with 3 replicas or more")):
         with pytest.raises(BadInput, match=problem):
             cluster.synchronous(mode, k)  # type: ignore[arg-type]

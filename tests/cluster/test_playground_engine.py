@@ -49,7 +49,7 @@ def follow_hints(stage: PlaygroundEngine, quest: str) -> Frame:
     raise AssertionError(f"the hints do not lead to {quest}: {stage.situation}")
 
 
-def test_promotion_loses_as_many_orders_as_its_button_predicted(stage: PlaygroundEngine) -> None:
+def test_promotion_loses_as_many_rows_as_the_promote_button_predicted(stage: PlaygroundEngine) -> None:
     assert buttons(idle(stage), urged=True) == [("unplug", "pg1")]
     click(stage, "cut", "pg3")
     until(stage, lambda frame: (shown(frame, "pg3").lacks or 0) > (shown(frame, "pg2").lacks or 0) + 30)
@@ -73,7 +73,9 @@ def test_promotion_loses_as_many_orders_as_its_button_predicted(stage: Playgroun
     make_whole(stage)
 
 
-def test_hints_complete_the_quests_and_every_lost_order_is_reported(stage: PlaygroundEngine) -> None:
+def test_following_the_hints_completes_the_playground_tasks_and_every_lost_row_is_reported(
+    stage: PlaygroundEngine,
+) -> None:
     before = missing_on(stage, stage.situation.primary.name)
     follow_hints(stage, "keep")
     assert missing_on(stage, stage.situation.primary.name) == before
@@ -92,7 +94,7 @@ def test_hints_complete_the_quests_and_every_lost_order_is_reported(stage: Playg
     make_whole(stage)
 
 
-def test_synchronous_mode_acknowledges_no_order_without_a_replica(stage: PlaygroundEngine) -> None:
+def test_synchronous_mode_acknowledges_no_commit_without_a_replica(stage: PlaygroundEngine) -> None:
     old, (ahead, behind) = stage.situation.primary.name, (each.name for each in stage.situation.replicas)
 
     def acknowledged_once_stalled(story_text: str) -> int:

@@ -67,7 +67,7 @@ def test_every_request_needs_the_token_and_the_right_host(playground):
 
 
 @pytest.mark.usefixtures("playground")
-def test_neighbour_who_knows_the_browser_url_is_refused(opened, neighbour):
+def test_another_os_user_who_knows_the_browser_url_is_refused(opened, neighbour):
     wait_until(opened.exists, 30, "the browser to be opened")
     ticket = httpx.URL(opened.read_text().strip())
     asks = "import http.client as h, sys; c = h.HTTPConnection(sys.argv[1]); c.request('GET', sys.argv[2])"

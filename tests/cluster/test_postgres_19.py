@@ -73,7 +73,7 @@ def test_cluster_runs_and_doctor_reports_missing_programs(nineteen: Cluster) -> 
     assert (check.status == "warn") == ("lacks pg_basebackup" in repr(check)) == lacks("pg_basebackup")
 
 
-def test_waiting_policies_read_their_own_writes_on_a_lagging_replica(nineteen: Cluster) -> None:
+def test_read_policies_that_wait_for_replay_give_read_your_writes_on_a_lagging_replica(nineteen: Cluster) -> None:
     asked = {"policies": "primary-only,sticky-replica,wait-for-lsn,remote-apply", "apply_reads": "own-replica"}
     asked |= {"levels": "local", "delay_s": "0.05", "wait_s": "30"}
     run = read_consistency(ReadConsistency.build(BRIEF | asked))

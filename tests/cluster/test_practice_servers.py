@@ -24,7 +24,7 @@ def card(lab_data: Path) -> Iterator[ExerciseCardController]:
 
 
 @pytest.mark.long
-def test_promote_by_hand_exercise_is_solved_within_the_card(card: ExerciseCardController) -> None:
+def test_manual_promotion_exercise_can_be_solved_in_the_notebook_widget(card: ExerciseCardController) -> None:
     def typed(server: str, lines: str) -> str:
         card.click(ButtonClick("sql", server, {"sql": lines}))
         return card.view().printed[0].text

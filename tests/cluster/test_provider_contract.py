@@ -235,7 +235,7 @@ def test_disk_usage_matches_pg_ls_waldir(each_cluster: Cluster) -> None:
     assert counted["data_directory_bytes"] > counted["pg_wal_bytes"] + 20 * MB
 
 
-def test_a_setting_that_needs_a_restart_warns_or_restarts(each_cluster: Cluster) -> None:
+def test_changing_a_postmaster_setting_warns_or_restarts_the_server_on_request(each_cluster: Cluster) -> None:
     node = each_cluster.primary()
 
     def shown() -> str:

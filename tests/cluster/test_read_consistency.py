@@ -124,7 +124,7 @@ def test_report_percentiles_match_the_per_request_data(behind: Run) -> None:
 
 
 @pytest.mark.parametrize("policy", CONSISTENT_POLICIES)
-def test_policy_shows_no_anomaly_that_it_rules_out(behind: Run, policy: ReadPolicy) -> None:
+def test_read_policy_shows_no_anomaly_that_it_guarantees_to_prevent(behind: Run, policy: ReadPolicy) -> None:
     (block,) = (block for block in behind.blocks_of(ConsistencyBlock) if block.policy == policy)
     assert "stale-own-write" in list_ruled_out_anomalies(block)
     assert not seen(behind, policy) & list_ruled_out_anomalies(block)

@@ -78,7 +78,7 @@ def loads_outlast_failures(steady: SteadyGenerator, monkeypatch: pytest.MonkeyPa
 
 @needs("patroni", "haproxy")
 @pytest.mark.usefixtures("lab_data", "wait_for_watcher", "loads_outlast_failures")
-def test_every_route_is_measured_in_steady_state_and_under_each_failure(steady: SteadyGenerator) -> None:
+def test_every_routing_method_is_measured_in_steady_state_and_under_each_failure(steady: SteadyGenerator) -> None:
     """The routes are not ranked by cost or errors here: on a busy machine the ranking is noise."""
     steady.set_terms(saturated_responses=200)
     routes = ["round-robin", "least-in-flight-watched", "libpq", "haproxy-leastconn"]
@@ -128,7 +128,7 @@ def test_patroni_trials_are_skipped_if_their_cluster_name_is_taken(lab_data: Pat
     EmbeddedProvider().down("mine-patroni", purge=True)
 
 
-def test_docker_provider_and_a_single_route_are_rejected() -> None:
+def test_routing_experiment_rejects_the_docker_provider_and_a_single_routing_method() -> None:
     with pytest.raises(BadInput) as refused:
         Routing.build({"routes": "libpq", "provider": "docker"})
     assert [problem.split(":")[0] for problem in refused.value.problems] == ["provider", "routes"]

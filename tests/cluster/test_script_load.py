@@ -301,7 +301,7 @@ def test_stopping_a_load_ends_its_running_statements(accounts: Node, tmp_path: P
     ended()
 
 
-def test_validation_allows_a_setting_made_by_an_earlier_statement(accounts: Node) -> None:
+def test_script_validation_allows_reading_a_setting_made_by_an_earlier_statement(accounts: Node) -> None:
     """Validation tries each statement alone, so a setting such as a tenant id is not set yet."""
     tenant = "SELECT set_config('app.tenant', '7', false);\nSELECT current_setting('app.tenant')::int;"
     assert validation.validate_scripts([parse_script(tenant, "1.sql")], [accounts], {}, 5.0).writes == (False,)

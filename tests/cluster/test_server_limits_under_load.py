@@ -80,7 +80,7 @@ def test_stricter_statement_timeout_is_kept_and_makes_the_result_inconclusive(
     assert bottleneck(run).set_index("arm").loc["replicas-round-robin", "limit"] == "unknown"
 
 
-def test_blocks_without_any_response_are_reported_as_too_short(
+def test_measurement_blocks_without_any_response_are_reported_as_too_short(
     cluster: Cluster, alter: Alter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     assert alter

@@ -45,7 +45,7 @@ def run_sessions(
     return run.table("sessions", block=block).sort_values("start_ns")
 
 
-def test_versions_count_up_and_every_operation_is_recorded(
+def test_row_versions_increase_with_each_write_and_every_session_operation_is_recorded(
     cluster: Cluster, run: Run, generators: GeneratorPool
 ) -> None:
     done = run_sessions(cluster, run, generators, "round-robin")
@@ -64,7 +64,7 @@ def test_versions_count_up_and_every_operation_is_recorded(
 
 
 @pytest.mark.parametrize("policy", ["primary-only", "token-skip", "token-wait"])
-def test_primary_and_token_policies_give_read_your_writes(
+def test_primary_only_and_lsn_token_policies_give_read_your_writes(
     cluster: Cluster, run: Run, generators: GeneratorPool, policy: ReadPolicy
 ) -> None:
     done = run_sessions(cluster, run, generators, policy)

@@ -104,7 +104,7 @@ def kill_from_outside(running: EmbeddedServer) -> None:
     processes.wait_for_exit(members, 30, "the server")
 
 
-def test_kill_frees_the_memory_of_that_server_only(make_cluster: MakeCluster) -> None:
+def test_killing_a_server_frees_only_its_own_shared_memory(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     primary, replica = server(cluster, "pg1"), server(cluster, "pg2")
     killed, alive, files = segment_of(primary), segment_of(replica), dynamic_memory_of(primary)
@@ -145,7 +145,7 @@ def test_a_segment_stays_until_the_last_orphaned_backend_is_gone(make_cluster: M
     assert not exists(segment)
 
 
-def test_purge_frees_a_running_server_whose_data_directory_was_deleted(make_cluster: MakeCluster) -> None:
+def test_purge_frees_the_shared_memory_of_a_server_whose_data_directory_was_deleted(make_cluster: MakeCluster) -> None:
     primary = server(make_cluster(replicas=0))
     segment = segment_of(primary)
     shutil.rmtree(primary.state.data)
@@ -165,7 +165,7 @@ def test_temporary_cluster_frees_its_segment_on_reset_and_exit() -> None:
     assert not exists(second)
 
 
-def test_killing_an_agent_that_is_a_server_frees_its_segment(make_cluster: MakeCluster) -> None:
+def test_killing_a_background_agent_that_runs_postgres_frees_its_shared_memory(make_cluster: MakeCluster) -> None:
     """pg_auto_failover's monitor is such an agent."""
     node = make_cluster(replicas=0).primary()
     primary = node.control
@@ -181,7 +181,7 @@ def test_killing_an_agent_that_is_a_server_frees_its_segment(make_cluster: MakeC
     assert not exists(segment)
 
 
-def test_killing_an_agent_frees_its_private_segment(tmp_path: Path) -> None:
+def test_killing_a_background_agent_frees_its_private_shared_memory(tmp_path: Path) -> None:
     """Pgpool-II creates such segments."""
     agent = BackgroundAgent("agent", tmp_path)
     program = "import ctypes, time; print(ctypes.CDLL(None).shmget(0, 4096, 0o600), flush=True); time.sleep(60)"

@@ -26,7 +26,7 @@ def lesson(each_provider: Provider) -> Run:
         each_provider.down(name, purge=True)
 
 
-def test_the_lesson_is_valid_and_every_replica_streams_afterwards(lesson: Run) -> None:
+def test_streaming_replication_run_is_valid_and_every_replica_streams_afterwards(lesson: Run) -> None:
     assert lesson.status == "complete"
     assert replication.validity(lesson) == []
     assert all(block.host_cpu is not None for block in lesson.blocks) or not procfs.AVAILABLE

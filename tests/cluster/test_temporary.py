@@ -88,7 +88,7 @@ def test_urls_work_with_asyncpg_sqlalchemy_and_django(temporary: TemporaryCluste
     assert query(temporary.url, "SHOW is_superuser") + query(temporary.admin_url, "SHOW is_superuser") == ["off", "on"]
 
 
-def test_synchronous_without_wait_can_be_set_while_replicas_are_down(temporary: TemporaryCluster) -> None:
+def test_sync_replication_can_be_set_without_waiting_while_replicas_are_down(temporary: TemporaryCluster) -> None:
     for name in ("pg2", "pg3"):
         temporary.node(name).kill()
     temporary.synchronous("ANY", 1, wait=False)
@@ -105,7 +105,9 @@ def test_a_failover_without_a_fence_leaves_two_primaries(temporary: TemporaryClu
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "cut"])
-def test_two_failovers_keep_synchronous_commits_and_the_url_follows(temporary: TemporaryCluster, fault: str) -> None:
+def test_two_failovers_keep_synchronous_commits_and_the_cluster_url_follows_the_primary(
+    temporary: TemporaryCluster, fault: str
+) -> None:
     temporary.synchronous("ANY", 1)
     for orders in ([1], [1, 1]):
         old = temporary.primary()
@@ -258,7 +260,7 @@ def test_rejoin_ignores_partitioned_replicas_and_restores_the_quorum_on_timeout(
     assert query(temporary.url, STANDBY_NAMES) == ["ANY 2 (pg1, pg3)"]
 
 
-def test_synchronous_does_not_count_partitioned_replicas(temporary: TemporaryCluster) -> None:
+def test_sync_replication_setup_does_not_count_partitioned_replicas(temporary: TemporaryCluster) -> None:
     temporary.cut("pg2")
     assert temporary.synchronous("ANY", 1) == {"pg3": "quorum"}
     assert temporary.synchronous("FIRST", 1) == {"pg3": "sync"}
@@ -267,7 +269,7 @@ def test_synchronous_does_not_count_partitioned_replicas(temporary: TemporaryClu
         temporary.synchronous("ANY", 2)
 
 
-def test_interrupted_synchronous_call_does_not_make_a_failover_safe(
+def test_failover_does_not_rely_on_a_sync_replication_change_that_was_interrupted(
     temporary: TemporaryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sync_replication, "wait_until_enforced", Mock(side_effect=InterruptedError))
@@ -289,7 +291,7 @@ def test_rejoin_keeps_the_latest_synchronous_setting(temporary: TemporaryCluster
     assert [query(node.url, STANDBY_NAMES) for node in temporary.nodes] == [[""]] * 3
 
 
-def test_the_url_follows_a_promotion_by_hand_and_a_restart(temporary: TemporaryCluster) -> None:
+def test_cluster_url_follows_the_primary_after_a_restart_and_a_manual_promotion(temporary: TemporaryCluster) -> None:
     first, second, _ = temporary.nodes
     query(temporary.url, ORDER)
     first.kill()

@@ -92,7 +92,7 @@ def test_run_never_replaces_a_cluster_that_the_user_has_started() -> None:
     assert (paths.runs() / JOB.experiment / "latest").resolve() == RunStore(paths.runs()).latest(JOB.experiment).path
 
 
-def test_second_job_waits_for_the_cluster_and_down_older_than_removes_it_once_old(
+def test_second_job_waits_for_a_reserved_cluster_and_down_removes_it_only_when_old_enough(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("LABKIT_WAIT_S", "an hour")

@@ -57,13 +57,13 @@ def run_walks(*arguments: str) -> str:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_regression_walks_violate_no_invariant() -> None:
+def test_recorded_fault_sequences_violate_no_cluster_invariant() -> None:
     taken = run_walks("--again", *KNOWN.values()).splitlines()
     assert [state for state, walk in KNOWN.items() if walk not in taken] == [], "a step could not be taken"
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_random_walk_violates_no_invariant() -> None:
+def test_random_fault_sequence_violates_no_cluster_invariant() -> None:
     """Under any fault: there is one primary, every loss of acknowledged rows is reported, and commits finish."""
     run_walks(str(WALKS))

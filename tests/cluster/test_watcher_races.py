@@ -42,7 +42,7 @@ def find_primary(watcher: FailoverWatcher) -> Node:
     return watcher._find_primary()
 
 
-def test_watcher_counts_a_node_that_rejoined_since_its_last_poll(own_cluster: Cluster, tmp_path: Path) -> None:
+def test_watcher_includes_a_just_rejoined_node_in_its_quorum_check(own_cluster: Cluster, tmp_path: Path) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     watcher = FailoverWatcher(own_cluster, TIMINGS, tmp_path)
@@ -108,7 +108,7 @@ def test_watcher_replaces_a_diskless_primary_once_the_quorum_is_back(own_cluster
     assert commits(find_primary(watcher))
 
 
-def test_watcher_reports_commits_lost_between_decide_and_fence(
+def test_watcher_reports_commits_lost_between_choosing_a_candidate_and_fencing(
     make_cluster: MakeCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = make_cluster(replicas=1)

@@ -14,7 +14,7 @@ def homework_is_removed():
     labkit.down("homework", purge=True)
 
 
-def test_kit_programs_run_in_a_notebook_and_show_each_figure_once():
+def test_library_example_programs_run_in_a_notebook_and_show_each_figure_once():
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in kit_programs.cells()])
     nbclient.execute(notebook, timeout=600)
     images = [sum("image/png" in output.get("data", {}) for output in cell.outputs) for cell in notebook.cells[::2]]

@@ -244,7 +244,7 @@ def test_animation_follows_the_theme_and_is_isolated_from_page_styles(live: Watc
     assert is_dark()
 
 
-def test_with_reduced_motion_dots_and_cards_stand_still(live: Watcher) -> None:
+def test_animation_stands_still_when_the_browser_prefers_reduced_motion(live: Watcher) -> None:
     def offsets(frame: Frame) -> set[str]:
         live.add(frame)
         return set(live.each(".quick .dots", "one.getAttribute('stroke-dashoffset')"))
@@ -255,7 +255,7 @@ def test_with_reduced_motion_dots_and_cards_stand_still(live: Watcher) -> None:
     assert live.browser.value(f"{live.root}.getAnimations().length") == 0
 
 
-def test_an_hour_takes_no_more_memory_than_ten_minutes(live: Watcher) -> None:
+def test_animation_uses_no_more_memory_after_an_hour_than_after_ten_minutes(live: Watcher) -> None:
     def after(begin: int, end: int) -> tuple[int, int]:
         """Bytes and elements, after each of these minutes has brought the same frames and a mark."""
         live.browser.value(f"""for (let minute = {begin}; minute < {end}; minute++) {{
@@ -273,7 +273,7 @@ def test_an_hour_takes_no_more_memory_than_ten_minutes(live: Watcher) -> None:
     assert late[1] == early[1]
 
 
-def test_replays_work_offline_and_independently_of_each_other(browser: Browser, tmp_path: Path) -> None:
+def test_failover_animations_work_offline_and_independently_of_each_other(browser: Browser, tmp_path: Path) -> None:
     frames = [made.recorded(each) for each in made.failover()]
     first = replay_html([Clip("Trial 1", frames, 12, "As recorded."), Clip("Trial 2", frames, 16)])
     opened(

@@ -39,7 +39,7 @@ def test_near_miss_of_a_parameter_name_always_gets_a_suggestion(jupyter: Jupyter
     assert "mean 'writers'" in jupyter(f"run_id = ''\n{line}", CHECK).lower().replace("`", "'")
 
 
-def test_none_selects_the_notebook_default_or_else_the_experiment_default(jupyter: Jupyter) -> None:
+def test_parameter_set_to_none_gets_the_notebook_default_or_else_the_experiment_default(jupyter: Jupyter) -> None:
     jupyter("run_id = ''\nwriters = 4", "# Parameters\nrun_id = None\nwriters = None\nmode = None", CHECK)
     assert jupyter("print(p == labkit.Failover.build({'writers': 4, 'seed': None}))") == "True\n"
     with pytest.raises(BadInput, match="unknown parameter 'writrs'"):
@@ -89,7 +89,7 @@ def test_collect_tabulates_notebooks_including_failed_ones(tmp_path: Path) -> No
     assert "cannot be read" in table.loc["c.ipynb", "problem"]
 
 
-def test_disturbed_run_fails_only_with_fail_if_disturbed() -> None:
+def test_run_with_cpu_interference_fails_only_when_fail_if_is_set_to_disturbed() -> None:
     disturbed = labkit.open_run("5679e8")
     assert labkit.verdicts(disturbed, "invalid")
     assert labkit.verdicts(labkit.open_run(SAMPLE), "disturbed")

@@ -76,7 +76,7 @@ def copied_clusters(lab_data):
 @pytest.mark.long
 @pytest.mark.usefixtures("copied_clusters")
 @pytest.mark.parametrize("number", sorted(CELLS.keys() | CHECKS.keys()))
-def test_kit_cell_runs_standalone_and_shows_the_effect_of_its_lesson(number):
+def test_library_example_cell_runs_standalone_and_shows_the_effect_that_its_lesson_teaches(number):
     source, variables = CELLS[number].replace("duration_s=", "warmup_s=0.1, duration_s="), {}
     for old, new in LIGHTER.get(number, {}).items():
         assert old in source

@@ -62,7 +62,9 @@ def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
 @pytest.mark.parametrize("cell", [cell, earlier_cell])
-def test_a_batch_runs_the_full_version_unless_it_is_given_quick(jupyter: Jupyter, notebook: str, cell) -> None:
+def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(
+    jupyter: Jupyter, notebook: str, cell
+) -> None:
     lesson, number = load_lesson(notebook), notebook.partition("_")[0]
     full = start_lesson(jupyter, cell(notebook), number=number)
     assert full.p == lesson.parameters.build(lesson.defaults)
@@ -87,7 +89,7 @@ def test_displayed_parameter_values_match_those_that_run(jupyter, request, noteb
             assert variables[name] == value, name
 
 
-def test_a_batch_honours_quick_in_the_cell(jupyter):
+def test_batch_run_of_a_lesson_honours_quick_set_in_the_parameter_cell(jupyter):
     assert start_lesson(jupyter, cell().replace("quick = None", "quick = True")).p.users == 20_000
 
 
@@ -106,7 +108,7 @@ def test_batch_run_uses_edited_values_and_papermill_overrides_them(jupyter: Jupy
 
 
 @pytest.mark.usefixtures("person")
-def test_interactive_run_uses_each_edited_value_until_its_line_is_deleted(jupyter: Jupyter) -> None:
+def test_parameter_edited_in_a_notebook_applies_until_its_assignment_is_removed(jupyter: Jupyter) -> None:
     lesson = start_lesson(jupyter, cell() + "users = 5000")
     assert lesson.live
     assert (lesson.p.users, lesson.p.vus, lesson.p.duration_s) == (5000, 200, 8)
@@ -135,7 +137,9 @@ def test_quick_preset_fills_in_unset_parameters_outside_notebooks() -> None:
         labkit.run("failover", quick=3, writers=0)
 
 
-def test_guesses_are_checked_against_the_run_even_if_entered_afterwards(jupyter: Jupyter, person: list[Any]) -> None:
+def test_student_guesses_are_checked_against_the_run_even_if_entered_afterwards(
+    jupyter: Jupyter, person: list[Any]
+) -> None:
     lesson = start_lesson(jupyter, cell() + f"run_id = '{CLEAR}'")
     times, where, idle = (row.children[0] for row in lesson.guess().children[2::2])
     times.value, idle.value = "2", "<b>none</b>"
@@ -161,7 +165,7 @@ def test_inconclusive_run_is_explained_and_shown_beside_the_sample_run(jupyter: 
     assert sum("image/png" in each.data for each in lesson.picture(labkit.open_run(CLEAR)).outputs()) == 1
 
 
-def test_a_section_is_computed_when_it_is_opened(jupyter: Jupyter, person: list[Any]) -> None:
+def test_collapsed_lesson_section_is_computed_only_when_it_is_opened(jupyter: Jupyter, person: list[Any]) -> None:
     lesson = start_lesson(jupyter, cell(outline.LESSONS[2]) + "run_id = 'latest'", number="02")
     jupyter("run = labkit.open_run('33c641')")
     lesson.more()
@@ -175,7 +179,7 @@ def test_a_section_is_computed_when_it_is_opened(jupyter: Jupyter, person: list[
 
 
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
-def test_the_sample_of_a_lesson_answers_its_first_question(notebook: str) -> None:
+def test_sample_run_of_each_lesson_answers_the_first_quiz_question(notebook: str) -> None:
     lesson, samples = load_lesson(notebook), RunStore(paths.sample_runs())
     name = [name for name in samples.ids(lesson.experiment) if lesson.sample in name][-1]
     first = lesson.questions[0]

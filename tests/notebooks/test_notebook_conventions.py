@@ -53,7 +53,7 @@ def test_every_experiment_has_a_notebook() -> None:
     assert set(NOTEBOOKS) >= {experiment.notebook_path for experiment in EXPERIMENTS.values()}
 
 
-def test_the_first_heading_is_a_question(notebook: nbformat.NotebookNode) -> None:
+def test_first_heading_of_each_notebook_is_a_question(notebook: nbformat.NotebookNode) -> None:
     first = notebook.cells[0]
     assert first.cell_type == "markdown"
     assert first.source.splitlines()[0].startswith("# ")
@@ -61,7 +61,7 @@ def test_the_first_heading_is_a_question(notebook: nbformat.NotebookNode) -> Non
 
 
 @EACH_LESSON
-def test_lesson_has_three_questions_one_picture_and_answers_in_order(path: Path) -> None:
+def test_lesson_has_three_questions_and_its_quiz_chart_and_answer_cells_are_in_order(path: Path) -> None:
     notebook, lesson = nbformat.read(path, as_version=4), load_lesson(path.name)
     text = "\n".join(cell.source for cell in code(notebook))
     assert f'lesson = labkit.lesson("{path.name.partition("_")[0]}", globals())' in text
@@ -130,7 +130,7 @@ def test_notebook_ends_with_verdicts_and_no_cell_reassigns_a_parameter(path: Pat
 
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
-def test_a_report_states_the_declared_duration(name: str) -> None:
+def test_report_template_states_the_declared_duration_of_its_experiment(name: str) -> None:
     experiment = EXPERIMENTS[name]
     assert f"takes about {experiment.duration}" in experiment.report_template.read_text(encoding="utf-8")
 

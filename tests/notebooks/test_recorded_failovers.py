@@ -59,7 +59,7 @@ def test_durability_matrix_loses_rows_only_without_synchronous_replication() -> 
     assert f"up to {behind.max():,}," in text
 
 
-def test_durability_matrix_loss_bound_is_per_cell_not_pooled() -> None:
+def test_durability_matrix_loss_bound_is_per_configuration_and_not_pooled() -> None:
     answer = samples("durability-matrix")[0].answer
     assert "all 90 failovers" in answer.says
     assert "5 trials" in answer.next[0].answer

@@ -90,7 +90,7 @@ def test_executed_notebook_is_valid_nbformat_and_names_its_run(
     assert shown[RUN_MIME]["path"] == str(runs[0].path)
 
 
-def test_report_shows_the_answer_then_a_time_series_per_arm(page: str, runs: tuple[Run, Run]) -> None:
+def test_report_shows_the_summary_then_a_time_series_per_arm(page: str, runs: tuple[Run, Run]) -> None:
     found, answer = BeautifulSoup(page, "html.parser"), runs[0].answer
     assert found.title.text == found.h1.text == answer.question
     assert found.find(class_="says").text.split() == answer.heading.split()

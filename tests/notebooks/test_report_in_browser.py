@@ -44,7 +44,7 @@ def bottom(browser: Browser, selector: str) -> float:
     return browser.value(f"document.querySelector({json.dumps(selector)}).getBoundingClientRect().bottom + scrollY")
 
 
-def test_answer_fits_the_first_screen_and_the_page_fits_a_phone(page: Path, browser: Browser) -> None:
+def test_report_summary_fits_the_first_screen_and_the_page_fits_a_phone(page: Path, browser: Browser) -> None:
     browser.open(page, 1200)
     assert bottom(browser, ".onward") <= 800
     assert bottom(browser, "footer") <= 8 * 800

@@ -218,7 +218,7 @@ def test_pages_fit_the_viewport_are_accessible_and_log_no_console_errors(
     assert [url for url in browser.requests if not re.match("file:|data:", url)] == []
 
 
-def test_sample_report_shows_its_answer_and_legible_figures(site: Path) -> None:
+def test_sample_report_shows_its_summary_and_legible_figures(site: Path) -> None:
     """Text in figures is at least 9 px high on a narrow page."""
     for sample in map(read_run, (SAMPLE, MEASURED)):
         (page,) = (site / "runs" / SAMPLES).glob(f"{sample.experiment}-*.html")
@@ -231,7 +231,7 @@ def test_sample_report_shows_its_answer_and_legible_figures(site: Path) -> None:
 
 
 @needs("chromium")
-def test_gallery_filters_runs_and_preselects_the_own_machine(site: Path, browser: Browser) -> None:
+def test_gallery_filters_runs_and_preselects_the_machine_of_the_user(site: Path, browser: Browser) -> None:
     browser.open(site / "runs.html", 1200)
     assert browser.value("spread.elements.own.value") == "ann"
     assert browser.value("document.getElementById('count').textContent") == "4 of 4 runs"

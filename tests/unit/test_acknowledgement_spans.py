@@ -20,7 +20,7 @@ def ledger(*writes: tuple[str, float, str]) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["key", "rows", "node", "outcome", "done_ns"]).astype({"node": "category"})
 
 
-def test_pause_splits_acknowledgement_spans_and_failed_writes_are_excluded() -> None:
+def test_pause_in_commits_splits_acknowledged_periods_and_failed_writes_are_excluded() -> None:
     written = ledger(
         ("pg1", 2.0, "ok"), ("pg1", 1.2, "ok"), ("pg2", 1.5, "ok"), ("pg1", 1.6, "fail"), ("pg1", 9.0, "ok")
     )
@@ -37,6 +37,6 @@ def test_survivor_count_is_unknown_when_rows_were_not_read_back() -> None:
     assert (span.rows, span.survived) == (2, None)
 
 
-def test_ledger_without_acknowledged_writes_has_no_spans() -> None:
+def test_write_log_without_acknowledged_writes_has_no_acknowledged_periods() -> None:
     assert find_acknowledgement_spans(ledger(("pg1", 1.0, "fail")), None) == []
     assert find_acknowledgement_spans(ledger(), np.array([1])) == []

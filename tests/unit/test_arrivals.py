@@ -22,13 +22,15 @@ stages = st.lists(st.tuples(values, st.floats(0, 100)), max_size=5)
 
 
 @given(start=values, stages=stages, t=st.floats(0, 1000))
-def test_a_schedule_stays_between_its_values(start: float, stages: list[tuple[float, float]], t: float) -> None:
+def test_load_schedule_stays_between_its_lowest_and_highest_stage(
+    start: float, stages: list[tuple[float, float]], t: float
+) -> None:
     known = [start, *(value for value, _ in stages)]
     assert min(known) - 1e-9 <= Schedule(start, stages).at(t) <= max(known) + 1e-9
 
 
 @given(start=values, stages=stages)
-def test_a_schedule_ends_at_its_last_value(start: float, stages: list[tuple[float, float]]) -> None:
+def test_load_schedule_ends_at_the_value_of_its_last_stage(start: float, stages: list[tuple[float, float]]) -> None:
     last = stages[-1][0] if stages else start
     assert Schedule(start, stages).at(sum(seconds for _, seconds in stages) + 1) == last
 

@@ -91,7 +91,7 @@ def test_rows_read_before_the_last_acknowledgement_give_no_verdict() -> None:
     assert re.search("^2 rows.* after", found.reason)
 
 
-def test_truncated_ledger_marks_in_flight_writes_as_unknown(tmp_path: Path) -> None:
+def test_truncated_client_write_log_marks_in_flight_writes_as_unknown(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("failover", {})
     book = ledger.Ledger(run.path / "ledger" / "block-00000.ledger", ["pg1", "pg2"], epoch_ns=0)
     for key in range(3):

@@ -50,7 +50,7 @@ def test_pgbench_receives_credentials_in_the_environment_not_in_arguments(tmp_pa
     assert {"PGPASSWORD=hunter2", "PGHOST=h", "PGPORT=5", "PGUSER=u", "PGDATABASE=d"} <= set(environment)
 
 
-def test_documented_commands_match_the_evidence_steps() -> None:
+def test_documented_benchmark_commands_match_the_steps_that_produce_the_published_results() -> None:
     pages = "\n".join(page.read_text(encoding="utf-8") for page in (paths.home() / "docs").glob("*.md"))
     said = pages.replace('"', "")  # the docs quote ANY 1 for the shell
     known = {" ".join(step.words) for step in evidence.STEPS}
@@ -67,7 +67,7 @@ def test_every_docs_image_has_a_generator() -> None:
     }
 
 
-def test_failed_evidence_step_does_not_stop_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_benchmark_step_does_not_stop_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     steps = [evidence.Step("lost", 1, module="no_such_module"), evidence.Step("found", 1, module="this")]
     monkeypatch.setattr(evidence, "STEPS", steps)

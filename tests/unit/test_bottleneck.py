@@ -69,13 +69,13 @@ def test_bottleneck_is_the_resource_whose_change_raised_throughput(make_run: Mak
     assert "4 short rounds) raised throughput, with 1.95 of 2 cores (servers 1.30, " in reason
 
 
-def test_most_certain_of_several_gains_determines_the_bottleneck(make_run: MakeRun) -> None:
+def test_most_certain_of_several_throughput_gains_determines_the_bottleneck(make_run: MakeRun) -> None:
     limit, reason = primary_bottleneck(make_run(changes={"users halved": 1.2, "connections doubled": 1.6}))
     assert limit == "pool"
     assert reason.index("twice the connections") < reason.index("half the users"), "the other gains are listed too"
 
 
-def test_bottleneck_is_unknown_if_the_run_ended_before_its_short_rounds(make_run: MakeRun) -> None:
+def test_bottleneck_is_unknown_if_the_run_ended_before_its_probing_rounds(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(host_cpu=SATURATED), "read-scaling", interventions_s=20.0)
     run.mark("failed", "interrupted by SIGTERM")
     limit, reason = primary_bottleneck(read_run(run.path))
@@ -94,7 +94,7 @@ def test_bottleneck_is_unknown_when_other_programs_used_the_cpu(make_run: MakeRu
     assert reason == f"other programs used 0.98 of 2 cores {when}"
 
 
-def test_bottleneck_is_unknown_without_short_rounds(make_run: MakeRun) -> None:
+def test_bottleneck_is_unknown_without_probing_rounds(make_run: MakeRun) -> None:
     run = make_run(
         workloads=BOTH, host_cpu=SATURATED, wait_share=0.97, pool_busy_fraction=1.0, generator_cpu_percent=99.0
     )
@@ -110,7 +110,7 @@ NOISY: dict[str, tuple[float, ...]] = {
 }
 
 
-def test_inconclusive_interventions_leave_the_bottleneck_unknown(make_run: MakeRun) -> None:
+def test_inconclusive_probing_rounds_leave_the_bottleneck_unknown(make_run: MakeRun) -> None:
     """Absence of evidence: an interval that reaches from a loss to a gain shows neither, however busy the machine."""
     run = make_run(host_cpu=SATURATED, changes=NOISY)
     tried = interventions(run)
@@ -126,7 +126,7 @@ def test_inconclusive_interventions_leave_the_bottleneck_unknown(make_run: MakeR
     assert reason.startswith("only 1.50 of 2 cores")
 
 
-def test_missing_rounds_of_one_intervention_do_not_affect_the_others(make_run: MakeRun) -> None:
+def test_missing_rounds_of_one_bottleneck_probe_do_not_affect_the_other_probes(make_run: MakeRun) -> None:
     """A busy machine may not start one more load generator in time."""
     whole = make_run(host_cpu=SATURATED, changes={**CROWDED, "connections doubled": 1.4})
     last, before = "one load generator more", interventions(whole).set_index("intervention")
@@ -164,7 +164,7 @@ def with_more_connections(make_run: MakeRun, times: float, **facts: Any) -> Run:
     return make_run(rates={("get-user", MORE[1]): 1000.0 * times}, **facts)
 
 
-def test_gain_of_the_more_connections_arm_identifies_a_pool_bottleneck(make_run: MakeRun) -> None:
+def test_higher_throughput_with_more_connections_identifies_the_pool_as_the_bottleneck(make_run: MakeRun) -> None:
     """The short rounds are inconclusive (NOISY), but the measured rounds show a gain from more connections."""
     run = with_more_connections(make_run, 1.2)
     (more,) = compare.arms(run, ["requests_per_s"]).itertuples()
@@ -180,7 +180,7 @@ def test_gain_of_the_more_connections_arm_identifies_a_pool_bottleneck(make_run:
     assert primary_bottleneck(with_more_connections(make_run, 1.2, changes={}))[0] == "pool", "without short rounds too"
 
 
-def test_loss_of_the_more_connections_arm_overrides_the_short_rounds(make_run: MakeRun) -> None:
+def test_lower_measured_throughput_with_more_connections_overrides_the_probing_rounds(make_run: MakeRun) -> None:
     cost = {**CROWDED, "connections doubled": 1.4}
     assert primary_bottleneck(make_run(host_cpu=SATURATED, changes=cost))[0] == "pool", (
         "the verdict of the short rounds alone"
@@ -199,7 +199,7 @@ def test_loss_of_the_more_connections_arm_overrides_the_short_rounds(make_run: M
     assert "twice the connections" in reason
 
 
-def test_bottleneck_is_unknown_when_the_more_connections_arm_was_disturbed(make_run: MakeRun) -> None:
+def test_bottleneck_is_unknown_when_the_arm_with_more_connections_had_cpu_interference(make_run: MakeRun) -> None:
     run = with_more_connections(make_run, 1.5)
     shared = a_host_cpu(others=0.98, idle=0.02)
     run.update(blocks=[b.changed(host_cpu=shared) if b.arm == MORE[1] else b for b in run.blocks])
@@ -207,7 +207,7 @@ def test_bottleneck_is_unknown_when_the_more_connections_arm_was_disturbed(make_
     assert primary_bottleneck(run) == ("unknown", said)
 
 
-def test_offered_rate_is_the_limit_only_when_fully_served(make_run: MakeRun) -> None:
+def test_offered_rate_is_reported_as_the_throughput_limit_only_when_fully_served(make_run: MakeRun) -> None:
     limit, reason = primary_bottleneck(make_run(offered_per_s=1000.0, host_cpu=a_host_cpu()))
     assert limit == "offered"
     assert re.search(r"^1,000 requests/s.* (99\d|1,00\d) ", reason)

@@ -47,7 +47,9 @@ def odds(noise: Noise, gains: list[float], rounds: int = 4) -> Counter[str]:
 @pytest.mark.parametrize("noise", NOISE)
 @pytest.mark.parametrize("rounds", [3, 4])
 @pytest.mark.parametrize("changes", [1, 4])
-def test_false_bottleneck_is_rare_when_no_intervention_helps(noise: str, rounds: int, changes: int) -> None:
+def test_bottleneck_is_rarely_reported_when_no_probed_change_raises_throughput(
+    noise: str, rounds: int, changes: int
+) -> None:
     found = odds(NOISE[noise], [0.0] * changes, rounds)
     assert found["wrong"] <= 3.5, found
 

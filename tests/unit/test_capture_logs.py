@@ -144,7 +144,7 @@ def test_redacted_tokens_stay_distinct_for_unique_columns() -> None:
     assert all(sql in scripts for sql in ["'0' WHERE id = 7", "'1' WHERE id = 8"])
 
 
-def test_hidden_writes_are_marked_and_interval_parameters_keep_their_type() -> None:
+def test_writes_inside_ctes_or_functions_are_marked_and_interval_parameters_keep_their_type() -> None:
     writes = ["WITH RECURSIVE r AS (SELECT 1 a) CYCLE a SET c USING p DELETE FROM t", "SELECT * FROM search(1, 2)"]
     read = f"{PREFIX}LOG:  execute a: SELECT now() - $1\n{PREFIX}DETAIL:  parameters: $1 = '3 days'\n"
     scripts, _ = scripts_of("".join(f"{SENT}{sql}\n" for sql in writes) + read)

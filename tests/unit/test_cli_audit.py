@@ -86,7 +86,7 @@ def test_missing_evidence_of_one_trial_does_not_block_other_verdicts(tmp_path: P
     assert set(told["counts"].values()) == {None}, "nothing read back is never 0 lost"
 
 
-def test_damaged_ledger_affects_only_its_own_trial(tmp_path: Path) -> None:
+def test_damaged_client_write_log_affects_only_its_own_trial(tmp_path: Path) -> None:
     run = matrix(tmp_path, [(SAFE, [0, 1, 2]), (SAFE, [0, 1, 2])])
     damaged = run.path / "ledger" / "block-00000.ledger"
     damaged.write_bytes(b"no ledger at all")
@@ -101,7 +101,7 @@ def test_damaged_ledger_affects_only_its_own_trial(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", sorted((paths.sample_runs() / "durability-matrix").iterdir()), ids=lambda p: p.name)
-def test_audit_without_a_ledger_prints_the_recorded_verdicts_as_unchecked(path: Path) -> None:
+def test_audit_without_a_client_write_log_prints_the_recorded_verdicts_as_unchecked(path: Path) -> None:
     recorded = json.loads((path / "run.json").read_text(encoding="utf-8"))["blocks"]
     done = invoke("audit", str(path))
     assert done.exit_code == 2

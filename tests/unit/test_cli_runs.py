@@ -53,7 +53,7 @@ def test_unknown_experiment_and_invalid_options_are_reported_together(root: Path
     assert not root.exists()
 
 
-def test_runs_lists_each_run_on_one_line_with_summary_and_usable_id(run: Run) -> None:
+def test_runs_command_lists_each_run_on_one_line_with_summary_and_usable_id(run: Run) -> None:
     done = invoke("runs", "-n", "1")
     assert done.exit_code == 0
     _, line, *_ = done.stdout.splitlines()
@@ -62,13 +62,13 @@ def test_runs_lists_each_run_on_one_line_with_summary_and_usable_id(run: Run) ->
     assert run.answer.short in line
 
 
-def test_runs_never_lists_an_ambiguous_short_id(run: Run) -> None:
+def test_runs_command_never_lists_an_ambiguous_short_id(run: Run) -> None:
     shutil.copytree(run.path, run.path.with_name(f"20200101T000000Z-{run.id[-6:]}"))
     names = [line.split()[0] for line in invoke("runs", "-n", "2").stdout.splitlines()[1:3]]
     assert len({labkit.open_run(name).path for name in names}) == 2
 
 
-def test_runs_uses_the_stored_summary_unless_outdated(run: Run) -> None:
+def test_runs_command_uses_the_stored_summary_unless_outdated(run: Run) -> None:
     summary = catalogue.build_summary(run)
     kept = summary.model_copy(update={"answer": run.answer.model_copy(update={"short": "as it was kept"})})
     run.keep_summary(kept)
@@ -78,7 +78,7 @@ def test_runs_uses_the_stored_summary_unless_outdated(run: Run) -> None:
         assert run.answer.short in invoke("runs", "-n", "1").stdout
 
 
-def test_runs_caches_summaries_and_recomputes_them_when_files_change(run: Run) -> None:
+def test_runs_command_caches_summaries_and_recomputes_them_when_files_change(run: Run) -> None:
     first = invoke("runs", "-n", "1").stdout
     script = "import sys; from labkit.cli import main; main(['runs', '-n', '1'], standalone_mode=False); "
     script += "assert not {'numpy', 'pydantic', 'psycopg'} & set(sys.modules)"
@@ -89,7 +89,7 @@ def test_runs_caches_summaries_and_recomputes_them_when_files_change(run: Run) -
     assert invoke("runs", "-n", "1").stdout.splitlines()[1].endswith("unreadable")
 
 
-def test_runs_shows_running_killed_and_failed_states(root: Path) -> None:
+def test_runs_command_shows_running_killed_and_failed_states(root: Path) -> None:
     run = RunStore(root).create("failover", {})
     with run.driven():
         assert invoke("runs", "-n", "1").stdout.splitlines()[1].endswith("running")
@@ -99,7 +99,7 @@ def test_runs_shows_running_killed_and_failed_states(root: Path) -> None:
     assert (line.endswith("failed"), len(line)) == (True, 100)
 
 
-def test_runs_json_lists_own_runs_with_parameters_and_headline(run: Run) -> None:
+def test_runs_command_as_json_lists_user_runs_with_parameters_and_key_metrics(run: Run) -> None:
     """Without the samples, as `labkit.runs()`."""
     (listed,) = json.loads(invoke("runs", "-n", "0", "--json").output)
     assert not listed["sample"]
@@ -133,7 +133,7 @@ def test_damaged_or_empty_runs_do_not_break_the_listing(run: Run, root: Path) ->
 
 
 @shares_samples
-def test_runs_lists_own_runs_before_samples_and_leaves_samples_unmodified(run: Run) -> None:
+def test_runs_command_lists_user_runs_before_samples_and_leaves_samples_unmodified(run: Run) -> None:
     before = set(paths.sample_runs().glob("failover/**/*.json"))  # another test may render a sample of read-scaling
     samples = [name[-6:] for name in reversed(RunStore(paths.sample_runs()).ids())]
     own = run.id[-6:]

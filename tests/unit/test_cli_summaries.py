@@ -65,7 +65,7 @@ def test_report_prints_a_15_line_summary_and_full_details_on_request(experiment:
 
 
 @shares_samples
-def test_the_answer_is_bold_in_a_terminal_only() -> None:
+def test_summary_heading_is_bold_only_in_a_terminal() -> None:
     words = ["report", str(SAMPLES["failover"])]
     bold = click.style(shared_run(SAMPLES["failover"]).answer.heading, bold=True)
     assert bold in CliRunner().invoke(main, words, color=True).stdout
@@ -95,7 +95,7 @@ def test_summary_with_long_path_problems_and_warning_fits_15_lines(capsys: pytes
 
 
 @given(st.lists(st.lists(st.floats(-0.99, 50), min_size=3, max_size=3).map(sorted), min_size=1, max_size=4))
-def test_text_interval_touches_the_zero_line_only_if_it_includes_zero(spans: list[list[float]]) -> None:
+def test_ascii_confidence_interval_touches_the_zero_line_only_if_it_includes_zero(spans: list[list[float]]) -> None:
     rows = [
         KeyFigure(label="a", measure="b", before=1.0, value=1.0, low=low, change=at, high=high)
         for low, at, high in spans

@@ -24,7 +24,7 @@ BASELINE_RATES = (490.0, 500.0, 510.0)
 SHORT: dict[str, Any] = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.1, "rate": 500.0}
 
 
-def test_arms_are_paired_by_round_and_match_the_headline_values(make_run: MakeRun) -> None:
+def test_arms_are_paired_by_round_and_match_the_summary_table(make_run: MakeRun) -> None:
     run = make_run(rates={("get-user", "replicas-round-robin"): 900.0}, rounds=5)
     compared = compare.arms(run).set_index(["workload", "metric"])
     headline = frames.headline(run).set_index(["workload", "arm"])
@@ -150,7 +150,7 @@ def two_a_side(tmp_path_factory: pytest.TempPathFactory) -> list[list[Run]]:
 
 
 @pytest.mark.parametrize("several", [1, 2])
-def test_fewer_than_three_runs_per_side_are_inconclusive(two_a_side: list[list[Run]], several: int) -> None:
+def test_fewer_than_three_runs_per_comparison_group_are_inconclusive(two_a_side: list[list[Run]], several: int) -> None:
     a, b = (side[:several] for side in two_a_side)
     (said, *_) = sentences.two_runs(a, b)
     assert said.startswith(f"Inconclusive with {formatting.count(several, 'run')} each")
@@ -164,7 +164,7 @@ def test_fewer_than_three_runs_per_side_are_inconclusive(two_a_side: list[list[R
 
 
 @pytest.mark.parametrize("others", [0.9, None])
-def test_disturbed_run_is_inconclusive_and_unknown_disturbance_only_warns(
+def test_run_with_cpu_interference_is_inconclusive_and_unknown_interference_only_warns(
     sides: list[list[Run]], runs_at: RunsAt, others: float | None
 ) -> None:
     """Disturbance is unknown for servers that are attached on this machine."""
@@ -181,7 +181,7 @@ def test_disturbed_run_is_inconclusive_and_unknown_disturbance_only_warns(
     assert "1 of 6 runs" in found.doubt
 
 
-def test_parameter_differences_between_and_within_sides_are_reported(make_run: MakeRun) -> None:
+def test_parameter_differences_between_and_within_comparison_groups_are_reported(make_run: MakeRun) -> None:
     four, six = make_run(**SHORT, rounds=4), make_run(**SHORT, rounds=6, seed=2)
     assert compare.parameters([four], [six]).set_index("parameter").loc["rounds"].tolist() == [4, 6]
     assert tables.parameters([four], [make_run(**SHORT, rounds=4, seed=3)]).to_numpy().tolist() == [["none"]]
@@ -213,7 +213,7 @@ def test_comparing_a_run_with_itself_is_reported_as_the_same_run(make_run: MakeR
     assert "same run" in sentence
 
 
-def test_the_defaults_compare_the_newest_run_with_the_one_before(
+def test_compare_defaults_to_the_newest_run_and_the_one_before(
     make_run: MakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = (make_run(**SHORT, rounds=1, seed=seed) for seed in (1, 2))
@@ -225,7 +225,7 @@ def test_the_defaults_compare_the_newest_run_with_the_one_before(
     assert (a[0].path, b[0].path) == (older.path, newer.path)
 
 
-def test_time_series_of_one_side_are_concatenated_and_latencies_pooled(make_run: MakeRun) -> None:
+def test_runs_in_one_comparison_group_concatenate_time_series_and_pool_latencies(make_run: MakeRun) -> None:
     a, b = [make_run(**SHORT, rounds=2, seed=i) for i in (1, 2)], [make_run(**SHORT, rounds=2, seed=3)]
     seconds = compare.together(frames.per_second, a, b).query("workload == 'get-user' and arm == 'primary-only'")
     joined = seconds[seconds["run"] == "A"]
@@ -237,14 +237,14 @@ def test_time_series_of_one_side_are_concatenated_and_latencies_pooled(make_run:
     assert curve.set_index("share").loc[0.99, "latency_ms"] == pytest.approx(pooled["p99_ms"])
 
 
-def test_deprecated_of_arms_still_works_and_warns(make_run: MakeRun) -> None:
+def test_deprecated_arm_comparison_sentence_function_still_works_and_warns(make_run: MakeRun) -> None:
     run = make_run(**SHORT, rates={("get-user", "replicas-round-robin"): 400.0}, rounds=4)
     row = compare.arms(run, ["requests_per_s"]).iloc[0]
     with pytest.warns(DeprecationWarning, match="labkit.sentences.of_arms"):
         assert "% fewer get-user requests" in sentences.of_arms(run, row)  # type: ignore[attr-defined]
 
 
-def test_comparison_warning_names_the_side_whose_requests_failed(make_run: MakeRun) -> None:
+def test_comparison_warning_names_the_group_whose_requests_failed(make_run: MakeRun) -> None:
     failing = make_run(**SHORT, failures={("get-user", "replicas-round-robin"): 10**6})
     found = run_comparison.build_answer(make_run(**SHORT), failing)
     assert re.search("100 %.*B failed", found.doubt)
@@ -258,7 +258,7 @@ def test_few_errors_cause_a_warning_but_keep_the_result(make_run: MakeRun) -> No
     assert found.rows[0].low is not None
 
 
-def test_throughput_is_not_compared_when_one_side_has_a_fixed_rate(
+def test_throughput_is_not_compared_when_one_group_ran_at_a_fixed_rate(
     two_a_side: list[list[Run]], make_run: MakeRun
 ) -> None:
     found = run_comparison.build_answer(two_a_side[0], [make_run(**SHORT, offered_per_s=500.0)])
@@ -273,7 +273,7 @@ def test_runs_without_a_common_workload_are_not_compared(make_run: MakeRun) -> N
 
 @shares_samples
 @pytest.mark.parametrize("name", ["bda1f1", "777bd0"])
-def test_headline_table_shows_the_same_values_as_the_summary(name: str) -> None:
+def test_key_metrics_table_shows_the_same_values_as_the_summary(name: str) -> None:
     run = open_run(name)
     table = tables.headline(run)
     for row in run.answer.rows:

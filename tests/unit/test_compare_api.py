@@ -32,7 +32,7 @@ def test_two_runs_are_compared_by_their_rounds(make_run: Callable[..., Run]) -> 
 
 
 @pytest.mark.filterwarnings("error::UserWarning")
-def test_three_runs_per_side_give_the_same_intervals_as_the_command(make_run: Callable[..., Run]) -> None:
+def test_three_runs_per_group_give_the_same_intervals_as_the_compare_command(make_run: Callable[..., Run]) -> None:
     before, after = ([make_run(**ONE, rounds=1, rate=rate + n, seed=rate + n) for n in range(3)] for rate in (300, 400))
     found, known = labkit.compare(before, after).loc["p99_ms"], statistics.runs(before, after, ["p99_ms"])
     for column in ("relative", "relative_low", "relative_high"):
@@ -66,20 +66,20 @@ def test_invalid_or_incomplete_runs_are_refused(make_run: Callable[..., Run]) ->
         labkit.compare(failing, cut)
 
 
-def test_arm_missing_from_one_side_is_dropped_with_a_warning(make_run: Callable[..., Run]) -> None:
+def test_arm_missing_from_one_compared_run_is_dropped_with_a_warning(make_run: Callable[..., Run]) -> None:
     before, after = make_run(**ONE, rate=200), make_run(**ONE, rate=200, arms=("primary-only",))
     with pytest.warns(UserWarning, match=f"{after.id} lacks .*: get-user, replicas"):
         assert set(labkit.compare(before, after)["arm"]) == {"primary-only"}
 
 
 @shares_samples
-def test_disturbed_run_gives_unbounded_intervals() -> None:
+def test_run_with_cpu_interference_gives_unbounded_intervals() -> None:
     with pytest.warns(UserWarning, match="disturbed read-consistency"):
         assert set(labkit.compare("5679e8", "5679e8")["relative_high"]) == {np.inf}
 
 
 @shares_samples
-def test_a_sweep_is_compared_step_by_step() -> None:
+def test_concurrency_sweeps_are_compared_at_each_user_count() -> None:
     run = labkit.open_run("969ed9")
     found = labkit.compare(run, run).loc["p99_ms"]
     assert found[["vus", "after"]].to_numpy().tolist() == run.table()[["vus", "p99_ms"]].to_numpy().tolist()

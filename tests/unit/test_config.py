@@ -20,7 +20,7 @@ from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_scaling.parameters import ReadScaling
 
 
-def test_every_problem_is_named_in_one_error() -> None:
+def test_every_invalid_parameter_is_named_in_one_error() -> None:
     with pytest.raises(BadInput) as caught:
         ReadScaling.build({"vus": -1, "duration_s": -1, "vuss": 5, "hit_ratio": "much", "replicas": 0})
     text = str(caught.value)
@@ -170,7 +170,7 @@ def test_missing_file_and_assignment_without_a_value_are_bad_input(tmp_path: Pat
         parse_assignments(("vus",))
 
 
-def test_the_table_explains_every_parameter() -> None:
+def test_parameter_table_explains_every_parameter() -> None:
     rows = ReadScaling.table()
     assert [row["name"] for row in rows] == [*ReadScaling().as_dict(), "fail_if"]
     assert all(row["meaning"] for row in rows)

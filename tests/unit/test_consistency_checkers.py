@@ -193,7 +193,7 @@ def test_stale_replica_reads_count_as_stale_own_write_and_unseen_write() -> None
     assert (result.reads, result.commits, result.reads_per_s, result.on_primary) == (3, 2, 3.0, 1 / 3)
 
 
-def test_reply_before_original_has_a_four_step_witness() -> None:
+def test_causality_violation_is_found_with_a_four_operation_example() -> None:
     history = rows(
         (1, "write", 0, 1, "pg1", 0, 1, "ok", 0),
         (2, "write", 1, 1, "pg1", 2, 3, "unknown", 1),  # it was seen, so it was committed

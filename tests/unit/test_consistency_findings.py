@@ -140,7 +140,7 @@ def test_every_anomaly_rate_names_its_synchronous_commit_level(consistency_run: 
         assert list(table(run)["synchronous_commit"]) == ["local", "remote_apply"]
 
 
-def test_a_rare_anomaly_is_counted_and_has_only_an_upper_limit(consistency_run: MakeRun) -> None:
+def test_rare_anomaly_is_shown_as_a_count_with_an_upper_bound_on_its_rate(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy(seen={"stale-own-write": many}, round=n) for n, many in enumerate((0, 0, 16))])
     assert re.fullmatch(
         r"16 in 60,000 \(below 0\.\d\d? %\)", str(tables.anomaly_rates(run).iloc[0]["own write missed"])
@@ -149,7 +149,7 @@ def test_a_rare_anomaly_is_counted_and_has_only_an_upper_limit(consistency_run: 
 
 @settings(max_examples=15, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.tuples(st.sampled_from([0, 700, CHANCES]), st.sampled_from([0, 1, 700])), min_size=2, max_size=2))
-def test_no_policy_is_called_safe_that_missed_a_write_or_had_too_few_reads(
+def test_policy_is_not_reported_as_safe_if_it_missed_a_write_or_had_too_few_reads(
     consistency_run: MakeRun, counts: list[tuple[int, int]]
 ) -> None:
     policies: tuple[ReadPolicy, ...] = ("round-robin", "token-any")
@@ -196,7 +196,7 @@ def test_read_gap_of_sessions_blocked_on_commit_is_reported(consistency_run: Mak
     assert re.search("too few.*token-any", run.answer.next[-1].answer)
 
 
-def test_each_witness_is_rendered_as_a_diagram_and_a_table(consistency_run: MakeRun) -> None:
+def test_each_anomaly_example_is_rendered_as_a_diagram_and_a_table(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy(seen=dict.fromkeys(WITNESSES, 1))])
     for anomaly in WITNESSES:
         sheet = figures.plot_anomaly_example(findings.find_worst_example(run, anomaly))
@@ -217,7 +217,7 @@ def test_each_witness_is_rendered_as_a_diagram_and_a_table(consistency_run: Make
     FigureCanvasAgg(figures.anomalies_against_cost(findings.costs(run), findings.anomalies(run))).draw()
 
 
-def test_worst_witness_is_taken_from_the_steady_scenario_if_possible(consistency_run: MakeRun) -> None:
+def test_worst_anomaly_example_comes_from_the_fault_free_scenario_if_possible(consistency_run: MakeRun) -> None:
     def missed(worst_ms: float, **facts: Any) -> ConsistencyBlock:
         story = WITNESSES["stale-own-write"]
         return a_policy(
@@ -233,7 +233,7 @@ def test_worst_witness_is_taken_from_the_steady_scenario_if_possible(consistency
         assert found.policy == policy
 
 
-def test_witness_labels_nodes_with_their_role_at_the_time(consistency_run: MakeRun) -> None:
+def test_anomaly_example_labels_nodes_with_their_role_at_the_time(consistency_run: MakeRun) -> None:
     own, alone = WITNESSES["stale-own-write"], [moment("session 3", "read", "pg3", {2: 8}, at, at + 1) for at in (0, 9)]
     for story, promoted_ms, roles in (
         (own, 20, {"pg1": "primary", "pg3": "replica"}),
@@ -283,7 +283,7 @@ def test_missed_writes_are_reported_per_commit_level_with_the_think_time(consist
         (["on"], "ANY 1", (5, 6, 7), "two things differ"),
     ],
 )
-def test_remote_apply_is_credited_only_for_an_unconfounded_significant_effect(
+def test_remote_apply_is_said_to_reduce_long_forks_only_if_significant_and_unconfounded(
     consistency_run: MakeRun, levels: list[str], mode: str, forks: tuple[int, ...], said: str
 ) -> None:
     blocks = [a_policy(seen=FORK, levels=levels, mode=mode, round=n) for n in range(3)]

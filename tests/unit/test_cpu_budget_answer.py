@@ -33,7 +33,7 @@ def test_summary_matches_the_speedup_table(sample: Run) -> None:
 
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(limited=RATIOS, shared=RATIOS)
-def test_each_budget_claims_only_changes_supported_by_its_interval(
+def test_summary_claims_a_speedup_per_cpu_budget_only_if_its_interval_supports_it(
     sample: Run, limited: list[float], shared: list[float]
 ) -> None:
     labels = findings.speedup(sample)["workload"].unique()
@@ -72,7 +72,7 @@ def test_heading_names_its_workload_when_there_are_several(make_run: MakeRun) ->
     assert [row.label.partition(",")[0] for row in run.answer.rows] == ["get-user", "search-users"]
 
 
-def test_attached_servers_are_not_compared_with_the_original_report(make_run: MakeRun) -> None:
+def test_attached_servers_are_not_compared_with_the_reference_report(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(rounds=4, workloads=("get-user",)), "cpu-budget")
     assert "2023" in str(catalogue.verdicts(run))
     run.update(provider="attach")

@@ -70,7 +70,7 @@ def test_damaged_parquet_file_is_named_and_gives_no_verdict(tmp_path: Path, dama
 
 
 @pytest.mark.parametrize("damage", [one_bit, two_hundred_bytes])
-def test_damaged_requests_give_no_figures(tmp_path: Path, damage: Damage) -> None:
+def test_damaged_requests_file_gives_no_statistics(tmp_path: Path, damage: Damage) -> None:
     run = build(tmp_path, Recipe(rounds=1, rate=200))
     part = run.path / "ops" / "load.parquet"
     for _ in corruptions(part, damage):
@@ -164,7 +164,7 @@ def acknowledged_twice(root: Path, where: str) -> Run:
 
 
 @pytest.mark.parametrize("where", ["transaction", "ending"])
-def test_key_acknowledged_twice_is_a_ledger_defect_and_counts_once(where: str, tmp_path: Path) -> None:
+def test_key_acknowledged_twice_is_a_write_log_defect_and_counts_once(where: str, tmp_path: Path) -> None:
     run = acknowledged_twice(tmp_path, where)
     judged = audit.audit_run(run, 0)
     assert (judged.verdict, judged.acknowledged) == ("unknown", 3)
@@ -267,7 +267,7 @@ def test_unfinished_run_is_running_only_while_a_process_holds_it(
     assert (row["status"], row["state"]) == ("started", "cut off")
 
 
-def test_missing_blocks_are_counted_per_cell(tmp_path: Path) -> None:
+def test_missing_measurement_blocks_are_counted_per_workload_and_arm(tmp_path: Path) -> None:
     run = build(tmp_path, Recipe(rounds=2, workloads=("get-user",), status="failed"))
     planned = {f"get-user, {arm}": 3 for arm in ("primary-only", "replicas-round-robin")}
     run.update(planned=planned | {"search-users, primary-only": 1})

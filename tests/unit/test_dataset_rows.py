@@ -80,7 +80,7 @@ def test_generated_ids_and_names_match_the_rows():
 
 
 @pytest.mark.parametrize("locale", LOCALES)
-def test_absent_prefixes_miss_real_names_by_their_last_letter(locale):
+def test_nonmatching_search_prefixes_differ_from_real_ones_only_in_the_last_letter(locale):
     names = dataset.generate_names(dataset.DatasetSpec(10, locale))
     for pool, absent in ((names.first_pool, names.absent_first), (names.second_pool, names.absent_second)):
         prefixes = {name[:length] for name in pool for length in range(1, len(name) + 1)}

@@ -39,7 +39,7 @@ def test_every_lesson_has_exercises_with_three_sentence_explanations() -> None:
 
 
 @shares_samples
-def test_card_checks_answers_gives_hints_and_rewards_a_correct_answer() -> None:
+def test_exercise_widget_checks_answers_gives_hints_and_rewards_a_correct_answer() -> None:
     controller = ExerciseCardController(outline.LESSONS[1], open_run("777bd0"), lambda _: None)
     view = click(controller, "open", "find-the-queue")
     assert view.worksheet is not None
@@ -68,7 +68,7 @@ def test_worksheet_has_rows_that_match_its_headers(name: str) -> None:
     assert worksheet.choices.keys() <= set(task.answer)
 
 
-def test_card_offers_no_check_when_the_run_cannot_decide_the_exercise() -> None:
+def test_exercise_widget_offers_no_check_when_the_run_lacks_the_data_to_grade_it() -> None:
     controller = ExerciseCardController(
         outline.LESSONS[11], open_run(min((paths.sample_runs() / "failover").iterdir())), lambda _: None
     )
@@ -78,7 +78,7 @@ def test_card_offers_no_check_when_the_run_cannot_decide_the_exercise() -> None:
     assert "check" in click(controller, "sample").offers
 
 
-def test_the_run_of_every_exercise_has_valid_parameters() -> None:
+def test_every_exercise_starts_its_experiment_with_valid_parameters() -> None:
     for task in RUN_EXERCISES.values():
         filled = {
             blank.parameter: task.guide.solution if blank.parameter == "workload" else blank.first or "2"

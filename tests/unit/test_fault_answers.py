@@ -50,7 +50,7 @@ def picture_html(run: Run) -> str:
     return picture.html() if picture else ""
 
 
-def test_matrix_counts_synchronous_and_other_commits_separately() -> None:
+def test_durability_matrix_counts_losses_of_synchronous_and_other_commits_separately() -> None:
     local = {"mode": "ANY 1", "level": "local"}
     run = matrix(WAITS, WAITS, local | LOSES, {})
     assert re.search("that waited.*survived 2", run.answer.says)
@@ -83,7 +83,7 @@ def test_one_trial_has_no_median() -> None:
     assert (row["outage p50, ms"], row["p99, ms"], row["longest, ms"]) == ("–", "–", "70")
 
 
-def test_disturbed_trials_count_for_losses_and_not_for_times() -> None:
+def test_trials_with_cpu_interference_count_for_data_loss_but_not_for_timings() -> None:
     slow = BUSY | LOSES | {"rto_ms": 900.0, "commit_p50_ms": 55.0}
     run = matrix({"rto_ms": 70.0}, slow)
     assert "lost rows in 1 of 2" in run.answer.says
@@ -92,17 +92,17 @@ def test_disturbed_trials_count_for_losses_and_not_for_times() -> None:
     assert "55 ms" not in answer_text(matrix(slow))
 
 
-def test_matrix_notes_that_hold_writes_also_lengthens_synchronous_outages() -> None:
+def test_durability_matrix_notes_that_holding_writes_also_lengthens_synchronous_outages() -> None:
     assert "differ from the others in two ways" in answer_text(sample(MATRIX))
     assert "hold_writes" not in answer_text(matrix(WAITS, {}, hold_writes=False))
 
 
-def test_matrix_adds_a_caveat_when_remote_write_lost_nothing() -> None:
+def test_durability_matrix_adds_a_caveat_when_remote_write_lost_nothing() -> None:
     assert re.search("`remote_write` lost nothing.*but", answer_text(sample(MATRIX)))
     assert "lost nothing" not in answer_text(matrix(WAITS | LOSES | {"level": "remote_write"}))
 
 
-def test_matrix_distinguishes_late_acknowledgements_from_a_slow_kill() -> None:
+def test_durability_matrix_distinguishes_late_acknowledgements_from_a_slow_kill() -> None:
     late = matrix(LOSES | {"lost_late": 2})
     assert "lost rows in 1 of 1" in late.answer.says
     assert "For 2 lost rows" in answer_text(late)
@@ -111,7 +111,7 @@ def test_matrix_distinguishes_late_acknowledgements_from_a_slow_kill() -> None:
     assert "one by one" in matrix(LOSES | {"lost_late": None, "signalled_ms": None}).answer.doubt
 
 
-def test_matrix_with_four_faults_has_two_rows_and_renders_each_fault() -> None:
+def test_durability_matrix_with_four_faults_has_two_summary_rows_and_renders_each_fault() -> None:
     faults = ("kill", "postmaster", "pause", "switchover")
     run = matrix(*(mode | {"fault": fault} for fault in faults for mode in (WAITS, LOSES)))
     assert [row.value for row in run.answer.rows] == [0, 4]
@@ -184,7 +184,7 @@ def test_synchronous_commit_cost_is_unknown_without_a_local_baseline() -> None:
     assert "%" not in run.answer.heading
 
 
-def test_disturbed_run_reports_blocked_commits_but_does_not_judge_the_guess() -> None:
+def test_run_with_cpu_interference_reports_blocked_commits_but_does_not_grade_the_prediction() -> None:
     run = sample(QUORUM, [block.changed(**BUSY) for block in sample(QUORUM).blocks], expect_times=2)
     assert run.answer.tag == "shared CPU"
     assert re.search("continued.*FIRST 1 and ANY 1.*ANY 2.*waited.*1 s", answer_text(run))
@@ -221,7 +221,7 @@ def test_crash_cause_is_named_only_when_the_log_shows_it() -> None:
     assert "standby.signal" not in attempts(log=[]).answer.heading
 
 
-def test_answer_quotes_no_crash_message_when_no_setup_crashed() -> None:
+def test_summary_quotes_no_crash_message_when_no_promotion_crashed() -> None:
     run = attempts(promoted=True, survived=True, client="", repaired=None)
     assert "none of 1" in run.answer.heading
     assert not re.search(r"\b0 of|all 0|terminating", answer_text(run))

@@ -33,7 +33,7 @@ def test_fault_free_requests_show_no_impact() -> None:
 
 
 @given(begin=st.integers(100, 250), tenths=st.integers(1, 20))
-def test_bad_seconds_cover_failed_and_hanging_requests(begin: int, tenths: int) -> None:
+def test_degraded_time_covers_both_failed_and_hanging_requests(begin: int, tenths: int) -> None:
     span = (10 * begin, 10 * begin + 100 * tenths)
     failed = measure_impact(reads(failing=span), TROUBLE, None, END, replicas=2)
     hung = measure_impact(reads(hanging=span), TROUBLE, None, END, replicas=2)

@@ -49,7 +49,7 @@ def test_timed_out_waiter_raises_and_leaves_the_queue() -> None:
 
 
 @pytest.mark.parametrize("has_its_turn", [False, True])
-def test_cancelled_waiter_passes_its_turn_to_the_next(has_its_turn: bool) -> None:
+def test_cancelled_waiter_passes_the_semaphore_to_the_next_waiter(has_its_turn: bool) -> None:
     async def scenario() -> None:
         semaphore, served = FifoSemaphore(1, 60), list[str]()
         await semaphore.acquire()

@@ -38,7 +38,7 @@ def measured_ops(run: Run, workload: str, arm: str) -> pd.DataFrame:
     return pd.concat(parts)
 
 
-def test_headline_counts_only_requests_scheduled_after_the_warm_up(recorded_run: Run) -> None:
+def test_summary_table_counts_only_requests_scheduled_after_the_warm_up(recorded_run: Run) -> None:
     ops = measured_ops(recorded_run, "search-users", "replicas-round-robin")
     row = select_arm(frames.headline(recorded_run), "search-users", "replicas-round-robin").iloc[0]
     assert row["requests"] == len(ops)
@@ -87,14 +87,14 @@ def test_each_script_of_a_mix_has_its_own_statistics(make_run: MakeRun, recorded
     assert frames.scripts(recorded_run).empty
 
 
-def test_rounds_add_up_to_the_headline(recorded_run: Run) -> None:
+def test_per_round_totals_match_the_summary_table(recorded_run: Run) -> None:
     rounds, headline = frames.rounds(recorded_run), frames.headline(recorded_run)
     assert len(rounds) == 12
     assert rounds.groupby(["workload", "arm"])["requests"].sum().sum() == headline["requests"].sum()
     assert rounds["wait_p50_ms"].to_numpy() == pytest.approx(0.2 * rounds["p50_ms"].to_numpy(), rel=0.01)
 
 
-def test_seconds_cover_the_measured_time_once_and_never_span_two_rounds(make_run: MakeRun) -> None:
+def test_per_second_buckets_cover_the_measured_time_once_and_never_span_two_rounds(make_run: MakeRun) -> None:
     run = make_run(block_s=2.7, rounds=2)
     seconds = select_arm(frames.per_second(run))
     assert len(seconds) == 6  # three bins of 0.9 s in each of two rounds: no remainder
@@ -151,7 +151,7 @@ def test_steadily_growing_latency_is_reported_as_a_backlog(tmp_path: Path) -> No
     cuts=st.lists(st.integers(0, 60), max_size=3),
     ok=st.lists(st.booleans(), min_size=60, max_size=60),
 )
-def test_headline_does_not_depend_on_how_requests_are_split_into_files(
+def test_summary_table_does_not_depend_on_how_requests_are_split_into_files(
     tmp_path: Path, latencies: list[int], cuts: list[int], ok: list[bool]
 ) -> None:
     latency = np.array(latencies, np.int64)
@@ -236,7 +236,7 @@ def test_utilisation_reports_time_throttled_by_a_cpu_limit(make_run: MakeRun) ->
     assert frames.utilisation(run)["throttled_percent"].to_numpy() == pytest.approx(40)
 
 
-def test_intervention_rounds_and_replaced_rounds_are_excluded_from_statistics(make_run: MakeRun) -> None:
+def test_bottleneck_probing_rounds_and_rerun_rounds_are_excluded_from_statistics(make_run: MakeRun) -> None:
     plain = make_run(rounds=3, seed=5)
     run = make_run(rounds=3, seed=5, changes={"connections doubled": 2.0})
     for frame_of in (frames.headline, frames.rounds, frames.per_second, frames.ecdf, frames.littles_law, frames.blocks):
@@ -268,14 +268,14 @@ def test_wrong_responses_errors_and_interruption_make_a_run_invalid(make_run: Ma
     assert len(frames.validity(run)) == 3
 
 
-def test_headline_refuses_a_run_interrupted_before_measurement(tmp_path: Path) -> None:
+def test_summary_table_raises_for_a_run_interrupted_before_measurement(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
     with pytest.raises(RunUnreadable, match="interrupted"):
         frames.headline(run)
     assert frames.resources(run).empty
 
 
-def test_reference_frame_has_the_original_figures_in_the_headline_columns(recorded_run: Run) -> None:
+def test_reference_report_figures_have_the_same_columns_as_the_summary_table(recorded_run: Run) -> None:
     reference = frames.reference()
     assert list(reference.columns) == list(frames.headline(recorded_run).columns)
     row = select_arm(reference).iloc[0]
@@ -301,7 +301,7 @@ def test_open_loop_run_reports_offered_rate_and_dropped_requests(make_run: Calla
     assert "open" in tables.littles_law(run).to_string()
 
 
-def test_a_block_too_short_for_a_sample_has_no_resources(make_run: Callable[..., Run]) -> None:
+def test_block_shorter_than_the_sampling_interval_has_no_resource_metrics(make_run: Callable[..., Run]) -> None:
     run = make_run(rounds=1)
     short = [block.changed(from_ns=block.from_ns + 1, to_ns=block.from_ns + 2) for block in run.blocks]
     run.update(blocks=[block.changed(warm_until_ns=block.from_ns) for block in short])

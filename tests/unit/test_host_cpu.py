@@ -250,7 +250,7 @@ def test_labkit_cpu_includes_child_processes_and_survives_their_exit() -> None:
     assert used() == pytest.approx(without, abs=0.1)
 
 
-def test_neighbour_on_the_same_core_lowers_only_the_measured_speed() -> None:
+def test_contention_on_the_same_core_lowers_measured_cpu_speed_but_not_cpu_shares() -> None:
     work_s = [0.001, 0.002, 0.003, 0.004, 0.006, 0.008, 0.010]  # cumulative CPU, one work unit a second
     speeds = {("host", SPEED_UNITS): cpu_counter(1, 6), ("host", SPEED_CPU): (cpu_counter(1, 6)[0], work_s)}
     account = CpuCounters(machine(1.0, 1.0) | speeds, cores=2)

@@ -187,7 +187,7 @@ def test_times_are_accepted_as_datetimes_strings_numbers_or_index(
     )
 
 
-def test_coarse_timestamps_give_the_rate_and_separate_interleaved_from_concurrent_arms() -> None:
+def test_coarse_timestamps_still_give_the_rate_and_tell_interleaved_from_concurrent_arms() -> None:
     def imported(tick_s: int, *parts: pd.DataFrame) -> labkit.Run:
         rows = pd.concat(parts).sort_values("side", kind="stable")
         return labkit.from_requests(rows.assign(time=rows["time"] // 1 * tick_s))
@@ -342,7 +342,7 @@ def test_k6_rate_uses_complete_seconds_and_latency_uses_all_requests(saved: Call
     assert "secret" not in (run.path / "run.json").read_text("utf-8")
 
 
-def test_errors_stay_unknown_when_the_logs_of_two_machines_are_joined() -> None:
+def test_error_count_stays_unknown_when_k6_logs_without_status_are_merged() -> None:
     for name, text in {"a.csv": k6_csv(), "b.csv": k6_csv().replace(".5", ".6")}.items():
         Path(name).write_text(text.replace("expected_response", "other"), encoding="utf-8")
     assert "errors" not in import_logs("k6", ["a.csv", "b.csv"]).table()

@@ -168,7 +168,7 @@ def test_an_outage_counts_as_measured_time():
 
 
 @pytest.mark.parametrize("starts", [(0, 20_000), (0, 60_000, 120_000, 180_000)], ids=["short", "periodic"])
-def test_a_pause_that_may_be_think_time_leaves_the_rate_undecided(starts):
+def test_pause_that_may_be_think_time_makes_a_throughput_threshold_inconclusive(starts):
     run = imported([line for start in starts for line in steady(5, start)])
     assert labkit.headline(run)["requests_per_s"].item() < 5
     assert verdict(run, "requests/s > 0.001") == "cannot tell"
@@ -191,7 +191,7 @@ def pgbench(client, transactions, period_ms=10, begins=0):
     ],
     ids=["-T", "-t", "aborted", "aborted in another thread", "aborted at once", "an empty thread"],
 )
-def test_error_rate_is_undecided_if_a_pgbench_client_ended_early(files, expected):
+def test_error_rate_is_inconclusive_if_a_pgbench_client_ended_early(files, expected):
     for number, lines in enumerate(files):
         Path(f"log.{number}").write_text("\n".join(lines) + "\n", encoding="utf-8")
     assert verdict(import_logs("pgbench", ["log.*"]), "errors < 5 %") == expected
@@ -303,7 +303,7 @@ def test_jmeter_dates_are_parsed_without_a_header():
     ) == (4, 0)
 
 
-def test_an_interval_far_beyond_the_slowest_request_is_not_shown():
+def test_confidence_bound_far_beyond_the_slowest_request_is_not_shown():
     latencies = (10 * np.exp(np.arange(3000) / 400)).astype(int)
     run = imported([sample(30 * n, ms, thread=f"t {n}") for n, ms in enumerate(latencies)])
     assert all(row.high is None or row.high <= latencies.max() for row in run.answer.rows if "ms" in row.measure)

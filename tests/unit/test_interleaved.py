@@ -55,7 +55,7 @@ def with_turns(run, factor, **failures):
 
 
 @pytest.mark.parametrize(("factor", "verb"), [(1.0, "did not change"), (1.3, "rose"), (0.7, "fell")])
-def test_heading_follows_the_interleaved_result_rather_than_the_rounds(make_run, factor, verb):
+def test_summary_heading_uses_the_interleaved_time_slices_rather_than_the_rounds(make_run, factor, verb):
     run = with_turns(make_run(rounds=4, workloads=("get-user",), rates={("get-user", REPLICAS): 2000.0}), factor)
     assert f"throughput {verb}" in run.answer.heading
     assert run.answer.rows[0].change == pytest.approx(factor - 1, abs=0.01)
@@ -65,7 +65,7 @@ def test_heading_follows_the_interleaved_result_rather_than_the_rounds(make_run,
 
 
 @pytest.mark.parametrize("sqlstates", [{"57P01": 100}, {WRONG_ANSWER: 1}])
-def test_failures_in_the_turns_invalidate_the_run_and_give_no_ratio(make_run, sqlstates):
+def test_failures_in_interleaved_time_slices_invalidate_the_run_and_give_no_ratio(make_run, sqlstates):
     run = with_turns(make_run(rounds=4, workloads=("get-user",)), 1.5, sqlstates=sqlstates)
     assert "turns" in run.problem
     assert not paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0].interleaved

@@ -91,7 +91,9 @@ def test_named_work_folder_gets_notebooks_docs_and_data(
     assert "is a file" in refused.output
 
 
-def test_copy_only_copies_notebooks_without_starting_jupyter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copy_only_option_copies_notebooks_without_starting_jupyter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """In a hosted notebook, labkit is installed from the wheel. All notebooks must share one data folder."""
     monkeypatch.setattr(os, "execv", lambda *words: pytest.fail(f"started {words}"))
     monkeypatch.delenv("LABKIT_DATA", raising=False)
@@ -106,7 +108,7 @@ def test_copy_only_copies_notebooks_without_starting_jupyter(tmp_path: Path, mon
         assert paths.data() == tmp_path / "data"
 
 
-def test_copy_only_names_the_earlier_data_folder_when_it_changes(tmp_path: Path, monkeypatch) -> None:
+def test_copy_only_option_prints_the_previous_data_folder_when_it_changes(tmp_path: Path, monkeypatch) -> None:
     earlier = tmp_path / "shared" / "labkit"
     (earlier / "runs" / "failover" / "one").mkdir(parents=True)
     (earlier / "runs" / "failover" / "one" / "run.json").touch()
@@ -176,7 +178,9 @@ def jupyter(checkout: Path) -> Iterator[Jupyter]:
             process.wait(30)
 
 
-def test_jupyterlab_serves_originals_read_only_and_copies_writable(jupyter: Jupyter, checkout: Path) -> None:
+def test_jupyterlab_serves_bundled_notebooks_read_only_and_their_copies_writable(
+    jupyter: Jupyter, checkout: Path
+) -> None:
     shown = {entry["name"] for entry in jupyter.request("GET", "contents/")["content"]}
     assert {"README.md", "docs", "my_notebooks"} <= shown
     originals = {entry["name"] for entry in jupyter.request("GET", "contents/notebooks")["content"]}

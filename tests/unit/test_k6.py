@@ -181,7 +181,9 @@ def test_block_with_only_a_generator_summary_appears_in_the_tables(make_run: Cal
     assert frames.per_second(run).empty
 
 
-def test_import_command_shows_a_summary_beside_a_run_and_the_original_report(tmp_path: Path, recorded_run: Run) -> None:
+def test_import_command_shows_a_k6_summary_beside_a_run_and_the_reference_report(
+    tmp_path: Path, recorded_run: Run
+) -> None:
     file = write_summary_export(tmp_path / "mine.json", METRICS)
     shown = invoke("import", "k6", str(file), "--run", str(recorded_run.path))
     assert shown.exit_code == 0

@@ -18,7 +18,9 @@ from labkit.experiments.durability_matrix import findings
 
 
 @pytest.mark.parametrize(("guess", "was", "close"), [("100", 82, False), ("90", 82, True), ("100", 97, True)])
-def test_guess_of_no_difference_is_not_close_to_a_clear_difference(guess: str, was: float, close: bool) -> None:
+def test_guess_of_no_difference_is_graded_wrong_when_the_run_shows_a_clear_difference(
+    guess: str, was: float, close: bool
+) -> None:
     assert GuessResult(your_own_queries.LESSON.questions[0], guess, RunAnswer(was, "")).is_good_guess == close
 
 
@@ -47,7 +49,7 @@ def test_lesson_derives_299_trials_from_the_rule_of_three() -> None:
         ({"stored": "visible", "confirm": "any"}, ("pg2",), True),
     ],
 )
-def test_fresh_reads_quest_needs_a_guarantee_rather_than_luck(
+def test_fresh_reads_task_is_completed_only_by_settings_that_guarantee_fresh_reads(
     switches: dict[str, str], ask: tuple[str, ...], done: bool
 ) -> None:
     replicas = (

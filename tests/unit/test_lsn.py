@@ -44,7 +44,7 @@ def segment(timeline: int, lsn: int, segment_bytes: int) -> str:
 
 
 @given(st.lists(st.integers(0, 2**60), min_size=1), SEGMENT_BYTES, st.integers(1, 9))
-def test_wal_ends_within_the_last_segment_of_the_newest_timeline(
+def test_wal_range_is_found_from_the_segment_files_of_the_newest_timeline(
     lsns: list[int], segment_bytes: int, timeline: int
 ) -> None:
     names = [segment(timeline, lsn, segment_bytes) for lsn in lsns]

@@ -93,7 +93,7 @@ def test_outage_is_unknown_without_a_write_before_the_fault(managed_run: MakeRun
     assert set(tables.phases(run).iloc[0]) == {"–"}
 
 
-def test_disturbed_trials_count_for_losses_and_not_for_times(managed_run: MakeRun) -> None:
+def test_trials_with_cpu_interference_count_for_data_loss_but_not_for_timings(managed_run: MakeRun) -> None:
     busy = a_host_cpu(others=1.0, generator=0.0, idle=0.0)
     run = managed_run([a_managed(20.0, host_cpu=busy), a_managed(22.0, **lost(1)), a_managed(22.0, host_cpu=busy)])
     assert run.answer.tag == "shared CPU"
@@ -192,7 +192,7 @@ def test_writer_timeout_is_not_counted_in_the_outage_of_the_manager(managed_run:
     assert "up to 4 s more" in run.answer.doubt
 
 
-def test_answer_mentions_an_outage_that_occurred_in_only_some_trials(managed_run: MakeRun) -> None:
+def test_summary_mentions_an_outage_that_occurred_in_only_some_trials(managed_run: MakeRun) -> None:
     served: dict[str, Any] = {"fault": "agent-killed", "new": "pg1"}
     assert "writes continued" in managed_run(timed(FAST, 0.01, 0.01, 0.02, **served)).answer.says
     found = managed_run(timed(FAST, 0.01, 0.01, 25, **served)).answer
@@ -260,14 +260,14 @@ def test_skipped_manager_is_named_with_its_reason(managed_run: MakeRun) -> None:
     assert re.search("not tried.*not installed", tables.faults(run)["what"]["repmgr"])
 
 
-def test_heading_covers_one_mode_and_mentions_losses_in_the_other(managed_run: MakeRun) -> None:
+def test_heading_covers_one_replication_mode_and_mentions_losses_in_the_other(managed_run: MakeRun) -> None:
     others = [a_managed(1.0, mode="async", **lost(3)), a_managed(3.0, fault="postgres-killed")]
     found = managed_run([*others, a_managed(20.0)]).answer
     assert re.search(r"20 s \(Patroni\).*async.*were lost", found.heading)
     assert "ANY 1" in found.setup
 
 
-def test_many_presets_give_a_span_and_at_most_six_rows(managed_run: MakeRun) -> None:
+def test_many_timing_presets_are_summarized_as_an_outage_range_and_at_most_six_rows(managed_run: MakeRun) -> None:
     presets = ("default", "fastest", "pigsty-fast", "pigsty-norm", "pigsty-safe", "pigsty-wide")
     trials = [a_managed(20.0 + 10 * i, preset=preset) for i, preset in enumerate(presets)]
     found = managed_run([*trials, a_managed(0.3, manager="labkit")]).answer
@@ -302,7 +302,7 @@ def any_trials(rng: random.Random) -> list[ManagedBlock]:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_the_answer_agrees_with_the_tables(managed_run: MakeRun, seed: int) -> None:
+def test_failover_summary_agrees_with_the_tables(managed_run: MakeRun, seed: int) -> None:
     run = managed_run(any_trials(random.Random(seed)))
     text, every = f"{answer_text(run)} {plain_text.render_summary(run.answer)} {picture_html(run)}", findings.cells(run)
     assert not re.search(r"\b(nan|inf|None)\b(?! of them)|\b0 of 0\b| s s\b|\b1 (trials|rows|failovers)\b", text)

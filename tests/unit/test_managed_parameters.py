@@ -66,12 +66,12 @@ def test_all_invalid_parameters_are_reported_at_once() -> None:
     assert [each.split(":")[0] for each in combined] == ["provider", "stores", "presets", "modes"]
 
 
-def test_plan_without_any_supported_trial_is_refused_with_the_reason() -> None:
+def test_parameters_that_leave_no_supported_trial_are_refused_with_the_reason() -> None:
     (problem,) = refused(manager="repmgr", faults="store-gone")
     assert re.search("^store-gone of repmgr: .*database", problem)
 
 
-def test_external_manager_must_be_alone_and_attached_and_is_watched_longer() -> None:
+def test_external_manager_needs_attached_servers_excludes_other_managers_and_is_watched_longer() -> None:
     assert build(manager="external", provider="attach").watched_s > build().watched_s
     assert build(manager="external", provider="attach", watch_s=7).watched_s == 7
     combined, provider = refused(manager="external,repmgr")

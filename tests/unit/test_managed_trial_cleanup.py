@@ -41,7 +41,9 @@ def a_lane() -> TrialWorker:
 
 
 @pytest.mark.parametrize(("ended", "attempts"), [(False, 3), (True, 1)])
-def test_failed_cluster_setup_is_retried_unless_the_lane_has_ended(run: Run, ended: bool, attempts: int) -> None:
+def test_failed_cluster_setup_is_retried_unless_its_parallel_worker_has_ended(
+    run: Run, ended: bool, attempts: int
+) -> None:
     lane, recreate = a_lane(), FailingRecreate()
     lane.ended = ended
     with pytest.raises(ClusterError, match="to be healthy"):

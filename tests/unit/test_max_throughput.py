@@ -47,7 +47,7 @@ def test_interrupted_search_reports_its_progress_and_an_unknown_result(search: R
     assert "no rate passed" in read_run(search.path).answer.adds
 
 
-def test_completed_search_without_a_confirmed_rate_reports_that_none_held(search: Run) -> None:
+def test_completed_search_reports_when_no_rate_was_sustained(search: Run) -> None:
     search.mark("complete")
     assert "No rate passed" in search.answer.says, "it held once, and was not confirmed"
     assert "no rate passed" in search.answer.problems[-1]
@@ -55,7 +55,7 @@ def test_completed_search_without_a_confirmed_rate_reports_that_none_held(search
     assert read_run(search.path).answer.says.startswith("Not even 500 requests/s")
 
 
-def test_answer_counts_passing_trials_at_the_found_rate_and_the_next_higher_one(search: Run) -> None:
+def test_summary_counts_passing_trials_at_the_found_rate_and_the_next_higher_one(search: Run) -> None:
     search.mark("complete")
     held, failed, other = search.blocks
     again = [held.changed(block=9, phase="confirmation"), held.changed(block=10, phase="confirmation", holds=False)]

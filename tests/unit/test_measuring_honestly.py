@@ -49,7 +49,7 @@ def test_sample_run_shows_the_stall_only_under_the_open_loop() -> None:
     assert 0 < (slow.before or 0) < (slow.value or 0)
 
 
-def test_disturbed_run_reports_the_measured_stall_with_a_cpu_warning(honest: Run) -> None:
+def test_run_with_cpu_interference_reports_the_measured_stall_with_a_warning(honest: Run) -> None:
     answer = honest.answer
     assert "500 ms" in answer.question
     assert [(row.before, row.value) for row in answer.rows if row.label == "stall"] == [pytest.approx((500, 500))]
@@ -75,7 +75,7 @@ def test_heading_claims_a_hidden_stall_only_when_the_closed_loop_hid_it(
     assert honest.answer.says.startswith(says)
 
 
-def test_answer_is_inconclusive_when_no_stall_was_recorded(honest: Run) -> None:
+def test_summary_is_inconclusive_when_no_stall_was_recorded(honest: Run) -> None:
     honest.record.events = None  # older runs did not count their events
     honest.update(blocks=[b.changed(round=3) if b.arm == "A" else b for b in honest.blocks_of(LoadBlock)])
     (honest.path / "events.jsonl").unlink()

@@ -23,14 +23,14 @@ def timed(policy: Policy, pick_ns: float, threads: int = 1) -> PickCost:
     return PickCost(policy=policy, nodes=2, threads=threads, pick_ns=[pick_ns * (1 + i / 100) for i in range(9)])
 
 
-def test_every_policy_is_timed_alone_and_by_several_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_balancing_policy_is_timed_with_one_thread_and_with_several(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(policy_benchmark, "_CONTENDED_NS", 200_000)
     found = {(cost.policy, cost.threads): min(cost.pick_ns) for cost in policy_benchmark.measure_pick_costs()}
     assert set(found) == {(name, threads) for name in get_args(Policy) for threads in (1, policy_benchmark.THREADS)}
     assert 0 < found["round-robin", 1] < found["round-robin-locked", 1] < 100_000
 
 
-def test_fast_mutex_cannot_explain_the_slowdown_in_the_original_report(run: Run) -> None:
+def test_fast_mutex_cannot_explain_the_slowdown_in_the_reference_report(run: Run) -> None:
     run.note(timed("round-robin", 30))
     run.note(timed("round-robin-locked", 100))
     run.note(timed("round-robin-locked", 200, threads=4))
@@ -41,11 +41,11 @@ def test_fast_mutex_cannot_explain_the_slowdown_in_the_original_report(run: Run)
     assert mutex.table(run).loc["round-robin-locked", "needed, times a pick alone"] == "237"
 
 
-def test_slow_mutex_may_explain_the_slowdown_in_the_original_report(run: Run) -> None:
+def test_slow_mutex_may_explain_the_slowdown_in_the_reference_report(run: Run) -> None:
     run.note(timed("round-robin-locked", 25_000))
     assert "may explain" in mutex.summary_notes(run)[0]
 
 
-def test_run_without_pick_timings_has_no_mutex_notes(run: Run) -> None:
+def test_run_without_balancing_policy_timings_has_no_mutex_notes(run: Run) -> None:
     assert mutex.summary_notes(run) == []
     assert "none" in mutex.table(run).to_string()

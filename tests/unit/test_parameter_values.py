@@ -190,6 +190,6 @@ def test_semicolon_lists_are_accepted_and_localized_numbers_are_refused():
             ConcurrencySweep.build({name: value})
 
 
-def test_pace_reports_the_highest_rate_of_the_stages() -> None:
+def test_load_description_reports_the_highest_rate_of_the_stages() -> None:
     assert ReadScaling.build({"rate": 50, "vus": 0}).pace == "50 requests per second"
     assert ReadScaling.build({"rate": 50, "vus": 0, "stages": "400:1,0:0.5"}).pace == "up to 400 requests per second"

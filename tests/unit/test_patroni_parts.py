@@ -83,7 +83,7 @@ def test_killed_postgres_is_first_detected_by_its_own_agent() -> None:
     ]
 
 
-def test_killed_node_is_detected_at_lease_expiry_and_not_at_its_return() -> None:
+def test_killed_node_is_detected_at_lease_expiry_and_not_when_it_restarts() -> None:
     assert parse_phases(NODE_KILLED) == [("pg1", "detected", "54.796"), ("pg1", "elected", "54.994")]
 
 

@@ -19,7 +19,7 @@ from labkit.errors import RunUnreadable
 from labkit.results.ledger import INTENT, OK, Ledger, LedgerTail
 
 
-def test_ledger_tail_reads_each_record_once_while_the_ledger_stays_small(tmp_path: Path) -> None:
+def test_write_log_tail_reads_each_record_once_while_the_log_stays_small(tmp_path: Path) -> None:
     file = tmp_path / "ledger"
     tail, seen = LedgerTail(file), []
     assert tail.read_new() == []
@@ -36,7 +36,7 @@ def test_ledger_tail_reads_each_record_once_while_the_ledger_stays_small(tmp_pat
     assert sum(each.stat().st_size for each in tmp_path.iterdir()) < 400
 
 
-def test_ledger_tail_waits_for_the_rest_of_a_partial_record(tmp_path: Path) -> None:
+def test_write_log_tail_waits_for_the_rest_of_a_partial_record(tmp_path: Path) -> None:
     ledger = Ledger(tmp_path / "whole", ["pg1"], 0)
     ledger.record_intent(7, 1, 0, 0)
     ledger.close()
@@ -60,7 +60,7 @@ def test_all_invalid_settings_are_reported_together() -> None:
     assert PlaygroundSettings.from_options(confirm=None) == PlaygroundSettings()
 
 
-def test_each_quest_has_a_lesson() -> None:
+def test_each_playground_task_has_a_lesson() -> None:
     assert tuple(QUEST_SPECS) == QUESTS
     assert all((paths.configs().parent / "notebooks" / goal.notebook).exists() for goal in QUEST_SPECS.values())
 

@@ -65,5 +65,5 @@ def test_downsampled_history_keeps_events_and_caption_changes():
     assert {100.1, 200.3, 299.9} <= {frame.time_s for frame in kept}
 
 
-def test_replication_is_not_equal_to_none_or_a_number():
+def test_replication_setting_is_not_equal_to_none_or_a_number():
     assert Replication("ANY", 1, "on") not in (None, 0)

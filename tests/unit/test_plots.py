@@ -43,7 +43,7 @@ def one(frame: pd.DataFrame) -> pd.DataFrame:
     return frame[(frame["workload"] == "get-user") & (frame["arm"] == "primary-only")]
 
 
-def test_arms_are_columns_on_one_scale_and_workloads_rows(make_run: MakeRun) -> None:
+def test_plot_has_a_column_per_arm_and_a_row_per_workload_with_a_shared_scale(make_run: MakeRun) -> None:
     run = make_run(rates={("get-user", "replicas-round-robin"): 5000.0})
     sheet = plots.beside(frames.per_second(run), plots.THROUGHPUT)
     rows = rows_of(sheet)
@@ -115,7 +115,7 @@ def test_the_reason_for_a_missing_metric_is_in_its_panel(recorded_run: Run) -> N
     assert len(sheet.subfigs) == 3  # the empty panel once, CPU for two workloads
 
 
-def test_a_node_without_a_metric_is_named_below_the_others(recorded_run: Run) -> None:
+def test_plot_notes_which_node_has_no_values_for_a_metric(recorded_run: Run) -> None:
     usage = frames.resources(recorded_run)
     missing = pd.DataFrame([{"node": "pg9", "metric": "memory_bytes", "reason": "it was away"}])
     assert re.search("pg9 not measured.*away", plots.beside(usage, plots.MEMORY, missing).svg())
@@ -146,7 +146,7 @@ def test_each_difference_panel_names_the_compared_arms(make_run: MakeRun) -> Non
     assert re.search("from primary alone.*95 %", one.axes[0].get_xlabel())
 
 
-def test_headline_plot_has_whiskers_for_this_run_but_not_the_original_report(recorded_run: Run) -> None:
+def test_summary_plot_has_error_bars_for_this_run_but_not_for_the_reference_report(recorded_run: Run) -> None:
     sheet = plots.headline(frames.rounds(recorded_run), frames.reference())
     this_run, original = sheet.axes[:2]
     assert (this_run.get_title(), original.get_title()) == ("get-user, this run", "get-user, original report")
@@ -155,7 +155,7 @@ def test_headline_plot_has_whiskers_for_this_run_but_not_the_original_report(rec
     assert original.patches[0].get_height() == pytest.approx(2853.0, abs=0.1)
 
 
-def test_original_report_is_omitted_for_attached_servers(make_run: MakeRun) -> None:
+def test_reference_report_is_omitted_for_attached_servers(make_run: MakeRun) -> None:
     """The original report measured servers that shared one machine, so it is not comparable."""
     run = make_run(rounds=4)
     assert "original report saw" in str(catalogue.verdicts(run))

@@ -57,7 +57,7 @@ def test_two_random_choices_never_picks_the_busiest_node(busy: list[int], seed: 
     assert busy.index(min(busy)) in served
 
 
-def test_latency_weighted_gives_a_three_times_slower_node_a_quarter() -> None:
+def test_latency_weighted_policy_sends_a_quarter_of_requests_to_a_three_times_slower_node() -> None:
     fast, slow = Pool(), Pool()
     for _ in range(200):
         fast.latency_ns, slow.latency_ns = update_ewma(fast.latency_ns, 1e6), update_ewma(slow.latency_ns, 3e6)

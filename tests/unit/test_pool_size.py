@@ -92,7 +92,7 @@ def test_largest_tried_size_is_reported_only_as_a_lower_bound(sweep: Sweep) -> N
     assert build_pool_size_follow_up(run).answer.startswith("At least 8")
 
 
-def test_wrong_size_is_called_sufficient_within_the_stated_error_rate() -> None:
+def test_too_small_a_pool_is_rarely_reported_as_sufficient() -> None:
     """Worst case: every other size gives a tenth less throughput than size 16."""
     rng, truth = np.random.default_rng(1), np.where(np.array(SIZES) == 16, 1 + 1.01 * pool_size.MIN_GAIN, 1.0)
     drawn = (truth * np.exp(rng.normal(0, 0.03, (ROUNDS, len(SIZES)))) for _ in range(60))

@@ -19,7 +19,7 @@ KILLS = {
 """Run ids and their labels in docs/results.md. The runs are too large to keep; data/reference has every trial."""
 
 
-def test_published_kill_statistics_match_the_reference_trials() -> None:
+def test_published_statistics_on_killed_primaries_match_the_reference_trials() -> None:
     rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz").query("run in @KILLS")
     results = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")
     assert set(rows["level"] + " " + rows["fault"]) == {"on kill"}

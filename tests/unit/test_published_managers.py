@@ -49,6 +49,6 @@ def test_published_notes_on_the_manager_tables_match_the_trials() -> None:
     assert f"took {slow.signalled_ms:.1f} ms" in RESULTS
 
 
-def test_fault_times_cover_the_full_polling_cycle_of_the_manager() -> None:
+def test_fault_injection_times_spread_over_the_full_polling_cycle_of_the_manager() -> None:
     p = ManagedFailover.build({"manager": "patroni", "presets": "default", "before_s": 2})
     assert {int(p.drawn(number, p.cells[0])[0]) for number in range(200)} == set(range(2, 12))

@@ -61,7 +61,7 @@ def test_every_policy_picks_an_available_node(
 
 
 @given(st.sampled_from(["token-skip", "token-wait", "wait-for-lsn"]), positions, st.integers(0, 20), st.integers(0, 20))
-def test_token_policies_pick_only_replicas_that_have_replayed_the_token(
+def test_lsn_token_policies_pick_only_replicas_that_have_replayed_the_session_lsn(
     policy: ReadPolicy, replayed: list[int], wrote: int, seen: int
 ) -> None:
     memory = SessionState()
@@ -72,7 +72,7 @@ def test_token_policies_pick_only_replicas_that_have_replayed_the_token(
         assert node == 0 or replayed[node - 1] >= seen + (node != 1)
 
 
-def test_token_skip_avoids_a_lagging_replica_and_token_wait_waits_for_it() -> None:
+def test_token_skip_policy_avoids_a_lagging_replica_and_token_wait_policy_waits_for_it() -> None:
     wrote = SessionState(token=10)
     assert set(reads("token-skip", Servers([10, 9]), wrote)) == {1}
     assert set(reads("token-skip", Servers([9, 9]), wrote)) == {0}
@@ -80,7 +80,7 @@ def test_token_skip_avoids_a_lagging_replica_and_token_wait_waits_for_it() -> No
 
 
 @pytest.mark.parametrize("policy", ["token-skip", "token-wait", "wait-for-lsn", "token-any"])
-def test_lost_token_routes_reads_to_the_primary_until_a_new_token_arrives(policy: ReadPolicy) -> None:
+def test_unknown_commit_lsn_routes_reads_to_the_primary_until_a_new_lsn_is_known(policy: ReadPolicy) -> None:
     """The primary died between the commit and the LSN query, so a replica that seems current may lack the commit."""
     memory = SessionState(token=5)
     memory.record_write(UNKNOWN_LSN)
@@ -98,7 +98,7 @@ def test_crashed_replica_is_skipped_until_it_regains_its_replay_position() -> No
     assert set(reads("token-skip", Servers([7, 11]), memory)) == {2}
 
 
-def test_token_any_reads_from_a_stale_replica_once_another_has_the_token() -> None:
+def test_token_any_policy_may_read_a_stale_replica_once_another_has_replayed_the_lsn() -> None:
     assert reads("token-any", Servers([9, 9]), SessionState(token=10), count=1) == [0]
     assert set(reads("token-any", Servers([10, 0]), SessionState(token=10))) == {1, 2}  # replica 2 is stale
 
@@ -112,7 +112,7 @@ def test_sticky_session_keeps_its_replica_until_the_replica_is_unavailable() -> 
     assert set(reads("sticky-replica", servers, memory)) == {3 - home}
 
 
-def test_primary_after_write_reads_from_the_primary_only_within_its_window() -> None:
+def test_primary_after_write_policy_reads_from_the_primary_only_within_its_window() -> None:
     memory = SessionState()
     assert 0 not in reads("primary-after-write", Servers([0, 0]), memory)
     memory.record_write(0)

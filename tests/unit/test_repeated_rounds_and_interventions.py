@@ -129,14 +129,14 @@ def measured(lab: FakeLab, plan: list[PlannedBlock], repeats: int = 2) -> list[L
     return lab.run.blocks_of(LoadBlock)
 
 
-def test_undisturbed_run_follows_its_plan(lab: FakeLab) -> None:
+def test_run_without_cpu_interference_executes_its_blocks_as_scheduled(lab: FakeLab) -> None:
     blocks = measured(lab, plan_of())
     assert [(block.arm, block.round) for block in blocks] == [(p.cell.arm, p.cell.round) for p in plan_of()]
     assert not any(block.disturbed or block.replaced for block in blocks)
     assert all(block.host_cpu == QUIET for block in blocks)
 
 
-def test_a_disturbed_round_is_replaced_on_all_arms_and_stays_recorded(lab: FakeLab) -> None:
+def test_round_with_cpu_interference_is_rerun_on_all_arms_and_stays_recorded(lab: FakeLab) -> None:
     lab.disturbed = lambda block: (block.arm, block.round, block.workload) == (ARMS[1], 1, "search-users")
     blocks = measured(lab, plan_of("get-user", "search-users"))
     assert len(blocks) == 14
@@ -154,7 +154,7 @@ def test_a_disturbed_round_is_replaced_on_all_arms_and_stays_recorded(lab: FakeL
 
 
 @pytest.mark.parametrize("again", [0, 1, 2])
-def test_disturbed_rounds_are_repeated_at_most_the_given_number_of_times(lab: FakeLab, again: int) -> None:
+def test_rounds_with_cpu_interference_are_rerun_at_most_the_given_number_of_times(lab: FakeLab, again: int) -> None:
     lab.disturbed = lambda _: True
     blocks = measured(lab, plan_of(), again)
     assert len(blocks) == 6 + 2 * again
@@ -164,7 +164,7 @@ def test_disturbed_rounds_are_repeated_at_most_the_given_number_of_times(lab: Fa
     assert len(counted_blocks(lab.run)) == 6
 
 
-def test_only_the_disturbed_level_of_a_sweep_is_repeated(lab: FakeLab) -> None:
+def test_sweep_reruns_only_the_user_count_that_had_cpu_interference(lab: FakeLab) -> None:
     plan = [planned for users in (1, 10) for planned in plan_of(when=ClosedLoop(users), rounds=2)]
     lab.disturbed = lambda block: (block.vus, block.round) == (10, 0)
     blocks = measured(lab, plan)
@@ -180,7 +180,7 @@ def intervention_blocks(lab: FakeLab, plan: list[PlannedBlock], **changes: Any) 
     return [block for block in lab.run.blocks_of(LoadBlock) if block.intervention]
 
 
-def test_each_intervention_round_changes_one_factor(lab: FakeLab) -> None:
+def test_each_bottleneck_probing_round_changes_one_factor(lab: FakeLab) -> None:
     blocks = intervention_blocks(lab, plan_of())
     names = ("nothing", "connections doubled", "users halved", "one load generator more")
     on_first = [(i, b.intervention) for i, b in enumerate(blocks) if b.arm == ARMS[0]]
@@ -199,7 +199,9 @@ def test_each_intervention_round_changes_one_factor(lab: FakeLab) -> None:
 
 
 @pytest.mark.parametrize(("seconds", "cells"), [(5, 1), (20, 2), (40, 4), (400, 4)])
-def test_interventions_start_with_the_first_arm_and_fit_the_time_budget(lab: FakeLab, seconds: int, cells: int) -> None:
+def test_bottleneck_probes_start_with_the_first_arm_and_fit_the_time_budget(
+    lab: FakeLab, seconds: int, cells: int
+) -> None:
     before = len(plan_of("get-user", "search-users"))
     blocks = intervention_blocks(lab, plan_of("get-user", "search-users"), interventions_s=seconds)
     found = list(dict.fromkeys((b.workload, b.arm) for b in blocks))
@@ -208,17 +210,17 @@ def test_interventions_start_with_the_first_arm_and_fit_the_time_budget(lab: Fak
     assert took < seconds, "opening connections takes its time too"
 
 
-def test_zero_time_budget_disables_interventions(lab: FakeLab) -> None:
+def test_zero_time_budget_disables_bottleneck_probes(lab: FakeLab) -> None:
     assert intervention_blocks(lab, plan_of(), interventions_s=0) == []
 
 
-def test_inapplicable_interventions_are_skipped(lab: FakeLab) -> None:
+def test_inapplicable_bottleneck_probes_are_skipped(lab: FakeLab) -> None:
     lab.generators.own = False
     blocks = intervention_blocks(lab, plan_of(when=ClosedLoop(1), nodes=(Node(allows=20),)))
     assert {b.intervention for b in blocks} == {"nothing"}, "16 connections, and ten to spare, are more than 20"
 
 
-def test_cpu_limit_is_doubled_only_during_its_intervention_rounds(lab: FakeLab) -> None:
+def test_cpu_limit_is_doubled_only_during_the_rounds_that_probe_it(lab: FakeLab) -> None:
     node = Node(cpus=0.25)
     blocks = intervention_blocks(lab, plan_of(nodes=(node,)), interventions_s=5)
     assert sum(b.intervention == "CPU limit doubled" for b in blocks) == bottleneck_interventions.ROUNDS
@@ -227,7 +229,7 @@ def test_cpu_limit_is_doubled_only_during_its_intervention_rounds(lab: FakeLab) 
     assert not any(b.intervention == "CPU limit doubled" for b in unlimited[len(blocks) :]), "already has every core"
 
 
-def test_interventions_are_skipped_when_the_offered_rate_was_met(lab: FakeLab) -> None:
+def test_bottleneck_probes_are_skipped_when_the_offered_rate_was_met(lab: FakeLab) -> None:
     assert intervention_blocks(lab, plan_of(when=OpenLoop(1000.0))) == []
     lab.answered_per_s = 500.0
     assert intervention_blocks(lab, plan_of("search-users", when=OpenLoop(1000.0))), (
@@ -235,18 +237,18 @@ def test_interventions_are_skipped_when_the_offered_rate_was_met(lab: FakeLab) -
     )
 
 
-def test_intervention_rounds_of_an_arm_are_marked_disturbed_together(lab: FakeLab) -> None:
+def test_cpu_interference_in_one_probing_round_marks_all_probing_rounds_of_that_arm(lab: FakeLab) -> None:
     lab.disturbed = lambda block: block.intervention == "users halved" and block.arm == ARMS[0]
     blocks = intervention_blocks(lab, plan_of())
     assert {(block.arm, block.disturbed) for block in blocks} == {(ARMS[0], True), (ARMS[1], False)}
 
 
-def test_interventions_are_skipped_on_a_busy_machine(lab: FakeLab) -> None:
+def test_bottleneck_probes_are_skipped_on_a_busy_machine(lab: FakeLab) -> None:
     lab.disturbed = lambda _: True
     assert intervention_blocks(lab, plan_of()) == []
 
 
-def test_failed_intervention_does_not_fail_the_run(lab: FakeLab) -> None:
+def test_failed_bottleneck_probe_does_not_fail_the_run(lab: FakeLab) -> None:
     lab.refused = lambda cell: cell.intervention == "one load generator more"
     blocks = intervention_blocks(lab, plan_of())
     assert {b.intervention for b in blocks} == {"nothing", "connections doubled", "users halved"}

@@ -100,13 +100,13 @@ def test_potential_loss_bounds_contain_the_true_loss(seed: int, behind_ms: tuple
         assert not waits or PotentialLoss(0) in potential_losses(frame).values(), "one replica must show zero loss"
 
 
-def test_replay_never_claims_zero_loss_once_the_audit_found_lost_rows() -> None:
+def test_failover_animation_never_claims_zero_loss_once_the_audit_found_lost_rows() -> None:
     of, _ = simulate_failover(1, (30, 30), waits=True)
     frames = build_clip(dataclasses.replace(of, lost=1), "").frames
     assert not any(PotentialLoss(0) in potential_losses(frame).values() for frame in frames)
 
 
-def test_unresponsive_replica_may_be_the_one_that_acknowledged_commits() -> None:
+def test_potential_loss_includes_commits_that_only_an_unresponsive_replica_may_have() -> None:
     of, _ = simulate_failover(1, (0, 300), waits=True)
     frames = build_clip(dataclasses.replace(of, samples={**of.samples, "pg2": of.samples["pg2"][:1]}), "").frames
     price = potential_losses(frames[-1])["pg3"]
@@ -128,7 +128,7 @@ def test_run_without_wal_positions_gives_lower_bounds_and_ends_with_the_audit(fo
 
 
 @pytest.mark.parametrize("experiment", ["durability-matrix", "managed-failover"])
-def test_replay_offers_a_few_trials_and_accepts_any_trial_number(experiment: str) -> None:
+def test_failover_animation_offers_a_few_trials_and_accepts_any_trial_number(experiment: str) -> None:
     run = sample_of(experiment)
     lost = {trial.block: trial.counts.lost for trial in run.blocks_of(AuditedBlock) if trial.counts}
     worst, offered = max(lost, key=lost.__getitem__), replay(run)
@@ -143,12 +143,12 @@ def test_replay_offers_a_few_trials_and_accepts_any_trial_number(experiment: str
         replay(run, 999)
 
 
-def test_split_brain_replay_shows_the_rows_unique_to_each_primary() -> None:
+def test_split_brain_animation_shows_the_rows_unique_to_each_primary() -> None:
     shown = next(each for each in replay(sample_of("managed-failover")).reels if each.label == "Two primaries")
     assert [server.role for server in opening_frame(shown).servers if server.alone] == ["primary", "primary"]
 
 
-def test_replay_claims_no_loss_without_evidence_and_is_empty_without_a_failover(tmp_path) -> None:
+def test_animation_claims_no_loss_without_evidence_and_is_empty_without_a_failover(tmp_path) -> None:
     sample = sample_of("routing").path
     copy = shutil.copytree(sample, tmp_path / "routing" / sample.name, ignore=shutil.ignore_patterns("positions"))
     frames = [frame for shown in replay(open_run(copy)).reels for frame in shown.frames]
@@ -157,14 +157,14 @@ def test_replay_claims_no_loss_without_evidence_and_is_empty_without_a_failover(
     assert "has no failover" in replay(sample_of("read-scaling")).html()
 
 
-def test_replay_rejects_a_modified_part_file(tmp_path: Path) -> None:
+def test_failover_animation_rejects_a_modified_parquet_file(tmp_path: Path) -> None:
     run: Run = open_run(shutil.copytree(RELEASED[-1], tmp_path / "failover" / RELEASED[-1].name))
     next((run.path / "writes").iterdir()).write_bytes(b"other")
     with pytest.raises(RunDamaged):
         replay(run)
 
 
-def test_replay_shows_one_primary_after_the_second_is_demoted() -> None:
+def test_failover_animation_shows_one_primary_after_the_second_is_demoted() -> None:
     of, _ = simulate_failover(1, (0, 0), waits=False)
     usurped = [
         dataclasses.replace(each, role="primary", timeline=2) if 300 * MS <= each.t_ns < 600 * MS else each

@@ -111,7 +111,7 @@ def test_summary_of_an_invalid_run_is_strict_json(make_run: MakeRun) -> None:
     assert summary["verdicts"]
 
 
-def test_headline_table_shows_measured_and_original_figures_with_an_interval(recorded_run: Run) -> None:
+def test_summary_table_shows_measured_and_reference_figures_with_an_interval(recorded_run: Run) -> None:
     table = tables.headline(recorded_run)
     assert table.columns.tolist() == [
         *("primary alone", "replicas", "typical round", "paired difference", "95 % interval"),
@@ -123,7 +123,7 @@ def test_headline_table_shows_measured_and_original_figures_with_an_interval(rec
     assert table.index.get_level_values(1).unique().tolist()[0] == "requests"
 
 
-def test_headline_table_of_a_single_arm_has_no_difference_column(make_run: MakeRun) -> None:
+def test_summary_table_of_a_single_arm_has_no_difference_column(make_run: MakeRun) -> None:
     run = make_run(rounds=2, workloads=("search-users",))
     run.update(blocks=[block for block in run.blocks if block.arm == "replicas-round-robin"])
     table = tables.headline(run)
@@ -157,7 +157,7 @@ def render_with_answer(folder: Path, text: str, **more: object) -> BeautifulSoup
     return BeautifulSoup(written.read_text(encoding="utf-8"), "html.parser")
 
 
-def test_answer_text_is_html_escaped(tmp_path: Path) -> None:
+def test_summary_text_is_html_escaped(tmp_path: Path) -> None:
     hostile = "pg1 said </title><script>alert(1)</script>"
     doubts = [Caveat(phrase=hostile, tag="")] * 2
     page = render_with_answer(
@@ -168,7 +168,7 @@ def test_answer_text_is_html_escaped(tmp_path: Path) -> None:
     assert page.find(id="made").text == "labkit <run>"
 
 
-def test_problems_precede_the_answer_and_warnings_follow_it(tmp_path: Path) -> None:
+def test_problems_precede_the_summary_and_warnings_follow_it(tmp_path: Path) -> None:
     doubts = [Caveat(phrase=phrase, tag="") for phrase in ("Heavy", "Light")]
     page = render_with_answer(tmp_path, "", problems=["nothing was right"], doubts=doubts, notes=["A note."])
     first = page.find(class_="lk-answer").text
@@ -176,7 +176,7 @@ def test_problems_precede_the_answer_and_warnings_follow_it(tmp_path: Path) -> N
     assert [item.text for item in page.details.find_all("li")] == ["Light.", "A note."]
 
 
-def test_results_come_before_the_method_and_the_answer_is_not_repeated(tmp_path: Path) -> None:
+def test_results_come_before_the_method_and_the_summary_is_not_repeated(tmp_path: Path) -> None:
     headings = ("What you need", "Parameters", "The run", "Result", "Where this was measured", "What we learned")
     page = render_with_answer(tmp_path, "# First?\n\n" + "\n\n".join(f"## {heading}\n\ntext" for heading in headings))
     shown = [next(each.h3.strings) for each in page.select("details.section")]

@@ -87,7 +87,7 @@ def test_take_new_records_returns_each_record_once(tmp_path: Path) -> None:
         assert [list(part["start_ns"]) for part in seen] == [[0, 1, 2, 3, 4], [5, 6, 7, 8, 9]]
 
 
-def test_part_is_invisible_to_readers_until_its_writer_closes(tmp_path: Path) -> None:
+def test_parquet_file_is_invisible_to_readers_until_its_writer_closes(tmp_path: Path) -> None:
     writer = PartWriter(tmp_path / "ops" / "part.parquet", "ops")
     recorder = records.RequestRecorder(writer, block=0, nodes=NODES)
     recorder.add(1, 0, 1, 1, "", 0, records.OK)

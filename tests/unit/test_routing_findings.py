@@ -111,7 +111,7 @@ def test_slower_balancer_is_reported_as_worse_with_its_cpu_cost(run_of: RunOf) -
 
 @settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.tuples(*[st.sampled_from([800, 1000, 1200])] * 3))
-def test_answer_claims_only_significant_differences_between_balancers(run_of: RunOf, rates: tuple[int, ...]) -> None:
+def test_summary_claims_only_significant_differences_between_balancers(run_of: RunOf, rates: tuple[int, ...]) -> None:
     others = dict(zip((BALANCED, "envoy-leastconn", "libpq"), rates, strict=True))
     found = run_of({"round-robin": 1000} | others).answer
     shows = {row.label: row.shows for row in found.rows if row.label != "libpq"}
@@ -123,7 +123,7 @@ def test_answer_claims_only_significant_differences_between_balancers(run_of: Ru
             assert (f"fewer reads with {route}" in found.says) == (shown == "worse")
 
 
-def test_answer_says_when_downtime_is_summed_over_several_failures() -> None:
+def test_summary_states_when_downtime_is_summed_over_several_failures() -> None:
     run = read_run(min((paths.sample_runs() / "routing").iterdir()))
     reads = failure_summary(run).query("route == 'round-robin'")
     reads = reads[~reads["trouble"].map(is_write_trial)]

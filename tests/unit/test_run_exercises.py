@@ -114,7 +114,7 @@ def test_run_parameters_cannot_be_changed(tmp_path: Path) -> None:
     assert judged("predict-the-outage", "--run", str(run.path)) == [False]
 
 
-def test_check_again_regrades_the_last_answer_on_the_same_run() -> None:
+def test_check_command_with_again_regrades_the_last_answer_on_the_same_run() -> None:
     run = sample("read-scaling")
     refused = invoke("check", "repeat-a-run", "--again")
     assert refused.exit_code == 2
@@ -210,20 +210,20 @@ def test_numeric_answer_is_graded_against_the_measured_value(exercise: str) -> N
         assert judged(exercise, f"{wrong:.4f}", "--run", str(run.path)) == [False]
 
 
-def test_promote_the_other_rejects_a_run_where_the_other_replica_had_every_row() -> None:
+def test_exercise_on_promoting_the_other_replica_rejects_a_run_where_it_had_every_row() -> None:
     run = str(min((paths.sample_runs() / "failover").iterdir()))
     done = invoke("check", "promote-the-other", "0", "--run", run)
     assert done.exit_code == 2
     assert re.search("not show.*other replica", done.output)
 
 
-def test_false_alarm_exercise_accepts_exactly_one_count() -> None:
+def test_exercise_on_counting_false_positives_accepts_exactly_one_count() -> None:
     run = sample("measuring-honestly")
     right = [many for many in range(9) if judged("count-the-false-alarms", str(many), "--run", run) == [True]]
     assert len(right) == 1
 
 
-def test_promised_rate_must_be_sustainable_and_not_too_low() -> None:
+def test_capacity_exercise_requires_a_rate_that_is_sustainable_and_not_too_low() -> None:
     run = open_run(sample("max-throughput"))
     rate, where = run.record.found_per_s, ("--run", str(run.path))
     assert rate is not None
@@ -232,7 +232,7 @@ def test_promised_rate_must_be_sustainable_and_not_too_low() -> None:
     assert judged("promise-a-rate", f"{rate / 2:.0f}", *where) == [True, False]
 
 
-def test_plateau_answer_must_be_where_throughput_levels_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plateau_exercise_requires_the_user_count_where_throughput_levels_off(monkeypatch: pytest.MonkeyPatch) -> None:
     curve = pd.DataFrame({"arm": "primary-only", "vus": [1, 4, 16, 64, 256], "requests_per_s": [10, 38, 99, 100, 97]})
     monkeypatch.setattr(sweep, "stats_by_user_count", lambda _: curve)
     where = ("--run", sample("concurrency-sweep"))
@@ -295,7 +295,9 @@ def test_anomaly_exercise_needs_a_prediction_every_policy_and_an_anomaly(
             judge(consistency_run(measured, expect_long_fork=guess), [])
 
 
-def test_longest_phase_is_graded_for_the_named_manager(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exercise_on_the_longest_failover_phase_is_graded_for_the_named_manager(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     ends = {"detected_ms": 10_000.0, "elected_ms": 11_000.0, "promoted_ms": 11_500.0, "written_ms": 12_000.0}
     cells = [{"manager": "patroni", "stopped": True, **ends}, {"manager": "repmgr", "stopped": False, **ends}]
     monkeypatch.setattr(managed, "cells", lambda _: pd.DataFrame(cells))
@@ -307,7 +309,9 @@ def test_longest_phase_is_graded_for_the_named_manager(monkeypatch: pytest.Monke
         judge(run, ["repmgr", "notice"])
 
 
-def test_change_one_thing_needs_three_runs_a_side_one_change_and_an_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_change_exercise_needs_three_runs_per_group_one_change_and_an_effect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     where = ("--run", sample("read-scaling"))
     run = open_run(where[1])
     monkeypatch.setattr(compare, "sides", lambda *named: [[run] * len(side.split(",")) for side in named])
@@ -319,7 +323,7 @@ def test_change_one_thing_needs_three_runs_a_side_one_change_and_an_effect(monke
     assert judged("change-one-thing", "1,2,3", "4,5,6", *where) == [True, True, True]
 
 
-def test_own_question_exercise_requires_a_custom_script(expect: Callable[..., None]) -> None:
+def test_exercise_on_designing_an_experiment_requires_a_custom_script(expect: Callable[..., None]) -> None:
     where = ("--run", sample("read-scaling"))
     assert judged("ask-your-own-question", *where) == [False, True, True, True]
     expect(workload="select-only")
@@ -328,7 +332,7 @@ def test_own_question_exercise_requires_a_custom_script(expect: Callable[..., No
     assert judged("ask-your-own-question", *where) == [True, True, True, True]
 
 
-def test_look_at_the_answers_requires_an_expect_directive_in_the_script(
+def test_exercise_on_checking_responses_requires_an_expect_directive_in_the_script(
     expect: Callable[..., None], tmp_path: Path
 ) -> None:
     copied = shutil.copytree(sample("read-scaling"), tmp_path / "read-scaling" / "own")
@@ -363,7 +367,9 @@ def test_expect_directive_added_after_the_run_is_rejected(expect: Callable[..., 
     assert "checksum" in done.output
 
 
-def test_repeat_a_run_requires_equal_parameters_and_the_measured_difference(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeatability_exercise_requires_equal_parameters_and_the_measured_difference(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     where = ("--run", sample("read-scaling"))
     run = open_run(where[1])
     monkeypatch.setattr(compare, "sides", lambda *_: [[run], [run]])

@@ -30,7 +30,7 @@ from labkit.results.store import Run, RunStore, read_run
 PROMOTED = "survivors/block-00000-promoted.parquet"
 
 
-def test_unlisted_part_is_reported_and_not_counted_as_duplicates(tmp_path: Path) -> None:
+def test_parquet_file_not_listed_in_run_json_is_reported_and_not_counted_as_duplicates(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     stray = run.path / "survivors" / "block-00000-promoted-1.parquet"
     shutil.copy(run.path / PROMOTED, stray)
@@ -46,14 +46,14 @@ def test_unlisted_part_is_reported_and_not_counted_as_duplicates(tmp_path: Path)
 
 
 @pytest.mark.parametrize("name", ["load-1", "block-00000", "block-00000-1", "mine"])
-def test_unlisted_requests_part_raises_run_damaged(name: str, tmp_path: Path) -> None:
+def test_requests_file_not_listed_in_run_json_raises_run_damaged(name: str, tmp_path: Path) -> None:
     run = build(tmp_path, Recipe(rounds=1, rate=200))
     shutil.copy(run.path / "ops" / "load.parquet", run.path / "ops" / f"{name}.parquet")
     with pytest.raises(RunDamaged, match=f"{name}.parquet .*not listed"):
         frames.headline(read_run(run.path))
 
 
-def test_saving_a_run_again_does_not_adopt_an_unlisted_part(tmp_path: Path) -> None:
+def test_saving_a_run_again_does_not_accept_an_unlisted_parquet_file(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     stray = run.path / "survivors" / "block-00000-promoted-1.parquet"
     shutil.copy(run.path / PROMOTED, stray)
@@ -64,7 +64,7 @@ def test_saving_a_run_again_does_not_adopt_an_unlisted_part(tmp_path: Path) -> N
     assert error.reason.startswith(f"{stray} is not listed")
 
 
-def test_part_whose_digest_was_removed_from_run_json_is_not_audited(tmp_path: Path) -> None:
+def test_parquet_file_whose_digest_was_removed_from_run_json_is_not_audited(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     keys = np.arange(3, dtype=np.int64)
     (run.path / PROMOTED).unlink()
@@ -106,7 +106,7 @@ def interrupted_in_second_block(root: Path) -> Run:
     return read_run(run.path)
 
 
-def test_parts_of_an_unfinished_block_are_reported_and_not_read(tmp_path: Path) -> None:
+def test_parquet_files_of_an_unfinished_block_are_reported_and_not_read(tmp_path: Path) -> None:
     run = interrupted_in_second_block(tmp_path)
     assert run.table("survivors")["key"].tolist() == [0, 1, 2]
     assert audit.audit_run(run, 0).verdict == "true"
@@ -124,7 +124,7 @@ def test_parts_of_an_unfinished_block_are_reported_and_not_read(tmp_path: Path) 
     assert not run.has("survivors", 1)
 
 
-def test_cli_reports_the_missing_blocks_of_a_matrix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cli_reports_the_missing_blocks_of_a_durability_matrix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = interrupted_in_second_block(tmp_path / "runs")
     document = new_notebook(cells=[new_markdown_cell("# What is lost?")])
     nbformat.write(document, tmp_path / "executed.ipynb")

@@ -156,7 +156,7 @@ def test_exception_in_the_with_block_propagates(run):
     assert len(values(run)) >= 1
 
 
-def test_parts_are_flushed_periodically_and_a_second_sampler_appends(run, monkeypatch):
+def test_samples_are_flushed_periodically_and_a_second_sampler_appends(run, monkeypatch):
     monkeypatch.setattr(sampler, "FLUSH_INTERVAL_S", 0.2)
     rows = 0
     for _ in range(2):

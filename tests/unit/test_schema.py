@@ -132,7 +132,7 @@ def test_damaged_run_json_error_names_the_invalid_field(
     assert message in damaged(run, change)
 
 
-def test_attempt_block_requires_an_outcome_or_a_reason_for_skipping(tmp_path: Path) -> None:
+def test_promotion_attempt_record_requires_an_outcome_or_a_reason_for_skipping(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("promotion-crash", {})
     run.note_block(PromotionAttemptBlock(block=0, cause="deleted", tried=False, reason="not allowed"))
     message = damaged(run, lambda content: content["blocks"][0].update(tried=True, log=[]))
@@ -251,7 +251,7 @@ def test_recorded_runs_load_and_serialize_unchanged(path: Path) -> None:
     assert all(type(event) is event_types.types_by_kind()[event.kind] for event in run.events_of(Event))
 
 
-def test_old_survey_without_roles_defaults_to_replicas() -> None:
+def test_wal_position_event_of_an_old_release_without_roles_defaults_to_replica() -> None:
     (run,) = (read_run(path) for path in OLDER if path.is_relative_to(lists.FOLDER / "b53947b"))
     (survey,) = run.events_of(trial_events.WalPositionsRead)
     assert survey.primary_lsn is None

@@ -28,7 +28,7 @@ def test_loss_caption_distinguishes_exact_counts_from_bounds(loss: PotentialLoss
     assert format_loss(loss, "row") == words
 
 
-def test_orders_are_captioned_in_flight_only_if_they_can_still_arrive() -> None:
+def test_animation_labels_rows_as_in_flight_only_if_they_can_still_reach_the_replica() -> None:
     running, dead, split = made.running(10), made.dead(11), made.split(20)
     replica = running.servers[1]
     assert re.search("26 orders.*flight", to_plain_text(describe_rows(replica, running)))
@@ -37,7 +37,7 @@ def test_orders_are_captioned_in_flight_only_if_they_can_still_arrive() -> None:
     assert to_plain_text(describe_rows(replace(split.servers[2], lacks=212), split)) == "212 orders missing"
 
 
-def test_orders_lost_by_the_primary_are_captioned_missing() -> None:
+def test_animation_labels_rows_lost_by_the_primary_as_missing() -> None:
     running = made.running(10)
     primary, replica, other = running.servers
     lost = replace(running, servers=(replace(primary, lacks=26), replica, other))

@@ -41,7 +41,7 @@ def make_service_run(tmp_path: Path) -> Callable[..., Run]:
     return make
 
 
-def test_answer_covers_replica_gain_latency_breakdown_and_pool_size(service_run: Run) -> None:
+def test_summary_covers_replica_gain_latency_breakdown_and_pool_size(service_run: Run) -> None:
     found = service_run.answer
     assert found.rows[0].shows != "better"
     assert found.says.startswith("No")
@@ -54,7 +54,7 @@ def test_answer_covers_replica_gain_latency_breakdown_and_pool_size(service_run:
     assert all(f", {share} %" in drawn.html() for share in (50, 20, 15, 10, 5))
 
 
-def test_answer_reports_idle_connections_when_requests_wait_in_the_pool(make_service_run: MakeRun) -> None:
+def test_summary_reports_idle_connections_when_requests_wait_in_the_pool(make_service_run: MakeRun) -> None:
     waiting = {"wait": 0.0, "way_in": 0.03, "handler": 0.02, "pool": 0.92, "query": 0.02, "way_out": 0.01}
     run = make_service_run(parts=waiting, pools=(), policies=())
     # 100 users spend 2 % of their time in queries, on 8 connections.
@@ -104,7 +104,7 @@ def test_littles_law_holds_for_every_pool(service_run: Run) -> None:
     assert acquire.to_numpy() == pytest.approx(50 * PARTS["pool"], rel=0.02)
 
 
-def test_charts_of_the_original_report_keep_their_names_and_show_both_arms(service_run: Run) -> None:
+def test_charts_from_the_reference_report_keep_their_names_and_show_both_arms(service_run: Run) -> None:
     assert list(plots.ORIGINAL) == [
         *("Throughput", "Errors per minute", "Latency, p50", "Latency, p90", "Latency, p99"),
         *("Number of database connections", "Connection acquire time", "CPU usage", "Memory usage", "Cached memory"),
@@ -143,7 +143,7 @@ def test_missing_interval_and_cpu_samples_are_reported(make_service_run: MakeRun
 
 
 @pytest.mark.parametrize(("per_s", "is_limit"), [(3000.0, True), (1900.0, False)])
-def test_single_process_is_the_bottleneck_only_if_several_are_faster(
+def test_single_service_process_is_the_bottleneck_only_if_several_processes_are_faster(
     make_service_run: MakeRun, per_s: float, is_limit: bool
 ) -> None:
     run = make_service_run(several=per_s, pools=(), policies=())
@@ -163,7 +163,7 @@ def test_service_uses_one_process_when_parameters_leave_no_room_for_more(values:
 @pytest.mark.parametrize(
     ("hits", "label", "note"), [(0, "no hits", "match no rows"), (0.5, "50 % hits", "50 % of the")]
 )
-def test_searches_report_their_hit_ratio_and_only_misses_are_compared_to_the_original(
+def test_searches_report_their_hit_ratio_and_only_misses_are_compared_with_the_reference_report(
     make_service_run: MakeRun, hits: float, label: str, note: str
 ) -> None:
     run = make_service_run(workloads=("search-users",), hit_ratio=hits, pools=(), policies=())

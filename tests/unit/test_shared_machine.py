@@ -45,7 +45,7 @@ def counted(answer: Answer) -> list[tuple[str, int]]:
     return [(row.label, row.value) for row in answer.rows if isinstance(row.value, int)]
 
 
-def test_disturbed_trials_still_count_towards_matrix_losses() -> None:
+def test_trials_with_cpu_interference_still_count_towards_durability_matrix_losses() -> None:
     quiet = sample("durability-matrix", lambda _: QUIET).answer
     run = sample("durability-matrix", lambda block: BUSY if block.block % 2 else QUIET)
     assert f"in {len(run.blocks) // 2} of {len(run.blocks)} measurements" in run.answer.doubt

@@ -215,7 +215,7 @@ def test_sweep_blocks_are_paired_at_the_same_concurrency_level() -> None:
     assert [(each.before, each.after) for each in pair.differs] == [("pg1", "pg2")]
 
 
-def test_measuring_honestly_pairs_closed_with_open_loop_and_a_server_with_itself() -> None:
+def test_coordinated_omission_run_pairs_closed_with_open_loop_and_a_server_with_itself() -> None:
     closed, opened = {"vus": 16.0, "think_s": 0.01}, {"vus": None, "offered_per_s": 1500.0, "arrival": "constant"}
     blocks = [a_load(arm=CLOSED, **closed), a_load(block=1, arm=OPEN, **opened)]
     blocks += [a_load(block=2 + i, arm=arm, vus=16.0) for i, arm in enumerate(SELF_COMPARISON)]

@@ -47,7 +47,7 @@ with PartWriter(Path(sys.argv[1]), "ops") as writer:
 
 
 @pytest.mark.parametrize("read", [lambda run: run.table("ops"), lambda run: list(run.batches("ops", ["rows"]))])
-def test_part_with_wrong_columns_is_reported_with_file_and_columns(
+def test_parquet_file_with_wrong_columns_is_reported_with_its_path_and_columns(
     store: RunStore, read: Callable[[Run], object]
 ) -> None:
     run = store.create("read-scaling", {})
@@ -85,7 +85,7 @@ def test_run_is_found_by_id_suffix_path_or_latest(store: RunStore) -> None:
     assert (first.path.parent / "latest").resolve() == first.path
 
 
-def test_table_concatenates_all_written_parts(store: RunStore) -> None:
+def test_table_concatenates_all_its_parquet_files(store: RunStore) -> None:
     run = store.create("read-scaling", {})
     for part in ("a", "b"):
         with run.writer("ops", part) as writer:
@@ -113,7 +113,7 @@ def full_disk() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-def test_failed_part_write_keeps_raising_and_leaves_no_file(tmp_path: Path) -> None:
+def test_failed_parquet_write_keeps_raising_and_leaves_no_file(tmp_path: Path) -> None:
     numbers = np.random.default_rng(1).integers(0, 2**60, 10_000)
     rows = {name: value * (len(numbers) // 2) for name, value in OPS.items()} | {"start_ns": numbers}
     with full_disk(), PartWriter(tmp_path / "ops" / "a.parquet", "ops") as writer:
@@ -125,7 +125,7 @@ def test_failed_part_write_keeps_raising_and_leaves_no_file(tmp_path: Path) -> N
     assert list((tmp_path / "ops").iterdir()) == []
 
 
-def test_a_part_is_never_written_twice(store: RunStore) -> None:
+def test_existing_parquet_file_is_never_overwritten(store: RunStore) -> None:
     run = store.create("read-scaling", {})
     with run.writer("ops", "a") as writer:
         writer.write(OPS)
@@ -133,7 +133,7 @@ def test_a_part_is_never_written_twice(store: RunStore) -> None:
         run.writer("ops", "a")
 
 
-def test_an_ambiguous_name_lists_the_matches(store: RunStore) -> None:
+def test_ambiguous_run_name_error_lists_the_matching_runs(store: RunStore) -> None:
     runs = [store.create("read-scaling", {}) for _ in range(2)]
     with pytest.raises(RunNotFound, match="more than one") as caught:
         store.open("read-scaling/20")
@@ -163,7 +163,7 @@ def test_unknown_status_raises_value_error(store: RunStore) -> None:
         store.create("read-scaling", {}).mark("finished")
 
 
-def test_a_snapshot_of_many_registers_is_one_row(store: RunStore) -> None:
+def test_snapshot_of_many_row_versions_is_stored_as_one_row(store: RunStore) -> None:
     run = store.create("read-consistency", {})
     seen = np.array([[1, 0, 7], [1, 2, 7]])
     rows = {"block": [0, 0], "observer": [0, 1], "start_ns": [1, 2], "end_ns": [3, 4]}

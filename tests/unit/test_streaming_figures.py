@@ -87,7 +87,7 @@ def test_lines_differ_in_colour_and_dash_style(sheet: Sheet) -> None:
     assert len({str(line.get_linestyle()) for line in lines}) >= 3
 
 
-def test_answer_table_and_figure_agree_on_read_your_writes(run: Run) -> None:
+def test_summary_table_and_figure_agree_on_read_your_writes(run: Run) -> None:
     """The plotted share at zero delay equals the share in the table and in the answer."""
     table, missed = findings.table(run), {row.label: row.value or 0 for row in answer(run).rows}
     for row in findings.differences(run).itertuples():
@@ -121,7 +121,9 @@ def test_row_counts_as_immediately_visible_if_no_read_after_commit_missed_it(tmp
 
 
 @pytest.mark.parametrize(("commits", "missed"), [(2000, 1), (50, 2), (50, 50), (50, 0)])
-def test_rows_that_were_missed_are_counted_and_never_rounded_away(tmp_path: Path, commits: int, missed: int) -> None:
+def test_reads_that_missed_a_committed_row_are_counted_and_never_rounded_to_zero(
+    tmp_path: Path, commits: int, missed: int
+) -> None:
     """The run was interrupted after its first commit level."""
     made = RunStore(tmp_path).create("streaming-replication", StreamingReplication().as_dict(), versions={}, git=None)
     made.note(CommitLatencies(level="local", synchronous="pg2", latency_ms=[1.0] * commits, seconds=2.0))
@@ -136,7 +138,7 @@ def test_rows_that_were_missed_are_counted_and_never_rounded_away(tmp_path: Path
     assert ("7 ms" in found.adds) == bool(missed)
 
 
-def test_answer_covers_the_default_level_the_recovery_conflict_and_the_slot(run: Run) -> None:
+def test_summary_mentions_default_synchronous_commit_recovery_conflict_and_slot(run: Run) -> None:
     assert "synchronous_commit = on" in answer(run).says
     promise, read, slot = (asked.answer for asked in answer(run).next)
     assert "20 of 40 reads missed" in promise

@@ -99,7 +99,7 @@ def test_false_gains_and_wrong_upper_bounds_occur_in_at_most_5_percent_of_runs()
 
 
 @given(st.lists(st.tuples(st.floats(1, 1e5), st.floats(1, 1e5)), max_size=8))
-def test_paired_row_values_agree_with_their_relative_change(rounds):
+def test_baseline_and_candidate_values_agree_with_their_relative_change(rounds):
     row = paired_changes.build_paired_row("a", "m", "more", [a for a, _ in rounds], [b for _, b in rounds])
     if len(rounds) < 3:
         assert (row.change, row.low, paired_changes.assess_gain([row]).says) == (None, None, "Inconclusive.")
@@ -162,7 +162,7 @@ def test_loss_in_one_workload_is_reported_when_another_is_unchanged(make_run):
     assert "search-users: no significant gain" in answer.adds
 
 
-def test_open_loop_follow_up_attributes_the_throughput_limit_to_the_primary_alone(make_run):
+def test_open_loop_summary_asks_what_limited_the_throughput_of_the_primary_only_arm(make_run):
     answer = make_run(workloads=("get-user",), offered_per_s=1000.0).answer
     assert re.search("limited.*primary alone", answer.next[1].question)
 

@@ -45,7 +45,7 @@ def measured(make_run: MakeRun, monkeypatch: pytest.MonkeyPatch) -> Callable[[di
     return make
 
 
-def test_only_measured_values_are_reported_when_the_law_does_not_fit(measured: Callable[..., Run]) -> None:
+def test_only_measured_values_are_reported_when_the_scalability_law_does_not_fit(measured: Callable[..., Run]) -> None:
     run = measured(STEEP)
     result = answer(run)
     assert result.rows[0].value == pytest.approx(STEEP[20], rel=0.05)
@@ -63,7 +63,7 @@ def test_only_measured_values_are_reported_when_the_law_does_not_fit(measured: C
     assert not [line for line in drawn.lines if line.get_marker() == "*"]
 
 
-def test_knee_is_reported_and_plotted_when_the_law_fits(measured: Callable[..., Run]) -> None:
+def test_throughput_peak_is_reported_and_plotted_when_the_scalability_law_fits(measured: Callable[..., Run]) -> None:
     run = measured(SMOOTH)
     knee = float(sweep.scalability(run)["knee"].iloc[0])
     assert knee == pytest.approx(np.sqrt(0.95 / 2e-4), rel=0.15)

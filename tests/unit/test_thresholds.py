@@ -56,7 +56,7 @@ def test_threshold_parser_accepts_common_notations(text: str, limit: float, of: 
 
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(st.lists(st.sampled_from([*"<>=+-%:,.e01 ", "p", "p99", "errors", "lost", "ms", "1e999", "٣"]), max_size=8))
-def test_any_text_yields_one_threshold_or_one_problem(parts: list[str]) -> None:
+def test_any_text_parses_to_one_threshold_or_one_error(parts: list[str]) -> None:
     found, problems = parser.parse_thresholds(["".join(parts)])
     assert len(found) + len(problems) == 1
 
@@ -206,7 +206,7 @@ def test_failover_thresholds_check_lost_rows_and_outage() -> None:
     ]
 
 
-def test_threshold_at_the_true_value_rarely_gets_a_verdict() -> None:
+def test_threshold_equal_to_the_true_value_is_almost_always_inconclusive() -> None:
     rng = np.random.default_rng(2)
     for case in verdicts.cases():
         if case.noise in ("rounds scatter by 10 %", "runs scatter by 10 %", "one at a time"):

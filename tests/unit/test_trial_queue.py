@@ -29,7 +29,7 @@ def test_cluster_keeps_its_manager_while_the_round_has_trials_for_it() -> None:
     assert queue.take(None) == []
 
 
-def test_lane_keeps_its_manager_across_rounds_when_each_manager_has_a_lane() -> None:
+def test_parallel_worker_keeps_its_manager_across_rounds_when_each_manager_has_a_worker() -> None:
     queue = TrialQueue(list(enumerate(CELLS * 3)), len(CELLS), lanes=2)
     quick, _ = queue.take(None), queue.take(None)
     assert [queue.take(quick[0][1].arm)[0][1].manager for _ in range(3)] == ["labkit", "labkit", "patroni"]

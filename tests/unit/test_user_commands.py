@@ -28,7 +28,9 @@ OWN = {
 
 
 @pytest.mark.parametrize("name", OWN)
-def test_commands_and_through_address_are_refused_from_files_and_notebooks(name: str, tmp_path: Path) -> None:
+def test_shell_commands_and_client_address_are_refused_from_parameter_files_and_notebooks(
+    name: str, tmp_path: Path
+) -> None:
     file = tmp_path / "theirs.yaml"
     file.write_text(f"manager: external\nprovider: attach\n{name}: {OWN[name]}\n")
     done = invoke("run", "managed-failover", "-f", str(file))

@@ -56,7 +56,7 @@ def test_parameter_intervals_have_nominal_coverage() -> None:
 
 
 @given(kappa=st.floats(0, 1e-2), sigma=st.floats(0.001, 0.9))
-def test_throughput_per_user_is_halved_at_the_half_point(kappa: float, sigma: float) -> None:
+def test_throughput_per_user_is_halved_at_the_fitted_half_efficiency_user_count(kappa: float, sigma: float) -> None:
     found = a_fit(sigma, kappa)
     assert found.throughput([found.half])[0] / found.half == pytest.approx(500, rel=1e-6)
 
@@ -67,7 +67,7 @@ def test_fit_rejects_too_few_user_levels() -> None:
 
 
 @pytest.mark.parametrize("scatter", [0.02, 0.05])
-def test_knee_is_reported_only_where_throughput_was_seen_to_fall(scatter: float) -> None:
+def test_throughput_peak_is_reported_only_where_throughput_was_seen_to_fall(scatter: float) -> None:
     """Up to 64 users, the best fit to a curve that flattens abruptly bends down, although the curve does not."""
     rng = np.random.default_rng(8)
     users = np.tile([1.0, 2, 4, 8, 16, 32, 64], 3)
@@ -111,7 +111,7 @@ def test_nodes_sharing_a_machine_extrapolate_to_no_gain() -> None:
     assert found.throughput == pytest.approx(np.full(8, found.throughput[0]), rel=0.02)
 
 
-def test_extrapolation_is_refused_for_rates_that_do_not_fit_the_law() -> None:
+def test_extrapolation_is_refused_for_rates_that_do_not_fit_the_scalability_law() -> None:
     assert "the same" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [150.0, 153, 147], 8))
     assert "fewer than 3 rounds" in str(scalability_law.extrapolate_nodes(1, [100.0, 100.0], 2, [150.0, 150.0], 8))
     assert "less than 1" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [80.0, 81, 79], 8))

@@ -76,7 +76,7 @@ def test_responses_above_the_row_limit_are_left_to_libpq() -> None:
 
 
 @pytest.mark.parametrize("key", [b"", b"key"])
-def test_truncated_longer_response_does_not_match_the_single_row_frame(key: bytes) -> None:
+def test_truncated_longer_response_is_not_mistaken_for_a_single_row_response(key: bytes) -> None:
     found, whole = SimpleResponseParser(), b"".join(response([[b"key", b"12345"]], 2))
     assert found.read(whole)
     begins = found.row_prefix(key) + key
