@@ -1,7 +1,8 @@
 """Compares a statement on a primary and a replica with EXPLAIN (ANALYZE, BUFFERS), in read-only transactions.
 
-A turn is one execution on each server. Each execution is followed by the control query, which only uses CPU and so
-shows the speed of the machine. All settings use SET LOCAL, so none leaks to other clients of a connection pooler.
+Executions come in pairs, one on each server; the code calls such a pair a turn. Each execution is followed by the
+control query, which only uses CPU and so shows the speed of the machine. All settings use SET LOCAL, so none leaks to
+other clients of a connection pooler.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _CONTROL_QUERY = (
 # With a small work_mem, the control query would spill to a temporary file and measure I/O.
 _CONTROL_SETTINGS = "SET LOCAL work_mem = '4MB'; SET LOCAL jit = off"
 _MAX_CONTROL_MS = 200.0
-_CONCURRENT_TURNS, _CONCURRENT_TURN_MS = 6, 250.0
+_CONCURRENT_SAMPLES, _CONCURRENT_SAMPLE_MS = 6, 250.0
 """The number and length of the concurrent CPU measurements. Each must outlast a container's 100 ms CPU quota period."""
 # TIMING is off: reading the clock for every row would cost more than the differences to be measured.
 _JSON_OPTIONS, _TEXT_OPTIONS = (
@@ -85,17 +86,19 @@ def compare_executions(
 ) -> StatementExplained:
     """Run EXPLAIN ANALYZE up to `MAX_TURNS` times on each server as the application user, in the order A B, B A, ….
 
-    Stop after `seconds`, or up to `overtime_s` later while there are too few turns for a confidence interval. Each
-    execution is a read-only transaction that is rolled back, and at most `per_s` run per second. Raises BadInput if a
-    server rejects the statement or exceeds `timeout_s`, ReplayConflict if recovery conflicts prevent every turn on the
-    replica, and ClusterError.
+    Stop after `seconds`, or up to `overtime_s` later while there are too few executions for a confidence interval. Each
+    execution is a read-only transaction that is rolled back, and at most `per_s` run per second.
+
+    Raises BadInput if a server rejects the statement or exceeds `timeout_s`, ReplayConflict if recovery conflicts
+    prevent every execution on the replica, and ClusterError.
     """
     deadline = time.monotonic() + seconds
     with (
         _open_session(primary, timeout_s) as on_primary,
         _open_session(replica, timeout_s, is_replica=True) as on_replica,
     ):
-        # Start on the replica, which rejects all writes: a read-only transaction still lets EXPLAIN create a table.
+        # Start on the replica, which rejects all writes. On the primary, EXPLAIN ANALYZE can create a table even in a
+        # read-only transaction.
         sessions, is_warm, due = [on_replica, on_primary], False, 0.0
         while on_replica.turns < MAX_TURNS:
             end = deadline + overtime_s * (0 < on_replica.turns < MIN_TURNS)
@@ -121,7 +124,7 @@ def compare_executions(
                     reason = f"replay conflicts cancelled the statement {on_replica.cancelled} times: {error.reason}"
                     raise ReplayConflict(reason, node=replica.name) from error
                 continue
-            # Record a turn only if both servers completed it, because their times are compared in pairs.
+            # Record the executions only if both servers completed theirs, because the times are compared in pairs.
             for session, turn in zip(order, measurements, strict=True):
                 session.record_turn(*turn)
         return StatementExplained(statement=name, primary=on_primary.summarize(), replica=on_replica.summarize())
@@ -130,7 +133,7 @@ def compare_executions(
 def time_concurrent_cpu_query(
     nodes: Sequence[Node], sessions: int, seconds: float, timeout_s: float
 ) -> list[tuple[float, ...]]:
-    """Run the CPU-only control query in `sessions` concurrent sessions; return its mean time per node and turn.
+    """Run the CPU-only control query in `sessions` concurrent sessions; return each node's mean time per repetition.
 
     Concurrency reveals the number of cores: a single session is as fast on two cores as on sixteen. Raises the same
     errors as `compare_executions`.
@@ -144,13 +147,15 @@ def time_concurrent_cpu_query(
 
         repeats, times = 1, [list[float]() for _ in nodes]
         for share in (0.2, 1.0):  # calibrate twice: the first run is too short for the sessions to overlap
-            repeats = math.ceil(share * _CONCURRENT_TURN_MS / max(measure_mean_ms(group, repeats) for group in groups))
-        for turn in range(_CONCURRENT_TURNS):
-            for group, took_ms in list(zip(groups, times, strict=True))[:: -1 if turn % 2 else 1]:
-                took_ms.append(measure_mean_ms(group, repeats))
+            repeats = math.ceil(
+                share * _CONCURRENT_SAMPLE_MS / max(measure_mean_ms(group, repeats) for group in groups)
+            )
+        for turn in range(_CONCURRENT_SAMPLES):
+            for group, node_times_ms in list(zip(groups, times, strict=True))[:: -1 if turn % 2 else 1]:
+                node_times_ms.append(measure_mean_ms(group, repeats))
             if time.monotonic() > deadline:
                 break
-        return [tuple(took_ms) for took_ms in times]
+        return [tuple(node_times_ms) for node_times_ms in times]
 
 
 def read_buffer_counts(node: Node) -> tuple[int, int]:
@@ -213,7 +218,7 @@ class _ExplainSession:
         return max(1, round(min(self._min_ms, _MAX_CONTROL_MS) / self._min_control_ms))
 
     def warm_up(self, statement: BoundStatement) -> None:
-        """Run the statement and the control query once, without recording a turn."""
+        """Run the statement and the control query once, without recording them as measurements."""
         first = self._explain_json(statement)
         self._first_read, self._min_ms = first["Plan"]["Shared Read Blocks"], first["Execution Time"]
         self._min_control_ms = self.time_control_query(1)
@@ -228,10 +233,10 @@ class _ExplainSession:
         self._control_ms.append(control_ms)
 
     def time_control_query(self, repeats: int) -> float:
-        took_ms: float = self._explain_json(BoundStatement(_CONTROL_QUERY.format(repeats)), _CONTROL_SETTINGS)[
+        elapsed_ms: float = self._explain_json(BoundStatement(_CONTROL_QUERY.format(repeats)), _CONTROL_SETTINGS)[
             "Execution Time"
         ]
-        return round(took_ms / repeats, 4)
+        return round(elapsed_ms / repeats, 4)
 
     def summarize(self) -> StatementTimings:
         def count_median_pages(*kinds: str) -> int:
@@ -263,7 +268,9 @@ class _ExplainSession:
         except StatementLockTimeout as error:
             with self._read_only_transaction():
                 if self._is_replica and self._execute(BoundStatement(_LOCKED_BY_REPLAY)) == "t":
-                    raise ReplayConflict("it waits for a lock, while replay holds one", node=self._node_name) from error
+                    raise ReplayConflict(
+                        "the statement waits for a lock while WAL replay holds one", node=self._node_name
+                    ) from error
             raise
 
     @contextlib.contextmanager

@@ -63,7 +63,7 @@ class LogEntry(NamedTuple):
 
 
 def parse_entries(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
-    """Detect the wrappers and the format of a log, and yield its entries. Count everything else in `skipped`."""
+    """Detect the wrappers and the format of a log, and yield its entries. Count unusable lines in `skipped`."""
     head, items = peek_text_lines(remove_wrappers(lines, skipped))
     if any(map(CSVLOG.match, head)):
         return _parse_csvlog((item for item in items if isinstance(item, str)), skipped)

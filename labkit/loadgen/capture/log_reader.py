@@ -67,7 +67,7 @@ class LogReader:
     """The number of entries of each kind."""
 
     def read(self, file: Path) -> int:
-        """Count the calls in a file, and return their number. Raises BadInput."""
+        """Add the statement calls in a log file to `counts`, and return their number. Raises BadInput."""
         before = self.tally[STATEMENTS]
         try:
             with text_files.open_text(file, "utf-8" if self.encoding else "") as text:
@@ -156,7 +156,7 @@ def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> I
     Yield a call when its session logs the next statement or the log ends. Count the entries by kind in `tally`.
     """
     sessions: OrderedDict[str, _SessionParseState] = OrderedDict()
-    running = 0  # This counts statements without a session id whose duration has not been logged yet.
+    running = 0  # The number of statements without a session id whose duration has not been logged yet.
     for entry in entries:
         session = sessions.setdefault(entry.session, _SessionParseState())
         sessions.move_to_end(entry.session)

@@ -35,7 +35,7 @@ _PEEK_ITEMS: Final = 1000
 _MAX_WRAPPERS: Final = 4
 _JSON_LINE: Final = re.compile(r'\{\s*"')
 _JSON_DOCUMENT: Final = re.compile(r'(?:[`#/$].*\n)*\s*(?:\[\s*\{|\{\s*\n| \{)\s*"')
-"""An array or indented objects, possibly after a comment, a code fence or a shell prompt."""
+"""Matches the start of a JSON array or indented object, possibly after a comment, a code fence or a shell prompt."""
 _COLOUR: Final = re.compile(r"\x1b\[[\d;]*m")
 _TEXT_KEYS: Final = ("log", "textPayload", "MESSAGE", "message")
 _CLOUD_SQL_PREFIX: Final = re.compile(r"(?:\S+ \S+ \S+ )?\[\d+\]: \[\d+-1\] ")
@@ -46,7 +46,10 @@ _SYSLOG: Final = re.compile(
       (?:\ ?(?:\[[A-Z][\w-]*\]\ )?\[(?:(?P<sequence>\d+)-)?(?P<chunk>\d{1,9})\](?:\ |$))?""",
     re.VERBOSE,
 )
-"""The header of RFC 5424, or of RFC 3164 and `heroku logs`; then Heroku's `[BLUE]` and PostgreSQL's `[5-1]`."""
+"""Matches a syslog header in the format of RFC 5424, RFC 3164 or `heroku logs`.
+
+The header may be followed by Heroku's database tag (`[BLUE]`) and PostgreSQL's message and chunk numbers (`[5-1]`).
+"""
 _ESCAPE: Final = re.compile(
     rf"#012(?=#011|\t|$|[^#]{{0,1000}}?(?:{FIELDS}):  )|#015(?=#012|$)|(?<!['\"])#011",
 )
@@ -157,7 +160,10 @@ class _PendingMessage:
 
 
 def peek_text_lines(items: Iterator[LogItem]) -> tuple[list[str], Iterator[LogItem]]:
-    """Return the first text lines and an iterator over all items. Look far ahead: initdb's output may come first."""
+    """Return the first text lines, for format detection, and an iterator that still yields all items.
+
+    Many lines are read ahead, because a container's log may begin with the output of initdb.
+    """
     head, characters = list[LogItem](), 0
     for item in itertools.islice(items, _PEEK_ITEMS):
         head.append(item)
@@ -179,13 +185,13 @@ def remove_wrappers(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator
     """Remove each wrapper, the outermost first. Count the records that hold no log text in `skipped`."""
     for _ in range(_MAX_WRAPPERS):
         head, items = peek_text_lines(items)
-        if (fragments := _remove_outermost_wrapper(head, items, skipped)) is None:
+        if (fragments := _strip_outermost_log_envelope(head, items, skipped)) is None:
             break
         items = reassemble_messages(fragments)
     return items
 
 
-def _remove_outermost_wrapper(
+def _strip_outermost_log_envelope(
     head: list[str], items: Iterator[LogItem], skipped: Counter[str]
 ) -> Iterator[LogFragment | Record] | None:
     if _JSON_DOCUMENT.match("".join(line[:100] for line in head)):
@@ -337,7 +343,10 @@ def _join_chunks(message: _PendingMessage) -> Iterator[LogItem]:
 
 
 def _is_message_field(text: str, first: str) -> bool:
-    """Return whether a chunk is a line such as DETAIL: it repeats log_line_prefix, in which only numbers change."""
+    """Return whether a syslog chunk starts a field, such as DETAIL, of the message that begins with `first`.
+
+    A field repeats the log_line_prefix of its message. Digits are ignored, because the timestamp may differ.
+    """
     prefixes = [re.sub(r"\d+", "", line[: label.start()]) for line in (text, first) if (label := _LABEL.search(line))]
     return len(prefixes) == 2 and prefixes[0] == prefixes[1]
 

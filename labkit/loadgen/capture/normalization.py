@@ -139,7 +139,7 @@ class StatementCounts:
         if (counted := self._statements.get(key)) is None:
             if len(self._statements) >= _MAX_SHAPES or self._stored_chars > _MAX_STORED_CHARS:
                 self.add_unusable_calls(
-                    "first seen when there were too many different statements", calls, time_ms, database
+                    "first seen after the limit on distinct statements was reached", calls, time_ms, database
                 )
                 return None
             counted = self._statements[key] = CountedStatement(shape, constants, database)
@@ -161,7 +161,10 @@ class StatementCounts:
 
 
 def _has_ambiguous_quote(shape: str, constants: tuple[str, ...]) -> bool:
-    """Return whether a string's end depends on standard_conforming_strings; a wrong guess would read data as SQL."""
+    """Return whether the end of a string literal depends on standard_conforming_strings.
+
+    The log does not show that setting, and a wrong guess would treat part of the string as SQL.
+    """
     return any(
         constant[0] in "nN'" and _ESCAPED_QUOTE.search(constant) and not before.rstrip().lower().endswith("escape")
         for before, constant in zip(shape.split(PLACEHOLDER), constants, strict=False)
@@ -169,7 +172,10 @@ def _has_ambiguous_quote(shape: str, constants: tuple[str, ...]) -> bool:
 
 
 def _cast_intervals(shape: str, constants: tuple[str, ...]) -> str:
-    """Cast interval-like parameters: the log has no types, and `now() - '3 days'` would be read as a timestamp."""
+    """Add `::interval` to the parameters that look like an interval and follow `+` or `-`.
+
+    The log does not record parameter types. Without the cast, `now() - '3 days'` would parse '3 days' as a timestamp.
+    """
     pieces = shape.split(PLACEHOLDER)
     for at, constant in enumerate(constants):
         is_bare = pieces[at].rstrip().endswith(("+", "-")) and not pieces[at + 1].lstrip().startswith("::")

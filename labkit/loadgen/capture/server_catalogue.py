@@ -49,11 +49,11 @@ STATISTICS_QUERIES: Final[Mapping[str, str]] = {
 }
 """The queries on pg_stat_statements, by purpose. They are not sent when the statements come from a log."""
 CATALOGUE_QUERIES: Final[Mapping[str, str]] = {
-    "the database, and where pg_stat_statements is": _DATABASE_INFO,
-    "the functions that may write": _VOLATILE_FUNCTIONS,
-    "for each table or view that a statement names": _RELATION,
-    "its columns": _COLUMNS,
-    "for each view; the timeout ends with the statement": _VIEW_DEFINITION,
+    "the database's name, and the schema of pg_stat_statements": _DATABASE_INFO,
+    "the volatile functions, which may write": _VOLATILE_FUNCTIONS,
+    "for each table or view that a statement names: its schema and kind": _RELATION,
+    "for each table or view: its columns": _COLUMNS,
+    "for each view: its definition (lock_timeout is set for this query only)": _VIEW_DEFINITION,
     "for each column that needs values: its values in pg_stats": _COLUMN_VALUES,
 }
 """The catalogue queries, by purpose."""
@@ -129,7 +129,7 @@ class ServerCatalogue:
         except psycopg.Error as error:
             raise ClusterError(" ".join(str(error).split()), node=self.name) from None
         if result.error_field(pq.DiagnosticField.SQLSTATE) == _LOCK_NOT_AVAILABLE:
-            raise UnusableStatement("another session had locked its view")
+            raise UnusableStatement("the statement uses a view that another session had locked")
         if result.status != pq.ExecStatus.TUPLES_OK:
             message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message
             raise ClusterError(" ".join(message.decode(errors="replace").split()), node=self.name)
@@ -155,7 +155,7 @@ class ServerCatalogue:
             if sql == _HIDDEN_QUERY_TEXT:
                 refused = "run by other users, and hidden from this one; GRANT pg_read_all_stats to see them"
             elif not sql or INVALID_UTF8.search(sql):
-                refused = "the server has no text for them, or none in UTF-8"
+                refused = "the query text in pg_stat_statements is missing, or is not valid UTF-8"
             previous = statements.get(key, StatementRow("", "", 0, 0, 0))  # hidden rows have no queryid
             sums = previous.calls + int(calls), previous.time_ms + float(time_ms), previous.rows + int(row_count)
             statements[key] = StatementRow(sql, refused, *sums)
@@ -189,7 +189,8 @@ class ServerCatalogue:
     def _fetch_column_values(self, column: ColumnInfo) -> tuple[list[str], float]:
         """Return the column's values from pg_stats, and its estimated number of distinct values."""
         rows = self._query(_COLUMN_VALUES, column.relation, column.name)
-        # Autovacuum analyses partitions and never their parent, but a user may have rights on the parent alone.
+        # Prefer the partitions' statistics, because autovacuum never analyses their parent. Fall back to the parent's,
+        # because a user may have privileges only on the parent.
         rows = [row for row in rows if row[0] == "f"] or rows
         values = {
             value for _, _, listed in rows for value in json.loads(listed or "[]") if not INVALID_UTF8.search(value)

@@ -120,7 +120,7 @@ def filter_function_names(tree: _Node, words: Iterable[str]) -> list[str]:
 
 
 class ColumnResolver:
-    """Resolves names through aliases, subqueries and views to table columns. Without a catalogue it finds none."""
+    """Resolves names through aliases, subqueries and views to table columns. Without a catalogue, none resolve."""
 
     def __init__(self, catalogue: ServerCatalogue | None) -> None:
         self._catalogue = catalogue
@@ -146,7 +146,8 @@ class ColumnResolver:
     def _is_interval(self, node: _Node) -> bool:
         """Return whether `node` is an interval that is added or subtracted.
 
-        Without a cast, the operand in `now() - $1` could also be a timestamp, unless the result is used as one.
+        In `now() - $1`, an uncast $1 could be an interval or a timestamp. It counts as an interval only if the result
+        is compared with, or stored in, a date or time column.
         """
         total = node.parent
         if not isinstance(total, exp.Add | exp.Sub):
@@ -303,8 +304,9 @@ def modifies_existing_rows(tree: _Node) -> bool:
 def _must_match_select_list(parameter: _Node) -> bool:
     """Return whether a parameter is in an expression that must be identical in two clauses.
 
-    An expression in GROUP BY, or in ORDER BY after DISTINCT, must match the select list. Two variables never match, and
-    pg_stat_statements may hide only one of the two constants.
+    An expression in GROUP BY, or in ORDER BY after DISTINCT, must match the select list. PostgreSQL treats two
+    parameters as different even if their values are equal. Also, pg_stat_statements may replace only one of the two
+    constants with a parameter.
     """
     query = parameter.find_ancestor(exp.Select)
     if not query or parameter.find_ancestor(exp.Where, exp.Join, exp.Select) is not query:

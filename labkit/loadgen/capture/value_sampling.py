@@ -1,9 +1,12 @@
 r"""Generates the script lines that supply a captured statement with values, sampled from the log or from pg_stats.
 
-pgbench's variables hold only numbers. If the plan may depend on a value (a bound, a limit, one of a few values), the
-statement is repeated with each value in the branches of an \if. If it hardly does (one of many keys, or a stored
-value), the statement contains an array literal, which a variable indexes. That lookup is a subquery: a prepared scan
-would otherwise repeat it for every row, which takes ten times as long.
+pgbench's variables hold only numbers, so other values are written into the SQL, in one of two ways:
+
+- If the query plan may depend on the value (a bound, a limit, one of a few values), the statement is repeated in the
+  branches of an \if, once per value.
+- Otherwise (one of many keys, or a value to store), the statement contains an array of the values, and a variable
+  selects one element. The array lookup is wrapped in a subquery. Without the subquery, a prepared statement would
+  repeat the lookup for every scanned row, which takes ten times as long.
 
 Passwords, tokens and keys in the scripts are redacted. They are recognised only by column or function name.
 """
@@ -53,9 +56,9 @@ _DEFAULT_BY_TYPE: Final = {"json": "'{}'", "jsonb": "'{}'", "uuid": "gen_random_
 _GUESS_BY_KEYWORD: Final = {
     r"date_trunc\s*\(": ("'day'", "The unit of date_trunc()"),
     r"at\s+time\s+zone": ("'UTC'", "The time zone"),
-    r"escape": ("''", "Its ESCAPE"),
+    r"escape": ("''", "The ESCAPE character"),
 }
-"""Maps the SQL before a constant that pg_stat_statements hides to a guessed value and its description."""
+"""Guesses for constants that pg_stat_statements hides: pattern of the preceding SQL -> (value, description)."""
 _NO_VALUE: Final = "pg_stat_statements hides a constant, and no column suggests a value; capture from a log"
 _NO_STATISTICS: Final = (
     "pg_stats shows no values of a column: it needs ANALYZE, two rows, and GRANT SELECT on the table"
@@ -241,7 +244,10 @@ class ScriptBodyBuilder:
     # -- values from the log ----------------------------------------------------------------------------------
 
     def _build_from_log(self, samples: Sequence[tuple[str, ...]]) -> None:
-        """Use logged values, keeping those of one call together. Calls with the same inlined values share a branch."""
+        """Build the script from logged values, so that each execution uses the values of one logged call.
+
+        Calls whose inlined values are equal share one \\if branch. Their other values come from array lookups.
+        """
         fits = len(self._positions) <= _MAX_VARIABLES
         new = {at: key for at in self._positions if fits and (key := self._generate_unique_key_sql(self._uses.get(at)))}
         positions = [at for at in self._positions if at not in new]
@@ -311,15 +317,16 @@ class ScriptBodyBuilder:
     def _guess_hidden_constants(self, counted: CountedStatement) -> CountedStatement:
         """Guess hidden constants from the keyword before them, such as date_trunc or AT TIME ZONE.
 
-        Prefer a visible constant: GROUP BY may still show one that is hidden in the select list, and both must match.
+        pg_stat_statements may hide a constant in the select list, but keep the same constant in GROUP BY. The two must
+        match, so a visible constant after the same keyword is preferred to the default guess.
         """
         tree = sql_analysis.parse_sql(parameterize_statement(counted)[0])
         if not tree or sql_analysis.modifies_existing_rows(tree):
             return counted
         guessed: dict[str, str] = {}
-        for words, (default, description) in _GUESS_BY_KEYWORD.items():
+        for keyword_pattern, (default, description) in _GUESS_BY_KEYWORD.items():
             pieces = zip(counted.shape.split(PLACEHOLDER), counted.first, strict=False)
-            constants = {constant for before, constant in pieces if re.search(rf"(?i)\b{words}\s*$", before)}
+            constants = {constant for before, constant in pieces if re.search(rf"(?i)\b{keyword_pattern}\s*$", before)}
             hidden = {*filter(is_parameter, constants)}
             if hidden and len(visible := constants - hidden) <= 1:
                 guessed |= dict.fromkeys(hidden, self._record_guess(min(visible, default=default), description))
@@ -331,7 +338,7 @@ class ScriptBodyBuilder:
                 "the log has no values for its parameters; see log_parameter_max_length, or specify a server"
             )
         if self._positions and not self._tree:
-            raise UnusableStatement("labkit cannot parse it, and so finds no values; a log has them")
+            raise UnusableStatement("labkit cannot parse the statement and finds no values; capture from a log")
         if len(self._positions) > _MAX_VARIABLES:
             raise UnusableStatement(f"more than {_MAX_VARIABLES} parameters; capture their values from a log")
         limiting = {use.use for use in self._uses.values()} - {"stored", "step", "shown"}
@@ -405,7 +412,8 @@ class ScriptBodyBuilder:
                 for _ in range(self._guessed_list_length)
             )
             return f"ARRAY[{', '.join(elements)}]"
-        # Without a cast, PostgreSQL types a parameter in ARRAY as text, and plans a single subquery in IN as a join.
+        # Cast each list element. Without the cast, PostgreSQL would type a parameter in ARRAY[…] as text, and would
+        # plan `IN ((SELECT …))` as a join.
         if use.use == "element":
             return f"{self._choose_value_from_pg_stats(use, column)}::{column.type}"
         return self._generate_unique_key_sql(use) or self._choose_value_from_pg_stats(use, column)

@@ -86,7 +86,7 @@ def parse_statement_verb(sql: str) -> str:
     first = re.search(r"[a-z]+", _strip_to_keywords(sql))
     word = first[0] if first else ""
     if word in _SESSION_VERBS:
-        raise UnusableStatement("BEGIN, COMMIT, SET and the like: each script is a transaction of its own")
+        raise UnusableStatement("BEGIN, COMMIT, SET and the like are omitted: each script is its own transaction")
     if word not in _QUERY_VERBS + _WRITE_VERBS:
         raise UnusableStatement("neither a query nor a change of rows: DDL, COPY, cursors, EXECUTE and the like")
     return word
@@ -228,7 +228,7 @@ class CaptureRequest:
         """
         problems = [f"{log} is not a readable file" for log in self.logs if not _is_readable(log)]
         if len({os.path.realpath(log) for log in self.logs}) < len(self.logs):
-            problems.append("a log is named twice; its calls would count twice")
+            problems.append("a log is named twice, so its calls would be counted twice")
         if os.path.lexists(self.folder):
             problems.append(f"{self.folder} exists, and may hold your changes; specify a new folder with -o")
         if "," in str(self.folder) or not str(self.folder).isprintable():

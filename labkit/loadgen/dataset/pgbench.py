@@ -44,7 +44,7 @@ def create_tables(node: Node, wanted: int) -> None:
     """Create the tables on the primary, unless they exist with that scale. Raises ClusterError, psycopg.Error."""
     if (existing := read_scale(node)) is not None:
         if existing != wanted:
-            reason = f"its pgbench tables have scale {existing}, not {wanted}"
+            reason = f"the existing pgbench tables have scale {existing}, not {wanted}"
             raise Declined(reason, node=node.name, remedy=make_text_remedy("use that scale, or drop the tables"))
         return
     with node.session() as connection:

@@ -70,7 +70,10 @@ class DatasetSpec:
         return generate_ids(self)
 
     def ids_of(self, numbers: Sequence[int] | np.ndarray[Any, Any]) -> list[bytes]:
-        """Return the ids of these users. Batching avoids a cache miss per id, about 0.5 µs with a million users."""
+        """Return the ids of the users with these numbers.
+
+        Fetching many at once avoids a CPU cache miss per id, which costs about 0.5 µs with a million users.
+        """
         selected: list[bytes] = np.frombuffer(self.ids, "V16")[np.asarray(numbers, np.intp)].tolist()
         return selected
 

@@ -129,8 +129,8 @@ def _seed_primary(
             bar.update(2)
     index_s = stopwatch.lap()
     with progress("settling the dataset", 3, "steps") as bar:
-        # Vacuum now, or autovacuum would do so within a minute, during a measurement. Its trigger is the
-        # table's statistics counters, so flush them before VACUUM resets them, not a second later.
+        # Vacuum now, or autovacuum would do so within a minute, during a measurement. Flush the table's statistics
+        # counters first. If they were flushed after VACUUM had reset them, they would still trigger autovacuum.
         if connection.info.server_version >= 150000:
             connection.execute("SELECT pg_stat_force_next_flush()")
         connection.execute("VACUUM (ANALYZE) users")
@@ -212,8 +212,8 @@ def remove(cluster: Cluster) -> dict[str, bool]:
 def _copy_rows(
     connection: psycopg.Connection[Any], spec: DatasetSpec, progress: Callable[[str, float, str], Progress]
 ) -> None:
-    # FREEZE (allowed in the transaction that created the table) marks the rows visible to all as they are written:
-    # no hint bits and no visibility map are left to be written, and logged, by the first reads and by VACUUM.
+    # FREEZE (allowed in the transaction that created the table) makes the rows all-visible as they are written.
+    # The first reads and VACUUM then need not write and WAL-log hint bits or the visibility map.
     statement = "COPY users FROM STDIN (FORMAT text, FREEZE true)"
     with progress("seeding users", spec.users, "users") as bar, connection.cursor().copy(statement) as copy:
         for number, block in enumerate(generate_copy_text(spec), start=1):

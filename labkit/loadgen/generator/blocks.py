@@ -76,7 +76,7 @@ def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
 
 @dataclass(frozen=True)
 class PlannedBlock(Generic[S]):
-    """A block that has not run yet: its position in the plan, workload, targets, arrival process and duration.
+    """A block that has not run yet: its position in the schedule, workload, targets, arrival process and duration.
 
     `before` prepares the servers for the block. `checked_share` is the fraction of an HTTP service's responses that are
     verified in full.
@@ -103,12 +103,15 @@ class BlockRunner:
     seed: int
     live: LiveView | None
     widened_by: float = field(default=1.0, kw_only=True)
-    """Early stopping widens confidence intervals by this factor. Each block stores it, as a run may be interrupted."""
+    """The factor by which early stopping widens confidence intervals.
+
+    The factor is stored with each block, so that an interrupted run also has it.
+    """
     stop_file: Path | None = field(default=None, kw_only=True)
     """A block ends early when this file appears. By default, each block gets its own stop file."""
 
     def on_block_start(self, from_ns: int, to_ns: int) -> None:
-        """Handle the start of a block. The arguments are the bounds of its measurement window, in monotonic time."""
+        """Do nothing; subclasses override this hook. The arguments bound the measurement window, in monotonic ns."""
 
     def run_block(self, planned: PlannedBlock[TargetProvider]) -> LoadBlock:
         """Run one block and record it in the run, even if it is interrupted.

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 _RETRY_DELAY_NS = (100_000_000, 900_000_000)
 """Minimum and maximum of the random delay before a client that found no node tries again.
 
-With ten clients, one retries about every 50 ms, and logins to the replicas do not saturate the servers.
+With ten clients, some client retries about every 50 ms. That is rare enough for the login attempts not to saturate the
+replicas.
 """
 
 _WARMUP_EXECUTIONS = 8

@@ -324,7 +324,7 @@ def _raise_open_file_limit(connections: int) -> None:
     needed = connections + _OTHER_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if resource.RLIM_INFINITY not in (soft, hard) and needed > hard:
-        reason = f"{connections:,} connections are more than a process may open here ({hard:,} files)"
+        reason = f"{connections:,} connections exceed this machine's limit of {hard:,} open files per process"
         raise LoadError(
             reason, remedy=[Remedy("open_files", number=needed), make_text_remedy("use more load generators")]
         )

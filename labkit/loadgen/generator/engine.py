@@ -48,7 +48,8 @@ _LONG_TIMEOUT_NS = 5_000_000_000  # timeouts of at least this length are checked
 _READ_GRACE_NS, _WRITE_GRACE_NS = 400_000_000, 1_000_000_000
 # Minimum and maximum backoff of a user whose requests are all refused.
 _REFUSAL_BACKOFF_NS = (100_000_000, 1_000_000_000)
-# This many consecutive refused requests cause no backoff. A random policy is unlikely to cause as many by chance.
+# Users back off only after this many consecutive refused requests. While another node is up, a random routing policy is
+# unlikely to pick the refusing node that many times in a row.
 _MAX_FREE_REFUSALS = 100
 _TUPLES_OK = int(pq.ExecStatus.TUPLES_OK)
 

@@ -1,7 +1,7 @@
 """Compare the throughput of several arms by alternating between them every few tens of milliseconds.
 
 A machine's speed drifts within seconds, so arms that are measured one after the other run under different conditions.
-Here all arms keep their connections open and run in short time slices, called turns, in random order. The drift then
+Here all arms keep their connections open and run in short time slices, in random order. The drift then
 cancels out of their throughput ratio. Every switch costs some throughput: absolute figures must come from continuous
 load. docs/statistics.md has the checks.
 """
@@ -33,7 +33,7 @@ MIN_TURN_S, MAX_TURN_S = 0.02, 0.2
 _REQUESTS_PER_TURN = 8
 """A time slice lasts at least this many mean service times, so that ramp-up and drain are a small part of it."""
 _MIN_WARMUP_S = 0.2
-_WARMUP_TURNS = 4
+_WARMUP_SLICES = 4
 
 
 @dataclass(frozen=True)
@@ -74,9 +74,12 @@ class _PausableEngine(LoadEngine):
 
         The estimate uses the fastest part of the warm-up, because the connections are still cold at first.
         """
-        length_s, busy = max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_TURNS, min(self._vus, self._spec.connections)
-        service_s, until = math.inf, time.monotonic() + 2 * length_s * _WARMUP_TURNS
-        for _ in range(_WARMUP_TURNS):
+        length_s, busy = (
+            max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_SLICES,
+            min(self._vus, self._spec.connections),
+        )
+        service_s, until = math.inf, time.monotonic() + 2 * length_s * _WARMUP_SLICES
+        for _ in range(_WARMUP_SLICES):
             failed = self._sqlstates.total()
             responses, seconds = self.take_turn(length_s)
             service_s = min(service_s, busy * seconds / max(responses + self._sqlstates.total() - failed, 1))
@@ -157,8 +160,8 @@ def run_interleaved(spec: InterleavedSpec) -> InterleavedResult:
         if turn_s > min(MAX_TURN_S, spec.duration_s / BATCHES):
             return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
         if spec.node_cpus is not None:
-            # An idle server has its full CPU quota left, so an unmeasured lead-in uses it up. A time slice of whole
-            # quota periods then gets the same CPU time, whenever it starts.
+            # A server that was idle still has its full CPU quota, so an unmeasured lead-in uses that quota up first.
+            # The time slice lasts a whole number of quota periods, so it gets the same CPU time whenever it starts.
             turn_s, lead_in_s = math.ceil(turn_s / PERIOD_S) * PERIOD_S, PERIOD_S
         turns: dict[str, list[tuple[int, float]]] = {arm: [] for arm in engines}
         order, until = random.Random(spec.seed), time.monotonic() + spec.duration_s * len(engines)

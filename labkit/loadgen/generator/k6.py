@@ -73,8 +73,8 @@ def run_load(spec: LoadSpec) -> LoadStats:
         command = [program, "run", "--no-usage-report", "--summary-export", str(summary)]
         command += ["--summary-trend-stats", _STATISTICS]
         command += [part for name, value in env.items() for part in ("-e", f"{name}={value}")]
-        with _K6Process([*command, str(paths.configs() / "k6" / script)]) as test:
-            return _monitor_k6(test, spec, summary)
+        with _K6Process([*command, str(paths.configs() / "k6" / script)]) as process:
+            return _monitor_k6(process, spec, summary)
 
 
 def _remove_stale_folders() -> None:
@@ -182,7 +182,7 @@ class _K6Process:
         self.wait_for_exit()
 
 
-def _monitor_k6(test: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats:
+def _monitor_k6(process: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats:
     """Follow a k6 process through warm-up and measurement, and build the result from its summary."""
 
     def is_stop_requested() -> bool:
@@ -191,22 +191,22 @@ def _monitor_k6(test: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats:
     def make_deadline_check(at_ns: int) -> Callable[[], bool]:
         return lambda: time.monotonic_ns() >= at_ns or is_stop_requested()
 
-    test.wait(lambda: test.began_ns > 0 or is_stop_requested(), _STARTUP_TIMEOUT_S, "begin")
-    from_ns = test.began_ns or time.monotonic_ns()
+    process.wait(lambda: process.began_ns > 0 or is_stop_requested(), _STARTUP_TIMEOUT_S, "begin")
+    from_ns = process.began_ns or time.monotonic_ns()
     warm_ns = from_ns + int(1e9 * spec.warmup_s)
     to_ns = warm_ns + int(1e9 * spec.duration_s)
-    test.wait(make_deadline_check(warm_ns), spec.warmup_s + _SHUTDOWN_TIMEOUT_S, "warm up")
-    since_ns, used_s = time.monotonic_ns(), test.cpu_s()
-    test.wait(
+    process.wait(make_deadline_check(warm_ns), spec.warmup_s + _SHUTDOWN_TIMEOUT_S, "warm up")
+    since_ns, used_s = time.monotonic_ns(), process.cpu_s()
+    process.wait(
         make_deadline_check(to_ns - int(2e9 * _POLL_INTERVAL_S)), spec.duration_s + _SHUTDOWN_TIMEOUT_S, "measure"
     )
-    used_s, span_s = test.cpu_s() - used_s, (time.monotonic_ns() - since_ns) / 1e9
+    used_s, span_s = process.cpu_s() - used_s, (time.monotonic_ns() - since_ns) / 1e9
     if interrupted := is_stop_requested():
         to_ns = time.monotonic_ns()
-        test.stop()
-    test.wait(lambda: False, spec.timeout_s + _SHUTDOWN_TIMEOUT_S, "end")
-    if (code := test.wait_for_exit()) != (_EXIT_INTERRUPTED if interrupted else 0):
-        raise test.build_error(f"k6 exited with code {code}")
+        process.stop()
+    process.wait(lambda: False, spec.timeout_s + _SHUTDOWN_TIMEOUT_S, "end")
+    if (code := process.wait_for_exit()) != (_EXIT_INTERRUPTED if interrupted else 0):
+        raise process.build_error(f"k6 exited with code {code}")
     result = LoadStats(
         from_ns=from_ns - spec.epoch_ns,
         warm_until_ns=warm_ns - spec.epoch_ns,
@@ -220,6 +220,6 @@ def _monitor_k6(test: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats:
         return result
     reported = summaries.read(summary, "phase:measured", (to_ns - warm_ns) / 1e9)
     if reported.errors:
-        problem = test.reason or "k6 counts responses with a status other than 200 as failed"
+        problem = process.reason or "k6 counts responses with a status other than 200 as failed"
         result = result.changed(sqlstates={UNEXPLAINED: reported.errors}, problems={UNEXPLAINED: problem})
     return result.changed(reported=reported, measured=reported.requests, requests=summaries.read(summary).requests)

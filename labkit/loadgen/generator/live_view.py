@@ -44,7 +44,7 @@ def is_in_jupyter() -> bool:
 
 @dataclass
 class ChartedBlock:
-    """A block in the live chart: its plan position, a description of its load, and its per-second statistics so far."""
+    """A block in the live chart: its schedule position, a description of its load, and its per-second statistics."""
 
     cell: PlanPosition
     load: str
@@ -114,7 +114,7 @@ class LiveView:
             self._handle.update(_HtmlOutput(markup))
 
     def close(self) -> None:
-        """Remove the live chart after the run. The run's figures replace it, and a notebook export would break it."""
+        """Remove the live chart after the run. The final figures replace it, and it does not export correctly."""
         if self._handle is not None:
             self._handle.update({"text/plain": ""}, raw=True)
 

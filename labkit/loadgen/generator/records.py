@@ -25,14 +25,14 @@ ROUTED_AWAY = "LK005"
 SCRIPT_ERROR = "LK008"
 CONNECTION_LOST = "08006"
 CLIENT_ERROR_MESSAGES = {
-    DEADLINE: "no answer before the deadline",
-    DROPPED: "dropped: max_in_flight requests were unanswered",
-    WRONG_ANSWER: "the answer was wrong",
+    DEADLINE: "no response before the deadline",
+    DROPPED: "dropped: max_in_flight requests were already awaiting a response",
+    WRONG_ANSWER: "the response was wrong",
     COMMIT_WARNING: "the server warned that the commit is local only",
-    ROUTED_AWAY: "given up: the load was sent to another node",
-    SCRIPT_ERROR: "the script could not go on",
+    ROUTED_AWAY: "the request was abandoned because the load was rerouted to another node",
+    SCRIPT_ERROR: "the script stopped with an error",
     CANNOT_CONNECT: "no connection to the node could be made",
-    CONNECTION_LOST: "the connection was lost before the answer",
+    CONNECTION_LOST: "the connection was lost before the response arrived",
 }
 
 OK, FAIL, UNKNOWN = range(len(OUTCOMES))

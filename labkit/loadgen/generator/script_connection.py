@@ -37,7 +37,10 @@ _ROLLBACK: Final = StatementStep(Statement("ROLLBACK", (), 0), b"", 0, in_pipeli
 _NO_TRANSACTION: Final = int(pq.TransactionStatus.IDLE)
 
 SetupStatement = tuple[bytes | None, bytes, *tuple[int, ...]]
-"""A statement for each new connection: (name, SQL, *parameter types). Unnamed ones run; named ones are prepared."""
+"""A statement for each new connection: (name, SQL, *parameter types).
+
+The statement is executed if the name is None, and otherwise prepared under that name.
+"""
 
 
 class TimerPoller:

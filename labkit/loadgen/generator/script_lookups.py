@@ -136,12 +136,12 @@ def presample_lookups(workload: ScriptWorkload) -> PresampledLookups | None:
     """Return the workload as presampled lookups, or None if it needs per-connection values or a separate writer."""
     if workload.writer:
         return None
-    evaluator, limits = ExpressionCompiler(Random(), workload.constant_variables), []
+    compiler, limits = ExpressionCompiler(Random(), workload.constant_variables), []
     for script in workload.scripts:
         if not is_lookup(script):
             return None
         sets = {
-            step.name: evaluator.find_uniform_bounds(step.value)
+            step.name: compiler.find_uniform_bounds(step.value)
             for step in script.steps
             if isinstance(step, SetVariable)
         }

@@ -79,7 +79,7 @@ class CompiledScript:
     def __init__(self, script: Script, number: int, rng: Random, known: Mapping[str, Value]) -> None:
         """Compile the script. `number` is its index in the load; `known` holds the variables that never change."""
         self.name, self.number, self._lines = script.name, number, [step.line for step in script.steps]
-        evaluator = ExpressionCompiler(rng, known)
+        compiler = ExpressionCompiler(rng, known)
         self.steps: list[ScriptStep] = []
         in_pipeline = False
         for i, step in enumerate(script.steps):
@@ -90,11 +90,11 @@ class CompiledScript:
                     )
                 )
             elif isinstance(step, SetVariable):
-                self.steps.append(_SetVariableStep(step.name, evaluator.compile_expression(step.value), i + 1))
+                self.steps.append(_SetVariableStep(step.name, compiler.compile_expression(step.value), i + 1))
             elif isinstance(step, Sleep):
-                self.steps.append(_SleepStep(evaluator.compile_expression(step.time), step.unit_s, i + 1))
+                self.steps.append(_SleepStep(compiler.compile_expression(step.time), step.unit_s, i + 1))
             elif isinstance(step, JumpStep):
-                condition = _always_false if step.unless is None else evaluator.compile_expression(step.unless)
+                condition = _always_false if step.unless is None else compiler.compile_expression(step.unless)
                 self.steps.append(_BranchStep(condition, step.to, i + 1))
             elif isinstance(step, PipelineCommand):
                 in_pipeline = step.does != "end"
@@ -177,7 +177,7 @@ class StatementStep:
         for expected in self._expects:
             if isinstance(expected, ExpectedRows):
                 if not _COMPARISONS[expected.comparison](rows, expected.number):
-                    return f"rows {expected.comparison} {expected.number} is expected, there are {rows}"
+                    return f"expected rows {expected.comparison} {expected.number}, but the row count is {rows}"
             else:
                 column = self._find_column_index(result, expected.column)
                 if any(result.get_value(row, column) is None for row in range(result.ntuples)):
@@ -185,7 +185,7 @@ class StatementStep:
         if self._into is None:
             return ""
         if self._one_row and result.ntuples != 1:
-            return f"\\gset needs one row, there are {result.ntuples}"
+            return f"\\gset needs one row, but the statement returned {result.ntuples}"
         for column in range(result.nfields) if result.ntuples else ():
             value, name = result.get_value(result.ntuples - 1, column), result.fname(column) or b""
             variables[self._into + decode_text(name)] = None if value is None else decode_text(value)

@@ -1,4 +1,4 @@
-"""The connection limits and timeouts that a server imposes on the load's role. labkit applies them if stricter."""
+"""Reads the connection limits and timeouts of the load's role. labkit honours those that are stricter than its own."""
 
 from __future__ import annotations
 

@@ -22,7 +22,8 @@ from labkit.loadgen.generator.connections import ConnectionSlot
 MAX_ROWS: Final = 24
 """The most rows that are parsed without libpq. Beyond about 20 rows, libpq is faster than this module."""
 _MAX_REQUEST_BYTES: Final = 1024  # A request of this size always fits into an empty socket buffer in one write.
-# Read less than 8 KiB: the server sends that much at a time, and a socketpair on macOS holds no more.
+# Read less than 8 KiB at a time. The server sends at most 8 KiB at once, and on macOS the socketpair that
+# `hand_back_to_libpq` uses holds no more.
 MAX_READ_BYTES: Final = 8000
 _MAX_TEMPLATES: Final = 4096
 _ENCODE_BATCH_SIZE: Final = 128  # Encoding a batch of this many requests takes about 0.1 ms.

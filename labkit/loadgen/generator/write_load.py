@@ -28,7 +28,7 @@ from labkit.results.store import Run
 
 MAX_DURATION_S = 24 * 3600.0
 SHOW_WARNINGS_OPTION = "-c client_min_messages=warning"
-"""A WARNING is the only sign that a commit's wait for a replica was cancelled, and a role may have warnings off."""
+"""Enables warnings even if the role disables them. Only a WARNING shows that a wait for a replica was cancelled."""
 _STOP_MARGIN_S = 15.0
 
 

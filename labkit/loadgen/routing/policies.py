@@ -57,7 +57,7 @@ def make_round_robin_picker(nodes: Sequence[object]) -> Picker:
 
 
 def _make_locked_round_robin_picker(nodes: Sequence[object]) -> Picker:
-    """Return a round-robin picker whose counter is guarded by a mutex, as in the original system."""
+    """Return a round-robin picker whose counter is guarded by a mutex, as in the reference report's service."""
     lock, count, next_index = threading.Lock(), len(nodes), 0
 
     def pick_node() -> int:

@@ -81,8 +81,8 @@ class SessionState:
     def required_lsn(self, replica: int) -> int:
         """Return the LSN that a replica must have replayed to show this session no older data than it has seen.
 
-        The replica that served the last read has already reached this LSN, unless it crashed: after a restart it may
-        accept queries before it has replayed that far again.
+        The replica that served the last read has normally reached this LSN already. It must still be checked, because
+        after a crash it may accept queries before it has replayed that far again.
         """
         return max(self.token, self.seen + (replica != self.home))
 
@@ -131,79 +131,79 @@ class _ReadPolicyRouters:
     def __init__(self, servers: ClusterView, after_write_s: float, wait_s: float, poll_s: float) -> None:
         self._servers, self._after_write_s, self._wait_s, self._poll_s = servers, after_write_s, wait_s, poll_s
 
-    async def primary(self, memory: SessionState) -> int:
-        del memory
+    async def primary(self, session: SessionState) -> int:
+        del session
         return self._servers.primary
 
-    async def round_robin(self, memory: SessionState) -> int:
-        return self._pick_next_node(memory, (self._servers.primary, *self._servers.replicas))
+    async def round_robin(self, session: SessionState) -> int:
+        return self._pick_next_node(session, (self._servers.primary, *self._servers.replicas))
 
-    async def sticky(self, memory: SessionState) -> int:
+    async def sticky(self, session: SessionState) -> int:
         """Keep the session on its replica, and switch only when that replica is down."""
-        if memory.home is None or memory.home not in self._servers.replicas:
-            return self._pick_next_node(memory, self._servers.replicas)
-        return memory.home
+        if session.home is None or session.home not in self._servers.replicas:
+            return self._pick_next_node(session, self._servers.replicas)
+        return session.home
 
-    async def primary_after_write(self, memory: SessionState) -> int:
-        if time.monotonic() - memory.wrote_s < self._after_write_s:
+    async def primary_after_write(self, session: SessionState) -> int:
+        if time.monotonic() - session.wrote_s < self._after_write_s:
             return self._servers.primary
-        return self._pick_next_node(memory, self._servers.replicas)
+        return self._pick_next_node(session, self._servers.replicas)
 
-    async def pick_caught_up_replica(self, memory: SessionState) -> int:
+    async def pick_caught_up_replica(self, session: SessionState) -> int:
         """Pick the session's replica or the next one that has replayed the token, or else the primary.
 
         The session's replica comes first because every switch costs a query: the next replica may lack rows that the
         last one returned.
         """
         replicas = self._servers.replicas
-        for replica in (await self.sticky(memory), *(self._pick_next_node(memory, replicas) for _ in replicas)):
-            if replica in replicas and await self._servers.has_replayed(replica, memory.required_lsn(replica)):
+        for replica in (await self.sticky(session), *(self._pick_next_node(session, replicas) for _ in replicas)):
+            if replica in replicas and await self._servers.has_replayed(replica, session.required_lsn(replica)):
                 return replica
         return self._servers.primary
 
-    async def poll_for_token(self, memory: SessionState) -> int:
+    async def poll_for_token(self, session: SessionState) -> int:
         """Poll the session's replica until it has replayed the token.
 
         After a timeout, use the primary for this read and another replica for the next.
         """
-        replica, deadline = await self.sticky(memory), time.monotonic() + self._wait_s
+        replica, deadline = await self.sticky(session), time.monotonic() + self._wait_s
         while replica in self._servers.replicas:
-            if await self._servers.has_replayed(replica, memory.required_lsn(replica)):
+            if await self._servers.has_replayed(replica, session.required_lsn(replica)):
                 return replica
             if time.monotonic() >= deadline:
                 break
             await asyncio.sleep(self._poll_s)
-        memory.home = None
+        session.home = None
         return self._servers.primary
 
-    async def wait_for_token_on_server(self, memory: SessionState) -> int:
+    async def wait_for_token_on_server(self, session: SessionState) -> int:
         """Wait for the session's replica with a single WAIT FOR LSN instead of polling."""
-        replica = await self.sticky(memory)
+        replica = await self.sticky(session)
         if replica in self._servers.replicas and await self._servers.wait_for_lsn(
-            replica, memory.required_lsn(replica), self._wait_s
+            replica, session.required_lsn(replica), self._wait_s
         ):
             return replica
-        memory.home = None
+        session.home = None
         return self._servers.primary
 
-    async def pick_after_any_replica_replayed(self, memory: SessionState) -> int:
+    async def pick_after_any_replica_replayed(self, session: SessionState) -> int:
         """Drop the token as soon as any one replica has replayed it. This policy is deliberately wrong.
 
         GitLab's load balancer once had this bug (gitlab-org/gitlab, issue 413203).
         """
         replicas = self._servers.replicas
-        if memory.token:
+        if session.token:
             for replica in replicas:
-                if await self._servers.has_replayed(replica, memory.token):
-                    memory.token = 0
+                if await self._servers.has_replayed(replica, session.token):
+                    session.token = 0
                     break
             else:
                 return self._servers.primary
-        return self._pick_next_node(memory, replicas)
+        return self._pick_next_node(session, replicas)
 
-    def _pick_next_node(self, memory: SessionState, nodes: Sequence[int]) -> int:
+    def _pick_next_node(self, session: SessionState, nodes: Sequence[int]) -> int:
         """Return the session's next node in round-robin order, or the primary if `nodes` is empty."""
         if not nodes:
             return self._servers.primary
-        memory.turn += 1
-        return nodes[memory.turn % len(nodes)]
+        session.turn += 1
+        return nodes[session.turn % len(nodes)]

@@ -53,7 +53,7 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
         states = {pool.name: pool.down_reason or pool.lag_reason or "ready" for pool in nodes.pools}
         if all(pool.down_reason for pool in nodes.pools):
             reasons = "; ".join(f"{name}: {why}" for name, why in states.items())
-            return _build_unavailable_response(f"no node answers: {reasons or 'none exists yet'}")
+            return _build_unavailable_response(f"no node answers: {reasons or 'no host name resolves yet'}")
         return JSONResponse({"nodes": states})
 
     async def serve_metrics(request: Request) -> Response:

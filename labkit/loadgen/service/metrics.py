@@ -71,7 +71,7 @@ class Metrics:
         self.query = PerNodeHistogram("labkit_query_seconds", "How long the node took to serve a query.", self.registry)
         self.requests = Counter(
             "labkit_http_requests_total",
-            "HTTP requests answered.",
+            "HTTP requests served.",
             ["route", "method", "status"],
             registry=self.registry,
         )

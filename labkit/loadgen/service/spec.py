@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field
 from labkit._internal import names
 
 NO_AUTH_WARNING = (
-    "The service asks for no password: while it runs, every user of this machine can read the users from it."
+    "The service asks for no password: while it runs, every user of this machine can read the users table through it."
 )
 
 

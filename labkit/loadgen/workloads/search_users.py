@@ -17,7 +17,7 @@ class SearchUsers(base.ReadWorkload):
     """A workload that selects all users whose first and second names begin with two given prefixes.
 
     A hit uses the first four characters of both names of a random user; a miss uses four letters with which no name
-    begins. The original report measured misses.
+    begins. The homework report that labkit reproduces measured misses.
     """
 
     name = names.SEARCH_USERS

@@ -28,7 +28,7 @@ def run_background_sessions(
     run: Run,
     generators: GeneratorPool,
     policy: ReadPolicy,
-    asked: SessionWorkload,
+    workload: SessionWorkload,
     block: int,
     observed: Sequence[str],
 ) -> Iterator[BackgroundJob[LoadStats]]:
@@ -38,11 +38,11 @@ def run_background_sessions(
     folder = run.path / f".{layout.block_prefix(block)}"  # holds the files that coordinate with the generator
     folder.mkdir()
     spec = SessionsSpec(
-        nodes=tuple(Target(node.name, node.own_conninfo("app"), asked.sessions) for node in nodes),
+        nodes=tuple(Target(node.name, node.own_conninfo("app"), workload.sessions) for node in nodes),
         route=folder / "route",
         policy=policy,
         observed=tuple(observed),
-        **vars(asked),
+        **vars(workload),
         sessions_part=run.tables.new("sessions", block),
         snapshots_part=run.tables.new("snapshots", block),
         block=block,

@@ -122,8 +122,8 @@ class NodeConnections:
     async def wait_for_lsn(self, replica: int, lsn: int, timeout_s: float) -> bool:
         if self._nodes.replayed[replica] >= lsn:
             return True
-        # WAIT FOR takes no parameters, and asyncpg prepares any statement that it fetches rows from, which costs a
-        # second round trip. So detect a timeout by its error, not by the row that NO_THROW returns.
+        # WAIT FOR takes no parameters, so its text differs on every call. To fetch the status row of NO_THROW, asyncpg
+        # would prepare each text, at the cost of a second round trip. Detect a timeout by its error instead.
         statement = f"WAIT FOR LSN '{format_lsn(lsn)}' WITH (TIMEOUT '{max(1, round(timeout_s * 1000))}ms')"
         try:
             await self.open(replica)

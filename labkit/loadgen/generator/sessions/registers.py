@@ -38,7 +38,7 @@ def check_table_replaceable(cluster: Cluster) -> None:
             raise BadInput(f"{TABLE}: that table already exists, and labkit did not create it", remedy=remedy)
         if connection.execute(_MAY_DROP_SQL, [TABLE]).fetchone() == (False,):
             remedy = make_text_remedy(f"have its owner run DROP TABLE {TABLE}")
-            raise BadInput(f"{TABLE}: another user of labkit left that table there, and owns it", remedy=remedy)
+            raise BadInput(f"{TABLE}: the table was left by another user of labkit, who owns it", remedy=remedy)
 
 
 def create_table(cluster: Cluster, count: int, deadline_s: float = 30.0) -> None:

@@ -103,7 +103,7 @@ class Balancer:
             ports = workdir.allocate_ports(2 if over_http else 1, base_port, self.title)
             health, sidecar_checks = _assign_health_ports(cluster, ports) if over_http else ({}, {})
             lag = "" if max_lag_bytes is None else f"?lag={max_lag_bytes}"
-            plan = BalancerConfig(
+            config = BalancerConfig(
                 version=version,
                 mode=mode,
                 host=HOST,
@@ -121,9 +121,9 @@ class Balancer:
                 ),
             )
             stack.enter_context(workdir.run_sidecar(directory, sidecar_checks))
-            for program in self.declared.programs(plan):
+            for program in self.declared.programs(config):
                 directory.start(program)
-            running = RunningBalancer(cluster, directory, plan, stack.pop_all().close)
+            running = RunningBalancer(cluster, directory, config, stack.pop_all().close)
             stack.callback(running.stop)  # Stop the balancer if it does not become ready.
             running.wait_ready()
             stack.pop_all()
@@ -142,16 +142,21 @@ class RunningBalancer:
     """
 
     def __init__(
-        self, cluster: Cluster, directory: BalancerWorkdir, plan: BalancerConfig, cleanup: Callable[[], None]
+        self, cluster: Cluster, directory: BalancerWorkdir, config: BalancerConfig, cleanup: Callable[[], None]
     ) -> None:
         self._cluster, self._workdir, self._plan, self._cleanup, self._declared = (
             cluster,
             directory,
-            plan,
+            config,
             cleanup,
             directory.balancer,
         )
-        self.name, self.version, self.mode, self.log = directory.balancer.name, plan.version, plan.mode, directory.log
+        self.name, self.version, self.mode, self.log = (
+            directory.balancer.name,
+            config.version,
+            config.mode,
+            directory.log,
+        )
         self.pids: Sequence[int] = [process.pid for agent in directory.agents if (process := agent.process())]
         self.folder = directory.folder
         self.prepares = not self.mode.endswith("-unprepared")

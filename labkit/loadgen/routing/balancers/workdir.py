@@ -106,13 +106,12 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
     folder = _choose_workdir_path(cluster, f"{name}-{mode}", user)
 
     def build_already_running_error(process: str) -> ClusterError:
-        running = f"{name} runs in front of cluster {cluster.name} already, in mode {mode} (process {process})"
+        running = f"{name} is already running for cluster {cluster.name}, in mode {mode} (process {process})"
         return ClusterError(running, remedy=make_text_remedy("stop that balancer first"))
 
     with files.hold_lock(folder.with_name(f".{folder.name}.lock"), build_already_running_error):
-        server_account_files.kill_and_remove(
-            folder
-        )  # Remove what an earlier labkit process left behind if it was killed.
+        # Remove what an earlier labkit process left behind if it was killed.
+        server_account_files.kill_and_remove(folder)
         server_account_files.make_folder(folder, user)
         log.parent.mkdir(parents=True, exist_ok=True)
         try:

@@ -174,7 +174,7 @@ class _ScriptParser(SqlParser):
         """Return a command's arguments. Raises ParseError if there are more than `max_words`."""
         words = list(_WORD.finditer(self._text, begin, end))
         if len(words) > max_words:
-            raise ParseError(words[max_words].start(), f"{words[max_words][0]!r} is one word too many")
+            raise ParseError(words[max_words].start(), f"unexpected extra argument {words[max_words][0]!r}")
         return words
 
     def _parse_set(self, at: int, begin: int, end: int) -> None:
@@ -305,7 +305,7 @@ class _ScriptParser(SqlParser):
             return
         similar = difflib.get_close_matches(name, self._known, n=1)
         hint = f"; did you mean :{similar[0]}?" if similar else ""
-        self._problems.append((at, f"variable :{name} is not set before this{hint}"))
+        self._problems.append((at, f"variable :{name} is used before it is set{hint}"))
 
 
 _PIPELINE_COMMANDS: Final[dict[str, Literal["start", "sync", "end"]]] = {

@@ -65,7 +65,7 @@ def _get_range_start_and_size(low: Value, high: Value) -> tuple[int, int]:
     """Return the first integer and the size of the inclusive range. Raises ScriptError if it is empty or too large."""
     first, last = (low, high) if type(low) is int and type(high) is int else (to_integer(low), to_integer(high))
     if first > last:
-        raise ScriptError(f"there is no number from {first} to {last}")
+        raise ScriptError(f"the range from {first} to {last} is empty")
     return first, check_int64(last - first + 1, f"the range from {first} to {last}")
 
 

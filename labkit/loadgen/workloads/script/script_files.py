@@ -70,7 +70,7 @@ def read_script_mix(named: str, defined: Collection[str] = (), known: Collection
     names = [script.name for script in scripts]
     duplicates = sorted({name for name in names if names.count(name) > 1})
     problems += [
-        f"{name} is named twice; give it a weight instead, or another name if there are two" for name in duplicates
+        f"{name} is named twice; list it once with a weight, or rename one of the files" for name in duplicates
     ]
     if len(scripts) > MAX_SCRIPTS:
         problems.append(f"there are {len(scripts)} scripts; {MAX_SCRIPTS} is the maximum, as in pgbench")

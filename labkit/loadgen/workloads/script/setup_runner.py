@@ -59,7 +59,7 @@ FROM ({_NAMED_OBJECTS}) AS objects (classid, objid, name, space) JOIN labkit_set
      parse_ident(%s) AS parts, pg_identify_object(classid, objid, 0) AS called
 WHERE classid = %s::regclass AND objsubid = 0 AND objects.name = parts[cardinality(parts)]::name
   AND (space IS NULL OR nspname = coalesce(parts[cardinality(parts) - 1], current_schema()))"""
-_DROPPABLE: Final = """
+_DROPPABLE_OBJECTS: Final = """
 SELECT classid, objid, 0 FROM pg_catalog.pg_depend WHERE objid >= 16384 AND classid <> 'pg_default_acl'::regclass
   AND objid NOT IN (SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = 'pg_toast'::regnamespace)
 GROUP BY classid, objid HAVING NOT bool_or(deptype IN ('i', 'e') AND objsubid = 0 AND refobjid <> objid)
@@ -68,10 +68,11 @@ UNION SELECT tableoid, oid, 0 FROM pg_catalog.pg_extension
 UNION SELECT pg_class.tableoid, oid, attnum FROM pg_catalog.pg_class JOIN pg_catalog.pg_attribute ON attrelid = oid
       WHERE oid >= 16384 AND relkind IN ('r', 'p', 'f', 'c') AND attnum > 0 AND NOT attisdropped"""
 """Every object or column that DROP CASCADE can remove, except internal dependents. OIDs below 16384 are initdb's."""
-_MANUAL_OBJECTS: Final = f"""
+_OBJECTS_NOT_CREATED_BY_SETUP: Final = f"""
 SELECT classid, objid, objsubid, pg_describe_object(classid, objid, objsubid)
-FROM (({_DROPPABLE}) EXCEPT TABLE labkit_setup.made) AS parts (classid, objid, objsubid) ORDER BY objid, objsubid"""
-_UNPREDICTABLE: Final = re.compile(r"\bdrop\b|\bset\s+search_path\b", re.IGNORECASE)
+FROM (({_DROPPABLE_OBJECTS}) EXCEPT TABLE labkit_setup.made) AS parts (classid, objid, objsubid)
+ORDER BY objid, objsubid"""
+_DROP_OR_SEARCH_PATH: Final = re.compile(r"\bdrop\b|\bset\s+search_path\b", re.IGNORECASE)
 """Matches statements after which labkit cannot predict which objects the rest of the file replaces."""
 _TABLES_NOT_ALL_VISIBLE: Final = """
 SELECT oid::regclass::text FROM pg_class
@@ -128,12 +129,12 @@ def _track_created_objects(connection: sql.Connection) -> Iterator[None]:
     connection.execute("CREATE TABLE IF NOT EXISTS labkit_setup.made (classid oid, objid oid, objsubid int)")
     connection.execute("GRANT USAGE ON SCHEMA labkit_setup TO PUBLIC")  # a file may SET ROLE
     connection.execute("GRANT SELECT ON labkit_setup.made TO PUBLIC")
-    connection.execute(f"CREATE TEMPORARY TABLE before (classid, objid, objsubid) AS {_DROPPABLE}")
+    connection.execute(f"CREATE TEMPORARY TABLE before (classid, objid, objsubid) AS {_DROPPABLE_OBJECTS}")
     try:
         yield
     finally:
         with contextlib.suppress(psycopg.Error):  # an error here would mask the setup file's error
-            connection.execute(f"INSERT INTO labkit_setup.made ({_DROPPABLE}) EXCEPT TABLE before")
+            connection.execute(f"INSERT INTO labkit_setup.made ({_DROPPABLE_OBJECTS}) EXCEPT TABLE before")
 
 
 def _execute_statements(
@@ -141,17 +142,18 @@ def _execute_statements(
 ) -> None:
     """Execute the statements one by one in a separate session, because a dump changes session settings."""
     with primary.session(client_encoding="UTF8") as connection:
-        manual_objects = _find_manual_objects(connection).keys() if replaces else set()
-        # Try the drops in a rolled-back transaction first: a refusal halfway would leave the first tables empty.
+        protected_objects = _find_objects_not_created_by_setup(connection).keys() if replaces else set()
+        # Try all drops first, in a transaction that is rolled back. If labkit declined a drop only halfway through the
+        # file, the tables that were already replaced would be left empty.
         if replaces:
-            predictable = itertools.takewhile(lambda step: not _UNPREDICTABLE.search(step.sql), script.statements)
+            predictable = itertools.takewhile(lambda step: not _DROP_OR_SEARCH_PATH.search(step.sql), script.statements)
             with contextlib.suppress(psycopg.Error), connection.transaction(force_rollback=True):
-                _drop_replaced_objects(predictable, connection, manual_objects)
+                _drop_replaced_objects(predictable, connection, protected_objects)
         for step in script.statements:
             try:
                 if replaces and _find_replaced_objects(step, connection):
                     with connection.transaction():
-                        dropped = _drop_replaced_objects([step], connection, manual_objects)
+                        dropped = _drop_replaced_objects([step], connection, protected_objects)
                     for name in dropped:
                         print_notice(f"setup replaces {name}, which an earlier setup made")
                 if keeps := _CREATE_IF_NOT_EXISTS.match(step.sql, step.first):
@@ -186,27 +188,27 @@ def _find_replaced_objects(step: Statement, connection: sql.Connection) -> list[
     return [f"{kind} {name}" for kind, name in rows]
 
 
-def _find_manual_objects(connection: sql.Connection) -> dict[_ObjectId, str]:
+def _find_objects_not_created_by_setup(connection: sql.Connection) -> dict[_ObjectId, str]:
     """Return a description of each object that is not recorded in labkit_setup.made, by its identifier."""
     return {
         (classid, objid, column): description
-        for classid, objid, column, description in connection.execute(_MANUAL_OBJECTS)
+        for classid, objid, column, description in connection.execute(_OBJECTS_NOT_CREATED_BY_SETUP)
     }
 
 
 def _drop_replaced_objects(
-    steps: Iterable[Statement], connection: sql.Connection, manual_objects: Set[_ObjectId]
+    steps: Iterable[Statement], connection: sql.Connection, protected_objects: Set[_ObjectId]
 ) -> list[str]:
     """Drop the objects that the statements replace, and return their names.
 
-    Raises Declined if CASCADE also dropped one of `manual_objects`; the caller's transaction then rolls back.
+    Raises Declined if CASCADE also dropped one of `protected_objects`; the caller's transaction then rolls back.
     """
-    before, dropped = _find_manual_objects(connection), []
+    before, dropped = _find_objects_not_created_by_setup(connection), []
     for step in steps:
         for name in _find_replaced_objects(step, connection):
             connection.execute(f"DROP {name} CASCADE".encode())
             dropped.append(name)
-    gone = (before.keys() & manual_objects) - _find_manual_objects(connection).keys()
+    gone = (before.keys() & protected_objects) - _find_objects_not_created_by_setup(connection).keys()
     # Do not list the columns of a table that is itself listed.
     if lost := [
         description for key, description in before.items() if key in gone and not (key[2] and (*key[:2], 0) in gone)
@@ -217,7 +219,7 @@ def _drop_replaced_objects(
             f"{', '.join(lost[:_MAX_LISTED])}{more}",
             remedy=[
                 make_text_remedy("use the existing tables: set `setup` to none"),
-                make_text_remedy("drop these yourself"),
+                make_text_remedy("drop the listed objects yourself"),
             ],
         )
     return dropped

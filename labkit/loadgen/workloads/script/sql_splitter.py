@@ -253,9 +253,8 @@ def _check_quoted_variables(quoted: str, word: str, known: Collection[str]) -> t
         return None
     problem = f"{matches[0][0]} within quotation marks is plain text"
     if quoted[0] in '"$':
-        return matches[
-            0
-        ].start(), f"{problem}: a variable can replace only a whole value, not part of an identifier or of code"
+        reason = "a variable can replace only a whole value, not part of an identifier or of code"
+        return matches[0].start(), f"{problem}: {reason}"
     mark = quoted.index("'") + 1
     pieces, end = list[str](), mark
     for match in [*matches, None]:

@@ -37,7 +37,7 @@ _LOCK_TIMEOUT_MS: Final = 1000
 _WRITES_ALLOWED: Final = b"SELECT 'off' IN (current_setting('transaction_read_only'), \
 current_setting('default_transaction_read_only'))"
 _STATIC_ERROR_CLASSES: Final = (b"42", b"0A", b"3F")
-"""SQLSTATE classes that no variable value could avoid: syntax or access rule, unsupported feature, invalid schema."""
+"""Error classes that do not depend on variable values: syntax or access rule, unsupported feature, invalid schema."""
 _UNRELATED_ERROR_CLASSES: Final = (b"34", b"40")
 """SQLSTATE classes that are not the statement's fault: a cursor that an earlier statement opens, or a conflict."""
 _INTEGER_OIDS: Final = (20, 21, 23)  # OIDs of int8, int2, int4
@@ -123,7 +123,10 @@ def validate_scripts(
 
 
 def _find_problems_by_reparsing(scripts: Sequence[Script], names: set[str]) -> list[str]:
-    """Parse the scripts again with all variables known, including \\gset's and earlier runs'; return any errors."""
+    """Parse the scripts again, now that all variable names are known, and return the errors.
+
+    The names now include those that \\gset sets, and those that an earlier run of a script leaves on its connection.
+    """
     problems = []
     for script in scripts:
         try:
@@ -228,7 +231,7 @@ class _ScriptValidator:
             self.problems.append(f"{place}: {_format_error(result)}")
             return step
         if result.nfields != len(step.names):
-            self.problems.append(f"{place}: {len(step.names)} names for {result.nfields} columns")
+            self.problems.append(f"{place}: `-- values` has {len(step.names)} names for {result.nfields} columns")
         elif not result.ntuples:
             self.problems.append(f"{place}: the query returns no row to take values from")
         elif result.ntuples > MAX_VALUE_ROWS:
@@ -255,7 +258,7 @@ class _ScriptValidator:
         unknown = [
             name for name in dict.fromkeys(step.variables) if name not in self.names and not self._names_incomplete
         ]
-        self.problems += [f"{place}: variable :{name} is not set before this" for name in unknown]
+        self.problems += [f"{place}: variable :{name} is used before it is set" for name in unknown]
         if result.status != pq.ExecStatus.COMMAND_OK:
             self.problems.append(
                 f"{_format_error_location(step, key[0], result)}: {self._prefix}{_format_error(result, step)}"
@@ -312,7 +315,10 @@ class _ScriptValidator:
         return types
 
     def _find_pgbench_differences(self, step: Statement) -> list[str]:
-        """Report variables that mean something else when pgbench inlines them than as parameters. Runs nothing."""
+        """Report the variables whose meaning differs between pgbench, which inlines them, and labkit, which binds them.
+
+        Statements are only prepared for this check, not executed.
+        """
         problems = []
         zeros = {at: "0" for at, kind in enumerate(step.types) if kind in parameter_types.INTEGER_TYPES}
         if zeros and _get_sqlstate(self._prepare(step.inline_values(zeros), step.types)) == _INVALID_COLUMN_REFERENCE:

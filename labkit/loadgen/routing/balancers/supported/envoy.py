@@ -23,12 +23,12 @@ _POLICIES = {"roundrobin": "ROUND_ROBIN", "leastconn": "LEAST_REQUEST"}
 _TCP_PROXY = "type.googleapis.com/envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy"
 
 
-def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
+def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
     configuration = {
         "admin": {"address": {"pipe": {"path": ADMIN_SOCKET, "mode": 0o600}}},
         "static_resources": {
-            "listeners": [_build_listener_config(endpoint, plan) for endpoint in plan.endpoints],
-            "clusters": [_build_cluster_config(endpoint, plan) for endpoint in plan.endpoints],
+            "listeners": [_build_listener_config(endpoint, config) for endpoint in config.endpoints],
+            "clusters": [_build_cluster_config(endpoint, config) for endpoint in config.endpoints],
         },
     }
     yield ProcessSpec(
@@ -36,16 +36,16 @@ def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
     )
 
 
-def _list_backends(plan: BalancerConfig) -> Iterator[BackendStatus]:
+def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:
     """Read the backends from the admin API, "GET /clusters". Envoy listens only once it has checked all of them."""
     with closing(http.client.HTTPConnection("envoy")) as connection:
         connection.auto_open = False
-        connection.sock = plan.connect_admin_socket()
+        connection.sock = config.connect_admin_socket()
         connection.request("GET", "/ready")
         checked = connection.getresponse().read().strip() == b"LIVE"
         connection.request("GET", "/clusters?format=json")
         clusters = json.load(connection.getresponse())["cluster_statuses"]
-    nodes = {node.port: node.name for node in plan.nodes}
+    nodes = {node.port: node.name for node in config.nodes}
     for cluster in clusters:
         for host in cluster["host_statuses"]:
             active = {stat["name"]: int(stat.get("value", 0)) for stat in host["stats"]}["cx_active"]
@@ -74,18 +74,18 @@ def _build_socket_address(host: str, port: int) -> dict[str, Any]:
     return {"socket_address": {"address": host, "port_value": port}}
 
 
-def _build_listener_config(endpoint: FrontendEndpoint, plan: BalancerConfig) -> dict[str, Any]:
+def _build_listener_config(endpoint: FrontendEndpoint, config: BalancerConfig) -> dict[str, Any]:
     # Disable the idle timeout, because pooled connections are often idle.
     settings = {"stat_prefix": endpoint.name, "cluster": endpoint.name, "idle_timeout": "0s", "max_connect_attempts": 3}
     tcp_proxy = {"name": "envoy.filters.network.tcp_proxy", "typed_config": {"@type": _TCP_PROXY, **settings}}
     return {
         "name": endpoint.name,
-        "address": _build_socket_address(plan.host, endpoint.port),
+        "address": _build_socket_address(config.host, endpoint.port),
         "filter_chains": [{"filters": [tcp_proxy]}],
     }
 
 
-def _build_cluster_config(endpoint: FrontendEndpoint, plan: BalancerConfig) -> dict[str, Any]:
+def _build_cluster_config(endpoint: FrontendEndpoint, config: BalancerConfig) -> dict[str, Any]:
     """Return the Envoy cluster for an endpoint.
 
     As with HAProxy, two consecutive health checks change a node's state, and connections to a node that fails its
@@ -95,18 +95,18 @@ def _build_cluster_config(endpoint: FrontendEndpoint, plan: BalancerConfig) -> d
         {
             "endpoint": {
                 "address": _build_socket_address(node.host, node.port),
-                "health_check_config": {"port_value": plan.health[node.name]},
+                "health_check_config": {"port_value": config.health[node.name]},
             }
         }
-        for node in plan.nodes
+        for node in config.nodes
     ]
     return {
         "name": endpoint.name,
         "type": "STATIC",
         "connect_timeout": "1s",
-        "lb_policy": _POLICIES[plan.mode],
+        "lb_policy": _POLICIES[config.mode],
         "common_lb_config": {"healthy_panic_threshold": {"value": 0}},  # never route to unhealthy nodes
-        "circuit_breakers": {"thresholds": [{"max_connections": plan.connections}]},
+        "circuit_breakers": {"thresholds": [{"max_connections": config.connections}]},
         "close_connections_on_host_health_failure": True,
         "health_checks": [
             {

@@ -17,19 +17,19 @@ from labkit.loadgen.routing.balancers.spec import (
 _CONFIG_FILE = "haproxy.cfg"
 
 
-def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
+def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
     head = _CONFIG_TEMPLATE.format(
-        admin=ADMIN_SOCKET, max_total=2 * plan.connections + 10, connections=plan.connections
+        admin=ADMIN_SOCKET, max_total=2 * config.connections + 10, connections=config.connections
     )
     yield ProcessSpec(
         ["-db", "-f", _CONFIG_FILE],
-        {_CONFIG_FILE: head + "".join(_render_listen_section(endpoint, plan) for endpoint in plan.endpoints)},
+        {_CONFIG_FILE: head + "".join(_render_listen_section(endpoint, config) for endpoint in config.endpoints)},
     )
 
 
-def _list_backends(plan: BalancerConfig) -> Iterator[BackendStatus]:
+def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:
     """Read the backends with "show stat" on the admin socket (see HAProxy's management.txt)."""
-    with plan.connect_admin_socket() as connection:
+    with config.connect_admin_socket() as connection:
         connection.sendall(b"show stat -1 4 -1\n")  # Request only the server rows, for all proxies.
         with connection.makefile(encoding="utf-8") as response:
             rows = list(csv.DictReader(line for line in response if line.strip()))
@@ -54,15 +54,15 @@ BALANCER = BalancerSpec(
 )
 
 
-def _render_listen_section(endpoint: FrontendEndpoint, plan: BalancerConfig) -> str:
+def _render_listen_section(endpoint: FrontendEndpoint, config: BalancerConfig) -> str:
     servers = [
-        f"    server {node.name} {node.host}:{node.port} check port {plan.health[node.name]}" for node in plan.nodes
+        f"    server {node.name} {node.host}:{node.port} check port {config.health[node.name]}" for node in config.nodes
     ]
     return "\n".join(
         [
             f"\nlisten {endpoint.name}",
-            f"    bind {plan.host}:{endpoint.port}",
-            f"    balance {plan.mode}",
+            f"    bind {config.host}:{endpoint.port}",
+            f"    balance {config.mode}",
             "    option httpchk",
             f"    http-check send meth GET uri {endpoint.asks}",
             "    http-check expect status 200",

@@ -31,7 +31,7 @@ _MAX_PREPARED_STATEMENTS = 200
 
 def _check_platform_and_version(version: str, mode: str) -> None:
     if sys.platform != "linux":
-        raise ProviderUnavailable("only Linux balances the connections to one port across several PgBouncers")
+        raise ProviderUnavailable("balancing with PgBouncer needs Linux, whose SO_REUSEPORT spreads connections")
     if mode == "transaction" and tuple(map(int, version.split(".")[:2])) < _PREPARED_STATEMENTS_SINCE:
         raise ProviderUnavailable(
             f"PgBouncer {version} has no prepared statements in transaction pooling; "
@@ -43,39 +43,39 @@ def _check_platform_and_version(version: str, mode: str) -> None:
         )
 
 
-def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
+def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
     """Yield one PgBouncer per current replica. The set does not change when roles change later."""
-    for node in plan.replicas:
+    for node in config.replicas:
         # Give each process its own files. A shared auth_file could appear empty while it is being rewritten.
         file, users = f"{node.name}.ini", f"{node.name}.users"
         text = _CONFIG_TEMPLATE.format(
             database=node.app["dbname"],
             server=quote_config_value(node.private_host),
             server_port=node.port,
-            host=plan.host,
-            port=plan.port,
-            console=_get_admin_console_socket(node, plan),
+            host=config.host,
+            port=config.port,
+            console=_get_admin_console_socket(node, config),
             users=users,
             admin=node.admin["user"],
-            mode=plan.mode.partition("-")[0],
-            connections=plan.connections,
-            clients=plan.connections * 10,
+            mode=config.mode.partition("-")[0],
+            connections=config.connections,
+            clients=config.connections * 10,
             tls=node.app.get("sslmode", "prefer"),
-            prepared=f"max_prepared_statements = {_MAX_PREPARED_STATEMENTS}" if plan.mode == "transaction" else "",
+            prepared=f"max_prepared_statements = {_MAX_PREPARED_STATEMENTS}" if config.mode == "transaction" else "",
         )
         passwords = "\n".join(f'"{login["user"]}" "{login.get("password", "")}"' for login in (node.app, node.admin))
         yield ProcessSpec([file], {file: text, users: passwords}, part=node.name)
 
 
-def _list_backends(plan: BalancerConfig) -> Iterator[BackendStatus]:
-    for node in plan.replicas:
-        (servers,) = plan.ask("SHOW SERVERS", host=_get_admin_console_socket(node, plan), dbname="pgbouncer")
+def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:
+    for node in config.replicas:
+        (servers,) = config.ask("SHOW SERVERS", host=_get_admin_console_socket(node, config), dbname="pgbouncer")
         yield BackendStatus(READ, node.name, len(servers))
 
 
-def _get_admin_console_socket(node: UpstreamNode, plan: BalancerConfig) -> str:
+def _get_admin_console_socket(node: UpstreamNode, config: BalancerConfig) -> str:
     """Return the abstract Unix socket (see unix(7)) that reaches the admin console of this node's PgBouncer."""
-    return f"@labkit-{plan.port}-{node.name}"
+    return f"@labkit-{config.port}-{node.name}"
 
 
 BALANCER = BalancerSpec(
@@ -89,17 +89,16 @@ BALANCER = BalancerSpec(
     default_routes=("session",),
     health_checks="none",
     # Use SIGKILL: PgBouncer has nothing to clean up, and since 1.23 it waits for clients after other signals.
-    # The fallback is for Windows, which has no SIGKILL but
-    # must be able to import this module.
+    # The fallback is for Windows, which has no SIGKILL but must be able to import this module.
     ended_by=getattr(signal, "SIGKILL", signal.SIGTERM),
     programs=_build_processes,
     look=_list_backends,
     check=_check_platform_and_version,
 )
 
-# auth_file holds plaintext passwords, readable only by PgBouncer's user: with a SCRAM verifier it could not log in to
-# its server. A server that is down is retried after 1 s instead of 15. Until then new clients get an error at once,
-# and waiting clients after 5 s instead of 120.
+# auth_file holds plaintext passwords, because PgBouncer could not log in to its server with a SCRAM verifier. Only
+# PgBouncer's user can read the file. A server that is down is retried after 1 s (default: 15 s). While it is down, new
+# clients get an error at once, and waiting clients get one after 5 s (default: 120 s).
 _CONFIG_TEMPLATE = """\
 [databases]
 {database} = host={server} port={server_port} dbname={database}

@@ -24,37 +24,38 @@ _WRITER_APP_NAME = "labkit-write"
 """The application_name whose statements, reads included, all go to the primary. Reads and writes share one port."""
 
 
-def _build_processes(plan: BalancerConfig) -> Iterator[ProcessSpec]:
+def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
     """Yield the Pgpool-II process. With `max_lag_bytes`, the primary serves the reads of a replica that lags more."""
-    app, admin = plan.nodes[0].app, plan.nodes[0].admin
+    app, admin = config.nodes[0].app, config.nodes[0].admin
     text = _CONFIG_TEMPLATE.format(
-        host=plan.host,
-        port=plan.port,
-        sockets="socket_dir" if plan.version.startswith("4.3.") else "unix_socket_directories",
-        connections=2 * plan.connections + _ADMIN_CONNECTIONS,  # reads and writes share one port
-        statement="on" if plan.mode == "statement" else "off",
+        host=config.host,
+        port=config.port,
+        sockets="socket_dir" if config.version.startswith("4.3.") else "unix_socket_directories",
+        connections=2 * config.connections + _ADMIN_CONNECTIONS,  # reads and writes share one port
+        statement="on" if config.mode == "statement" else "off",
         database=app["dbname"],
         app=app["user"],
         admin=admin["user"],
         writer=_WRITER_APP_NAME,
-        delay=plan.max_lag_bytes or 0,
+        delay=config.max_lag_bytes or 0,
         users=_PASSWORD_FILE,
     )
     files = {
-        _CONFIG_FILE: text + "".join(_render_backend_settings(number, node) for number, node in enumerate(plan.nodes)),
+        _CONFIG_FILE: text
+        + "".join(_render_backend_settings(number, node) for number, node in enumerate(config.nodes)),
         _PASSWORD_FILE: "\n".join(f"{login['user']}:TEXT{login.get('password', '')}" for login in (app, admin)),
-        _HBA_FILE: f"host all all {plan.host}/32 scram-sha-256",
+        _HBA_FILE: f"host all all {config.host}/32 scram-sha-256",
         _PCP_FILE: "",
     }
     yield ProcessSpec(["-n", "-D", "-f", _CONFIG_FILE, "-a", _HBA_FILE, "-F", _PCP_FILE], files)
 
 
-def _list_backends(plan: BalancerConfig) -> Iterator[BackendStatus]:
+def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:
     """Read the backends with SHOW POOL_NODES. They count as checked once Pgpool-II has found the primary."""
-    nodes, pools = plan.ask("SHOW POOL_NODES", "SHOW POOL_POOLS", application_name=_WRITER_APP_NAME)
+    nodes, pools = config.ask("SHOW POOL_NODES", "SHOW POOL_POOLS", application_name=_WRITER_APP_NAME)
     connections = Counter(row["backend_id"] for row in pools if int(row["pool_backendpid"]))
     checked = any(row["role"] == "primary" and row["status"] == "up" for row in nodes)
-    for node, row in zip(plan.nodes, nodes, strict=True):
+    for node, row in zip(config.nodes, nodes, strict=True):
         endpoint = WRITE if row["role"] == "primary" else READ
         yield BackendStatus(endpoint, node.name, connections[row["node_id"]], row["status"] == "up", checked)
 
