@@ -54,7 +54,7 @@ def run_interventions(reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]
 def _select_loads_to_examine(
     reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]]
 ) -> list[PlannedBlock[ServingNodes]]:
-    """Return one planned block per workload and arm whose bottleneck is still unknown, in the order of the arms."""
+    """Return one planned block for each workload and arm whose bottleneck is still unknown, ordered by arm."""
     with_most_users: dict[tuple[str, str], PlannedBlock[ServingNodes]] = {}
     for planned in plan:
         key = planned.cell.workload, planned.cell.arm
@@ -66,7 +66,7 @@ def _select_loads_to_examine(
 
 
 def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
-    """Return whether the blocks were undisturbed, not failing, and not limited by the offered load."""
+    """Return True unless other programs, failed requests or the offered load already explain the throughput."""
     known = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
     disturbed = bool(known) and compute_average_usage(known).disturbed
     return (
@@ -142,7 +142,7 @@ def _can_be_sharded(planned: PlannedBlock[ServingNodes], generators: int) -> boo
 
 @contextlib.contextmanager
 def _open_pool_with_extra_generator(reads: ReadLoad) -> Iterator[GeneratorPool | None]:
-    """Yield a pool with one more load generator, or None for an executor's workers or an external generator."""
+    """Yield a pool with one more load generator. Yield None if the load comes from an executor or another tool."""
     if not reads.generators.own or reads.generators.alone:
         yield None
         return

@@ -107,7 +107,7 @@ def query_connection_limit(node: Node, provider: ProviderName) -> int:
 
 
 def check_sessions(p: ScriptParameters, cluster: Cluster) -> None:
-    """Raise BadInput if all sessions together need more connections to a node than a load may open there."""
+    """Raise BadInput if the client sessions together need more connections to a node than the node's limit."""
     sessions, connections, provider = p.asking, p.to_each_node, p.provider
     node_limits = {node.name: query_connection_limit(node, provider) for node in cluster.nodes}
     name, limit = min(node_limits.items(), key=lambda item: item[1])

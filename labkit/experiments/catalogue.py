@@ -1,4 +1,4 @@
-"""The registry of experiments, and the functions that build a run's answer and report through its experiment."""
+"""The registry of experiments, and the functions that build a run's summary and report with its experiment's code."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def get_run_kind(run: Run) -> Experiment | RunKind:
 
 
 def build_answer(run: Run) -> Answer:
-    """Return a run's answer: the question, the conclusion, the supporting rows, warnings and follow-up questions.
+    """Return a run's `Answer`: the question, the conclusion, the key figures, warnings and follow-up questions.
 
     Raises RunUnreadable if no block of the run finished.
     """
@@ -81,7 +81,7 @@ def build_answer(run: Run) -> Answer:
 
 
 def build_answer_chart(run: Run) -> Chart | None:
-    """Return the chart that illustrates a run's answer, or None if there is nothing to plot."""
+    """Return the main chart of a run's summary, or None if there is nothing to plot."""
     return _build_with_cache(run, get_run_kind(run).answers.picture)
 
 
@@ -96,7 +96,7 @@ def _build_with_cache(run: Run, build: Callable[[Run], T]) -> T:
 
 
 def verdicts(run: Run, fail_if: FailIf = "never") -> Sentences:
-    """Return the answer of a run as a list of sentences.
+    """Return the conclusions of a run as a list of sentences.
 
     With `fail_if="invalid"`, raise RunError for an invalid run. With "disturbed", also raise it if other programs used
     CPU during the measurement.
@@ -120,7 +120,7 @@ def build_summary(run: Run) -> Summary:
 
 
 def build_mime_bundle(run: Run) -> dict[str, Any]:
-    """Return a run's notebook representations by MIME type: its answer, or its state while it has no answer."""
+    """Return a run's notebook representations by MIME type: its summary, or only its state if it has none."""
     state = _format_status_line(run)
     if run.state == "running":
         return {"text/plain": state}
@@ -139,7 +139,7 @@ def build_mime_bundle(run: Run) -> dict[str, Any]:
 
 def display_run(run: Run, bundle: Mapping[str, Any]) -> None:
     """Show a run in a notebook's cell, with text and images in place of the styled HTML of its MIME bundle."""
-    if "text/html" not in bundle:  # the run has no answer
+    if "text/html" not in bundle:  # the run has no summary
         display_outputs([CellOutput(bundle)])
         return
     run_answer, figure = build_answer(run), build_answer_chart(run)
@@ -163,7 +163,8 @@ def find_changed_parameters(run: Run) -> dict[str, Scalar]:
     """Return the run's parameters that differ from their defaults, omitting any that labkit no longer has."""
     default_values = {} if run.experiment in RUN_KINDS else get_default_parameters(run.experiment)
     given = {name: value for name, value in run.parameters.items() if name in default_values and name != "run_id"}
-    # labkit never records shell commands, so one in run.json is untrusted. Mask it: users paste the rerun command.
+    # labkit never records shell commands, so a command in run.json is untrusted. Mask it, because users paste the
+    # rerun command into a shell.
     given |= {
         name: sensitive_parameters.NOT_RECORDED for name in sensitive_parameters.COMMAND_PARAMETERS if given.get(name)
     }
@@ -179,8 +180,8 @@ def build_rerun_command(run: Run) -> str:
     """Return the shell command that repeats a run with the same parameters; empty for a load test or an import."""
     if run.experiment in RUN_KINDS:
         return ""
-    words = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in find_changed_parameters(run).items()]
-    return " ".join(["labkit run", run.experiment, *words, *[f"--label {shlex.quote(run.label)}"] * bool(run.label)])
+    options = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in find_changed_parameters(run).items()]
+    return " ".join(["labkit run", run.experiment, *options, *[f"--label {shlex.quote(run.label)}"] * bool(run.label)])
 
 
 def build_report_notebook(run: Run) -> dict[str, Any]:
@@ -199,8 +200,8 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
     written to the run's `derived/` directory, next to the executed notebook.
 
     Raises any LabkitError from the report's cells, and RunUnreadable if no block finished. If a part of the run is
-    damaged or missing, the error names it, the run's summary marks all results as unknown, and an older page is
-    removed.
+    damaged or missing, the error names that part. The run's summary then marks all results as unknown, and any older
+    page is removed.
     """
     # Imported lazily, because listing the experiments does not need it.
     from labkit.analysis.report import report as pages

@@ -92,14 +92,14 @@ def find_slowest_replica(run: Run, replicas: Sequence[Node]) -> Node:
     """Return the replica with the highest mean latency in the last blocks, excluding the wait for a connection."""
     names = {node.name for node in replicas}
     blocks = [block for block in run.blocks_of(LoadBlock) if block.has_figures and names & set(block.nodes)]
-    took_ns, responses = defaultdict[str, float](float), defaultdict[str, int](int)
+    elapsed_ns, responses = defaultdict[str, float](float), defaultdict[str, int](int)
     for block in blocks[-_RECENT_BLOCKS:] if len(names) > 1 else ():
         for _, rows in run.tables.iter_batches_with_location("ops", ("node", "latency_ns", "wait_ns"), block.block):
             for name in names:
                 node_rows = rows[rows["node"] == name]
-                took_ns[name] += float((node_rows["latency_ns"] - node_rows["wait_ns"]).sum())
+                elapsed_ns[name] += float((node_rows["latency_ns"] - node_rows["wait_ns"]).sum())
                 responses[name] += len(node_rows)
-    return max(replicas, key=lambda node: took_ns[node.name] / max(responses[node.name], 1))
+    return max(replicas, key=lambda node: elapsed_ns[node.name] / max(responses[node.name], 1))
 
 
 def record_server_comparison(
@@ -107,8 +107,8 @@ def record_server_comparison(
 ) -> None:
     """Record the buffer hits and reads of a primary and a replica between the two snapshots in `pages`.
 
-    If `crowds` is set and their arms differ in throughput, also time a CPU-only query on both, in as many concurrent
-    sessions as the load used.
+    `crowds` allows a CPU speed test, which runs only if the two nodes' arms differ in throughput. The test times a
+    CPU-only query on both nodes, in as many concurrent sessions as the load used.
     """
     sessions, times = _choose_cpu_test_session_count(run, *nodes) if crowds else 0, [tuple[float, ...]()] * len(nodes)
     with contextlib.suppress(BadInput, ClusterError):

@@ -1,4 +1,4 @@
-"""Comparison of a read load's arms by switching rapidly between them. Each short period on one arm is a turn."""
+"""Comparison of a read load's arms in short alternating time slices, which parameters and reports call turns."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _FALLBACK_ROUNDS = 6
 
 
 def compare_arms(reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters) -> None:
-    """Measure each workload of a plan in interleaved turns, if the parameters ask for that. Raises LoadError.
+    """Measure each workload with the arms alternating in time slices, if `p` asks for that. Raises LoadError.
 
     If the arms cannot be interleaved, compare them in the planned rounds, and add rounds if there are too few.
     """
@@ -43,7 +43,7 @@ def compare_arms(reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], 
 def run_interleaved_turns(
     reads: ReadLoad, arms: Sequence[PlannedBlock[TargetProvider]], p: InterleavingParameters
 ) -> InterleavedResult:
-    """Run one workload on its arms in interleaved turns, and record the result or the reason for skipping them."""
+    """Run one workload with the arms alternating in time slices. Record the result, or why this was not possible."""
     first, run = arms[0], reads.run
     first.before()
     limits = {
@@ -81,7 +81,7 @@ def _explain_why_not_interleavable(
     """Explain why these arms cannot be interleaved, or return an empty string if they can."""
     when, generators = arms[0].when, reads.generators
     if not isinstance(when, ClosedLoop) or when.think_s or when.stages:
-        return "a rate, a think time or stages need a load without pauses"
+        return "a load with a rate, a think time or stages cannot be paused between turns"
     if generators.shards > 1 or generators.alone or not generators.own:
         return "interleaved turns need one local process of labkit's load generator"
     if arms[0].load.writes:

@@ -52,10 +52,10 @@ class ScriptParameters(ClusterParameters):
         timeout_s: float = 0.0
         seed: int = 0
     workload: str
-    define: str = param("", "variables for your own script, separated by commas, each as for pgbench -D")
+    define: str = param("", "variables for your own script, separated by commas, each written as for pgbench -D")
     setup: str = param(
         "",
-        "tables for your own script: an SQL file, or a pgbench scale; none lets the script write to existing tables",
+        "SQL file or pgbench scale that creates your script's tables; none lets the script write to existing tables",
     )
 
     @functools.cached_property
@@ -77,12 +77,12 @@ class ScriptParameters(ClusterParameters):
 
     @property
     def asking(self) -> int:
-        """The number of client sessions; 0 for a load that is organised in arms instead."""
+        """The number of client sessions; 0 if the load uses virtual users or a rate instead."""
         return 0
 
     @property
     def to_each_node(self) -> int:
-        """The number of connections that the sessions open to each node; 0 for a load that is organised in arms."""
+        """The number of connections that the sessions open to each node; 0 if the load has no sessions."""
         return 0
 
     def conflicts(self) -> list[str]:
@@ -110,7 +110,7 @@ class ScriptParameters(ClusterParameters):
 class ReadLoadParameters(ClusterParameters):
     """Parameters of a read load on the users table."""
 
-    users: int = param(1_000_000, "rows of the users table", low=100, high=100_000_000)
+    users: int = param(1_000_000, "number of rows in the users table", low=100, high=100_000_000)
     locale: Locale = param("en_US", "locale of the generated names")
     seed: int = param(20230604, "seed of the dataset and of every random choice", low=0, high=2**31 - 1)
     connections: int = param(32, "total database connections of an arm, divided among its nodes", low=1, high=1000)
@@ -201,7 +201,7 @@ class ReadLoadParameters(ClusterParameters):
 class MultiProcessParameters(ReadLoadParameters):
     """Parameters of a read load that can be divided among several load generator processes."""
 
-    processes: int = param(1, "load generator processes; each takes its share of the load", low=1, high=256)
+    processes: int = param(1, "number of load generator processes that share the load", low=1, high=256)
 
     @property
     def generators(self) -> int:
@@ -211,7 +211,7 @@ class MultiProcessParameters(ReadLoadParameters):
 class SearchParameters(ReadLoadParameters):
     """Parameters of a read load that may include searches by name."""
 
-    hit_ratio: float = param(0.0, "fraction of searches for names that exist; the original lab used 0", low=0, high=1)
+    hit_ratio: float = param(0.0, "fraction of searches that look for a name that exists", low=0, high=1)
 
 
 class RepeatDisturbedParameters(ReadLoadParameters):
@@ -265,8 +265,8 @@ class SingleWorkloadParameters(WorkloadOrScriptParameters):
 class MultiWorkloadParameters(WorkloadOrScriptParameters, SearchParameters):
     """Parameters of an experiment that measures several workloads, one after another."""
 
-    workloads: OneOrMore[ReadWorkload] = param(join_list((GET_USER, SEARCH_USERS)), "which loads to run")
-    workload: str = param("", f"your own load instead of workloads: {SCRIPTS_HELP}")
+    workloads: OneOrMore[ReadWorkload] = param(join_list((GET_USER, SEARCH_USERS)), "built-in workloads to run")
+    workload: str = param("", f"your own script, which replaces workloads: {SCRIPTS_HELP}")
 
     @property
     def asked(self) -> tuple[str, ...]:
@@ -320,7 +320,7 @@ def find_connection_count_problems(
 
 
 def find_process_count_problems(processes: int, **shared: int) -> list[str]:
-    """Return a problem for each value in `shared` that is too small to divide among the generators; 0 is ignored."""
+    """Return a problem for each parameter in `shared` that is too small to divide among the generators, unless 0."""
     return [
         f"processes: {processes} load generators cannot share {name}: {limit}; use at most {limit}"
         for name, limit in shared.items()

@@ -42,7 +42,7 @@ def plan_rounds(
 
 
 def measure_rounds(reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], repeats: int) -> None:
-    """Run the blocks of a plan, then repeat up to `repeats` rounds that other programs disturbed.
+    """Run the planned blocks, then repeat up to `repeats` rounds that other programs disturbed.
 
     A round consists of one block per arm, all with the same load. A disturbed round is repeated on all arms under a new
     round number, and the repeat replaces the original if it is undisturbed. Raises LoadError and LoadInterrupted.
@@ -53,7 +53,7 @@ def measure_rounds(reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]]
 def measure_rounds_incrementally(
     reads: ReadLoad, parts: Iterable[Sequence[PlannedBlock[TargetProvider]]], repeats: int
 ) -> None:
-    """Run a plan like `measure_rounds`, but take each part from `parts` only after the previous part has run."""
+    """Run blocks like `measure_rounds`, but take each list from `parts` only after the previous list has run."""
     already_planned, plan = reads.run.record.planned or {}, list[PlannedBlock[TargetProvider]]()
     rounds: dict[tuple[str, int, Arrivals], list[tuple[PlannedBlock[TargetProvider], int]]] = {}
     for part in parts:

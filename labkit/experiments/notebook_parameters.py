@@ -44,7 +44,7 @@ class CellParameters:
     stale: frozenset[str]
     """Variables left over from an earlier execution of the parameter cell, whose lines have since been deleted."""
     is_earlier_copy: bool
-    """Whether the cell is from a labkit 0.3 lesson. Such a cell holds the quick values even for a full run."""
+    """Whether the cell is from a labkit 0.3 lesson. Such a cell sets the quick preset's values even for a full run."""
 
 
 def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellParameters:

@@ -14,29 +14,32 @@ from labkit.loadgen.generator.arrivals import ArrivalKind, Arrivals, ClosedLoop,
 
 
 class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
-    """Parameters of a closed-loop or open-loop load that is measured in rounds and interleaved turns."""
+    """Parameters of a closed-loop or open-loop load that is measured in rounds and in alternating time slices."""
 
     vus: int = param(
-        1000, "virtual users, each waiting for a response before its next request; 0 with a rate", low=0, high=100_000
+        1000,
+        "virtual users, each waiting for a response before its next request; 0 if rate is set",
+        low=0,
+        high=100_000,
     )
     think_s: float = param(0.0, "think time: seconds between a user's response and the next request", low=0, high=600)
     rate: float = param(
-        0.0, "requests per second, sent whether or not earlier ones were served; 0 with users", low=0, high=1e6
+        0.0, "requests per second, sent whether or not earlier ones were served; 0 if vus is set", low=0, high=1e6
     )
-    arrival: ArrivalKind = param("poisson", "how requests are spaced in time with a rate")
+    arrival: ArrivalKind = param("poisson", "distribution of request arrival times, if rate is set")
     max_in_flight: int = param(
-        10_000, "maximum requests in flight with a rate; further requests count as dropped", low=1, high=1e6
+        10_000, "maximum requests in flight if rate is set; further requests count as dropped", low=1, high=1e6
     )
     stages: Parsed[
         Annotated[tuple[Stage, ...], TextForm(lambda text: CommaSeparatedTuple(parse_stages(text)), join_list)]
     ] = param(
         "",
-        "ramp of users or rate in each block, as value:seconds,…; 100:10,500:30 first ramps to 100 in 10 s; 0 s jumps",
+        "ramps users or rate in each block; 100:10,500:30 goes to 100 in 10 s, then to 500 in 30 s; 0 s is a jump",
     )
     duration_s: float = param(
-        18.0, "measured seconds of each workload on each arm, all rounds together", low=1, high=86_400
+        18.0, "measured seconds of each workload on each arm, summed over all rounds", low=1, high=86_400
     )
-    rounds: int = param(12, "paired rounds; order alternates A B, B A, …", low=1, high=1000)
+    rounds: int = param(12, "number of rounds; each measures every arm once, in alternating order", low=1, high=1000)
 
     @property
     def can_be_interleaved(self) -> bool:

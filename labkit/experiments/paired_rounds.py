@@ -38,7 +38,11 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
         return MIN_ROUND_S
 
     def fitting(self) -> Iterator[Adjustment]:
-        """Lengthen rounds that are too short: reduce their number to 3, then raise the duration, then go below 3."""
+        """Lengthen rounds that are too short.
+
+        First lower `rounds`, but not below 3. If that is not enough, raise `duration_s`. If the user has set
+        `duration_s`, lower `rounds` further instead.
+        """
         yield from super().fitting()
         why = f"because a round takes at least {self.least_s:g} s"
         if _MIN_ROUNDS <= (max_rounds := int(self.duration_s / self.least_s)) < self.rounds:
@@ -64,15 +68,15 @@ class InterleavingParameters(PairedRoundsParameters):
     longest_default_turns_s: ClassVar[float] = 5.0
 
     comparison: Literal["auto", "turns", "rounds"] = param(
-        "auto", "how the throughput change is measured; auto: in short interleaved turns, unless you set rounds"
+        "auto", "how arms are compared; auto: in turns (short alternating time slices), unless you set rounds"
     )
     turns_s: float = param(
-        0.0, "seconds of interleaved turns of each workload on each arm; 0: a few, at most duration_s", low=0, high=3600
+        0.0, "total seconds of turns per workload and arm; 0: a few seconds, at most duration_s", low=0, high=3600
     )
 
     @property
     def interleaves(self) -> bool:
-        """Whether the arms are compared in interleaved turns."""
+        """Whether the arms are compared in short alternating time slices (turns)."""
         if self.comparison == "rounds" or len(self.measured) < 2:
             return False
         has_default_rounds = self.rounds == type(self).model_fields["rounds"].default

@@ -66,7 +66,7 @@ def one_of(*values: object) -> TextForm:
     known = {str(value): value for value in values}
 
     def parse_choice(text: str) -> object:
-        # The original report calls the primary `master`.
+        # The reference report, which labkit reproduces, calls the primary `master`.
         word = re.sub(r"\bmaster\b", "primary", text)
         if word not in known:
             raise BadInput(f"{text!r} is not among {', '.join(known)}")

@@ -40,7 +40,7 @@ _RUN_REFERENCES = ("run_id", "resume")
 _NEUTRAL_PARAMETERS = ("cluster", "keep_cluster", "by_hand")
 """Parameters that do not affect the results, so a batch may pass them to every job, even with `run_id`."""
 Adjustment = tuple[str, object, str]
-"""A parameter name, its adjusted value, and a reason that begins with "as". An empty reason suppresses the notice."""
+"""A parameter name, its adjusted value, and a reason such as "because a rate is set". No reason means no notice."""
 
 _NOTEBOOK_PARAMETERS: ContextVar[Parameters | None] = ContextVar("checked", default=None)
 
@@ -69,7 +69,7 @@ class Parameters(BaseModel):
 
     # Excluded from `as_dict` and run.json, because it does not affect the measurement.
     fail_if: FailIf = Field(
-        default="never", description="which runs make the notebook fail; disturbed includes invalid", exclude=True
+        default="never", description="when the notebook fails; disturbed also covers invalid runs", exclude=True
     )
 
     @classmethod
@@ -254,7 +254,7 @@ class Parameters(BaseModel):
 def _find_ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
     """Return a problem for each of `names` whose value differs from the recorded run that the parameters name.
 
-    The value would have no effect, and would appear next to figures that were measured with another value.
+    Such a value would have no effect. It would also mislead, next to figures that were measured with another value.
     """
     values = p.as_dict()
     run_parameter = next((name for name in _RUN_REFERENCES if values.get(name)), None)
@@ -359,7 +359,7 @@ def _translate_validation_error(
         bounds = f"at least {low:,.10g}" if high is None else f"between {low:,.10g} and {high:,.10g}"
         return [f"{name}: {value} is out of range, it must be {bounds}"]
     if error["type"] == "too_short":
-        return [f"{name}: {value!r} names nothing"]
+        return [f"{name}: {value!r} is empty; give at least one value"]
     has_separators = re.fullmatch(r"\d+([,'\s]\d+)+(\.\d+)?", str(value))
     hint = "; write 0.5 with a point, and 1000 without a separator"
     return [f"{name}: {value!r} is not {_TYPE_NAMES[field.annotation]}{hint if has_separators else ''}"]

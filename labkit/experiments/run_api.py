@@ -28,7 +28,7 @@ _HEADLINE_COLUMNS = ["workload", "arm", "requests_per_s", "p99_ms"]
 
 
 def answer(run: Run) -> Answer:
-    """Return the run's answer. If no block finished or a required table is missing, the answer explains that."""
+    """Return the run's summary. If no block finished or a required table is missing, the summary explains that."""
     try:
         return catalogue.build_answer(run)
     except RunDamaged:
@@ -65,7 +65,7 @@ def describe_lost_rows(run: Run) -> list[str]:
 
 
 def text(run: Run) -> str:
-    """Return the text for `print(run)`: the run's name, its answer, and the reason if it did not pass."""
+    """Return the text for `print(run)`: the run's name, its conclusion, and the reason if it did not pass."""
     try:
         heading = answer(run).heading
     except LabkitError:  # `problem` gives the reason below

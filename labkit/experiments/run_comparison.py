@@ -58,9 +58,10 @@ def compare(before: RunReference | Sequence[RunReference], after: RunReference |
     such units in the baseline or the candidate, whichever has fewer.
 
     If both have three or more runs, the unit is "run" and the limits are a 95 % confidence interval. With fewer, the
-    unit is "round" (a round or a trial), and a warning says that the limits exclude the noise between runs. The limits
-    are -1 and inf, so that an assertion on them fails, if n is below three, if the units are rounds and a run was
-    disturbed, or if a figure is 0.
+    unit is "round" (a round or a trial), and a warning says that the limits exclude the noise between runs.
+
+    In three cases the limits are -1 and inf, so that an assertion on them fails: n is below three, the unit is "round"
+    and a run was disturbed, or a figure is 0.
 
     Raises BadInput if the runs belong to different experiments, have nothing in common, or are incomplete or invalid. A
     run that lost rows is compared even if it is invalid; the limits are then -1 and inf.
@@ -152,7 +153,7 @@ def _list_missing_arm_warnings(
     for run, table in zip(itertools.chain(*sides), itertools.chain(*tables), strict=True):
         if missing := [key for key in all_keys if key not in _list_row_keys(table)]:
             named = [f"{workload}, {arm}" + (f", vus {vus:g}" if vus else "") for workload, arm, vus in missing]
-            yield f"{run.id} lacks these, so they are left out of its comparison: {'; '.join(named)}."
+            yield f"{run.id} lacks these workloads and arms, so they are not compared: {'; '.join(named)}."
 
 
 def _list_row_keys(table: pd.DataFrame) -> list[RowKey]:
@@ -177,7 +178,7 @@ def _build_per_round_table(run: Run) -> pd.DataFrame:
         for (step, _), round_blocks in group_by(
             blocks, lambda b: (b.facts.vus if in_steps else 0.0, b.facts.round)
         ).items()
-        if run.record.found_per_s is None  # the trials of a search are at different rates
+        if run.record.found_per_s is None  # max-throughput's trials differ in rate, so they are not repetitions
     ]
     return pd.DataFrame(rows, columns=["workload", "arm", "step", *METRICS])
 

@@ -60,7 +60,7 @@ def _create_run(p: ServerParameters) -> Run:
 
 @contextlib.contextmanager
 def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> Iterator[Run]:
-    """Lock a new or resumed run, and on exit mark it complete, or failed with the reason.
+    """Lock a new or resumed run. On exit, mark the run as complete, or as failed with the reason.
 
     A new run is deleted if its servers or its input are rejected before the first block. Raises RunError if another
     process is executing the run.
@@ -105,10 +105,10 @@ def _discard_run(run: Run) -> None:
 
 @contextlib.contextmanager
 def run_on_cluster(p: ClusterParameters) -> Iterator[tuple[Run, Cluster]]:
-    """Yield a new run and its running cluster. On exit, stop the cluster if this run started it and need not keep it.
+    """Yield a new run and its cluster. On exit, stop the cluster if this run started it, unless `keep_cluster` is set.
 
-    The run is marked complete, or failed with the reason, and the server logs are saved in it. SIGTERM ends the run
-    first, and then this process.
+    The run is marked complete, or failed with the reason, and the server logs are saved in it. On SIGTERM, the run
+    is closed before this process exits.
     """
     with interrupts.raise_on_sigterm(), hold_run_on_cluster(p) as run_and_cluster:
         yield run_and_cluster
@@ -147,7 +147,7 @@ def hold_run_on_cluster(
         finally:
             with interrupts.defer_sigterm():
                 save_logs(run, cluster)
-        progress.enter_context(show_waiting("tidying up", about_s=2 if p.provider == EMBEDDED.name else 5))
+        progress.enter_context(show_waiting("cleaning up", about_s=2 if p.provider == EMBEDDED.name else 5))
 
 
 def _check_no_ha_manager_interferes(p: ServerParameters) -> None:

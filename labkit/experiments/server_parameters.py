@@ -30,7 +30,7 @@ class ServerParameters(Parameters):
     experiment: ClassVar[str]
     """The name of the experiment that these parameters belong to."""
 
-    run_id: str = param("", "a recorded run to read; empty: start a new one")
+    run_id: str = param("", "id of a recorded run to read; leave empty to start a new run")
     provider: ProviderName = param("embedded", "the provider that supplies the servers")
     cluster: str = param("lab", "name of the cluster; it is reused if it exists")
 
@@ -60,7 +60,7 @@ class ClusterParameters(ServerParameters):
 
     @property
     def makes_tables(self) -> bool:
-        """Whether the run writes to the servers. If so, the privileges on attached servers are checked."""
+        """Whether the run writes to the servers. If so, labkit checks its privileges on attached servers."""
         return True
 
     @property
@@ -81,7 +81,7 @@ def find_sync_mode_problems(name: str, modes: Iterable[Replication], replicas: i
 
 
 def list_required_capabilities(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
-    """Return the capabilities that the faults require, each with "`name`: fault" for the first fault that needs it."""
+    """Map each capability that the faults require to the text "<name>: <fault>" of the first fault that needs it."""
     return {
         REQUIRED_CAPABILITY.get(fault.does, SupportsServerControl): f"{name}: {fault}" for fault in reversed(faults)
     }

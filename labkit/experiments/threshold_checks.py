@@ -85,7 +85,11 @@ def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerPara
     problems = subjects.find_inapplicable(thresholds, p.experiment, planned, compared)
     name = next((name for name in ("rounds", "kills", "trials") if hasattr(p, name)), "")
     if not problems and (repeated := getattr(p, name, 1)) < MIN_ROUNDS and (name or isinstance(p, Failover)):
-        remedy = f"set {name} to {MIN_ROUNDS} or more, not {repeated}" if name else "run durability-matrix for that"
+        remedy = (
+            f"set {name} to {MIN_ROUNDS} or more, not {repeated}"
+            if name
+            else "run durability-matrix, which repeats the failover"
+        )
         unit = "rounds" if name == "rounds" else "trials"
         message = f"this threshold is evaluated with a confidence interval, which needs {MIN_ROUNDS} {unit}; {remedy}"
         problems += [parser.format_problem(each.text, message) for each in thresholds if not each.is_exact]

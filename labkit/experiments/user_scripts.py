@@ -73,7 +73,7 @@ def prepare_workload(
 def lock_users_table(
     p: ReadLoadParameters, cluster: Cluster, data: DatasetSpec
 ) -> contextlib.AbstractContextManager[None]:
-    """Keep other jobs from replacing the users table of attached servers."""
+    """Lock the users table on attached servers, so that other labkit jobs cannot replace it during the load."""
     return table_ownership.reserve_table(
         [] if PROVIDER_DECLARATIONS[p.provider].owns_servers else [cluster.primary()], "users", data.fingerprint
     )

@@ -57,7 +57,7 @@ class _ThroughputCurve:
 
 @read_load_summary.inconclusive_on_failure
 def answer(run: Run) -> Answer:
-    """Summarize the measured peaks. Report a knee only if the scalability law fits and throughput measurably fell."""
+    """Summarize the measured peaks. Report a knee (where throughput falls) only if the fit and the data agree."""
     curves = _build_throughput_curves(run)
     first = curves[0]
     named = [f"{formatting.number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
@@ -134,11 +134,12 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
     laws = findings.fit_usl_per_arm(run)
     fell = [curve for curve in curves if _has_throughput_fallen(run, curve)]
     if fell:
-        it = "Throughput" if len(fell) == len(curves) else f"On {arm_with_article(fell[0].arm)}, throughput"
+        subject = "Throughput" if len(fell) == len(curves) else f"On {arm_with_article(fell[0].arm)}, throughput"
         fell = fell if len(fell) == len(curves) else fell[:1]
         if all(curve.arm in laws and laws[curve.arm].knee <= curve.max_users for curve in fell):
-            return f"{it} falls beyond about {_format_users([max(1, round(laws[curve.arm].knee)) for curve in fell])}."
-        return f"{it} was lower with {_format_users([curve.max_users for curve in fell])}."
+            knees = [max(1, round(laws[curve.arm].knee)) for curve in fell]
+            return f"{subject} falls beyond about {_format_users(knees)}."
+        return f"{subject} was lower with {_format_users([curve.max_users for curve in fell])}."
     if rising := [curve for curve in curves if curve.plateau_users == curve.max_users]:
         where = "" if len(rising) == len(curves) else f" on {arm_with_article(rising[0].arm)}"
         return f"More than {count(rising[0].max_users, 'user')} may raise throughput{where}."

@@ -27,14 +27,14 @@ class ConcurrencySweep(deprecation.Members, SingleWorkloadParameters, MultiProce
 
     arms: OneOrMore[ReadArm] = param(join_list((PRIMARY_ONLY, REPLICAS)), "which nodes serve the reads")
     levels: OneOrMore[UserCount] = param("1,2,5,10,20,50,100,200,500,1000", "concurrent users at each level, ascending")
-    rounds: int = param(3, "repetitions of every level on every arm", low=1, high=100)
+    rounds: int = param(3, "how often every level is measured on every arm", low=1, high=100)
     step_s: float = param(1.5, "measured seconds of one level in one round", low=0.5, high=3600)
     up_to_nodes: int = param(8, "largest number of nodes to which the model is extrapolated", low=2, high=64)
 
     def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if len(shared := CommaSeparatedTuple(level for level in self.levels if level >= self.processes)) >= 4:
-            yield "levels", shared, "as every load generator needs a user"
+            yield "levels", shared, "because every load generator needs at least one user"
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()

@@ -27,7 +27,7 @@ _TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
 class _BudgetComparison:
     """One arm compared with the primary alone, for one workload under one CPU budget."""
 
-    cell: str  # This is the frames' `workload` column, which also names the CPU budget.
+    cell: str  # The workload with its CPU budget, such as "get-user, 0.25 CPU each".
     cpus: float | None
     arm: str
     nodes: int
@@ -180,7 +180,7 @@ def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
     in_turns = all(case.row.interleaved for case in cases)
     method = "The arms alternated in short turns" if in_turns else f"{count(n, 'round')} per arm, interleaved"
     text = f"{method}. 95 % CI: {'; '.join(intervals)}." if intervals else paired_changes.explain_no_interval(n)
-    return FollowUp(question="How sure is this?", answer=text, section="How much more did more nodes answer?")
+    return FollowUp(question="How sure is this?", answer=text, section="How much throughput did more nodes add?")
 
 
 def _build_bottleneck_follow_up(run: Run, cases: list[_BudgetComparison]) -> FollowUp:
@@ -193,7 +193,7 @@ def _build_bottleneck_follow_up(run: Run, cases: list[_BudgetComparison]) -> Fol
 
 
 def _build_original_report_follow_ups(run: Run, cases: list[_BudgetComparison]) -> list[FollowUp]:
-    """Build the follow-up question about the original report, if this run also has several nodes on shared CPU."""
+    """Build the follow-up question about the reference report, if this run also has several nodes on shared CPU."""
     differences = original_differences(run).query("metric == 'requests_per_s'")["relative"]
     if not len(differences) or not any(case.cpus is None and case.nodes > 1 for case in cases):
         return []

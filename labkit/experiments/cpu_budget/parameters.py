@@ -47,7 +47,7 @@ class CpuBudget(ReadScaling):
     def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if self.provider == EMBEDDED.name and "limited" in self.budgets and sys.platform != "linux":
-            yield "provider", "docker", "as embedded servers can be throttled only on Linux"
+            yield "provider", "docker", "because embedded servers can be throttled only on Linux"
 
     @property
     def measured(self) -> tuple[Arm, ...]:
@@ -61,7 +61,7 @@ class CpuBudget(ReadScaling):
     def adapted(self) -> list[str]:
         adjustments = super().adapted()
         if PRIMARY_ONLY not in self.arms:
-            adjustments.append(f"arms: with {PRIMARY_ONLY} too, as it is the baseline for the other arms")
+            adjustments.append(f"arms: adding {PRIMARY_ONLY}, because it is the baseline for the other arms")
         return adjustments
 
     def needs(self) -> Mapping[type, str]:

@@ -33,7 +33,7 @@ _AnswerTexts = tuple[str, str, str]
 
 
 def answer(run: Run) -> Answer:
-    """Build the run's answer. If several variants are compared, the first is the baseline."""
+    """Summarize the run. If several variants are compared, the first is the baseline."""
     return (
         read_load_summary.inconclusive_on_failure(_build_answer)(run)
         if compare.comparisons(run)
@@ -248,7 +248,7 @@ def _build_summary_notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
     sides = group_by(all_blocks, lambda block: block.arm).values()
     workloads = [{block.workload for block in side} for side in sides]
     if unpaired_workloads := sorted(set().union(*(workloads[0] ^ other for other in workloads[1:]))):
-        yield f"Not on both sides, and left out of the differences: {', '.join(unpaired_workloads)}."
+        yield f"These workloads are not on both sides, so they are not compared: {', '.join(unpaired_workloads)}."
     numbers = [{block.round for block in side} for side in sides]
     if unpaired := set().union(*(numbers[0] ^ other for other in numbers[1:])):
-        yield f"{count(len(unpaired), 'round is', 'rounds are')} not on both sides, and left out of the differences."
+        yield f"{count(len(unpaired), 'round is', 'rounds are')} not on both sides, and therefore not compared."

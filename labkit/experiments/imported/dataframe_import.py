@@ -119,7 +119,8 @@ def from_requests(
     run_writer.check_import_limits(len(order), len(workloads.categories), 1)
     if rounds is None:
         rounds = np.zeros(len(frame), np.int64) if turns is None else turns
-    # With a coarse clock, use the middle of the clock tick: start plus latency would give a less accurate rate.
+    # With a coarse clock, assume that a request ended in the middle of its clock tick. Adding the latency to the start
+    # time would give a less accurate rate.
     end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
     state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", UNEXPLAINED]))
     groups = recording.build_request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(
@@ -161,7 +162,7 @@ def _abbreviate_list(names: Sequence[object]) -> str:
 
 
 class _RequestColumnReader:
-    """A frame's columns by role (time, latency, …). Errors go to `problems`, and zeros replace bad columns."""
+    """A frame's columns by role (time, latency, …). Errors go to `problems`; a bad column reads as zeros."""
 
     def __init__(self, frame: pd.DataFrame, **named: Hashable) -> None:
         self.problems: list[str] = []
@@ -193,7 +194,7 @@ class _RequestColumnReader:
             elif name is not None:
                 self.problems.append(f"{role}: there is no column {name!r}; there are: {available}")
             elif role in ("time", "latency"):
-                self.problems.append(f"{role}: name its column by {role}=; there are: {available}")
+                self.problems.append(f"{role}: pass the column's name as {role}=; there are: {available}")
 
     def _reject_rows(self, role: str, wrong: Any, what: str) -> bool:
         """Add a problem if any row is marked in the mask `wrong`, and return whether one was."""
@@ -230,7 +231,7 @@ class _RequestColumnReader:
         if column.dtype.kind in "mM":
             with contextlib.suppress(OverflowError, ValueError):
                 return np.asarray(column.dt.as_unit("ns").astype("int64"), np.int64)
-            self.problems.append(f"time: {column.name!r} has dates that are centuries away")
+            self.problems.append(f"time: {column.name!r} has dates that are out of range")
             return self._zeros
         values = column.to_numpy(np.float64)
         typical = float(np.median(values))
@@ -240,7 +241,7 @@ class _RequestColumnReader:
             < _UNIX_TIME_RANGE_S[1]
         ):
             unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, guessed_ns)
-        else:  # Relative times may be in the latency's unit, and very large numbers cannot be seconds.
+        else:  # Assume seconds, unless the latency has another unit or the numbers are too large for seconds.
             seconds = column.name == "second" or (latency_unit in (None, "s") and abs(typical) < _UNIX_TIME_RANGE_S[0])
             unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, SECOND_NS if seconds else None)
         if self._reject_rows("time", ~(np.abs(values) * unit_ns < _MAX_TIME_NS), "which is not a time"):

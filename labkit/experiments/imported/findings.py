@@ -1,4 +1,4 @@
-"""The report tables of an imported run: those of a read load, without the columns that the source did not record."""
+"""The report tables of an imported run: the read-load tables, without columns that the source did not record."""
 
 from __future__ import annotations
 

@@ -85,10 +85,13 @@ def _split_into_tests(unsplit: RequestRecording, test_of_row: npt.NDArray[np.int
 
 
 def _split_at_pauses(unsplit: RequestRecording, appends: bool) -> list[RequestRecording]:
-    """Split the recording into tests wherever no request was in flight for ten minutes, if the tool `appends`.
+    """Split the recording into tests at long pauses, if the tool appends each new test to the same file (`appends`).
 
-    A shorter pause may also be think time or an outage, so thresholds on the rate become inconclusive. One or two
-    pauses of over 30 s more likely separate tests, and are excluded. Other pauses count as measured time.
+    A pause is a period with no request in flight. A pause of ten minutes always separates two tests. If there are only
+    one or two pauses between 30 s and ten minutes, they probably separate tests too, and the recording is split there.
+    Other pauses count as measured time.
+
+    A pause below ten minutes may also be think time or an outage, so thresholds on the rate become inconclusive.
     """
     start_ns = (unsplit.rows["end_ns"] - unsplit.rows["latency_ns"]).to_numpy()
     order = np.argsort(start_ns, kind="stable")
@@ -120,4 +123,6 @@ def _add_pause_warning(test: RequestRecording, resumed_ns: Numbers, pauses_ns: N
     if not pauses_ns.size or pauses_ns.sum() <= _MIN_PAUSE_SHARE * (to_ns - from_ns):
         return test
     paused = f"{test.files[0]} has no request in flight for {pauses_ns.sum() // SECOND_NS:,} s"
-    return test.with_warning(f"{paused}: that counts as measured time, but it may hold several tests", ("requests/s",))
+    return test.with_warning(
+        f"{paused}: that counts as measured time, but the file may hold several tests", ("requests/s",)
+    )

@@ -79,8 +79,8 @@ def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers,
     unclear = ""
     if tick_ms or not _has_thread_names(columns):
         if is_transaction.any() and is_sample.any():
-            lacks = "times in milliseconds" if tick_ms else "threadName"
-            unclear = f"Without {lacks}, the log does not show which samples belong to a transaction"
+            missing = "times in milliseconds" if tick_ms else "threadName"
+            unclear = f"Without {missing}, the log does not show which samples belong to a transaction"
     elif is_unexplained.any():
         unclear = (
             f"{count(is_unexplained.sum(), 'transaction')} failed without a failed sample, and count as extra requests"

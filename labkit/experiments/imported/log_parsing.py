@@ -58,7 +58,7 @@ class NotALog(BadInput):
 
 
 def build_not_a_log_error(file: Path, head: str, otherwise: str) -> NotALog:
-    """Return the error for a file that begins with `head`. It names the file's type if known, else says `otherwise`."""
+    """Return the error for a file that begins with `head`. The message gives its known type, or `otherwise`."""
     return identify_non_log_file(file, head) or NotALog(f"{file} {otherwise}")
 
 
@@ -108,7 +108,10 @@ class LogColumns:
             raise BadInput(f"{self.file} contains no request: no row is {what}")
 
     def _convert_column(self, column: str, convert: Callable[[pd.Series[str]], Any]) -> Any:
-        """Apply `convert` to a column's categories, or to row batches: millions of Python strings take gigabytes."""
+        """Apply `convert` to a column's categories, or to its rows in batches.
+
+        Converting all rows at once would create millions of Python strings, which take gigabytes.
+        """
         texts = self.rows[column]
         if isinstance(texts.dtype, pd.CategoricalDtype):
             return np.asarray(convert(pd.Series(texts.cat.categories, dtype=object)))[texts.cat.codes]

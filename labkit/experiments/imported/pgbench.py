@@ -49,7 +49,10 @@ _MIN_LAG_US = 10
 _MAX_RUNS = 200
 _MIN_EARLY_NS = 100_000_000
 _UNLIKELY_GAPS = 15
-"""With -R or --sampling-rate, a client's gaps are exponential: 3 in 10 million exceed this multiple of the mean."""
+"""A gap between a client's transactions that exceeds this multiple of the mean gap is not due to chance.
+
+With -R or --sampling-rate the gaps are exponentially distributed, so only 3 in 10 million are that long.
+"""
 
 
 class EmptyLog(log_parsing.NotALog):
@@ -80,7 +83,11 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
 
 
 def _assign_lines_to_runs(client: Numbers, number: Numbers, end_us: Numbers) -> Numbers:
-    """Return each line's pgbench run. The client whose numbering restarts most often took part in every run."""
+    """Return the number of the pgbench run that wrote each line, for a file that holds several runs.
+
+    A client's transaction numbers restart in each run. The client with the most restarts took part in every run, so
+    its lines show where the runs begin.
+    """
     restarts = (pd.Series(number).groupby(client).diff() < 0).groupby(client).cumsum().to_numpy()
     is_reference_client = client == client[restarts.argmax()]
     spans = (

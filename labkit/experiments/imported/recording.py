@@ -33,8 +33,8 @@ class RequestRecording:
     files: tuple[str, ...] = ()
     tick_ns: int = 0
     """The clock's resolution if it is 1 s or coarser, else 0. If it is set, end_ns is the middle of a clock tick."""
-    one_in: float = 1.0
-    paced: bool = False
+    one_in: float = 1.0  # The log holds one in this many requests.
+    paced: bool = False  # Whether the tool sent its requests at a fixed rate.
     errors_recorded: bool = True
     doubts: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
@@ -43,7 +43,10 @@ class RequestRecording:
     clients: pd.DataFrame | None = None  # For pgbench, this holds each client's last transaction.
 
     def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> RequestRecording:
-        """Add a warning. Thresholds on the `undecided` figures, `errors`, `latency` or `requests/s`, cannot pass."""
+        """Return a copy with a warning.
+
+        `undecided` names the metrics whose thresholds can no longer pass: "errors", "latency" or "requests/s".
+        """
         return replace(
             self, doubts=(*self.doubts, warning), undecided=dict.fromkeys(undecided, warning) | {**self.undecided}
         )
@@ -92,7 +95,7 @@ def build_request_rows(
     state: object = "",
     error: object = "",
 ) -> pd.DataFrame:
-    """Build the `rows` of a `Recording`. An optional argument may be a column, or one value for all rows."""
+    """Build the `rows` of a `RequestRecording`. An optional argument may be a column, or one value for all rows."""
     numbers = {"end_ns": end_ns, "latency_ns": latency_ns, "wait_ns": wait_ns}
     rows = pd.DataFrame({name: np.asarray(column, dtype=np.int64) for name, column in numbers.items()})
     for name, given in {"workload": workload, "state": state, "error": error}.items():

@@ -121,7 +121,7 @@ def _assign_requests_to_intervals(rows: pd.DataFrame, edges: Edges) -> npt.NDArr
 
 
 def _compute_metrics_per_slice(rows: pd.DataFrame, edges: Edges) -> npt.NDArray[np.float64]:
-    """Return each slice's throughput and mean log latency, which show a slowdown with the least noise."""
+    """Return each time slice's throughput and mean log latency. These two show a slowdown with the least noise."""
     succeeded = rows[(rows["state"] == "") & rows["end_ns"].between(edges[0], edges[-1] - 1)]
     indexes, n = _assign_requests_to_intervals(succeeded, edges), len(edges) - 1
     counts = np.bincount(indexes, minlength=n)

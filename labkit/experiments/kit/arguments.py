@@ -99,7 +99,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
         if self.workload == INSERT and self.processes > 1:
-            problems.append("processes: insert keeps one ledger of its keys, so it runs in one process")
+            problems.append("processes: the workload insert logs all its keys in one process; set processes to 1")
         if self.workload != INSERT:
             given = sorted(self.model_fields_set & {"rows_per_tx", "payload_bytes"})
             problems += [f"{name}: applies only to the workload {INSERT}" for name in given]

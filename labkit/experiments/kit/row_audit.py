@@ -108,7 +108,7 @@ def audit(run: RunReference, on: Node | Cluster) -> RowAudit:
 
 
 def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
-    """Wait until a replica has replayed the WAL that it has received: a promotion would not lose those rows."""
+    """Wait until a replica has replayed all received WAL. Its rows would survive a promotion, so they are not lost."""
     if sql.role(connection) != "replica":
         return
     received, torn_record_deadline = (
@@ -127,5 +127,5 @@ def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
     except WaitTimeout as error:
         reason = "the node has received WAL that it has not replayed, so rows would wrongly count as lost"
         raise ClusterError(
-            reason, remedy=make_text_remedy("promote it, or end the pause or delay of its replay")
+            reason, remedy=make_text_remedy("promote the node, or resume its WAL replay and remove any replay delay")
         ) from error

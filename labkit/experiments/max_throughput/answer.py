@@ -18,7 +18,7 @@ from labkit.experiments.max_throughput import findings
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
 
-_TRIALS_SECTION = "Which rates held the limit?"
+_TRIALS_SECTION = "Which rates met the latency limit?"
 _HIGHER_RATE_QUESTION = FollowUp(
     question="Would a higher rate pass?", answer="To find out, raise `rate_high`.", section=_TRIALS_SECTION
 )

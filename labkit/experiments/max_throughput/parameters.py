@@ -29,7 +29,7 @@ class MaxThroughput(MultiProcessParameters, SingleWorkloadParameters):
     precision: float = param(
         0.05, "stop when the relative gap between the passing and the failing rate is this small", low=0.005, high=0.5
     )
-    confirm: int = param(3, "repeat trials at the final rate; a majority must pass", low=1, high=100)
+    confirm: int = param(3, "number of extra trials at the final rate; a majority must pass", low=1, high=100)
     trial_s: float = param(4.0, "measured seconds of one trial", low=0.5, high=3600)
     arrival: ArrivalKind = param("poisson", "distribution of request arrival times")
     max_in_flight: int = param(
@@ -39,8 +39,8 @@ class MaxThroughput(MultiProcessParameters, SingleWorkloadParameters):
     def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if self.rate_low >= self.rate_high:
-            yield "rate_low", max(1.0, self.rate_high / 4), "as the search begins below rate_high"
-            yield "rate_high", min(1e6, 4 * self.rate_low), "as the search ends above rate_low"
+            yield "rate_low", max(1.0, self.rate_high / 4), "because rate_low must be below rate_high"
+            yield "rate_high", min(1e6, 4 * self.rate_low), "because rate_high must be above rate_low"
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()

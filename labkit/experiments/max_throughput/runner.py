@@ -22,8 +22,8 @@ from labkit.results.store import Run
 def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) -> Run:
     """Search for the highest rate whose p99 latency stays within the limit: doubling, bisection, then confirmation.
 
-    A rate holds if p99 ≤ limit, no request was dropped or failed, and throughput keeps up with the offered rate. The
-    run records every trial as a block, and the result as `found_per_s` (None if not even `rate_low` holds). Raises
+    A rate passes if p99 ≤ limit, no request was dropped or failed, and throughput keeps up with the offered rate. The
+    run records every trial as a block, and the result as `found_per_s` (None if not even `rate_low` passes). Raises
     LabkitError; the run is then marked failed and keeps what was measured.
     """
     p = parameters

@@ -27,17 +27,17 @@ class MeasuringHonestly(SingleWorkloadParameters):
     block_s: float = param(5.0, "measured seconds of the blocks in which the server stalls", low=2, high=600)
     stall_s: float = param(0.5, "how long the server stalls in the middle of a block", low=0.05, high=60)
     little_levels: OneOrMore[UserCount] = param("1,4,16,64", "numbers of users for which Little's law is checked")
-    comparisons: int = param(40, "comparisons of the server with itself", low=2, high=1000)
-    pairs: int = param(5, "paired rounds in each comparison", low=3, high=100)
+    comparisons: int = param(40, "how many times the server is compared with itself", low=2, high=1000)
+    pairs: int = param(5, "number of paired rounds in each comparison", low=3, high=100)
     pair_block_s: float = param(0.25, "measured seconds of each arm in a paired round", low=0.1, high=60)
 
     def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if self.timeout_s <= self.stall_s:
-            yield "stall_s", max(0.05, self.timeout_s / 2), "as requests have to outlast a stall"
-            yield "timeout_s", 2 * self.stall_s, "as requests have to outlast a stall"
+            yield "stall_s", max(0.05, self.timeout_s / 2), "because timeout_s must exceed stall_s"
+            yield "timeout_s", 2 * self.stall_s, "because timeout_s must exceed stall_s"
         if self.stall_s > self.block_s / 2:
-            yield "block_s", 2 * self.stall_s, "as a stall takes at most half of a block"
+            yield "block_s", 2 * self.stall_s, "because block_s must be at least twice stall_s"
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()

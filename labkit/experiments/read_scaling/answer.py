@@ -214,7 +214,7 @@ def _build_script_latency_notes(run: Run) -> list[str]:
 
 
 def _build_original_report_notes(run: Run, pair: Comparison) -> list[str]:
-    """Return a note with the result of the original report, if this run is comparable with it."""
+    """Return a note with the result of the reference report, if this run is comparable with it."""
     if (
         (pair.against, pair.arm) != compare.ARMS
         or frames.is_open(run)
@@ -307,7 +307,7 @@ def _describe_skipped_quota(run: Run) -> str:
 
 
 def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
-    """Return the extra comparison that `quota_cpus` requests: the one without blocks of continuous load."""
+    """Return the extra comparison that `quota_cpus` requests. It is the only one whose workload has no blocks."""
     workloads = {block.workload for block in counted_blocks(run)}
     return next((each for each in run.record.interleaved if each.node_cpus and each.workload not in workloads), None)
 

@@ -33,7 +33,7 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
         0.0, "stop early, after at least 3 rounds, to finish within this many seconds; 0: no limit", low=0, high=86_400
     )
     quota_cpus: float = param(
-        0.0, "also compare the first workload with this CPU quota on each node; 0: do not", low=0, high=64
+        0.0, "CPU quota per node for an extra comparison of the first workload; 0: no such comparison", low=0, high=64
     )
 
     @property
@@ -83,7 +83,7 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
             and PROVIDER_DECLARATIONS[self.provider].owns_servers
         ):
             adjustments.append(
-                f"arms: without {PRIMARY_ONLY_MORE}, which needs more connections than the servers allow"
+                f"arms: skipping {PRIMARY_ONLY_MORE}, which needs more connections than the servers allow"
             )
         return adjustments
 

@@ -146,8 +146,9 @@ def _yield_rounds_until_early_stop(
 ) -> Iterator[Sequence[PlannedBlock[TargetProvider]]]:
     """Yield the plan one round at a time, until the change is known precisely enough or time runs out.
 
-    The caller must run each round before it requests the next. Progress shows only the width of the confidence
-    interval: an early verdict could be overturned, and a user who saw every interval could stop at a favourable one.
+    The caller must run each round before it requests the next. The progress lines show only the width of the
+    confidence interval, not its limits. Later rounds could overturn an early verdict, and a user who saw every interval
+    could stop at a favourable one.
     """
     run, began_s = reads.run, _get_elapsed_s(reads.run)
     rates: dict[str, _PairedRates] = {name: ([], []) for name in reads.loads}

@@ -32,7 +32,7 @@ _PART_STYLES: dict[http_service.LatencyPart, tuple[str, Tone]] = {
 
 @read_load_summary.inconclusive_on_failure
 def answer(run: Run) -> Answer:
-    """Summarise the single-process service. Further rows show the multi-process service."""
+    """Summarize the single-process service. Further rows show the multi-process service."""
     rates = paired_changes.arm_rows(run, REPLICAS, PRIMARY, _RATE)
     gain = paired_changes.assess_gain(rates, "requests")
     multi_process = [
@@ -87,8 +87,8 @@ def build_latency_bar_chart(run: Run) -> BarChart | None:
 
 
 def _build_bar_segment(row: Any) -> Segment:
-    words, tone = _PART_STYLES[row.part]
-    return Segment(words, row.ms, f"{formatting.duration(row.ms)}, {formatting.percent(row.share)}", tone)
+    label, tone = _PART_STYLES[row.part]
+    return Segment(label, row.ms, f"{formatting.duration(row.ms)}, {formatting.percent(row.share)}", tone)
 
 
 def _describe_largest_latency_part(run: Run) -> str:
@@ -114,7 +114,7 @@ def _warn_of_inconsistent_breakdown(run: Run) -> list[Caveat]:
 
 
 def _build_bottleneck_follow_up(run: Run) -> FollowUp:
-    """Report whether the single service process was the bottleneck, which it was if several processes serve more.
+    """Report whether the single service process was the bottleneck. It was if several processes serve more requests.
 
     Higher throughput without the service would not prove this, because the nodes then also get the service's CPU.
     """

@@ -82,11 +82,11 @@ def _plot_bars(ax: Axes, bars: Sequence[Bar], colours: Mapping[str, str]) -> Non
         ax.barh(range(len(bars)), lengths, left=starts, color=colour, height=0.62, label=name)
         for place, (start, length) in enumerate(zip(starts, lengths, strict=True)):
             if length >= _MIN_LABELLED_SHARE * longest:
-                middle, words = start + length / 2, bars[place][1][name][1]
+                middle, text = start + length / 2, bars[place][1][name][1]
                 ax.text(
                     middle,
                     place,
-                    words,
+                    text,
                     ha="center",
                     va="center",
                     color=_choose_text_colour(colour),

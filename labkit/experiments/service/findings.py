@@ -27,12 +27,12 @@ _PROCESS_COMPARISONS = {
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Return the results of the two service arms next to those of the original report."""
+    """Return the results of the two service arms next to those of the reference report."""
     return tables.headline(run, compare.ARMS)
 
 
 def filter_service_arms(frame: pd.DataFrame) -> pd.DataFrame:
-    """Return the rows of `frame` for the two arms that go through the service, as in the original report."""
+    """Return the rows of `frame` for the two arms that go through the service, as in the reference report."""
     return frame[frame["arm"].isin(compare.ARMS)].reset_index(drop=True)
 
 

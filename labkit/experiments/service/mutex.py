@@ -1,4 +1,7 @@
-"""Checks whether a mutex in the round-robin picker can explain the throughput loss that the original report saw."""
+"""Checks whether a mutex in the round-robin balancer can explain the throughput loss in the reference report.
+
+The reference report is the 2023 homework report that labkit reproduces. A pick is the balancer's choice of a replica.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ LOCKED_POLICY: Policy = "round-robin-locked"
 
 @dataclass(frozen=True)
 class OriginalReportRates:
-    """The original report's get-user requests/s: from the primary, and from the replicas through the mutex."""
+    """The reference report's get-user requests/s: from the primary, and from the replicas through the mutex."""
 
     before_per_s: float
     after_per_s: float
@@ -41,14 +44,14 @@ class OriginalReportRates:
 
 
 def original_report_rates() -> OriginalReportRates:
-    """Return the original report's get-user rates. Raises RunUnreadable if they are missing."""
+    """Return the reference report's get-user rates. Raises RunUnreadable if they are missing."""
     rates = frames.reference().set_index(["workload", "arm"])["requests_per_s"]
     before, after = (float(rates[names.GET_USER, arm]) for arm in compare.ARMS)
     return OriginalReportRates(before, after)
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Return each policy's cost per pick (median, 95 % CI), and how much higher it must be to explain the loss."""
+    """Return each policy's time per pick (median, 95 % CI), and the factor it must grow by to explain the loss."""
     needed_ns = original_report_rates().needed_ns
     rows: dict[str, dict[str, str]] = {}
     for cost in run.events_of(PickCost):
@@ -76,7 +79,7 @@ def slowest_pick_ns(run: Run) -> float | None:
 
 
 def summary_notes(run: Run) -> list[str]:
-    """Return a note on how much of the original loss the slowest mutex picks explain. Empty if none was timed."""
+    """Return a note on how much of the reference report's loss the mutex can explain. Empty if no pick was timed."""
     if (slowest_ns := slowest_pick_ns(run)) is None:
         return []
     original = original_report_rates()

@@ -50,7 +50,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         "labkit", "load generator that sends the HTTP requests; k6 must be on PATH, and records less about each request"
     )
     service_processes: int = param(
-        2, "service processes to compare with a single process, at the same total connections", low=1, high=64
+        2, "number of service processes to compare with one process, at the same total connections", low=1, high=64
     )
     checked_share: float = param(
         0.1,
@@ -64,18 +64,18 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         low=1,
         high=86_400,
     )
-    rounds: int = param(5, "paired rounds; order alternates A B, B A, …", low=1, high=1000)
+    rounds: int = param(5, "number of rounds; each measures every arm once, in alternating order", low=1, high=1000)
     pool_sizes: OneOrMore[PoolSize] = param(
         "1,2,4,8,16,32,64", "pool sizes to try, in connections per replica, ascending"
     )
     policies: OneOrMore[Policy] = param(
         f"{ROUND_ROBIN},round-robin-locked,random",
-        "how the service picks a replica; the first one is also used for all other measurements",
+        "load-balancing policies to compare; the first is also used for all other measurements",
     )
     step_s: float = param(
-        1.0, "measured seconds of one pool size or policy in one round; 0: neither is tried", low=0, high=3600
+        1.0, "measured seconds of one pool size or policy in one round; 0: skip both sweeps", low=0, high=3600
     )
-    step_rounds: int = param(4, "rounds of the pool sizes, and of the policies", low=1, high=1000)
+    step_rounds: int = param(4, "number of rounds for each pool size and each policy", low=1, high=1000)
 
     @property
     def asked(self) -> tuple[str, ...]:

@@ -65,9 +65,11 @@ def find_sufficient_size(per_s: pd.DataFrame) -> SufficientPoolSize:
     """Find the smallest sufficient pool size in a frame from `rates_by_round` that has at least one column.
 
     Each size is compared with all others in paired rounds. A size is sufficient if every confidence interval rules out
-    a gain above `MIN_GAIN`, and too small if any interval shows such a gain. The first claim must hold for all other
-    sizes, so it needs no correction for multiple comparisons. The second needs only one, so its intervals are
-    simultaneous: R. L. Berger, "Multiparameter hypothesis testing and acceptance sampling", Technometrics 24 (1982).
+    a gain above `MIN_GAIN`, and too small if any interval shows such a gain.
+
+    "Sufficient" must hold against all other sizes, so it needs no correction for multiple comparisons. "Too small"
+    follows from a single comparison, so it uses simultaneous intervals. See R. L. Berger, "Multiparameter hypothesis
+    testing and acceptance sampling", Technometrics 24 (1982).
     """
     tried = [int(connections) for connections in per_s.columns]
     shown, possible = [], []

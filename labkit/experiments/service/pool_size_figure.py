@@ -45,14 +45,14 @@ def pool_size(run: Run) -> Sheet:
         model = fit_model(run)
         if model is not None:
             sizes = np.arange(1, connections.max() + 1)
-            dashes, words = ("-", "queueing theory") if model.fits_data else (":", "queueing theory, not confirmed")
-            top.plot(sizes, [model.per_s(int(size)) for size in sizes], dashes, color=GREY, label=words)
+            dashes, label = ("-", "queueing theory") if model.fits_data else (":", "queueing theory, not confirmed")
+            top.plot(sizes, [model.per_s(int(size)) for size in sizes], dashes, color=GREY, label=label)
         sufficient = find_sufficient_size(rates_by_round(run)).shown
         if sufficient is not None:
             for ax in (top, bottom):
                 ax.axvline(sufficient, color=GREEN, linewidth=6, alpha=0.3, zorder=0)
-            words = f"{count(sufficient, 'connection')} per node {'is' if sufficient == 1 else 'are'} enough"
-            top.set_title(words, color=darken_for_text(GREEN), weight="bold")
+            label = f"{count(sufficient, 'connection')} per node {'is' if sufficient == 1 else 'are'} enough"
+            top.set_title(label, color=darken_for_text(GREEN), weight="bold")
         else:
             top.set_title("sufficient pool size: inconclusive", color=GREY, weight="bold")
         top.axhspan(

@@ -101,7 +101,7 @@ def _plan_pool_size_and_policy_sweeps(
 
 
 def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
-    """Count the planned blocks of each cell."""
+    """Count the planned blocks of each combination of workload and arm."""
     arms = [name for arm in ARMS for name in (str(arm), *[direct_arm_name(str(arm))] * p.goes_past)]
     arms += [multiprocess_arm_name(str(arm)) for arm in ARMS if p.tries_several]
     rounds = {(load, arm): p.rounds for load in p.workloads for arm in arms}
