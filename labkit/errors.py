@@ -13,7 +13,7 @@
         └── RunUnreadable     interrupted before it measured anything, or written by a newer labkit
             └── RunDamaged    a file was changed or lost after it was recorded
 
-An error holds structured fields; _internal/error_text.py formats them for Python and notebooks or for a shell.
+An error holds structured fields. _internal/error_text.py formats them, either for Python or for a shell.
 These classes are also returned as values, without being raised, to report a cluster's problems and their remedies.
 
 A request that fails under load is recorded as a row in the run, and raises none of these.
@@ -37,7 +37,7 @@ class LabkitError(deprecation.Members, Exception):
     """The base class of labkit's errors: what happened, where, and what to do next.
 
     Attributes:
-        reason: what happened, as part of a sentence.
+        reason: a clause that describes the problem.
         node: the server concerned, or None.
         remedies: alternative fixes; `remedy` is the first of them, or None.
         log_tail: the last lines of the log of the server or program.
@@ -102,7 +102,7 @@ class LabkitError(deprecation.Members, Exception):
 
 
 def caller_line(error: BaseException) -> list[str]:
-    """Return the last traceback line before labkit's own code, as a list of one; empty if it is unknown."""
+    """Return the line of the user's code that called labkit, as a one-item list; empty if it is unknown."""
     frames = traceback.extract_tb(error.__traceback__)
     outside = list(itertools.takewhile(lambda frame: not Path(frame.filename).is_relative_to(_PACKAGE_FOLDER), frames))
     return [f"line {frame.lineno}: {frame.line}" for frame in outside[-1:] if frame.line]

@@ -3,7 +3,7 @@
 Commands only parse arguments and print results; the work is done in the other packages. `help_text.GROUPS` lists every
 command and its module.
 
-Exit codes: 0 done and valid, 1 a check failed, 2 bad usage or could not run, 130 Ctrl-C, 143 SIGTERM.
+Exit codes: 0 success, 1 a check failed, 2 bad usage or the command could not run, 130 Ctrl-C, 143 SIGTERM.
 """
 
 from __future__ import annotations

@@ -28,18 +28,18 @@ _MAX_RANGES = 10
 @as_json_option
 @click.pass_context
 def audit_command(context: click.Context, run_name: str, block: int | None, as_json: bool) -> None:
-    """Check again whether RUN lost acknowledged rows: compare every key that was written with those read back.
+    """Check again whether RUN lost acknowledged rows: compare every key that was written with the keys read back.
 
-    A run with several trials gets one line per trial. If commits waited for no replica (async, or the level off or
-    local), lost rows are reported, and the audit passes: that setting allows loss. For a single trial the first ranges
-    of wrong keys are shown; --json lists all keys of every trial.
+    A run with several trials gets one line per trial. If commits waited for no replica (async, or synchronous_commit
+    off or local), lost rows are reported but the audit passes, because that setting allows loss. For a single trial,
+    the first ranges of affected keys are shown; --json lists all keys of every trial.
 
     For read-consistency it recounts the anomalies of each block, and checks that they match run.json.
 
     \b
     Exit codes:
       0  the audit passed
-      1  it failed or has no verdict, trials are missing, or a file is damaged
+      1  the audit failed or has no verdict, trials are missing, or a file is damaged
       2  there is nothing to check; the verdicts in run.json are shown instead
     """
     run = open_run(run_name)
@@ -73,9 +73,9 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     else:
         open_ended = 0
         for number, result in audits.items():
-            remark = " (this mode and level may lose rows)" if number in loss_allowed else ""
+            remark = " (this replication setting may lose rows)" if number in loss_allowed else ""
             verdict_text = _describe_verdict(result.verdict, result.reason, result.counts)
-            click.echo(f"trial {number}{_format_cell_suffix(run, selected.get(number))}: {verdict_text}{remark}")
+            click.echo(f"trial {number}{_format_combination_suffix(run, selected.get(number))}: {verdict_text}{remark}")
             if len(audits) == 1:
                 for name, count in result.counts.items():
                     click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_integer(count):>12}")
@@ -104,7 +104,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
 
 
 def _group_keys_into_ranges(keys: audit.Keys) -> list[tuple[int, int]]:
-    """Return (first, last) for each run of consecutive values in the sorted `keys`."""
+    """Return (first, last) for each range of consecutive values in the sorted `keys`."""
     gaps = np.flatnonzero(np.diff(keys) != 1)
     return list(
         zip([*keys[:1].tolist(), *keys[gaps + 1].tolist()], [*keys[gaps].tolist(), *keys[-1:].tolist()], strict=True)
@@ -131,7 +131,7 @@ def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
     mismatched, lines = [block for block in chosen if anomalies[block.block] != block.found], []
     for block in chosen:
         seen = [f"{each.anomaly} {each.count:,} of {each.chances:,}" for each in anomalies[block.block] if each.count]
-        differs = " (run.json says otherwise)" if block in mismatched else ""
+        differs = " (differs from run.json)" if block in mismatched else ""
         lines.append(f"block {block.block} {block.cell}: {', '.join(seen) or 'no anomaly'}{differs}")
     print_result(
         as_json, [{"block": n, "found": [each.as_json() for each in counts]} for n, counts in anomalies.items()], *lines
@@ -158,8 +158,8 @@ def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | 
     return ", ".join([f"{counted(lost, 'acknowledged row is', 'acknowledged rows are')} lost", *others])
 
 
-def _format_cell_suffix(run: Run, trial: TrialBlock | ManagedBlock | None) -> str:
-    """Return the name of the trial's matrix cell after a space, or "" if the experiment has no matrix."""
+def _format_combination_suffix(run: Run, trial: TrialBlock | ManagedBlock | None) -> str:
+    """Return a space and the name of the trial's combination of settings; "" if the experiment has only one."""
     if run.experiment not in ("durability-matrix", "managed-failover") or trial is None:
         return ""
     return f" {trial.cell}"
@@ -171,7 +171,7 @@ def _print_recorded_verdicts(run: Run, trials: Sequence[TrialBlock | ManagedBloc
     lines = ["verdicts from when it was recorded (run.json), not checked again:"] if trials else []
     for b in trials:
         verdict_text = _describe_verdict(b.verdict, b.reason, b.counts.as_json() if b.counts else {})
-        lines.append(f"trial {b.block}{_format_cell_suffix(run, b)}: {verdict_text}")
+        lines.append(f"trial {b.block}{_format_combination_suffix(run, b)}: {verdict_text}")
     print_result(as_json, rows, *lines)
 
 

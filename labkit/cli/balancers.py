@@ -44,7 +44,8 @@ def balancer_command(
 ) -> None:
     """Start a balancer in front of a cluster, on this machine only, until Ctrl-C.
 
-    It prints a connection string for reads, and one for writes if it knows the primary. docs/routing.md compares them.
+    The command prints a connection string for reads, and one for writes if the balancer can route to the primary.
+    docs/routing.md compares the balancers.
     """
     cluster, folder = require_cluster(name, provider_name), paths.data() / "balancers" / name
     started = balancer(which).start(
@@ -62,7 +63,7 @@ def balancer_command(
                 running.check_running()
                 time.sleep(_POLL_INTERVAL_S)
     except KeyboardInterrupt:
-        click.echo("the balancer has ended")
+        click.echo("the balancer has stopped")
 
 
 def _build_psql_command(get_conninfo: Callable[[], str], folder: Path, owns_servers: bool) -> str:

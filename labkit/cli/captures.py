@@ -25,7 +25,7 @@ _MAX_SCRIPTS_SHOWN, _LINE_WIDTH = 10, 120
     "-o", "--output", type=click.Path(path_type=Path), default="captured", show_default=True, help="Folder to create."
 )
 @click.option("--seconds", type=float, default=0.0, help="Count only the calls made during this many seconds.")
-@click.option("--database", default="", help="Database to take from a log.  [default: the server's or busiest]")
+@click.option("--database", default="", help="Database to read from the log.  [default: the server's or busiest]")
 @click.option("--encoding", default="", help="Encoding of a non-UTF-8 log.  [default: the server's, or guessed]")
 @click.option(
     "--most", type=int, default=128, show_default=True, help="How many statements to keep, most frequent first."
@@ -44,13 +44,13 @@ def capture_command(
     dry_run: bool,
     as_json: bool,
 ) -> None:
-    """Make a workload of what a server really runs: pgbench scripts, weighted by their calls.
+    """Build a workload from a server's real statements: pgbench scripts, weighted by how often each was called.
 
     The statements come from pg_stat_statements of the servers in LABKIT_ATTACH, or from each LOG (csvlog, jsonlog or
     stderr; also compressed, or from syslog, Docker, Heroku, Cloud SQL or CloudNativePG). labkit sends only SELECTs on
     the catalogs and statistics views.
 
-    The scripts hold values of your tables or of your log. Only you may read the folder.
+    The scripts contain values from your tables or your log, so only you can read the output folder.
     """
     from labkit.loadgen.capture import workload_builder  # imported late, because it loads sqlglot
     from labkit.loadgen.workloads.script.script_files import WEIGHTS_FILE
@@ -115,7 +115,7 @@ def _format_capture_summary(workload: CapturedWorkload) -> Iterator[str]:
 
 def _format_next_steps(workload: CapturedWorkload, folder: Path, left_out: str, weights: str) -> Iterator[str]:
     name = shlex.quote(str(folder))
-    yield f"The scripts in {name} hold your users' data. Only you may read them; runs of them keep a copy."
+    yield f"The scripts in {name} hold your users' data. Only you may read them; each run stores a copy."
     yield f"more     {shlex.quote(str(folder / left_out))}"
     yield f"labkit   labkit run read-scaling -p provider=attach -p workload={name} --dry-run"
     encoding = "" if all(script.text.isascii() for script in workload.scripts) else "PGCLIENTENCODING=UTF8 "

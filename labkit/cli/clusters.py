@@ -70,15 +70,15 @@ def reserve_existing_cluster(name: str, provider_name: str) -> Iterator[Cluster]
         yield cluster
 
 
-@click.command()
+@click.command("up")
 @cluster_name_option
 @click.option("--replicas", type=int, help="Number of replicas.  [default: the current number, at least 2]")
 @click.option("--base-port", default=0, show_default=True, help="Port of the first node; 0 picks free ports.")
-@click.option("--set", "pairs", multiple=True, metavar="NAME=VALUE", help="A PostgreSQL setting on every node.")
+@click.option("--set", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a PostgreSQL setting on every node.")
 @click.option(
     "--manager",
     type=click.Choice([name for name in get_args(names.Manager) if name != "external"]),
-    help="The failover manager. An existing cluster is taken over with its data.",
+    help="The failover manager. It adopts an existing cluster with its data.",
 )
 @click.option("--preset", help="The manager's timings: default, fastest, or another of its presets.")
 @click.option("--timing", "timings", multiple=True, metavar="NAME=VALUE", help="Override one timing; repeatable.")
@@ -97,7 +97,7 @@ def up(
     provider_name: str,
     as_json: bool,
 ) -> None:
-    """Start a cluster. If it is running already, add what is missing.
+    """Start a cluster. If it is already running, start or add any missing nodes.
 
     A cluster that has a manager is started by that manager, with the same timings as before.
 
@@ -131,8 +131,8 @@ def up(
     print_result(as_json, described, *_format_cluster_status(described))
 
 
-@click.command()
-@click.option("--name", default=None, help="Only this cluster.")
+@click.command("status")
+@click.option("--name", default=None, help="Show only this cluster.")
 @provider_option
 @as_json_option
 def status(name: str | None, provider_name: str, as_json: bool) -> None:
@@ -155,10 +155,10 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
     )
 
 
-@click.command()
+@click.command("down")
 @click.option("--name", default=None, help="Name of the cluster.  [default: lab]")
-@click.option("--all", "every", is_flag=True, help="Every cluster.")
-@click.option("--of-runs", is_flag=True, help="Every cluster that was created and used only by runs.")
+@click.option("--all", "every", is_flag=True, help="Stop every cluster.")
+@click.option("--of-runs", is_flag=True, help="Stop every cluster that was created and used only by runs.")
 @make_older_than_option("Only stopped clusters that were last used more than AGE ago: 90m, 12h, 30d, 8w.")
 @click.option("--purge", is_flag=True, help="Delete the servers' data too.")
 @provider_option
@@ -202,7 +202,7 @@ def down(
         reasons = "".join(
             f"\n  - {cluster_id}: {error_text.format_error(error)}" for cluster_id, error in failures.items()
         )
-        raise ClusterError(f"{count(len(failures), 'cluster')} of {len(existing)} left as before:{reasons}")
+        raise ClusterError(f"{count(len(failures), 'cluster')} of {len(existing)} could not be stopped:{reasons}")
 
 
 def _matches_down_filters(name: str, declared: ProviderDeclaration, of_runs: bool, age: dt.timedelta | None) -> bool:
@@ -220,7 +220,7 @@ def _matches_down_filters(name: str, declared: ProviderDeclaration, of_runs: boo
 @click.command("doctor")
 @as_json_option
 def examine(as_json: bool) -> None:
-    """Check whether this machine can run the lab, and say how to get what is missing."""
+    """Check whether this machine can run labkit, and show how to install anything that is missing."""
     checks = doctor.run_checks()
     rows, lines = [], []
     for check in checks:
@@ -287,7 +287,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
 
 
 def _check_for_blocked_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
-    """Return an error, in a list, if commits wait for synchronous replicas that are not connected."""
+    """Return a list with one error if commits wait for disconnected synchronous replicas; otherwise an empty list."""
     try:
         stall_diagnosis.check_sync_replicas(primary, deadline_s=0.0)
     except ClusterError as error:
@@ -368,7 +368,7 @@ def _format_cluster_status(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
 def _format_node_table(nodes: Sequence[dict[str, Any]], manager_states: Mapping[str, str]) -> Iterator[str]:
     yield (
         f"  {'node':<5} {'role':<10} {'port':>5} {'pid':>8}  {'LSN':<12} {'lag bytes':>10} {'lag s':>8}  replication"
-        + ("   by its manager" if manager_states else "")
+        + ("   manager's view" if manager_states else "")
     )
     for node in nodes:
         role = node["role"] or ("no reply" if node["running"] else "down")

@@ -14,7 +14,7 @@ def dataset_group() -> None:
     """Create or drop the users table that read experiments use."""
 
 
-@dataset_group.command()
+@dataset_group.command("seed")
 @click.option("--users", default=100_000, show_default=True, help="Number of rows in the table.")
 @click.option("--locale", default="en_US", show_default=True, help="Locale of the generated names.")
 @add_cluster_options
@@ -34,7 +34,7 @@ def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) 
     print_result(as_json, seeding.model_dump(mode="json"), message)
 
 
-@dataset_group.command()
+@dataset_group.command("remove")
 @add_cluster_options
 @as_json_option
 def remove(name: str, provider_name: str, as_json: bool) -> None:

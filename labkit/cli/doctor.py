@@ -1,4 +1,4 @@
-"""The checks of `labkit doctor`: whether this machine can run the lab, and how to fix what is missing."""
+"""The checks of `labkit doctor`: whether this machine can run labkit, and how to fix what is missing."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ MIN_MEMORY_BYTES = 2 * GIB
 
 @dataclass(frozen=True)
 class DoctorCheckResult:
-    """The result of one check. `fail` means that the lab cannot run, `warn` that it runs with a limitation."""
+    """The result of one check. `fail` means that labkit cannot run, `warn` that it runs with a limitation."""
 
     name: str
     status: Literal["ok", "warn", "fail"]
@@ -179,13 +179,13 @@ def _check_account() -> DoctorCheckResult:
     while not nearest.exists():
         nearest = nearest.parent
     if not user.can_access(nearest):
-        found += f", who cannot reach {nearest}: their files go below {account.FALLBACK_ROOT}"
+        found += f", who cannot reach {nearest}: the servers' files are stored below {account.FALLBACK_ROOT}"
     return DoctorCheckResult("account", "ok", found)
 
 
 def _check_ports() -> DoctorCheckResult:
     free = local_ports.find_free_ports(3, 0, ["pg1", "pg2", "pg3"])
-    return DoctorCheckResult("ports", "ok", f"free on {local_ports.HOST}, {free} for example")
+    return DoctorCheckResult("ports", "ok", f"ports are free on {local_ports.HOST}, such as {free}")
 
 
 def _check_disk() -> DoctorCheckResult:

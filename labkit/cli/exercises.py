@@ -37,7 +37,7 @@ _cluster_option = click.option(
 )
 
 
-@click.command()
+@click.command("exercise")
 @click.argument("chosen", metavar="[EXERCISE]", required=False)
 @_cluster_option
 @click.option("--discard", is_flag=True, help="Delete the servers of an earlier exercise even if it is not solved.")
@@ -45,8 +45,8 @@ _cluster_option = click.option(
 def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
     """Begin EXERCISE, or list all exercises and your progress.
 
-    An exercise gives you a task on three new servers, or asks you to make a run. A cluster of the same name from an
-    earlier exercise is deleted if that is solved; no other cluster is touched.
+    An exercise gives you a task on three new servers, or asks you to run an experiment. If a solved exercise has left
+    a cluster of the same name, that cluster is deleted; no other cluster is touched.
     """
     if chosen is None:
         if hint:
@@ -98,7 +98,7 @@ def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
     task.begin(cluster)
 
 
-@click.command()
+@click.command("check")
 @click.argument("chosen", metavar="EXERCISE")
 @click.argument("answer", nargs=-1, metavar="[ANSWER]...")
 @_cluster_option
@@ -108,9 +108,9 @@ def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
 @click.option("--again", is_flag=True, help="Repeat the last check: the same answer, cluster and run.")
 @as_json_option
 def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None, again: bool, as_json: bool) -> None:
-    """Check your solution of EXERCISE against the servers or the recorded run. What is not right yet gets a hint.
+    """Check your solution of EXERCISE against the servers or the recorded run. Each failed check prints a hint.
 
-    Exit code: 0 solved, 1 not yet, 2 it could not be checked.
+    Exit code: 0 solved, 1 not yet, 2 the solution could not be checked.
     """
     with _report_check_errors(chosen, as_json):
         task = registry.get_exercise(chosen)

@@ -24,7 +24,7 @@ from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.results.event_types import build_event
 
 
-@click.command()
+@click.command("failover")
 @add_cluster_options
 @click.option("--old", default=None, help="The primary that failed.  [default: the only unresponsive node]")
 @click.option(
@@ -41,7 +41,8 @@ def failover(
 ) -> None:
     """Promote the best replica of a cluster whose primary is unresponsive, and point the other replicas at it.
 
-    If rows could be lost, it says why and promotes nothing. Run it again to finish an interrupted failover.
+    If rows could be lost, the command explains why and promotes nothing. Run it again to finish an interrupted
+    failover.
     """
     with reserve_existing_cluster(name, provider_name) as cluster:
         if isinstance(cluster, ManagedCluster):
@@ -51,12 +52,12 @@ def failover(
 
 
 def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bool) -> None:
-    took_ms: dict[str, object] = {}
+    elapsed_ms: dict[str, object] = {}
 
     def report_step_duration(kind: str, **details: object) -> None:
         if "took_ms" not in details:
             return
-        took_ms[kind] = details["took_ms"]
+        elapsed_ms[kind] = details["took_ms"]
         if not as_json:
             lines = build_event(kind, **details).describe().splitlines()
             click.echo(f"{kind:<10} {float(str(details['took_ms'])):7.0f} ms   {lines[0]}")
@@ -89,7 +90,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
     }
     lost_slots = logical_slots.warn_if_lost(logical_slots.read_slot_names(old_primary), old_primary, new)
     if as_json:
-        content = {"primary": new.name, "given_up": False, "old": old_primary.name, "took_ms": took_ms}
+        content = {"primary": new.name, "given_up": False, "old": old_primary.name, "took_ms": elapsed_ms}
         content |= {"decision": [standing.as_json() for standing in decision.table()], "choices": decision.choices}
         content |= {
             "overridden": decision.refusals,
@@ -127,7 +128,7 @@ def _format_rejoin_hint(cluster: Cluster, node: str) -> str:
     return error_text.format_remedies([cluster.remedy("rejoin", "brings it back", node=node)])
 
 
-@click.command()
+@click.command("switchover")
 @click.option("--to", default="", metavar="NODE", help="The next primary.  [default: the manager chooses]")
 @click.option(
     "--deadline", "deadline_s", default=60.0, show_default=True, type=click.FloatRange(1), help="Seconds to wait."
@@ -140,13 +141,13 @@ def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
         cluster = manager_status.require_managed_cluster(reserved_cluster, name)
         began = time.monotonic()
         old, new = cluster.leader(), cluster.switchover(to, deadline_s)
-        took_s = time.monotonic() - began
-    message = f"{new} is the primary, in place of {old}; {cluster.title} took {took_s:.1f} s"
-    content = {"primary": new, "old": old, "manager": cluster.manager, "took_s": round(took_s, 3)}
+        elapsed_s = time.monotonic() - began
+    message = f"{new} is the primary, in place of {old}; {cluster.title} took {elapsed_s:.1f} s"
+    content = {"primary": new, "old": old, "manager": cluster.manager, "took_s": round(elapsed_s, 3)}
     print_result(as_json, content, message, indent=None)
 
 
-@click.command()
+@click.command("rejoin")
 @click.argument("node")
 @click.option(
     "--keep",
@@ -159,14 +160,14 @@ def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
 def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json: bool) -> None:
     """Make NODE, an old primary, a replica of the new one.
 
-    This uses pg_rewind, or a base backup if that fails. Commits that only NODE has are discarded; the command says
+    This uses pg_rewind, or a base backup if that fails. Commits that only NODE has are discarded; the command prints
     how many. If the cluster has a manager, the manager does the work.
     """
     with reserve_existing_cluster(name, provider_name) as cluster:
         if isinstance(cluster, ManagedCluster):
             if keep is not None:
                 raise BadInput(f"--keep: {cluster.title} rejoins its nodes itself, and keeps no copy")
-            _rejoin_by_manager(cluster, node, as_json)
+            _rejoin_through_manager(cluster, node, as_json)
             return
         cluster.check_owned("changed")
         refuse_during_exercise(cluster)
@@ -178,7 +179,7 @@ def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json:
             _rejoin_without_manager(cluster, old, rejoining.find_source_primary(cluster, old), keep, as_json)
 
 
-def _rejoin_by_manager(cluster: ManagedCluster, node: str, as_json: bool) -> None:
+def _rejoin_through_manager(cluster: ManagedCluster, node: str, as_json: bool) -> None:
     if cluster.node(node).name == cluster.leader():
         raise BadInput(
             f"{cluster.title} reports {node} as primary", remedy=make_text_remedy("specify the former primary")

@@ -10,7 +10,7 @@ import click
 
 GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Get started": {
-        "playground": ("playgrounds", "Break three real servers in the browser."),
+        "playground": ("playgrounds", "Crash and fail over three real servers in the browser."),
         "doctor": ("clusters", "Check that this machine can run labkit."),
         "lab": ("jupyter_lab", "Open the lessons in JupyterLab."),
     },
@@ -62,14 +62,14 @@ def write_commands(formatter: click.HelpFormatter) -> None:
         with formatter.section(heading):
             formatter.write_dl([(name.ljust(widest), description) for name, (_, description) in group.items()])
     formatter.write_paragraph()
-    formatter.write_text("Try `labkit run failover` first. `labkit COMMAND --help` says more about a command.")
+    formatter.write_text("Try `labkit run failover` first. `labkit COMMAND --help` describes a command.")
 
 
-def write_experiments(formatter: click.HelpFormatter, words: Sequence[str]) -> None:
-    """Write the parameters of the experiment named in `words`, or list all experiments if none is named."""
+def write_experiments(formatter: click.HelpFormatter, arguments: Sequence[str]) -> None:
+    """Write the parameters of the experiment named in `arguments`, or list all experiments if none is named."""
     from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
 
-    experiment = next((EXPERIMENTS[word] for word in words if word in EXPERIMENTS), None)
+    experiment = next((EXPERIMENTS[word] for word in arguments if word in EXPERIMENTS), None)
     if experiment is None:
         with formatter.section("Experiments"):
             formatter.write_dl([(name, each.question) for name, each in EXPERIMENTS.items()])

@@ -32,7 +32,7 @@ _NON_TEXT_ELEMENTS = re.compile(r"<(style|script|title)\b.*?(</\1\s*>|\Z)", re.D
 def clean_html(element: object) -> str:
     """Keep text, tables and drawings; remove scripts, event handlers, frames, forms and style sheets.
 
-    A labkit chart gets the style sheet of the installed labkit, never the one that the notebook holds.
+    For a labkit chart, the style sheet stored in the notebook is replaced by that of the installed labkit.
     """
     html = element.decode() if isinstance(element, bytes) else str(element)
     cleaned: str = bleach.clean(

@@ -47,7 +47,7 @@ _SUMMARY_OPTIONS = ("workload", "run_names")
     "run_names",
     multiple=True,
     metavar="RUN",
-    help="For a summary: show it beside this run; repeatable.  [default: the newest]",
+    help="For a k6 summary: show it beside this run; repeatable.  [default: the newest]",
 )
 @add_label_options
 @threshold_options.add_threshold_options
@@ -69,18 +69,19 @@ def import_command(
     full: bool,
     as_json: bool,
 ) -> None:
-    """Create a run from another load generator's request logs, and compare its sides (such as before and after).
+    """Create a run from another load generator's request logs, and compare groups, such as before and after.
 
     \b
     labkit import pgbench before='a.*' after='b.*'    logs of pgbench -l
     labkit import k6 old=1.csv new=2.csv              k6 run --out csv=FILE or json=FILE
     labkit import jmeter results.jtl                  CSV or XML
 
-    Each file is a round, and files that overlap in time form one round. Each side is compared with the first. A side
-    with fewer than three rounds is split into pieces, and its confidence intervals are wider.
+    Each file is a round, and files that overlap in time form one round. SIDE names a comparison group; the first
+    group is the baseline. A group with fewer than three rounds is split into time slices, and its confidence intervals
+    are wider.
 
     A k6 summary (--summary-export) has no individual requests, so no run is created. It is shown beside labkit's runs
-    and the original report.
+    and the reference report that labkit reproduces.
     """
     if tool == "k6" and not any(map(_is_k6_log, files)):
         _reject_inapplicable_options(
@@ -110,16 +111,16 @@ def _is_k6_log(argument: str) -> bool:
 
     A pipe can be read only once, so it is not inspected: it counts as a summary unless it is given as SIDE=FILE.
     """
-    side, name = log_import.split_label_and_files(argument)
+    group, name = log_import.split_label_and_files(argument)
     file = paths.resolve_in_project(Path(name))
     with contextlib.suppress(BadInput, OSError):
-        if side is None and file.is_file():
+        if group is None and file.is_file():
             with text_files.open_text(file) as opened:
                 head = opened.stream.read(4096).lstrip()
             if is_json_log(head):
                 return True
             return not head.startswith("{") and ("metric_name" in head.lower() or ".csv" in file.suffixes)
-    return side is not None or ".csv" in file.suffixes or "*" in name or file.is_dir()
+    return group is not None or ".csv" in file.suffixes or "*" in name or file.is_dir()
 
 
 def _reject_inapplicable_options(misplaced: Callable[[str], bool], why: str) -> None:

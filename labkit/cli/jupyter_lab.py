@@ -18,9 +18,9 @@ _FIRST_LAB = f"{paths.LABS}/{outline.LABS[0]}"
 
 
 @click.command("lab", context_settings={"ignore_unknown_options": True})
-@click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="[DIR] [JUPYTER OPTIONS]")
-@click.option("--copy-only", is_flag=True, help="Only copy the notebooks; for when Jupyter is running already.")
-def lab(words: tuple[str, ...], copy_only: bool) -> None:
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[DIR] [JUPYTER OPTIONS]")
+@click.option("--copy-only", is_flag=True, help="Only copy the notebooks; do not start JupyterLab.")
+def lab(arguments: tuple[str, ...], copy_only: bool) -> None:
     """Start JupyterLab on lab 1, and print its address. It listens on this machine only.
 
     DIR is the folder to work in: by default the checkout, or else the current folder. It is created if needed. In it,
@@ -32,18 +32,18 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
 
     Other options go to JupyterLab: `labkit lab --port=8890`.
     """
-    chosen = Path(words[0]).expanduser().resolve() if words and not words[0].startswith("-") else None
+    chosen = Path(arguments[0]).expanduser().resolve() if arguments and not arguments[0].startswith("-") else None
     if chosen is not None and chosen.exists() and not chosen.is_dir():
         raise BadInput(f"{chosen} is a file; give a folder to work in")
     work_folder = chosen or paths.working_folder()
     data_before = paths.data()
     copied = populate_work_folder(work_folder)
     notebooks_folder = work_folder / paths.USER_NOTEBOOKS
-    click.echo(f"Your notebooks: {notebooks_folder} ({copied} copied now; what you changed stays as it is)")
+    click.echo(f"Your notebooks: {notebooks_folder} ({copied} copied now; your changes are kept)")
     click.echo(f"Begin with {_FIRST_LAB}. The lessons begin with {outline.LESSONS[0]}.")
     if data_before != paths.data() and any((data_before / "runs").glob("*/*/run.json")):
         click.echo(
-            f"New runs go to {paths.data()}. For your earlier ones, set LABKIT_DATA={shlex.quote(str(data_before))}"
+            f"New runs go to {paths.data()}. For your earlier runs, set LABKIT_DATA={shlex.quote(str(data_before))}"
         )
     if copy_only:
         return
@@ -65,7 +65,7 @@ def lab(words: tuple[str, ...], copy_only: bool) -> None:
     if os.geteuid() == 0:
         # Jupyter needs this flag to run as root. The PostgreSQL servers still run as an unprivileged user.
         options.append("--allow-root")
-    os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *options, *words[1 if chosen else 0 :]])
+    os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *options, *arguments[1 if chosen else 0 :]])
 
 
 def populate_work_folder(work_folder: Path) -> int:

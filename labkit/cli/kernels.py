@@ -28,8 +28,8 @@ class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
     def format_kernel_cmd(self, extra_arguments: list[str] | None = None) -> list[str]:
         """Return the kernel's command line.
 
-        A kernel of this Python also loads labkit's traceback extension, which explains in one sentence that a cell was
-        run too early.
+        If the kernel uses this Python interpreter, it also loads labkit's traceback extension. That extension prints a
+        short explanation when a cell is run before the cells that it depends on.
         """
         command: list[str] = super().format_kernel_cmd(extra_arguments)
         if "ipykernel_launcher" not in command:

@@ -36,8 +36,8 @@ class _RunListCache:
     """Cache of the rows of finished runs. Without it, listing the sample runs alone takes seconds.
 
     A context manager that loads and saves cache/answers.json in the data folder; the file may be deleted at any time.
-    `read(form, path)` computes a row, and is called again when a file of the run or labkit's source has changed.
-    Nothing is written into a run's directory.
+    `read(form, path)` computes a row for the text table or for JSON. It is called again when a file of the run or
+    labkit's source has changed. Nothing is written into a run's directory.
     """
 
     def __init__(self, read: Callable[[str, Path], Row]) -> None:
@@ -59,7 +59,7 @@ class _RunListCache:
         if key in self._rows and self._rows[key][0] == stamp:
             return self._rows[key][1]
         row = self._read(form, path)
-        # Cache only finished runs: any other state can change although no file does.
+        # Cache only finished runs: the state of any other run can change without a change to its files.
         if row["state"] in ("complete", "failed"):
             self._rows[key], self._changed = (stamp, row), True
         return row
@@ -187,13 +187,13 @@ def _format_time(moment: dt.datetime | None, *, brief: bool) -> str:
 
 
 @click.command("clean")
-@make_older_than_option("In minutes, hours, days or weeks: 90m, 12h, 30d, 8w.", required=True)
+@make_older_than_option("Age in minutes, hours, days or weeks: 90m, 12h, 30d, 8w.", required=True)
 @click.option("--dry-run", is_flag=True, help="Only list what would be deleted.")
 @as_json_option
 def clean_command(age: dt.timedelta, dry_run: bool, as_json: bool) -> None:
     """Delete your runs that began more than AGE ago, with their reports.
 
-    Runs that are running stay, and so do the samples. To keep a run, give its directory another name.
+    Runs in progress and the sample runs are never deleted. To keep a run, rename its directory.
     """
     rows, total_bytes = [], 0
     for path in cleanup.find_runs_older_than(age):

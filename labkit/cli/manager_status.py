@@ -48,7 +48,7 @@ def describe_manager(
     problems: list[LabkitError] = []
     if saved and not saved.ready:
         remedy = cluster.remedy("up", "finishes that")
-        problems.append(ClusterError(f"{cluster.title} was interrupted while taking the cluster over", remedy=remedy))
+        problems.append(ClusterError(f"{cluster.title} was interrupted while adopting the cluster", remedy=remedy))
     if not_working := [f"{who} {state}" for who, state in states.items() if state]:
         problems.append(ClusterError(", ".join(not_working), remedy=cluster.remedy("up", "starts it again")))
     try:
@@ -92,5 +92,5 @@ def require_managed_cluster(cluster: object, name: str) -> ManagedCluster:
     """Return the cluster as a ManagedCluster. Raises BadInput if it has no manager."""
     if isinstance(cluster, ManagedCluster):
         return cluster
-    remedy = Remedy("up", "has Patroni take it over", name=name, manager="patroni")
+    remedy = Remedy("up", "lets Patroni adopt it", name=name, manager="patroni")
     raise BadInput(f"cluster {name} has no manager that could make another node primary", remedy=remedy)

@@ -25,12 +25,12 @@ from labkit.ha.failover import rejoining
 from labkit.ha.managers.managed_cluster import ManagedCluster
 
 
-@click.group()
+@click.group("replicas")
 def replicas() -> None:
     """Rebuild replicas, stop them, or remove them."""
 
 
-@replicas.command()
+@replicas.command("rebuild")
 @click.argument("node", required=False)
 @add_cluster_options
 def rebuild(node: str | None, name: str, provider_name: str) -> None:
@@ -55,7 +55,7 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
             click.echo(f"{replica_name} is a new replica of {primary.name}")
 
 
-@replicas.command()
+@replicas.command("stop")
 @add_cluster_options
 def stop(name: str, provider_name: str) -> None:
     """Stop every node but the primary.
@@ -71,7 +71,7 @@ def stop(name: str, provider_name: str) -> None:
                 click.echo(f"{node.name} is stopped")
 
 
-@replicas.command()
+@replicas.command("clean")
 @click.option("--purge", is_flag=True, help="Confirm that their data is to be deleted.")
 @add_cluster_options
 def clean(purge: bool, name: str, provider_name: str) -> None:
@@ -91,10 +91,10 @@ def clean(purge: bool, name: str, provider_name: str) -> None:
                 remedy=cluster.remedy("stop_replicas", "keeps it"),
             )
         removed = rebuilder.remove_replicas(name)
-    click.echo(f"removed {', '.join(removed) or 'nothing'}; {primary.name} is alone")
+    click.echo(f"removed {', '.join(removed) or 'nothing'}; {primary.name} has no replicas now")
 
 
-@click.command()
+@click.command("logs")
 @click.argument("node")
 @click.option("-n", "--lines", default=50, show_default=True, type=click.IntRange(1, 100_000), help="Number of lines.")
 @add_cluster_options
@@ -106,7 +106,7 @@ def logs(node: str, lines: int, name: str, provider_name: str) -> None:
     click.echo(escape_controls(text))  # untrusted text: a failed login logs the user name that the client sent
 
 
-@click.command(context_settings={"ignore_unknown_options": True})
+@click.command("psql", context_settings={"ignore_unknown_options": True})
 @click.argument("node")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @add_cluster_options

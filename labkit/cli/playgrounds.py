@@ -26,7 +26,7 @@ def _add_playground_switch_options(command: Callable[..., None]) -> Callable[...
     return command
 
 
-@click.command()
+@click.command("playground")
 @click.option("--port", type=int, help="Port of the web UI, on 127.0.0.1.  [default: a free one]")
 @click.option("--no-browser", is_flag=True, help="Only print the address.")
 @click.option(
@@ -43,16 +43,16 @@ def _add_playground_switch_options(command: Callable[..., None]) -> Callable[...
 def playground(
     port: int | None, no_browser: bool, manager: str | None, quests: tuple[str, ...], **switches: str | None
 ) -> None:
-    """Start three servers that take orders, and open a page on which you break them.
+    """Start three servers that process shop orders, and open a web page on which you inject faults.
 
-    Pull the plug of the primary, let a replica take over, and see which orders are gone. The servers are temporary:
+    Crash the primary, promote a replica, and see which orders were lost. The servers are temporary:
     they are deleted on Ctrl-C, or a minute after the page is closed. The page is served on this machine only, and only
     at the printed address.
 
     The last four options set the initial positions of the page's switches.
     """
     given = {name: value for name, value in switches.items() if value is not None}
-    plan = PlaygroundOptions(given, ",".join(quests) or None, manager, port)
+    options = PlaygroundOptions(given, ",".join(quests) or None, manager, port)
     from labkit.course.playground.ui.web_server import serve  # imported late, because it loads psycopg and uvicorn
 
-    serve(plan, browser=not no_browser, say=click.echo)
+    serve(options, browser=not no_browser, say=click.echo)

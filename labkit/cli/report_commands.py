@@ -51,7 +51,8 @@ def report_command(
     RUN is a run's label, its id or a part of it, as `labkit runs` shows it, its directory, or `latest`.
 
     The exit code is 1 if the run is not valid, was interrupted, is still running, or has a damaged file. The report
-    then begins with what is wrong. A run without a finished block has no report. A broken threshold gives 1 too.
+    then begins with these problems. A violated threshold also exits with 1. A run without a finished block has no
+    report.
     """
     if no_report and (output or as_pdf):
         raise BadInput("--no-report writes no file; omit -o and --pdf")
@@ -94,13 +95,14 @@ def compare_command(
     full: bool,
     as_json: bool,
 ) -> None:
-    """Say whether the runs B differ from the runs A, and write a report of both.
+    """Test whether the candidate runs B differ from the baseline runs A, and write a comparison report.
 
     A and B are each one run, or several runs with the same parameters, separated by commas. All must be of one
     experiment. A significant difference needs three runs each in A and B. If A is `previous`, it is the run before B.
     A label stands for all runs that have it.
 
-    With --expect the exit code is 1 if B breaks a threshold, or a run is not valid. It also works for failover runs.
+    With --expect, the exit code is 1 if B violates a threshold or a run is not valid. --expect also works for
+    failover runs.
     """
     a, b = compare.named(runs_a, runs_b, expectations.open_run)
     if a and b:
@@ -128,20 +130,20 @@ def _print_comparison(
     page = None if no_report else _import_renderer().write_comparison(a, b, answer, verdicts)
     report = {"report": format_shortest_path(page)} if page else {}
     if as_json:
-        ids = {name: [run.id for run in side] for name, side in (("a", a), ("b", b))}
-        content: dict[str, Any] = {name: side if len(side) > 1 else side[0] for name, side in ids.items()}
+        ids = {name: [run.id for run in group] for name, group in (("a", a), ("b", b))}
+        content: dict[str, Any] = {name: group if len(group) > 1 else group[0] for name, group in ids.items()}
         content |= {"parameters": to_json_records(compare.parameters(a, b)), "disturbances": compare.disturbances(a, b)}
         content |= {"differences": to_json_records(compare.runs(a, b)), "report": page and str(page)}
         content |= {} if verdicts is None else {"thresholds": verdicts.as_json()}
         click.echo(json.dumps(content | {"answer": answer.model_dump(mode="json")}, ensure_ascii=False, indent=1))
     elif full:
-        footer = {name: ", ".join(run.id for run in side) for name, side in compare.called(a, b)}
+        footer = {name: ", ".join(run.id for run in group) for name, group in compare.called(a, b)}
         summary_output.print_full_summary(
             answer, [tables.parameters(a, b), tables.two_runs(a, b)], footer | report, verdicts
         )
     else:
         name = make_run_namer()
-        one, other = (",".join(name(run.path) for run in side) for side in (a, b))
+        one, other = (",".join(name(run.path) for run in group) for group in (a, b))
         first, second = answer.sides
         footer = {"runs": f"{first} is {one}, {second} is {other}", "more": f"labkit compare {one} {other} --full"}
         summary_output.print_summary(answer, footer | report, verdicts)
@@ -150,8 +152,8 @@ def _print_comparison(
 def _print_each_run_result(a: list[Run], b: list[Run]) -> None:
     """Print the result of each run when the runs cannot be compared. Uses stderr, like the error that follows."""
     name = make_run_namer()
-    for key, side in compare.called(a, b):
-        for run in side:
+    for key, group in compare.called(a, b):
+        for run in group:
             try:
                 result = run.answer.short + " (not valid)" * bool(run.answer.problems)
             except LabkitError:
@@ -175,7 +177,7 @@ def export_command(run_name: str, name: str, output: Path | None) -> None:
     \b
     hlog    latencies as an HdrHistogram log
     k6      the summary, as k6 writes it
-    blocks  CSV, one row per block of a load
+    blocks  CSV, one row per block of a load test
     trials  CSV, one row per trial of durability-matrix, managed-failover or routing
     """
     from labkit.analysis import export as interchange

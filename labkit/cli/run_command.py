@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 
 
 class _RunCommand(click.Command):
-    """A command whose help depends on the experiment. It saves the arguments: click prints help before parsing them."""
+    """A command whose help depends on the experiment.
+
+    click prints the help before it has parsed the experiment's name, so the raw arguments are saved for the help text.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[__name__] = list(args)
@@ -37,7 +40,7 @@ class _RunCommand(click.Command):
         help_text.write_experiments(formatter, ctx.meta.get(__name__, ()))
 
 
-@click.command(cls=_RunCommand)
+@click.command("run", cls=_RunCommand)
 @click.argument("experiment")
 @click.option("-p", "--parameter", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a parameter; repeatable.")
 @click.option(
@@ -73,10 +76,10 @@ def run(
 
     \b
     Exit codes:
-      0         done and valid
-      1         done, but a threshold is broken, or it is not valid: a wrong response, over 1 % errors
-      2         bad parameters, or it could not run
-      130, 143  interrupted by Ctrl-C or SIGTERM; what was measured is kept
+      0         the run finished and is valid
+      1         a threshold is violated, or the run is not valid (a wrong response, over 1 % errors)
+      2         bad parameters, or the experiment could not run
+      130, 143  interrupted by Ctrl-C or SIGTERM; the measurements so far are kept
     """
     if not dry_run:
         click.echo(f"Preparing to run {experiment}.", err=True)
@@ -132,7 +135,7 @@ def _run_experiment(parameters: Parameters) -> Run:
 
 
 def _describe_duration(experiment: Experiment, parameters: Parameters) -> str:
-    """Describe the next steps and their duration. Before planning, only the duration with the defaults is known."""
+    """Describe the next steps and their duration. Unless the parameters give an estimate, use that of the defaults."""
     given = parameters.as_dict()
     if given.get("run_id"):
         return "Rendering the report of a recorded run; nothing is measured."

@@ -22,7 +22,7 @@ _ARMS = {arm.name: arm for arm in (REPLICAS, PRIMARY_ONLY, ALL_NODES)}
 _SEED_USERS = 10_000
 
 
-@click.command()
+@click.command("service")
 @add_cluster_options
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on; loopback only.")
 @click.option("--port", default=8000, show_default=True, type=click.IntRange(0, 65535), help="0 picks a free port.")
@@ -56,9 +56,9 @@ def service(
 ) -> None:
     """Serve the users of a cluster over HTTP, until Ctrl-C.
 
-    GET /user/get/ID and /user/search?first_name=…&last_name=… read from the nodes of --arm, each through a pool of
-    connections. /docs describes them, /metrics is for Prometheus. If there is no users table, one
-    with 10,000 rows is created.
+    GET /user/get/ID and /user/search?first_name=…&last_name=… read from the nodes that --arm selects, with one
+    connection pool per node. /docs describes the endpoints, and /metrics serves Prometheus metrics. If there is no
+    users table, one with 10,000 rows is created.
     """
     from labkit.experiments.load_parameters import SPARE_CONNECTIONS  # imported late, because it loads numpy
     from labkit.loadgen.service import ServedNode, ServiceSpec, run_service
@@ -91,7 +91,7 @@ def service(
             click.echo(f"  {started.url}/docs in a browser, {started.url}/metrics in Prometheus")
             started.process.wait()
     except KeyboardInterrupt:
-        click.echo("the service has ended")
+        click.echo("the service has stopped")
 
 
 def _prepare_example_requests(cluster: Cluster, node: Node) -> tuple[str, str]:
@@ -102,7 +102,7 @@ def _prepare_example_requests(cluster: Cluster, node: Node) -> tuple[str, str]:
         from labkit.loadgen import dataset  # imported late, because it loads numpy
 
         dataset.seed(cluster, dataset.DatasetSpec(_SEED_USERS))
-        click.echo(f"cluster {cluster.name} had no users; it has {count(_SEED_USERS, 'user')} now")
+        click.echo(f"cluster {cluster.name} had no users table; seeded {count(_SEED_USERS, 'user')}")
     with node.session() as connection:
         query = "SELECT id::text, left(first_name, 2), left(second_name, 2) FROM users LIMIT 1"
         row = connection.execute(query).fetchone()

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ThresholdOptions:
-    """The parsed threshold options. `problems` lists the errors that can be found without a run."""
+    """The parsed threshold options. `problems` lists the errors that were found while parsing them."""
 
     thresholds: Sequence[Threshold]
     problems: Sequence[str]

@@ -61,7 +61,7 @@ class SignalTiming:
 
 @runtime_checkable
 class NodeControl(Protocol):
-    """The basic operations on one server, such as start and stop. Providers that own their servers support all."""
+    """The basic operations on one server, such as start and stop. An attached server refuses most of them."""
 
     def start(self) -> None: ...
 
@@ -151,7 +151,7 @@ class SupportsUsageMetrics(Protocol):
 
 @runtime_checkable
 class SupportsOnDemandUsageMetrics(Protocol):
-    """A node whose `usage` may be a second old, and that can take a fresh reading on request."""
+    """A node that can measure its resource usage on request, whereas its `usage` returns a reading up to 1 s old."""
 
     def usage_now(self) -> ResourceUsage:
         """Take a new reading if the provider allows it, which is slower than `usage`. Raises ClusterError."""

@@ -63,8 +63,8 @@ class Cluster(deprecation.Members):
         name: the name to pass to `labkit.up` and `labkit.down`.
         provider: the name of the provider that supplies the servers.
         nodes: all servers in order, pg1 first, whichever role they have now.
-        version: the PostgreSQL version; `binaries` says where the programs come from.
-        lost_commits: how many commits the last `failover` has lost; None if they could not be counted.
+        version: the PostgreSQL version; `binaries` is the folder or image of its programs.
+        lost_commits: how many commits the last `failover` lost; None if they could not be counted.
     """
 
     def __init__(
@@ -124,9 +124,11 @@ class Cluster(deprecation.Members):
         if not primaries:
             if query_role_or_none(target) == "primary":
                 remedy = make_text_remedy("promote another node first")
-                raise ClusterError("it cannot become a replica: it is the primary itself", node=name, remedy=remedy)
+                raise ClusterError(
+                    "the node cannot become a replica: it is the primary itself", node=name, remedy=remedy
+                )
             remedy = self.remedy("failover", "promotes one", old="NODE")
-            raise ClusterError("it cannot become a replica: no other node is primary", node=name, remedy=remedy)
+            raise ClusterError("the node cannot become a replica: no other node is primary", node=name, remedy=remedy)
         return self.node(primaries[0]) if len(primaries) == 1 else others.primary()
 
     def roles(self) -> dict[str, Role | None]:
@@ -199,12 +201,12 @@ class Cluster(deprecation.Members):
 
             cluster.synchronous("ANY", 1)  # or "ANY 1", as the experiments write it
 
-        Sets synchronous_standby_names and reloads every running node. A node that was down does not bring its old
-        setting back when it rejoins. Waits until earlier commits are on k replicas too, then returns replica ->
+        Sets synchronous_standby_names and reloads every running node. A node that is down gets the new setting
+        when it rejoins. Waits until earlier commits have reached k replicas too, then returns each replica's
         sync_state from pg_stat_replication. Raises BadInput if k exceeds the number of running replicas, ClusterError,
         or WaitTimeout; after a timeout the previous settings are restored.
 
-        With `wait=False` it returns {} at once. The setting then stays even with too few replicas, so commits hang.
+        With `wait=False` it returns {} at once. The setting is applied even with too few replicas; commits then hang.
         """
         wanted = Replication.from_arguments(mode, k, level)
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
@@ -327,7 +329,7 @@ class Cluster(deprecation.Members):
 
             cluster.partition(cluster.replicas()[0])
 
-        Clients still reach an embedded server. A container leaves its network, so clients lose it too.
+        Clients still reach an embedded server. A Docker container leaves its network, so clients cannot reach it.
         """
         name = self.node(node).name
         with self._operation(f"partition {name}"):
@@ -360,9 +362,9 @@ class Cluster(deprecation.Members):
         return {node.name for node in self.nodes if node.name != primary.name and cut & {node.name, primary.name}}
 
     def check_connected(self, node: Node, consequence: str) -> None:
-        """Raise ClusterError, ending with `consequence`, if `node` is partitioned."""
+        """Raise ClusterError if `node` is partitioned. `consequence` completes the error message."""
         if node.name in self.partitioned():
-            remedy = make_text_remedy(f"`cluster.heal({node.name!r})` ends that")
+            remedy = make_text_remedy(f"`cluster.heal({node.name!r})` ends the partition")
             raise ClusterError(f"the node is partitioned, so {consequence}", node=node.name, remedy=remedy)
 
     def _require_network(self, verb: str) -> Network:
@@ -388,9 +390,9 @@ class Cluster(deprecation.Members):
             cluster.primary().kill()
             new = cluster.failover()
 
-        The replica with the most WAL is promoted, or `to`. The old primary is fenced first: it is killed, and would
-        start as a replica. A replica that is down, frozen or partitioned is left behind until its `rejoin`. `old` names
-        the old primary if a replica was promoted by hand.
+        The replica with the most WAL is promoted, or `to`. The old primary is fenced first: it is killed, and
+        configured to restart as a replica. A replica that is down, frozen or partitioned is not repointed until its
+        `rejoin`. `old` names the old primary if a replica was promoted by hand.
 
         Commits that waited for no replica may be lost, as in production: `lost_commits` counts them. Raises Refused,
         with nothing changed, if synchronous commits may be lost, another replica has more WAL than `to`, or more than
@@ -429,7 +431,7 @@ class Cluster(deprecation.Members):
             return operations.switch_over(self, self._resolve_node_name(to))
 
     def rejoin(self, node: Node | str) -> str:
-        """Make `node` a replica of the primary again, whatever was done to it, and wait until it streams.
+        """Make `node` a replica of the primary again, whatever fault it suffered, and wait until it streams.
 
             cluster.rejoin(old)
 

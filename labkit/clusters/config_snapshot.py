@@ -62,7 +62,7 @@ def read_configurations(nodes: Iterable[Node]) -> dict[str, ServerConfiguration]
 def _read_configuration(connection: sql.Connection) -> ServerConfiguration:
     query = "SELECT current_setting('server_version'), pg_is_in_recovery()"
     ((version, is_replica),) = connection.execute(query).fetchall()
-    # A quoted name may hold a control character, and a run with such a name cannot be opened.
+    # Escape control characters in index names: a run whose record contains one could not be opened again.
     indexes = (
         None
         if is_replica

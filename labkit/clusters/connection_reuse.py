@@ -1,4 +1,4 @@
-"""Connection reuse across `Node.session` calls. Opening a connection takes as long as fifty short statements.
+"""Connection reuse across `Node.session` calls. Opening a connection costs as much as fifty short statements.
 
 Connections are reused only within `reuse_connections`, and only in its thread. Code that runs there must leave no
 session state behind, such as a SET or a lock.
@@ -26,7 +26,7 @@ class _ConnectionCache:
     """The server port of every connection that may be reused, whether idle or in use."""
 
 
-_active_cache: ContextVar[_ConnectionCache | None] = ContextVar("logins", default=None)
+_active_cache: ContextVar[_ConnectionCache | None] = ContextVar("connection_cache", default=None)
 
 
 @contextlib.contextmanager

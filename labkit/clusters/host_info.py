@@ -59,7 +59,7 @@ def collect_run_environment() -> UpdatableRunFields:
 
 def _read_cpu_model() -> str:
     try:
-        with open("/proc/cpuinfo", encoding="utf-8") as file:  # noqa: PTH123  (a kernel file, not a path to compose)
+        with open("/proc/cpuinfo", encoding="utf-8") as file:  # noqa: PTH123  (a fixed path needs no pathlib)
             names = [line.split(":", 1)[1].strip() for line in file if line.startswith("model name")]
     except OSError:
         names = []

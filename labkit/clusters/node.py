@@ -40,7 +40,7 @@ _CONNECT_TIMEOUT_S = 5
 _DIAGNOSE_AFTER_S = 0.1  # most replicas stream within this time; diagnosing sooner would take CPU from them
 _AUTO_CONF = "postgresql.auto.conf"
 _RECONNECT_S = 10.0
-_OWN_OPTIONS = ("application_name", "connect_timeout")
+_LABKIT_CONNECTION_OPTIONS = ("application_name", "connect_timeout")
 
 
 class Node:
@@ -94,9 +94,9 @@ class Node:
     def upstream(self) -> tuple[str, int]:
         """The host and port for replicas, pg_basebackup and pg_rewind: `peer`, or the Unix socket's folder.
 
-        libpq before version 16 sends its password to any process that listens on the port and requests it, whereas no
-        other user can listen in the socket's folder. If an HA manager has replaced `peer` by a relay, the relay is
-        used.
+        The socket is safer before PostgreSQL 16, whose libpq sends its password to any process that listens on the port
+        and requests it. No other user can listen in the socket's folder. If an HA manager has replaced `peer` by a
+        relay, the relay is used.
         """
         return self._socket.get(self.peer, self.peer)
 
@@ -113,7 +113,13 @@ class Node:
     def url_for(self, user: User) -> Url:
         """Return the URL for `user`, without labkit's own connection options. The user `admin` is a superuser."""
         keywords = conninfo_to_dict(self.conninfo(user))
-        return Url.of({name: value for name, value in keywords.items() if name not in (*_OWN_OPTIONS, *self._options)})
+        return Url.of(
+            {
+                name: value
+                for name, value in keywords.items()
+                if name not in (*_LABKIT_CONNECTION_OPTIONS, *self._options)
+            }
+        )
 
     def sql(self, query: str, params: Sequence[Any] | Mapping[str, Any] | None = None) -> pd.DataFrame | Any:
         """Run SQL as the administrator, in autocommit mode; return its rows as a DataFrame, or None if it has none.
@@ -121,7 +127,7 @@ class Node:
             node.sql("SELECT city, count(*) FROM users WHERE first_name = %s GROUP BY city", ["Anna"])
 
         `params` fill the placeholders `%s` or `%(name)s`, as in psycopg. Without them, `query` may hold several
-        statements, which run as one transaction. Every call is a new session; `connect()` opens one that lasts.
+        statements, which run as one transaction. Every call is a new session; for a lasting one, use `connect()`.
         A `numeric` becomes an int or a float. Raises ClusterError with the server's message.
         """
         from labkit.clusters.query_results import query_to_frame  # loads pandas
@@ -197,7 +203,7 @@ class Node:
         return make_conninfo("", **defaults | conninfo_to_dict(own))
 
     def conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """Return a connection string for `user`, with its password, that any libpq accepts; `options` add keywords."""
+        """Return a connection string for `user`, with its password, valid for any libpq. `options` add keywords."""
         keywords: dict[str, Any] = {
             "host": self.host,
             "port": self.port,
@@ -421,7 +427,7 @@ def is_node_replay_paused(node: Node) -> bool:
 
 
 def explain_why_detached(node: Node, others: Iterable[Node]) -> str | None:
-    """Return why `node` does not follow the primary, or would not if it were started; None if there is no reason.
+    """Return why `node` does not follow the primary, or would not once started; None if no problem is found.
 
     `others` are the nodes that are not the primary. A running node is queried; for a stopped one, its files are read.
     Being unreachable does not count as a reason.
@@ -439,7 +445,7 @@ def explain_why_detached(node: Node, others: Iterable[Node]) -> str | None:
                 return "it is stopped, and would start as a second primary"
             conninfo = control.read_setting("primary_conninfo")
     if conninfo == "":
-        return f"it {phrase} no primary, as a failover leaves an old primary"
+        return f"it {phrase} no primary, as is usual for an old primary after a failover"
     other = find_upstream(conninfo or "", others)
     return f"it {phrase} {other.name}, which is not the primary" if other else None
 

@@ -1,6 +1,6 @@
 """Synchronous replication settings that are still to be applied to nodes that were unreachable during a change.
 
-Each pending setting is a file in the cluster's folder, which a purge removes.
+Each pending setting is stored as a file in the cluster's folder, so purging the cluster removes it.
 """
 
 from __future__ import annotations

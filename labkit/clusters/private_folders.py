@@ -17,8 +17,8 @@ _LABKIT_ENTRIES = ("runs", "clusters", "docker", "attach", "balancers", "cache",
 def make_private(folder: Path) -> None:
     """Create `folder` in the data folder if needed, and deny other users access to all of labkit's files there.
 
-    The data folder itself is restricted only if it holds nothing else, unlike a checkout or a home folder. Errors are
-    ignored: the next write to the folder reports them.
+    The data folder itself is restricted only if it holds nothing but labkit's files, because it may be a checkout or a
+    home folder. Errors are ignored: the next write to the folder reports them.
     """
     data = paths.data()
     with contextlib.suppress(OSError):

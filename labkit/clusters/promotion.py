@@ -14,8 +14,9 @@ from labkit.clusters import replay_blockers, sql
 from labkit.clusters.waiting import NodeWithLog, wait_until
 from labkit.errors import ClusterError, WaitTimeout
 
-# At the end of recovery the server deletes standby.signal, and crashes if it cannot. Renaming a new file over the old
-# one needs exactly the same permission, and the file never disappears, so a crash during the check creates no primary.
+# At the end of recovery the server deletes standby.signal, and crashes if it cannot. This script tests that permission
+# by renaming a new file over the old one, which needs exactly the same permission as deleting it. The file never
+# disappears, so a server that crashes during the check still restarts as a replica.
 # An unwritable data directory is harmless by comparison: pg_promote reports it, and the server remains a replica.
 # Every command except mv is a shell builtin, because each program that starts adds a millisecond to the outage.
 _STANDBY_SIGNAL_CHECK = """
@@ -30,20 +31,21 @@ _EXIT_CODE_PROBLEMS = {
     41: "standby.signal is gone: it was deleted by hand. The promotion would end with a crash; "
     "put an empty file of that name back into the data directory",
     42: "the data directory is not writable for the server: pg_promote would be refused; "
-    "give it to the server's user (mode 0700)",
-    43: "standby.signal cannot be deleted: the file is mounted on its own, immutable, or of another user in a sticky "
-    "directory. The promotion would end with a crash; unmount it, or make it an ordinary file of the server's user",
+    "make the server's user its owner (mode 0700)",
+    43: "standby.signal cannot be deleted: the file is a mount point, is immutable, or belongs to another user in a "
+    "sticky directory. The promotion would end with a crash; "
+    "unmount it, or make it an ordinary file of the server's user",
 }
 _DISK_FULL = re.compile(r"(?:FATAL|PANIC):  (.*: (?:No space left on device|Disk quota exceeded))")
-_SLOW_S = 1.0
-"""A promotion that takes longer is checked for recovery conflicts."""
+_SLOW_PROMOTION_S = 1.0
+"""If a promotion takes longer than this, labkit looks for recovery conflicts that block it."""
 _REPLAY_PAUSED = "its WAL replay is paused; SELECT pg_wal_replay_resume() resumes replay"
 
 
 def find_preflight_problems(connection: sql.Connection) -> list[str]:
     """Return the problems that would make this replica's promotion fail or stall, one sentence each.
 
-    The check runs a shell on the server's host, which every provider of labkit has.
+    The check runs a shell script on the server's host, through COPY TO PROGRAM. Every provider's hosts have a shell.
     """
     if sql.role(connection) == "primary":
         return ["the node is a primary already, so there is nothing to promote"]
@@ -82,7 +84,7 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
     try:
         # Ignore "recovery is not in progress": an earlier request has completed since the caller checked.
         with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
-            # A promotion does not end a replay pause that is caused by a setting lower than the old primary's.
+            # Replay pauses if a setting such as max_connections is below the old primary's; pg_promote cannot end that.
             if sql.is_replay_paused(connection):
                 required = replay_blockers.find_settings_too_low(node.control, connection)
                 remedy = replay_blockers.make_resume_remedy(required, "lets it be promoted")
@@ -102,12 +104,12 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
 
 def _wait_for_end_of_recovery(node: NodeWithLog, connection: sql.Connection, deadline_s: float) -> None:
     """Wait for a promotion. Name the sessions that block it, in a warning and in the WaitTimeout."""
-    check_at = time.monotonic() + _SLOW_S
+    check_at = time.monotonic() + _SLOW_PROMOTION_S
 
     def is_primary() -> bool:
         nonlocal check_at
         if time.monotonic() >= check_at:
-            check_at += _SLOW_S
+            check_at += _SLOW_PROMOTION_S
             if conflict := replay_blockers.find_recovery_conflict(connection, node.name):
                 log.warning("the promotion is waiting: %s", conflict)
                 check_at += deadline_s

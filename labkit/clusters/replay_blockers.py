@@ -27,7 +27,7 @@ _REQUIRED_SETTINGS = {
 }
 # Only a lock conflict shows the blocking session, in pg_locks; pg_blocking_pids ignores the startup process. For a
 # snapshot, buffer pin or tablespace conflict, every session that holds a snapshot is listed.
-_BLOCKING_SESSIONS = """
+_BLOCKING_SESSIONS_QUERY = """
 SELECT reader.pid, reader.usename::text, reader.application_name, reader.state
 FROM pg_stat_activity AS startup, pg_stat_activity AS reader
 WHERE startup.backend_type = 'startup' AND reader.pid <> pg_backend_pid() AND CASE
@@ -66,8 +66,9 @@ def find_settings_too_low_for_pending_wal(
 ) -> dict[str, int]:
     """Return the replica's settings that are too low for its unreplayed WAL, and so would stall a promotion.
 
-    The replica has WAL at least up to `min_lsn`. Its own WAL is the best source, because a change on the primary may
-    never have reached it, or may since have been reverted. If that WAL cannot be read, use the pg_control of `primary`.
+    Scan the replica's own WAL for parameter changes, at least up to `min_lsn`. The primary's values are less reliable:
+    a change there may never have reached the replica, or may since have been reverted. Only if the WAL cannot be read,
+    use the pg_control of `primary`.
     """
     position = sql.read_wal_position(connection)
     start, end = position.replayed or 0, max(min_lsn, position.received or 0)
@@ -109,7 +110,11 @@ def describe_pause(required: Mapping[str, int], *, yet: bool = True) -> str:
 
 
 def make_resume_remedy(required: Mapping[str, int], effect: str, node: str = "") -> Remedy:
-    """Return the remedy that resumes replay. If a setting is too low, pg_wal_replay_resume() would stop the server."""
+    """Return the remedy that resumes replay.
+
+    If settings are too low, the remedy raises them instead of calling pg_wal_replay_resume(), which would shut the
+    server down.
+    """
     if not required:
         return sql.make_resume_replay_remedy(effect, node)
     changes = "; ".join(f"ALTER SYSTEM SET {name} = {value}" for name, value in required.items())
@@ -119,7 +124,7 @@ def make_resume_remedy(required: Mapping[str, int], effect: str, node: str = "")
 
 def find_recovery_conflict(connection: sql.Connection, node: str) -> ClusterError | None:
     """Return (not raise) an error that names the sessions which block WAL replay; None if there are none."""
-    sessions = connection.execute(_BLOCKING_SESSIONS).fetchall()
+    sessions = connection.execute(_BLOCKING_SESSIONS_QUERY).fetchall()
     if not sessions:
         return None
     listing = join_and(

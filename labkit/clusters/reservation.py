@@ -3,10 +3,10 @@
 These lock and marker files are stored next to a provider's clusters, for each NAME:
 
     .NAME.experiment.lock   held by the experiment that uses the servers, or by a command that stops or deletes them
-    .NAME.run               the run that will take the servers down; if it is killed, its guard process does
+    .NAME.run               names the run that must stop the servers; its guard process does so if the run is killed
     .NAME.guard.lock        held by the guard process during that teardown
-    .NAME.unfinished        the latest run, until it ends successfully: the servers may be in any state
-    .NAME.own               a run created the cluster and only runs have used it, so labkit may recreate it
+    .NAME.unfinished        names the latest run until it ends successfully; meanwhile the servers may be in any state
+    .NAME.own               exists if only runs have created and used the cluster, so labkit may recreate it
 
 A temporary cluster is named after its run. That name is never reused, so these files are deleted with the cluster.
 """
@@ -31,9 +31,9 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 TEMPORARY_PREFIX = "tmp-of-"
 _MIN_LOCK_WAIT_S = 0.2
-"""The minimum wait for a lock, because a process that only checks the lock also holds it for a moment."""
+"""The minimum wait for a lock. It is not zero, because a process that merely tests the lock holds it for a moment."""
 _GUARD_TIMEOUT_S = 300.0
-# The teardown guard waits in a shell, to stay small. It ignores SIGTERM, which batch systems send to a whole job.
+# The guard process waits in a shell, to save memory. It ignores SIGTERM, which batch systems send to a whole job.
 _GUARD_SCRIPT = "trap '' HUP INT TERM; read -r _ || exec \"$@\""
 
 
@@ -115,7 +115,7 @@ def find_abandoning_run(provider: ProviderName, cluster: str) -> str:
 
 
 def cancel_teardown(provider: ProviderName, cluster: str) -> None:
-    """Cancel the teardown of a cluster that a killed run left behind, because it is being taken over or is gone."""
+    """Cancel the teardown of a cluster that a killed run left behind, because it is being reused or is gone."""
     if find_abandoning_run(provider, cluster):
         with _hold_guard_lock(provider, cluster):
             remove_markers(provider, cluster, "run")
@@ -163,10 +163,9 @@ def take_down_abandoned_clusters(provider: ProviderName) -> None:
 
 
 def _lock_or_marker_path(provider: ProviderName, cluster: str, suffix: str) -> Path:
-    if problems := provider_metadata.find_cluster_name_problems(
-        cluster
-    ):  # an invalid name could point outside the folder
-        raise BadInput(problems, subject="cluster's name")
+    # An invalid name could point outside the folder.
+    if problems := provider_metadata.find_cluster_name_problems(cluster):
+        raise BadInput(problems, subject="cluster name")
     return PROVIDER_DECLARATIONS[provider].root() / f".{cluster}.{suffix}"
 
 

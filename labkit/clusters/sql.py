@@ -1,6 +1,6 @@
 """The SQL statements that labkit runs on a server, and low-level helpers for connections with timeouts.
 
-Each query function takes an open connection and does one thing. LSNs are integers.
+Each query function takes an open connection. LSNs are integers.
 
 labkit's own connections are isolated from the PG* environment variables. libpq takes every keyword that a connection
 string omits from these variables, which are meant for the user's own programs.
@@ -195,7 +195,7 @@ def list_pending_restart_settings(connection: Connection, names: Iterable[str]) 
     return [name for (name,) in connection.execute(query, (names,))]
 
 
-_REPLICATION = """
+_PG_STAT_REPLICATION_QUERY = """
 SELECT application_name, usename::text AS user, host(client_addr) AS client_addr, client_port, pid, state,
        sync_state, sync_priority,
        sent_lsn::text, write_lsn::text, flush_lsn::text, replay_lsn::text,
@@ -211,7 +211,7 @@ FROM pg_stat_replication ORDER BY application_name, pid
 def read_pg_stat_replication(connection: Connection) -> list[dict[str, Any]]:
     """Return pg_stat_replication as dicts, with LSNs as text and lags in bytes and seconds (None while idle)."""
     with connection.cursor(row_factory=dict_row) as cursor:
-        return cursor.execute(_REPLICATION).fetchall()
+        return cursor.execute(_PG_STAT_REPLICATION_QUERY).fetchall()
 
 
 def read_cascading_replica_lag(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
@@ -312,7 +312,7 @@ def read_upstream_address(connection: Connection) -> tuple[str, int] | None:
 
 
 def system_identifier(connection: Connection) -> str:
-    """Return the number that initdb gave the cluster, which a primary shares with all of its replicas."""
+    """Return the system identifier from pg_control_system(), which a primary shares with all of its replicas."""
     return str(_fetch_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
 
 

@@ -14,7 +14,7 @@ from labkit.errors import ClusterError, WaitTimeout
 
 GRACE_PERIOD_S = 2.0
 """A healthy replica connects, or catches up, within this time."""
-_REPLICA_STATUS = """
+_REPLICA_STATUS_QUERY = """
 SELECT pg_is_wal_replay_paused(),
        EXISTS (SELECT FROM pg_stat_wal_receiver WHERE coalesce(status = 'streaming', true)), -- NULL if unprivileged
        (SELECT setting::float8 / 1000 FROM pg_settings WHERE name = 'recovery_min_apply_delay'),
@@ -34,7 +34,7 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
             return
         (names,) = sql.settings(connection, ["synchronous_standby_names"]).values()
         raise ClusterError(
-            f"no commit would end: each waits for {count(needed, 'replica')} (synchronous_standby_names = '{names}'), "
+            f"commits block: each waits for {count(needed, 'replica')} (synchronous_standby_names = '{names}'), "
             f"and the primary has {count_standbys() or 'none'} of them, so commits hang until enough replicas "
             "follow it",
             remedy=[
@@ -54,14 +54,15 @@ def _wait_for_replay(connection: sql.Connection, target: int, deadline_s: float)
 def explain_replica_lag(
     connection: sql.Connection, target: int, deadline_s: float, oldest_s: float | None = None
 ) -> str:
-    """Return why a replica will not reach LSN `target` by the deadline; empty if no reason appears within seconds.
+    """Return why a replica will not reach LSN `target` by the deadline; empty if no reason is found.
 
+    The replica first gets up to GRACE_PERIOD_S to catch up.
     With `oldest_s`, a last replayed transaction that is older than that many seconds also counts as a reason.
     """
     before = _read_replay_lsn(connection)
     if _wait_for_replay(connection, target, min(GRACE_PERIOD_S, deadline_s)):
         return ""
-    ((paused, streams, delay_s, age_s),) = connection.execute(_REPLICA_STATUS)
+    ((paused, streams, delay_s, age_s),) = connection.execute(_REPLICA_STATUS_QUERY)
     if paused:
         return "its WAL replay is paused"
     if delay_s >= deadline_s > 0:

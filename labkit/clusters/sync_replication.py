@@ -51,15 +51,15 @@ def apply_sync_setting(
     with primary.session() as connection, restore_on_timeout(running) as previous:
         before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
         since = sql.read_wal_position(connection).flushed or 0
-        # A failover trusts a replica's setting as a guarantee. So lower it before the primary's, and raise it only
-        # after the primary enforces the new one.
+        # A failover reads a replica's setting to learn how many replicas have every acknowledged commit. That setting
+        # must never be stricter than the primary's. So lower it first, and raise it only after the primary enforces it.
         weaker = min(wanted, previous[primary.name], key=lambda setting: setting.guaranteed_replicas)
         for node in replicas:
             if previous[node.name].guaranteed_replicas > weaker.guaranteed_replicas:
                 configure_node(node, weaker)
         configure_node(primary, wanted)
         if wanted.guaranteed_replicas and previous[primary.name].level not in REMOTE_LEVELS:
-            _warn_of_older_statements(primary, connection)
+            _warn_if_statements_keep_old_level(primary, connection)
 
         def is_applied() -> bool:
             following = sql.list_streaming_replicas(connection, since) & expected.keys()
@@ -90,7 +90,7 @@ def apply_sync_setting(
     return expected
 
 
-def _warn_of_older_statements(primary: Node, connection: sql.Connection) -> None:
+def _warn_if_statements_keep_old_level(primary: Node, connection: sql.Connection) -> None:
     """Warn if running statements keep the old synchronous_commit: a backend reloads only between statements."""
     ((changed_at,),) = connection.execute("SELECT clock_timestamp()")
     query = (
@@ -112,8 +112,8 @@ def _warn_of_older_statements(primary: Node, connection: sql.Connection) -> None
 def apply_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str]:
     """Apply `wanted` to every reachable primary, even if it lacks the replicas; return the nodes that were set.
 
-    A replica's setting is only ever lowered: a failover trusts it as a guarantee, and nothing is verified here. Raises
-    BadInput, ClusterError.
+    A replica's setting is only ever lowered here. A failover relies on that setting to rule out data loss, and this
+    function does not verify that the primary enforces it. Raises BadInput, ClusterError.
     """
     wanted.check(len(nodes) - 1)
     roles, configured = {node: query_role_or_none(node) for node in nodes}, set()

@@ -3,7 +3,8 @@
 labkit marks each table that it creates with a comment, and never drops a table that it did not create.
 
 Jobs on attached servers may run on different machines, so a job reserves a table on the servers, with an advisory lock.
-The lock's keys are the table and the content that the job needs in it. Advisory locks are not replicated, but they
+The lock's two keys are hashes of the table's name and of the content that the job needs in it.
+Advisory locks are not replicated, but they
 survive a promotion, so the job takes the lock on every server that may become the primary.
 """
 
@@ -22,7 +23,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.sql import Connection
 from labkit.errors import ClusterError, Declined
 
-_MARK = "made by labkit"
+_OWNERSHIP_COMMENT = "made by labkit"
 _UNMARKED_TABLE_COLUMNS = {
     "users": (
         "id uuid, first_name text, second_name text, birthdate date, biography text, city text, password_hash text"
@@ -51,13 +52,13 @@ _JOIN_TIMEOUT_S = 0.5
 
 def mark_table(connection: Connection, table: str, description: str) -> None:
     """Set the comment that marks `table` as created by labkit, followed by a description of its content."""
-    comment = Literal(f"{_MARK}: {description}")
+    comment = Literal(f"{_OWNERSHIP_COMMENT}: {description}")
     connection.execute(SQL("COMMENT ON TABLE {} IS {}").format(Identifier(table), comment))
 
 
 def is_marked_sql(table: str) -> Composable:
     """Return an SQL expression for whether labkit created `table`; it is NULL if the table does not exist."""
-    return _IS_MARKED.format(mark=_MARK, unmarked=_UNMARKED_TABLE_COLUMNS.get(table), table=table)
+    return _IS_MARKED.format(mark=_OWNERSHIP_COMMENT, unmarked=_UNMARKED_TABLE_COLUMNS.get(table), table=table)
 
 
 def is_marked(connection: Connection, table: str) -> bool | None:
@@ -69,13 +70,13 @@ def is_marked(connection: Connection, table: str) -> bool | None:
 
 
 def check_replaceable(connection: Connection, table: str) -> None:
-    """Raise Declined if `table` exists and was created neither by labkit nor by a `setup` on labkit's servers."""
+    """Raise Declined if `table` exists and was not created by labkit or by a `setup` script on labkit's servers."""
     if is_marked(connection, table) is False and not _is_created_by_setup(connection, table):
         remedies = [
             make_text_remedy("rename it"),
             make_text_remedy("use another cluster, or a database for labkit alone"),
         ]
-        raise Declined(f"the table `{table}` was not made by labkit, and is not replaced", remedy=remedies)
+        raise Declined(f"the table `{table}` was not made by labkit, so labkit will not replace it", remedy=remedies)
 
 
 def _is_created_by_setup(connection: Connection, table: str) -> bool:

@@ -1,6 +1,6 @@
-"""Timeline histories of servers, compared by more than their timeline IDs.
+"""Reading and comparing the timeline histories of servers, including different timelines that share an ID.
 
-A promoted server takes the next timeline ID that it does not know. If it missed a failover, that ID is already in use:
+A promoted server takes the next ID after the timelines it knows. If it missed a failover, that ID is already in use:
 two different timelines then share an ID, and may even begin at the same LSN. Neither streaming replication nor
 pg_rewind detects this. labkit does, because the first record of a timeline contains the time of its promotion.
 """

@@ -18,11 +18,12 @@ def page_header_size(page: int, segment_bytes: int) -> int:
 def find_last_record_end(insert_lsn: int) -> int:
     """Return the LSN at which the last record ends, given the LSN at which the next one will be inserted.
 
-    After a full page, the insert LSN is past the next page's header, which replay does not reach until more is written.
+    If the last record fills its page, the insert LSN points past the next page's header. Replay does not reach that LSN
+    until more WAL is written, so return the start of the page instead.
 
-    A segment's long header cannot be distinguished from a short header plus the tail of a record, and need not be. No
-    complete record is that short, so such a record began on the previous page, and replay passes the start of this page
-    only by replaying it.
+    An offset of LONG_HEADER_BYTES is ambiguous: it may also be a short header plus the last 16 bytes of a record. The
+    start of the page is a safe result then too. No record is as short as 16 bytes, so that record began on the previous
+    page, and the replay LSN passes the page boundary only once the whole record is replayed.
     """
     offset = insert_lsn % PAGE_BYTES
     return insert_lsn - offset if offset in (HEADER_BYTES, LONG_HEADER_BYTES) else insert_lsn

@@ -15,12 +15,12 @@ from labkit.errors import BadInput
 if TYPE_CHECKING:
     from labkit.clusters.providers.interface import Provider
 else:  # Import lazily: code that only reads runs also imports this package, and may not have psycopg.
-    _OFFERED = {
+    _LAZY_EXPORTS = {
         "attach.provider": ["AttachProvider"],
         "embedded.provider": ["EmbeddedProvider"],
         "interface": ["Provider"],
     }
-    __getattr__, _, _ = lazy_loader.attach(__name__, submod_attrs=_OFFERED)
+    __getattr__, _, _ = lazy_loader.attach(__name__, submod_attrs=_LAZY_EXPORTS)
 
 
 def _create_embedded_provider() -> Provider:

@@ -59,7 +59,7 @@ def find_settings_problems(settings: Mapping[str, str]) -> list[str]:
         if not name.replace("_", "").replace(".", "").isalnum() or not name.isascii():
             problems.append(f"settings: {name!r} is not the name of a PostgreSQL setting")
         elif name.lower() in PER_NODE_SETTINGS:
-            problems.append(f"settings: {name} is given by labkit to each node and cannot be set")
+            problems.append(f"settings: {name} is chosen by labkit for each node and cannot be set")
         if any(character in str(value) for character in "\n\r\0"):
             problems.append(f"settings: the value of {name} must be one line")
     return problems
@@ -143,7 +143,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
 
 
 def _repoint_to_sockets(cluster: Cluster) -> None:
-    """Change primary_conninfo from the TCP port that older labkit releases used to the Unix socket, if safer."""
+    """Point primary_conninfo at the Unix socket where `Node.upstream` prefers it. Older releases always used TCP."""
     for node in cluster.nodes:
         if node.upstream != node.peer:
             with node.session() as connection:
@@ -183,7 +183,7 @@ def lock_cluster(folder: Path, cluster: str, deadline_s: float) -> contextlib.Ab
         lambda holder: WaitTimeout(
             f"timed out after {deadline_s:g} s waiting for another labkit (process {holder}) that is working on "
             f"cluster {cluster}",
-            remedy=make_text_remedy("try again when it has ended"),
+            remedy=make_text_remedy("try again when that process has ended"),
         ),
         deadline_s,
     )

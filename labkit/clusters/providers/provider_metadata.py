@@ -78,7 +78,10 @@ assert tuple(PROVIDER_DECLARATIONS) == get_args(ProviderName)
 
 
 def describe_missing_capabilities(provider: ProviderName, needs: Mapping[type, str]) -> list[str]:
-    """Return a sentence for each capability in `needs` (capability -> the feature needing it) that `provider` lacks."""
+    """Return an error message for each required capability that `provider` lacks.
+
+    `needs` maps each required capability to the feature that requires it.
+    """
     chosen = PROVIDER_DECLARATIONS[provider]
     return [
         f"{feature} needs provider {' or '.join(_list_providers(capability))}; {provider} cannot: {chosen.without}"

@@ -31,7 +31,10 @@ def find_client_nodes(folder: Path, connections: Collection[ConnectionEnds]) -> 
 
 
 def _find_via_proc(folder: Path, connections: Collection[ConnectionEnds]) -> dict[ConnectionEnds, str]:
-    """Find the clients through /proc, 100 times faster than psutil. In a partition, new connections wait for this."""
+    """Find the clients through /proc, which is 100 times faster than psutil.
+
+    Speed matters: during a partition, the relay holds back each new connection until its client is identified.
+    """
     inodes = {ends: query_sock_diag(*ends)[1] or _inode_from_proc(*ends) for ends in connections}
     sockets = {f"socket:[{inode}]": ends for ends, inode in inodes.items() if inode}
     clients: dict[ConnectionEnds, str] = {}

@@ -65,7 +65,8 @@ class Relays:
     def partition(self, node: str) -> None:
         """Partition a node from the other nodes and the DCS, in both directions.
 
-        Nothing is refused: open connections hang, and new ones get no response. Traffic within the node still passes.
+        Packets are dropped, not rejected: open connections hang, and new ones get no response. Traffic within the
+        node still passes.
         """
         self._check_node(node)
         rules = self._read_current_rules()
@@ -80,9 +81,9 @@ class Relays:
         self._apply_rules(replace(rules, delay_ms={**rules.delay_ms, node: delay_ms}))
 
     def drop_connections(self, node: str, share: float) -> None:
-        """Reset a share of a node's connections to the other nodes and the DCS.
+        """Reset a random fraction (`share`) of a node's connections to the other nodes and the DCS.
 
-        The share applies once to new connections, and every second to open ones.
+        Each connection is reset with this probability when it opens, and again every second.
         """
         if not 0 <= share <= 1:
             raise BadInput(f"share: {share} is out of range, it must be between 0 and 1", subject="links")

@@ -4,7 +4,7 @@
 
 control.py writes the routes file and the rules file in that folder, and starts the process. SIGHUP reloads the
 rules. One process serves all addresses of a cluster. It identifies each client through the operating system
-(connection_owner.py), so any protocol can be partitioned between two nodes without its cooperation.
+(connection_owner.py), so it can partition two nodes without understanding their protocol.
 
 Measured on loopback: 1 ms of CPU per MB in 8 kB messages, at least 5 µs per message, and 40 µs more per round trip. A
 change of the rules takes effect within 3 ms.
@@ -82,7 +82,7 @@ def enable_blackhole(connection: socket.socket) -> bool:
 
 
 def disable_blackhole(connection: socket.socket) -> None:
-    """Receive packets again after `enable`. Keepalives detect within seconds whether the peer gave up meanwhile."""
+    """Undo `enable_blackhole`. Fast keepalives then detect whether the peer has dropped the connection meanwhile."""
     if sys.platform == "linux":
         with contextlib.suppress(FileNotFoundError):
             connection.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
@@ -109,7 +109,13 @@ class RelayRoute:
 
 @dataclass(frozen=True)
 class TrafficRules:
-    """The network faults in effect, by node; see control.py. Traffic within a node always passes."""
+    """The network faults in effect, by node; see control.py. Traffic within a node always passes.
+
+    Attributes:
+        number: the sequence number of this rule set.
+        cut: the partitioned nodes.
+        lost: the fraction of each node's connections to reset.
+    """
 
     number: int = 0
     cut: tuple[str, ...] = ()

@@ -49,10 +49,11 @@ class ServerAccount:
         """Return the `subprocess` arguments that run `argv` as this user.
 
         Prefer setpriv: switching the user in Python needs a fork, which is slow in a large process. If the program
-        might fail to start, fork anyway, so that the failure raises OSError instead of giving an exit status.
+        might fail to start, let Python switch the user. A failure then raises OSError, whereas setpriv would only
+        return an exit status.
         """
-        # setpriv starts as root in the user's folder, where an empty or relative LD_LIBRARY_PATH entry would load that
-        # user's libraries.
+        # Avoid setpriv if LD_LIBRARY_PATH is set. setpriv starts as root in the server user's folder, so an empty or
+        # relative entry would load that user's libraries with root privileges.
         may_use_setpriv = self.switch and "LD_LIBRARY_PATH" not in os.environ
         if may_use_setpriv and _is_world_executable_binary(argv[0]) and (prefix := _setpriv(self.uid, self.gid)):
             return {"args": [*prefix, *argv]}
@@ -135,7 +136,7 @@ def choose_server_account() -> ServerAccount:
                 raise ProviderUnavailable(f"LABKIT_PG_USER={name} is root; PostgreSQL refuses to run as root")
             return ServerAccount(name, entry.pw_uid, entry.pw_gid, switch=True)
     raise ProviderUnavailable(
-        f"labkit runs as root, PostgreSQL must not, and there is no user {requested or 'postgres or nobody'}",
+        f"PostgreSQL cannot run as root, as labkit does, and there is no user {requested or 'postgres or nobody'}",
         remedy=[
             Remedy("add_account", "lets it run servers", user="postgres"),
             make_env_variable_remedy("LABKIT_PG_USER", "an existing user"),

@@ -1,8 +1,8 @@
-"""Hold a postmaster's children to a CPU quota, without privileges: `cpu_throttle.py PID CPUS FD`. Linux only.
+"""Limit a postmaster's children to a CPU quota, without privileges: `cpu_throttle.py PID CPUS FD`. Linux only.
 
 This imitates the kernel's CFS bandwidth control, which Docker uses. In each period the processes may use a budget of
 CPU time. When the budget is used up they get SIGSTOP, and SIGCONT when the next period begins. An overrun is deducted
-from the next budget. The file FD is kept up to date with the seconds for which the processes were stopped.
+from the next budget. The total time that they were stopped, in seconds, is written to file descriptor FD.
 
 The program ends on any input, or when its input is closed, so it does not outlive the process that started it. It
 imports only the standard library, and starts within milliseconds.

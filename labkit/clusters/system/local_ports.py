@@ -77,13 +77,13 @@ def find_free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Seq
     chosen: list[int] = []
     allowed = read_port_range()
     candidates = [port for port in random.sample(allowed, len(allowed)) if port not in taken]
-    # Fall back to ports with connections in TIME_WAIT, or a minute of trials would exhaust a small range.
+    # Fall back to ports with connections in TIME_WAIT; otherwise a minute of trials would exhaust a small range.
     for reuse in (False, True):
         free = (port for port in candidates if port not in chosen and _is_port_free(port, reuse=reuse))
         chosen += itertools.islice(free, count - len(chosen))
     if len(chosen) < count:
         remedy = make_text_remedy("choose a base port outside that range")
-        raise ClusterError(f"no {count} free ports between {allowed[0]} and {allowed[-1]}", remedy=remedy)
+        raise ClusterError(f"cannot find {count} free ports between {allowed[0]} and {allowed[-1]}", remedy=remedy)
     return chosen
 
 

@@ -39,8 +39,8 @@ COPY_COMMAND = ("cp", "-R", "-p", "-P", "--")
 """The command that copies a new cluster's data. `find_in_folder` recognizes it by these exact arguments."""
 _LAUNCHED: dict[int, subprocess.Popen[bytes]] = {}
 """Servers that are children of this Python process, to be reaped when they exit."""
-_SETTLING_S = 0.005
-"""A pause before signalling a server, so that it recovers from the CPU time that preparing the signal took."""
+_PAUSE_BEFORE_SIGNAL_S = 0.005
+"""A pause before the signal is sent. Preparing the signal takes CPU from the server, which must catch up first."""
 
 
 def launch_detached(
@@ -166,9 +166,8 @@ def find_in_folder(folder: Path) -> list[psutil.Process]:
     matches = []
     for pid in psutil.pids():
         with contextlib.suppress(psutil.Error, OSError):
-            if procfs.AVAILABLE and not procfs.cwd(pid).startswith(
-                str(folder)
-            ):  # cheap filter: psutil costs ten times more
+            # Filter through /proc first, which is ten times faster than psutil.
+            if procfs.AVAILABLE and not procfs.cwd(pid).startswith(str(folder)):
                 continue
             process = psutil.Process(pid)
             if not _is_labkit_program(process) or process.status() == psutil.STATUS_ZOMBIE:
@@ -258,13 +257,15 @@ def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Si
     """Send SIGKILL or SIGSTOP to all `processes` as simultaneously as privileges allow, and return when it happened.
 
     A real crash is instantaneous. Between the first signal and the last, some processes keep working, which would
-    distort the result: backends without a WAL sender acknowledge rows that no replica receives. A program that signals
-    processes one by one loses its core to each one that it wakes. So Linux is made to send all signals in one system
-    call, which needs no privileges. PostgreSQL's processes share no process group, and a cgroup would need privileges.
+    distort the result: backends without a WAL sender acknowledge rows that no replica receives.
+
+    Signalling one process at a time is too slow, because each process that wakes up preempts the sender. PostgreSQL's
+    processes share no process group, and a cgroup would need privileges. So on Linux, `_prepare_signal_trigger` sends
+    all signals in one unprivileged system call.
     """
     pids = [process.pid for process in balanced_signal_order(processes)]
     with _prepare_signal_trigger(pids, number) as send, _use_realtime_priority():
-        time.sleep(_SETTLING_S)
+        time.sleep(_PAUSE_BEFORE_SIGNAL_S)
         first_ns = time.monotonic_ns()
         send()
         _signal_sequentially(pids, number)  # the trigger reports no failures, and works only on Linux
@@ -309,9 +310,10 @@ def _signal_sequentially(pids: Sequence[int], number: signal.Signals) -> None:
 def balanced_signal_order(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
     """Order processes so that signalling them does not bias data loss: WAL senders go in the middle.
 
-    Commits that a backend acknowledges after the WAL senders have died are lost, whereas those of a backend that dies
-    earlier have extra time to be sent. So half of the backends come before the WAL senders, and half after. Synchronous
-    commits are acknowledged only once a replica has them, whatever the order.
+    Killing the WAL senders first would overstate the loss, because backends would keep acknowledging commits. Killing
+    them last would understate it, because they would have extra time to send WAL. So half of the backends come before
+    the WAL senders, and half after. Synchronous commits
+    are acknowledged only once a replica has them, whatever the order.
     """
     senders = [process for process in processes if is_wal_sender(process)]
     others = [process for process in processes if process not in senders]

@@ -37,7 +37,7 @@ def count_runnable_tasks() -> int:
 
 def cwd(pid: int) -> str:
     """Return a process's working directory, followed by ` (deleted)` if it has been removed. Raises OSError."""
-    return os.readlink(f"/proc/{pid}/cwd")  # noqa: PTH115  (a Path would cost more than the reading)
+    return os.readlink(f"/proc/{pid}/cwd")  # noqa: PTH115  (building a Path is slower than the call)
 
 
 def sum_own_cpu_ticks(fields: list[bytes]) -> int:
@@ -74,7 +74,7 @@ def children(pid: int) -> list[int]:
 
 def list_children_of_all_threads(pid: int) -> list[int]:
     """Return the child pids of all threads of a process. Raises OSError if it has exited."""
-    threads = os.listdir(f"/proc/{pid}/task")  # noqa: PTH208  (Path objects would cost more than the reading)
+    threads = os.listdir(f"/proc/{pid}/task")  # noqa: PTH208  (building Paths is slower than the call)
     return [child for thread in threads for child in _read_thread_children(pid, int(thread))]
 
 

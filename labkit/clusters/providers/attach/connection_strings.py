@@ -39,8 +39,8 @@ def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -
     """Return the connection string of each attached server, by node name.
 
     A string with several hosts expands to one node per host, and so does a libpq service
-    (`postgresql://?service=prod`). The URL of a Patroni REST API expands to its members. With `pools`, one address may
-    appear several times.
+    (`postgresql://?service=prod`). The URL of a Patroni REST API expands to its members. With `pools`, the strings
+    may name connection poolers, so one address may appear several times.
 
     Raises BadInput with all problems; the messages never show a password.
     """
@@ -192,7 +192,7 @@ def find_syntax_problem(dsn: object) -> str:
 def _find_address_problem(dsn: str) -> str:
     keywords = conninfo_to_dict(dsn)
     if "," in str(keywords.get("host") or ""):
-        return "names several hosts, but a different number of ports"
+        return "the connection string names several hosts, but a different number of ports"
     return "" if str(keywords.get("port") or "5432").isdecimal() else "its port is not a number"
 
 
@@ -217,7 +217,7 @@ def _fetch_patroni_members(address: str) -> list[tuple[str, dict[str, str | int]
             f"{member['name']} ({member.get('state') or 'not started'})" for member in listed if member not in running
         ]
         if left_out:
-            print(f"left out, as Patroni says that they do not run: {', '.join(left_out)}", file=sys.stderr)
+            print(f"skipping members that Patroni reports as not running: {', '.join(left_out)}", file=sys.stderr)
         return [
             (
                 str(member["name"]),

@@ -35,7 +35,7 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 MIN_MAJOR = 14
 _MAX_LAG_S = 60.0
-_SERVER_FACTS = SQL("""
+_SERVER_FACTS_QUERY = SQL("""
 SELECT current_setting('server_version') AS version,
        pg_backend_pid() AS process,
        (SELECT system_identifier FROM pg_control_system()) AS system_identifier,
@@ -65,11 +65,11 @@ class _ServerFacts:
     schema: str | None  # the schema in which search_path creates tables
     may_create: bool
     made_users: bool | None  # whether labkit created the table `users`; None if it does not exist
-    receives_by: str | None
+    receives_by: str | None  # the conninfo of a replica's WAL receiver
 
     @property
     def application_name(self) -> str | None:
-        """The application_name that a replica sends to its primary; None if it is not streaming, or if hidden."""
+        """The application_name that a replica sends to its primary; None if not streaming, or hidden from this user."""
         keywords = conninfo_to_dict(self.receives_by or "")
         name = keywords.get("application_name") or keywords.get("fallback_application_name")
         return str(name) if name else None
@@ -134,7 +134,9 @@ class AttachProvider:
                 try:
                     connection = stack.enter_context(node.connect(application_name=tag))
                     node.lower_isolation(connection)
-                    server = connection.cursor(row_factory=class_row(_ServerFacts)).execute(_SERVER_FACTS).fetchone()
+                    server = (
+                        connection.cursor(row_factory=class_row(_ServerFacts)).execute(_SERVER_FACTS_QUERY).fetchone()
+                    )
                 except psycopg.Error as error:
                     problems.append(
                         f"{node.name}: the login succeeded, but a query failed: {' '.join(str(error).split())}"
@@ -203,7 +205,7 @@ def _find_role_problems(facts: Mapping[str, _ServerFacts]) -> list[str]:
         ]
     (primary,) = primaries
     return [
-        f"{name}: not a replica of {primary}: it comes from another initdb; specify a replica of {primary} instead"
+        f"{name}: not a replica of {primary}: its system identifier differs; specify a replica of {primary} instead"
         for name, server in facts.items()
         if server.system_identifier != facts[primary].system_identifier
     ]
@@ -255,11 +257,12 @@ def _find_lag_problems(cluster: Cluster) -> list[str]:
 
 
 def _join_with_verb(names: Sequence[str]) -> str:
+    """Return "pg1 is" or "pg1, pg2 are"."""
     return f"{', '.join(names)} {'is' if len(names) == 1 else 'are'}"
 
 
 class AttachedCluster(Cluster):
-    """A primary and its replicas that labkit does not own. `problems` says why some could not be queried."""
+    """A primary and its replicas that labkit does not own. `problems` lists why servers could not be queried."""
 
     problems: Sequence[str] = ()
 

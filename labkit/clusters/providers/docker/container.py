@@ -163,7 +163,9 @@ class ContainerServer:
         """Limit the node to `cpus` CPUs; None allows all of the engine's. Raises ClusterError."""
         available = self._engine.capacity().cpus
         if cpus is not None and not MIN_CPUS <= cpus <= available:
-            raise ClusterError(f"it cannot be limited to {cpus:g} CPUs: the engine has {available}", node=self.name)
+            raise ClusterError(
+                f"the node cannot be limited to {cpus:g} CPUs: the engine has {available}", node=self.name
+            )
         self._engine.limit_cpus(self.container(), float(available) if cpus is None else cpus)
         self._cpu_limit_container_id = ""
 
@@ -244,8 +246,9 @@ class ContainerServer:
     def _fetch_with_cache(self, container: Container, path: str, fetch: Callable[[], bytes], *span: int) -> bytes:
         """Call `fetch`, or return its cached result if `path` is unchanged. A failover rereads the same files often.
 
-        The path's size and modification time are read before the fetch. They miss only a change within the same kernel
-        clock tick, and that tick ends before the engine starts the fetch.
+        The cache compares the path's size and modification time, which are read before the fetch. They could miss a
+        change within the same kernel clock tick. That is harmless: the tick ends before the engine starts the fetch, so
+        the fetched data includes the change.
         """
         key, fingerprint = (path, span), engine.read_stat_signature(container, path)
         if fingerprint is None:
@@ -281,7 +284,7 @@ class ContainerServer:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
             raise ClusterError(
-                "the server runs", node=self.name, remedy=make_text_remedy("stop it before its data is deleted")
+                "the server is running", node=self.name, remedy=make_text_remedy("stop it before its data is deleted")
             )
         engine.execute_in_sidecar(self.container(), ["rm", "-rf", DATA])
 
@@ -364,7 +367,7 @@ class ContainerNetwork:
 
     def delay(self, node: str, delay_ms: float) -> None:
         if delay_ms:
-            reason = "containers cannot be delayed: that takes tc and NET_ADMIN, and labkit's containers have neither"
+            reason = "containers cannot be delayed: that needs tc and NET_ADMIN, and labkit's containers have neither"
             remedies = [
                 make_text_remedy("use embedded servers"),
                 make_text_remedy("set recovery_min_apply_delay to delay replay alone"),

@@ -66,7 +66,7 @@ class Engine:
             raise ProviderUnavailable(
                 f"the Docker engine speaks API {version}, labkit needs {'.'.join(map(str, MIN_API_VERSION))} "
                 f"(Docker {MIN_ENGINE_VERSION}) or later",
-                remedy=[make_text_remedy("upgrade it"), USE_EMBEDDED_REMEDY],
+                remedy=[make_text_remedy("upgrade Docker"), USE_EMBEDDED_REMEDY],
             )
 
     def containers(self, cluster: str) -> dict[str, Container]:
@@ -217,7 +217,7 @@ def execute(container: Container, command: list[str]) -> str:
 def execute_in_sidecar(container: Container, command: list[str], network: str = "", **environment: str) -> str:
     """Run a command as user postgres in a sidecar container with a stopped container's volumes; return its output.
 
-    Without a `network`, this takes less than half the time. Raises ClusterError if the command fails.
+    Omit `network` if possible: the call is then over twice as fast. Raises ClusterError if the command fails.
     """
     network_options = {"network": network} if network else _NO_NETWORK
     return _run_sidecar(

@@ -138,11 +138,11 @@ class ComposeProvider:
         try:
             checks.start_all_nodes(cluster, READY_DEADLINE_S)
         except ClusterError:
-            # Restore the old settings. The new ones may have caused the failure: stopped servers could not check them.
+            # Restore the old settings. The new ones may be the cause, since only running servers validated them.
             for name, text in settings_before.items():
                 _get_container_server(cluster.node(name)).write_settings(text)
             raise
-        cluster = self._build_cluster(engine, spec.name)  # rebuild it, since the servers can now report their version
+        cluster = self._build_cluster(engine, spec.name)  # the servers can now report their version
         cluster.wait_streaming(READY_DEADLINE_S)
         return cluster
 

@@ -93,7 +93,7 @@ class StatsStream:
         """Request one reading, and return it with its time. Raises ClusterError if the container does not run."""
         reading = self._request()
         if not _is_running(reading):
-            raise ClusterError("the engine has no statistics of the container: it does not run")
+            raise ClusterError("the engine has no statistics of the container, which is not running")
         return reading, time.monotonic_ns()
 
     def _read_stream(self) -> None:

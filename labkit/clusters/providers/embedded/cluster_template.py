@@ -58,7 +58,7 @@ class ClusterTemplate:
 
 
 class TemplateCloner:
-    """A factory of clusters that are cloned from one template, which it creates on first use under the name `spare`."""
+    """A factory that clones clusters from a template. The template is created on first use, as the cluster `spare`."""
 
     def __init__(self, spare: str) -> None:
         self.spare = spare

@@ -14,7 +14,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
 
-_PROGRAM = Path(procfs.__file__).with_name("cpu_throttle.py")
+_THROTTLE_SCRIPT = Path(procfs.__file__).with_name("cpu_throttle.py")
 
 
 class CpuQuota:
@@ -40,7 +40,15 @@ class CpuQuota:
         """Start the throttle, and return once it is working. Raises ClusterError."""
         self.release()
         self._throttle = throttle = subprocess.Popen(
-            [sys.executable, "-I", "-S", str(_PROGRAM), str(postmaster), repr(float(self.cpus)), str(self._counter)],
+            [
+                sys.executable,
+                "-I",
+                "-S",
+                str(_THROTTLE_SCRIPT),
+                str(postmaster),
+                repr(float(self.cpus)),
+                str(self._counter),
+            ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -191,7 +191,7 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
         sql.create_roles(connection, DATABASE, passwords)
     with primary.session() as connection:
         sql.grant_default_privileges(connection)
-        connection.execute("SELECT pg_switch_wal()")  # a new replica would stream the current segment again
+        connection.execute("SELECT pg_switch_wal()")  # or new replicas would stream this segment again
     primary.control.stop("fast")
     get_embedded_server(primary).state.log.unlink()  # keep this setup shutdown out of the cluster's log
 

@@ -21,15 +21,15 @@ from labkit.errors import ClusterError
 _EMPTY_FOLDERS = ("pg_wal", "pg_replslot", "pg_dynshmem", "pg_notify", "pg_serial", "pg_snapshots", "pg_subtrans")
 _EXCLUDED_FILES = ("postmaster.pid", "postmaster.opts", "backup_label", "backup_manifest", "pgsql_tmp")
 # An in-place tablespace can be copied, but the replica starts only if allow_in_place_tablespaces is on.
-_TABLESPACES = """
+_TABLESPACES_QUERY = """
 SELECT spcname FROM pg_tablespace, pg_tablespace_location(oid) AS folder
 WHERE folder ^@ '/' OR (folder <> '' AND current_setting('allow_in_place_tablespaces', true) <> 'on') ORDER BY 1"""
 
 
 def check_no_tablespaces(primary: sql.Connection, node: str) -> None:
     """Raise ClusterError if the primary has tablespaces: a replica on this machine would need the same folders."""
-    if names := ", ".join(name for (name,) in primary.execute(_TABLESPACES)):
-        reason = f"its primary cannot be copied: a copy on this machine cannot have its tablespaces ({names})"
+    if names := ", ".join(name for (name,) in primary.execute(_TABLESPACES_QUERY)):
+        reason = f"the primary cannot be copied: a replica on this machine would share its tablespaces ({names})"
         raise ClusterError(reason, node=node, remedy=make_text_remedy("drop the tablespaces first"))
 
 

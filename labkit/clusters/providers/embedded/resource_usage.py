@@ -65,7 +65,7 @@ class UsageMeter:
         except OSError as error:
             raise psutil.NoSuchProcess(pid) from error
         cpu_s, private, read, written = zip(own, *children, strict=True)
-        # The postmaster inherits only whole ticks from an exited child, so the sum can dip briefly.
+        # Keep the maximum: an exited child's CPU time is rounded down to whole ticks, so the sum can dip briefly.
         self._cpu_s = max(self._cpu_s, sum(cpu_s))
         return ResourceUsage(
             cpu_s=self._cpu_s,

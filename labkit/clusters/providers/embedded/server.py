@@ -30,10 +30,10 @@ from labkit.errors import ClusterError
 
 STOP_DEADLINE_S = 60.0
 _BACKUP_LABEL = "backup_label"
-"""A file that exists only in data copied from another server.
+"""A file that exists only in a data directory copied from another server, by a base backup or pg_rewind.
 
-pg_rewind leaves such data without standby.signal until the rejoin continues. Started like that, the server would become
-a second primary on the same timeline.
+After pg_rewind, the directory has no standby.signal until the rejoin's next step. A server started in between would
+become a second primary on the same timeline, so `start` creates standby.signal whenever this file exists.
 """
 _EXTRA_HBA_FILE = "more_hba.conf"
 _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
@@ -311,7 +311,7 @@ class EmbeddedServer:
         try:
             low_level_backup.take_base_backup(primary, self.state.data, self.account, settings)
         except OSError as error:
-            raise ClusterError(f"its primary cannot be copied: {error}", node=self.state.name) from error
+            raise ClusterError(f"the primary cannot be copied: {error}", node=self.state.name) from error
 
     def program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run one of PostgreSQL's programs as the server's user, and return its output. Raises ClusterError."""
