@@ -7,12 +7,12 @@ from collections.abc import Callable
 _stop_callbacks: list[Callable[[str], object]] = []
 
 
-def register_stop_callback(end: Callable[[str], object]) -> None:
+def register_stop_callback(stop: Callable[[str], object]) -> None:
     """Register a callback that `stop_all` calls once, with the reason as a sentence."""
-    _stop_callbacks.append(end)
+    _stop_callbacks.append(stop)
 
 
-def stop_all(why: str = "Stopped, to avoid disturbing the measurement.") -> None:
+def stop_all(reason: str = "Stopped, to avoid disturbing the measurement.") -> None:
     """Stop all registered tasks, and return when they have ended."""
     while _stop_callbacks:
-        _stop_callbacks.pop()(why)
+        _stop_callbacks.pop()(reason)

@@ -67,7 +67,7 @@ class _CallableModule(types.ModuleType):
         return importlib.import_module, (self.__name__,)  # picklable, so that a process pool can call it
 
     def __dir__(self) -> list[str]:
-        return [name for name in super().__dir__() if name != "__doc__"]  # Reading it would import the function.
+        return [name for name in super().__dir__() if name != "__doc__"]  # reading __doc__ imports the function
 
     __doc__ = property(lambda self: self.__wrapped__.__doc__)
 
@@ -75,8 +75,9 @@ class _CallableModule(types.ModuleType):
 def also_a_function(module: str, home: str) -> None:
     """Make `module` callable as the function of the same name in the module `home`.
 
-    Python binds a module to its name in the package when it is first imported, so a plain function would be replaced or
-    would hide the module's contents, depending on the order of imports. Type checkers see the function in the stub.
+    Use this when a package has a submodule and a function with the same name. Importing the submodule sets that name in
+    the package, so the order of imports would decide which of the two the user gets. A callable module serves as both.
+    Type checkers see the function in the stub file.
     """
     sys.modules[module].__class__ = _CallableModule
     vars(sys.modules[module])["_home"] = home
@@ -94,7 +95,7 @@ class Members:
 
 
 def member(name: str) -> property:
-    """Return a property for one renamed attribute that must be visible on the class."""
+    """Return a property that resolves an attribute's old name, where that name must exist on the class itself."""
     return property(lambda owner: _load_aliases().resolve_legacy_member(owner, name))
 
 

@@ -42,10 +42,10 @@ def write_atomically(file: Path, content: str | bytes, *, mode: int = 0o666, dur
 
 
 @contextlib.contextmanager
-def create_atomically(folder: Path, what: str) -> Iterator[Path]:
+def create_atomically(folder: Path, description: str) -> Iterator[Path]:
     """Yield a temporary folder to fill, and rename it to `folder` on success, so that no partial folder appears.
 
-    Raises BadInput if `folder` exists or cannot be created.
+    `description` names the content in error messages. Raises BadInput if `folder` exists or cannot be created.
     """
     temporary = folder.with_name(f"{folder.name}.tmp")
     try:
@@ -55,7 +55,7 @@ def create_atomically(folder: Path, what: str) -> Iterator[Path]:
         shutil.rmtree(temporary, ignore_errors=True)  # A killed process may have left this folder behind.
         temporary.mkdir(mode=0o700)
     except OSError as error:
-        raise BadInput(f"{folder} cannot become {what}: {error.strerror}") from error
+        raise BadInput(f"{folder} cannot become {description}: {error.strerror}") from error
     try:
         yield temporary
         temporary.rename(folder)
@@ -79,9 +79,10 @@ def read_tail(file: Path, lines: int) -> str:
 def hold_lock(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float = 0.0) -> Iterator[None]:
     """Hold an exclusive flock on `file`, creating its folder if needed. The lock is released even if the process dies.
 
-    If another process still holds it at the deadline, raises `refusal(pid)`; the pid is `unknown` if the holder has not
-    written it yet. Raises LabkitError if the folder is not writable. The file is never deleted: two processes could
-    then lock different files of the same name.
+    If another process still holds the lock after `deadline_s` seconds, raises the error that `refusal(pid)` returns.
+    The pid is `unknown` if the holder has not written it yet. Raises LabkitError if the folder is not writable.
+
+    The file is never deleted, because two processes could then lock different files of the same name.
     """
     if not HAS_LOCKS:
         raise LabkitError("this operation needs Linux or macOS; on this system labkit only reads and analyses runs")

@@ -16,8 +16,9 @@ def _get_freezegun_ignore_lists() -> list[tuple[str, ...]]:
 def is_frozen() -> bool:
     """Return whether freezegun has frozen time.
 
-    On start, freezegun looks up every name that `dir` lists in every module, with its own `datetime` class patched in.
-    A module that is lazily imported at that point keeps the fake class, and pandas crashes the interpreter.
+    Lazy imports are unsafe while a freeze starts. freezegun replaces `datetime` with a fake class, and then reads every
+    attribute that `dir` lists in every module. If that triggers a lazy import, the imported module keeps the fake
+    class. In the case of pandas, this crashes the interpreter.
     """
     return bool(_get_freezegun_ignore_lists())
 

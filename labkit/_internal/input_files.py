@@ -65,7 +65,7 @@ class _StrictYamlLoader(yaml.SafeLoader):
 
     def construct_document(self, node: yaml.Node) -> Any:
         if _measure_expanded_size(node, {}) > MIB:
-            raise BadInput("with its aliases expanded the YAML is larger than 1 MiB, the limit for such a file")
+            raise BadInput("with its aliases expanded, the YAML is larger than 1 MiB, the limit for such a file")
         return super().construct_document(node)
 
 

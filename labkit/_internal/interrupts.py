@@ -1,8 +1,8 @@
-"""Handling of SIGTERM like Ctrl-C. Batch systems, `timeout` and systemd send it, often twice, and wait briefly.
+"""Treats SIGTERM like Ctrl-C. Batch systems, `timeout` and systemd send SIGTERM, often twice, and then wait briefly.
 
-Inside `raise_on_sigterm()` it is raised in the main thread as Terminated, a KeyboardInterrupt, so code that cleans up
-after Ctrl-C also does so after SIGTERM. Only the first signal is raised: a second would interrupt the cleanup. Outside
-such a block, `run_cleanups` is called and the process exits by the signal.
+Inside `raise_on_sigterm()`, SIGTERM raises Terminated in the main thread. Terminated is a KeyboardInterrupt, so code
+that cleans up after Ctrl-C also does so after SIGTERM. Later signals are ignored, because they would interrupt the
+cleanup. Outside such a block, SIGTERM calls `run_cleanups` and then ends the process.
 
 A program that has its own SIGTERM handler keeps it and is not affected.
 """
@@ -34,6 +34,7 @@ class _SigtermState:
     raised: bool = False
     """Whether Terminated was already raised in the open blocks."""
     left_open: list[Callable[[str], object]] = field(default_factory=list)
+    """The callbacks of `register_cleanup`."""
 
 
 _state = _SigtermState()
@@ -71,16 +72,16 @@ def defer_sigterm() -> Iterator[None]:
             _raise_or_exit()
 
 
-def register_cleanup(close: Callable[[str], object]) -> None:
+def register_cleanup(cleanup: Callable[[str], object]) -> None:
     """Register `close` for `run_cleanups`, which passes it the reason. Use it for resources that outlive a call."""
     _install_handler()
-    _state.left_open.append(close)
+    _state.left_open.append(cleanup)
 
 
-def run_cleanups(why: str) -> None:
+def run_cleanups(reason: str) -> None:
     """Call the registered cleanups to release resources that will not be used again."""
-    for close in _state.left_open:
-        close(why)
+    for cleanup in _state.left_open:
+        cleanup(reason)
 
 
 def find_interrupt_signal(error: BaseException) -> signal.Signals:

@@ -43,10 +43,10 @@ def _build_install_hint(package: str) -> str:
     from labkit._internal import distribution, paths
 
     if package in sys.stdlib_module_names or (package == "uvloop" and sys.platform == "win32"):
-        return "servers and load need Linux or macOS; on this system labkit only reads and analyses runs"
+        return "servers and load tests need Linux or macOS; on this system labkit only reads and analyses runs"
     if (installed := distribution.find_installed()) and installed.name == distribution.SLIM_NAME:
         alternatives = (
-            f"its extra `cluster` adds servers for tests, and {distribution.FULL_NAME} instead runs experiments"
+            f"install its extra `cluster` to start servers in tests, or {distribution.FULL_NAME} to run experiments"
         )
         return f"{distribution.SLIM_NAME} only analyses runs; {alternatives}. See {paths.docs() / 'installing.md'}"
     home = paths.home()

@@ -1,4 +1,7 @@
-"""Names of arms, workloads and policies, shared by the code that executes runs and the code that analyses them."""
+"""Names of arms, workloads and policies, shared by the code that executes runs and the code that analyses them.
+
+An arm is one of the configurations that an experiment compares.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ Policy = Literal[
 """A load-balancing policy; see `labkit.loadgen.routing.policies`."""
 
 LIBPQ: Final = "libpq"
-"""The route on which libpq chooses a host for each connection."""
+"""The routing method in which libpq chooses a host for each connection."""
 
 ReplicaCondition = Literal["alike", "slowed", "behind"]
 """The replicas' state while routes are compared: identical, one with half its CPU time, or one lagging."""
@@ -44,7 +47,7 @@ the built-in failover or Patroni promotes a replica.
 """
 
 Manager = Literal["labkit", "patroni", "pg_auto_failover", "repmgr", "external"]
-"""The HA manager of a cluster: the built-in failover, a third-party manager, or that of attached servers."""
+"""A cluster's HA manager. `labkit` is the built-in failover, and `external` is whatever manages attached servers."""
 
 FailoverPhase = Literal["detected", "elected", "promoted"]
 """A failover phase in a manager's log: failure detected, candidate elected, new primary accepting writes."""
@@ -62,7 +65,7 @@ ReadPolicy = Literal[
 ]
 """The rule that decides which node a session reads from.
 
-primary-only: the control.
+primary-only: always the primary; the baseline for the other policies.
 round-robin: all nodes.
 sticky-replica: one replica per session.
 primary-after-write: the primary for some seconds after the session's own write, then replicas.
@@ -72,7 +75,7 @@ In the other policies the session carries a token, the LSN of what it wrote and 
 token-skip: skip a replica that has not replayed the LSN.
 token-wait: poll until the replica has replayed it.
 wait-for-lsn: let the server wait (PostgreSQL 19).
-token-any: the mistake of dropping the token as soon as any replica has replayed it.
+token-any: drop the token as soon as any replica has replayed it (a deliberately faulty policy).
 """
 
 ReadScenario = Literal["steady", "replica-behind", "replay-held", "replica-dies", "failover"]
@@ -100,7 +103,7 @@ def multiprocess_arm_name(arm: str) -> str:
 
 
 def health_checked_route_name(policy: Policy) -> str:
-    """Return the name of the route on which the policy skips hanging and lagging replicas."""
+    """Return the name of the routing method that applies `policy` and skips hanging and lagging replicas."""
     return f"{policy}-watched"
 
 

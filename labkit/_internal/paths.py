@@ -13,7 +13,7 @@ PACKAGE = Path(__file__).resolve().parents[1]
 USER_NOTEBOOKS = "my_notebooks"
 """The subfolder of the working folder that holds the user's copies of the notebooks. Git ignores it."""
 LABS = "labs"
-"""The subfolder for the labs, both among the original notebooks and among the copies."""
+"""The subfolder for the labs, both in the shipped notebooks and in the user's copies."""
 _WORKING_FOLDER_MARKERS = (
     USER_NOTEBOOKS,
     "data/clusters/.*.lock",
@@ -34,7 +34,7 @@ def configs() -> Path:
 
 
 def notebooks() -> Path:
-    """Return the folder of the original notebooks, which batch runs and reports execute."""
+    """Return the folder of the notebooks that ship with labkit, which batch runs and reports execute."""
     return home() / "notebooks"
 
 
@@ -43,7 +43,7 @@ def docs() -> Path:
 
 
 def resolve_in_project(path: Path) -> Path:
-    """Return the path unchanged, or under the project folder if it exists only there: `configs/experiments/…`."""
+    """Resolve `path` against the project folder if it exists only there. Otherwise return it unchanged."""
     return home() / path if not (is_accessible(path) and path.exists()) and (home() / path).exists() else path
 
 
@@ -64,7 +64,7 @@ def working_folder() -> Path:
 
 
 def reference() -> Path:
-    """Return the folder with the original report's figures and the project's recorded results."""
+    """Return the folder with the reference report's figures and the project's recorded results."""
     return home() / "data" / "reference"
 
 

@@ -25,10 +25,10 @@ def find_neighbour_indices(count: int, percents: Sequence[float]) -> tuple[Indic
     return np.concatenate([below, np.minimum(below + 1, count - 1)]), at - below
 
 
-def interpolate_percentiles(neighbour_values: npt.NDArray[np.floating], share: Values) -> Values:
+def interpolate_percentiles(neighbour_values: npt.NDArray[np.floating], fractions: Values) -> Values:
     """Interpolate percentiles along the last axis, from the values and fractions of `find_neighbour_indices`."""
     low, high = np.split(neighbour_values.astype(np.float64), 2, axis=-1)
-    return np.asarray(low + (high - low) * share)
+    return np.asarray(low + (high - low) * fractions)
 
 
 def percentiles(values: npt.ArrayLike, *percents: float) -> Values:
@@ -36,8 +36,8 @@ def percentiles(values: npt.ArrayLike, *percents: float) -> Values:
     array = np.asarray(values)
     if not array.shape[-1]:
         return np.full((*array.shape[:-1], len(percents)), np.nan)
-    indices, share = find_neighbour_indices(array.shape[-1], percents)
-    return interpolate_percentiles(np.partition(array, indices, axis=-1)[..., indices], share)
+    indices, fractions = find_neighbour_indices(array.shape[-1], percents)
+    return interpolate_percentiles(np.partition(array, indices, axis=-1)[..., indices], fractions)
 
 
 def percentile(values: npt.ArrayLike, percent: float) -> float:

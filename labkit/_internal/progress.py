@@ -60,7 +60,7 @@ def is_executing_report() -> bool:
 
 @contextlib.contextmanager
 def report_mode() -> Iterator[None]:
-    """Make `in_report()` true inside the with-block."""
+    """Make `is_executing_report()` true inside the with-block."""
     token = _IN_REPORT.set(True)
     try:
         yield
@@ -106,8 +106,8 @@ class Progress:
             if _kernel_accepts_input():
                 self._shows = _NotebookBar(self.label, self._about_s)
             else:
-                drawn = not _get_ipython_kernel() and sys.stderr.isatty()
-                self._shows = (_TerminalBar if drawn else _ProgressLogLines)(self.label, self.total, self.unit)
+                is_terminal = not _get_ipython_kernel() and sys.stderr.isatty()
+                self._shows = (_TerminalBar if is_terminal else _ProgressLogLines)(self.label, self.total, self.unit)
             _active.append(self._shows)
         return self
 
@@ -172,18 +172,18 @@ class _NotebookBar:
 
     def close(self, _: float, *, ended: bool) -> None:
         if self._handle is not None:
-            took = _format_duration(time.monotonic() - self._began)
-            text = f"✓ {self._plain} took {took}" if ended else f"✗ {self._plain} stopped after {took}"
+            elapsed = _format_duration(time.monotonic() - self._began)
+            text = f"✓ {self._plain} took {elapsed}" if ended else f"✗ {self._plain} stopped after {elapsed}"
             self._update_cell_output(text, f'<span style="opacity:.65">{html.escape(text)}</span>')
 
     def _render(self) -> None:
         now = f" now: {html.escape(self._substep)}" * bool(self._substep)
         self._update_cell_output(self._label, f"<b>{html.escape(self._label)}</b> {self._bar}{now}")
 
-    def _update_cell_output(self, plain: str, marked: str) -> None:
+    def _update_cell_output(self, plain: str, markup: str) -> None:
         from IPython.display import display
 
-        self._rendered_at, data = time.monotonic(), {"text/plain": plain, "text/html": marked}
+        self._rendered_at, data = time.monotonic(), {"text/plain": plain, "text/html": markup}
         if self._handle is None:
             self._handle = display(data, raw=True, display_id=True)
         else:
@@ -238,7 +238,7 @@ class _ProgressLogLines:
         if self._opening and now - self._began >= DELAY_S:
             self._print_line(self._opening)
             self._opening = ""
-        # Estimate the rate from the first update seen: a resumed run starts with many units done.
+        # Measure the rate since the first update, not from zero, because a resumed run starts with many units done.
         since, before = self._first = self._first or (now, done)
         quarters, silent_s = int(4 * done / total), now - self._printed_at
         due = silent_s >= _MAX_SILENCE_S or (quarters > self._quarters and silent_s >= _BETWEEN_LINES_S)
@@ -251,8 +251,8 @@ class _ProgressLogLines:
         pass
 
     def close(self, _: float, *, ended: bool) -> None:
-        if ended and (took_s := time.monotonic() - self._began) >= DELAY_S:
-            self._print_line(f"100 %, took {_format_duration(took_s)}")
+        if ended and (elapsed_s := time.monotonic() - self._began) >= DELAY_S:
+            self._print_line(f"100 %, took {_format_duration(elapsed_s)}")
 
     def _print_line(self, text: str) -> None:
         if not _write_to_job_log(line := f"{self._label}: {text}"):
@@ -260,7 +260,7 @@ class _ProgressLogLines:
 
 
 def _write_to_job_log(line: str) -> bool:
-    """Write a line to papermill's stderr. Return False if this is not a kernel in a batch job."""
+    """Write a line to papermill's stderr. Return False unless this process is the Jupyter kernel of a batch job."""
     if _get_ipython_kernel() and not _kernel_accepts_input():
         # In a kernel, sys.stderr goes to the cell, but its file descriptor goes to the job's log.
         with contextlib.suppress(io.UnsupportedOperation):

@@ -66,7 +66,7 @@ class Remedy:
 
     Attributes:
         verb: the action, a key of `VERBS`.
-        effect: its result, as the end of a sentence that begins with the action; may be empty.
+        effect: what the action achieves, such as `makes it a replica`. It is printed after the action and may be empty.
         arguments: the verb's arguments, by name.
     """
 
@@ -89,7 +89,7 @@ class Remedy:
 
 
 def make_text_remedy(words: str) -> Remedy:
-    """Return a free-text remedy, such as `wait for its end`."""
+    """Return a free-text remedy, such as `remove the file`."""
     return Remedy("do", words=words)
 
 

@@ -64,11 +64,11 @@ class Replication(str):
         return cls.parse(mode, level) if has_count else cls(cast("Mode", mode), k, level)
 
     @classmethod
-    def parse(cls, words: str, level: str = "on") -> Replication:
+    def parse(cls, text: str, level: str = "on") -> Replication:
         """Parse `off`, `async`, `FIRST 1` or `ANY 2`. Raises BadInput."""
-        match = re.fullmatch(r"\s*(?:(off|async)|(FIRST|ANY)\s+(\d+))\s*", words, re.IGNORECASE)
+        match = re.fullmatch(r"\s*(?:(off|async)|(FIRST|ANY)\s+(\d+))\s*", text, re.IGNORECASE)
         if match is None:
-            raise BadInput(f"{words!r} is not a replication mode; there are: {ASYNC}, FIRST k, ANY k")
+            raise BadInput(f"{text!r} is not a replication mode; there are: {ASYNC}, FIRST k, ANY k")
         parsed = cls("off") if match[1] else cls(match[2].upper(), int(match[3]))  # type: ignore[arg-type]
         return cls(parsed.mode, parsed.k, level)  # type: ignore[arg-type]
 
@@ -132,15 +132,16 @@ class Replication(str):
             raise BadInput(problems, subject="synchronous replication")
 
 
-def choose_strictest_setting(found: Sequence[Replication]) -> Replication:
+def choose_strictest_setting(settings: Sequence[Replication]) -> Replication:
     """Return the first setting with the most guaranteed replicas, then the highest level; `off` if there is none.
 
-    Listed replicas count even if commits do not wait for them: a session may raise its own synchronous_commit.
+    The number of replicas in synchronous_standby_names ranks between those two, even if the level does not wait for
+    them. The list still matters then, because a session may raise its own synchronous_commit.
     """
 
     def rank_by_durability(setting: Replication) -> tuple[int, int, int]:
         return setting.guaranteed_replicas, 0 if setting.mode == "off" else setting.k, LEVELS.index(setting.level)
 
-    best = max(found, key=rank_by_durability, default=Replication("off"))
-    # Preferring a setting for its replica list must not turn off the primary's local WAL flush.
-    return best.with_level("local") if best.level == "off" and any(each.level != "off" for each in found) else best
+    best = max(settings, key=rank_by_durability, default=Replication("off"))
+    # The winner may have synchronous_commit = off. If another setting flushed WAL locally, keep that guarantee.
+    return best.with_level("local") if best.level == "off" and any(each.level != "off" for each in settings) else best

@@ -98,7 +98,7 @@ def _guess_encoding(lines: list[bytes]) -> str:
 
     words = dict.fromkeys(word for line in lines for word in re.findall(rb"[@-\xff]+", line) if not word.isascii())
     sample = b" ".join(list(words)[:_SAMPLE_WORDS])
-    # Latin scripts have single accented letters among ASCII ones; other scripts have whole words of high bytes.
+    # In the Latin alphabet, non-ASCII bytes appear singly, as accented letters. In other alphabets they form words.
     in_runs = sum(map(len, re.findall(rb"[\x80-\xff]{3,}", sample)))
     candidates: tuple[str, ...] = _OTHER_SCRIPTS if 2 * in_runs > len(re.findall(rb"[\x80-\xff]", sample)) else _LATIN
     if re.search(rb"(?:\x83[@-~]){2}", sample):  # This matches katakana, whose second bytes are ASCII letters.

@@ -45,17 +45,17 @@ def _format_short_message(error: BaseException) -> str:
         if in_labkit or error.name not in _find_names_defined_by_lessons():
             return ""
         return f"`{error.name}` is not set yet. Run the cells above this one first: Run > Run All Above Selected Cell."
-    return "what was measured until then, if anything, is kept: `labkit runs` lists it." * in_labkit
+    return "any results measured so far are kept; `labkit runs` lists them." * in_labkit
 
 
 def read_notebook_code_cells() -> list[list[str]]:
-    """Return the source of the code cells of each original notebook."""
+    """Return the source of the code cells of each lesson notebook that ships with labkit."""
     notebooks = (json.loads(path.read_text(encoding="utf-8")) for path in paths.notebooks().glob("[0-9]*.ipynb"))
     return [["".join(cell["source"]) for cell in each["cells"] if cell["cell_type"] == "code"] for each in notebooks]
 
 
 def _find_names_defined_by_lessons() -> set[str]:
-    """Return the names that the original notebooks assign or import."""
+    """Return the names that the shipped lesson notebooks assign or import."""
     code = [cell for cells in read_notebook_code_cells() for cell in cells]
     lists = re.findall(r"^([\w, ]+) = |\bimport (.+)$", "\n".join(code), re.MULTILINE)
     return {name for assigned, imported in lists for name in (assigned or imported).split(", ")}

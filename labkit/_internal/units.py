@@ -37,9 +37,9 @@ def join_and(words: Iterable[str]) -> str:
     return f"{', '.join(others)} and {last}" if others else last
 
 
-def format_names_or_count(some: Sequence[str], noun: str) -> str:
+def format_names_or_count(items: Sequence[str], noun: str) -> str:
     """List one or two items by name, and more by their number: `a and b`, `3 routes`."""
-    return " and ".join(some) if len(some) < 3 else count(len(some), noun)
+    return " and ".join(items) if len(items) < 3 else count(len(items), noun)
 
 
 def format_gib(size: float) -> str:

@@ -36,12 +36,12 @@ LABS = ("1_read_replicas.ipynb", "2_quorum_and_failover.ipynb", "3_your_own_expe
 
 
 def notebooks() -> list[Path]:
-    """Return the paths of the original lesson notebooks, without the aliases kept for earlier releases."""
+    """Return the paths of the shipped lesson notebooks, without the aliases kept for earlier releases."""
     return [paths.notebooks() / lesson for lesson in LESSONS]
 
 
 def labs() -> list[Path]:
-    """Return the paths of the original lab notebooks, which use only labkit's API, pandas and matplotlib."""
+    """Return the paths of the shipped lab notebooks, which use only labkit's API, pandas and matplotlib."""
     return [paths.notebooks() / paths.LABS / lab for lab in LABS]
 
 

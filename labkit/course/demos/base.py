@@ -168,8 +168,9 @@ class DemoRunner:
 
 @functools.cache
 def _register_exit_hooks() -> None:
-    # At exit, Python joins load generators and threads before it runs atexit handlers, so use threading's earlier
-    # hook. Its handlers run in reverse order, so the process pool's handler must be registered before this one.
+    # At exit, Python waits for threads and load generator processes before it runs atexit handlers. The demo must be
+    # stopped before that wait, so use threading's own exit hook, which runs earlier. That hook calls its handlers in
+    # reverse order. Importing the process pool first registers its handler first, so that ours runs before it.
     importlib.import_module("concurrent.futures.process")
     getattr(threading, "_register_atexit", atexit.register)(
         background_tasks.stop_all, "Stopped, because Python is exiting."

@@ -40,9 +40,9 @@ def _choose_hint(step: PoolMeasurement) -> str:
     if step.load < step.connections:
         return "Every user has a connection. Double the users: does the throughput double too?"
     if step.load == step.connections:
-        return "The pool is full: each user has a connection. What will twice as many users get?"
+        return "The pool is full: each user has a connection. What throughput will twice as many users get?"
     share = formatting.percent(step.wait_ms / step.latency_ms)
     return (
         f"The extra users only queue: {share} of a request's time is waiting. A larger pool helps here because this "
-        "query only sleeps. Where queries use up the CPU, it moves the queue into the database."
+        "query only sleeps. If queries saturate the CPU, a larger pool only moves the queue into the database."
     )

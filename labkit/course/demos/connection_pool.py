@@ -71,9 +71,9 @@ class PoolDemo(Demo):
         self.load, self.connections = load, connections
         self._readers.start_loads({"pool": (ServingNodes([self._server], connections), self.arrivals())})
 
-    def button(self, words: str, load: int = 0, connections: int = 0) -> Button:
+    def button(self, label: str, load: int = 0, connections: int = 0) -> Button:
         """Return a button that changes the load or the pool size."""
-        return Button(words, lambda: self._set_load(load or self.load, connections or self.connections))
+        return Button(label, lambda: self._set_load(load or self.load, connections or self.connections))
 
     def measure_step(self) -> PoolMeasurement | None:
         """Measure the current load and pool size, and store the result in `steps`. Return None in the first second."""

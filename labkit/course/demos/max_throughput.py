@@ -38,11 +38,10 @@ def _choose_hint(step: PoolMeasurement) -> str:
     utilization = step.load / step.capacity_per_s
     if utilization > 1:
         return (
-            f"The pool can serve {step.capacity_per_s:,.0f} a second, and more "
-            "arrive. Watch the bar: the queue grows for "
-            "as long as you wait, while the query takes no longer than before."
+            f"The pool can serve {step.capacity_per_s:,.0f} requests a second, and more arrive. Watch the bar: the "
+            "queue keeps growing, while the query takes no longer than before."
         )
     busy = f"The connections are busy {formatting.percent(utilization)} of the time."
     if utilization > _HIGH_UTILIZATION:
-        return f"{busy} Requests arrive in bursts, so they queue before the pool is saturated. One step more?"
+        return f"{busy} Requests arrive in bursts, so they queue before the pool is saturated. Try a higher rate."
     return f"{busy} Raise the rate: when do requests start to queue (red)?"

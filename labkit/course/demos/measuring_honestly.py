@@ -85,5 +85,5 @@ class ServerStallDemo(Demo):
         status = (
             f"One test saw {slow[_CLOSED_LOOP]:,} slow requests, the other {slow[_OPEN_LOOP]:,}. Both test one server."
         )
-        hint = f"A user who waits sends nothing, so a freeze of any length costs {_USERS} users {_USERS} slow requests."
+        hint = f"A waiting user sends nothing, so with {_USERS} users any freeze causes only {_USERS} slow requests."
         return DemoView(status, hint, chart, buttons)

@@ -55,7 +55,7 @@ class PromotionCrashDemo(Demo):
         if not self._replica.control.running():
             if not self._log_read:
                 read = Button("Read the server's log", self._read_log)
-                return f"{name} has crashed.", "Does the message say why?", [read]
+                return f"{name} has crashed.", "Does the client's error message say why?", [read]
             repair = Button("Put the file back, and start", self._restore_standby_signal, f"starting {name}")
             return "The log shows the reason.", "The data is unharmed: only an empty file is missing.", [repair]
         if self._replica.role() == "primary":

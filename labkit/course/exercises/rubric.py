@@ -12,8 +12,9 @@ Difficulty = Literal["easy", "medium", "hard"]
 class RubricPoint:
     """One graded requirement of an exercise, and whether the solution meets it.
 
-    The student sees `what` if the requirement is met, and `otherwise` if not. Each is true when it is shown, so neither
-    can be mistaken for a correction. `hint` consists of full sentences and never reveals the answer.
+    `right` is whether the requirement is met. The student sees the text `what` if it is, and `otherwise` if not. Word
+    each text as a statement that is true when it is shown, so that it cannot be mistaken for the correct answer. `hint`
+    consists of full sentences and never reveals the answer.
     """
 
     what: str

@@ -33,7 +33,7 @@ _RECORDING_S = 30
 def sides(namespace: Mapping[str, Any]) -> tuple[list[Run], list[Run]]:
     """Return the baseline and candidate runs that the lesson's parameters name. Pass `globals()`.
 
-    If `quick` is set and no runs are named, record new ones. If `quick` is None, only an interactive notebook records.
+    If `quick` is set and no runs are named, record new ones. `quick=None` means True in an interactive notebook.
     Raises BadInput with all problems, and whatever `sides_of` and `run` raise.
     """
     known = [*_DEFAULT_RUNS, *_RECORDING_PARAMETERS]
@@ -60,8 +60,8 @@ def _record_runs(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
     runs: tuple[list[Run], list[Run]] = [], []
     with Progress(f"recording {2 * FEWEST} runs, alternating A and B", 2 * FEWEST, "runs", about_s=_RECORDING_S) as bar:
         for number in range(FEWEST):
-            for side in order_in_round(number, (0, 1)):
-                runs[side].append(run_by_name.run((a, b)[side]))
+            for group in order_in_round(number, (0, 1)):
+                runs[group].append(run_by_name.run((a, b)[group]))
                 bar.update(bar.done + 1)
     # Clear the progress lines that the runs have printed.
     if is_interactive_notebook():
@@ -76,8 +76,8 @@ def _read_throughput_per_run(a: Side, b: Side) -> tuple[str, list[float], list[f
     load = next(iter_rows(compare.runs(a, b, ["requests_per_s"])))
     key = load.workload, load.arm
     rates = [
-        [{(row.workload, row.arm): row.requests_per_s for row in iter_rows(frames.headline(run))}[key] for run in side]
-        for side in (a, b)
+        [{(row.workload, row.arm): row.requests_per_s for row in iter_rows(frames.headline(run))}[key] for run in group]
+        for group in (a, b)
     ]
     return ", ".join(key), rates[0], rates[1]
 
@@ -87,8 +87,8 @@ def _list_changed_parameters(a: Side, b: Side) -> list[str]:
 
 
 def _answer_run_to_run_spread(a: Side, b: Side) -> RunAnswer:
-    _, of_a, of_b = _read_throughput_per_run(a, b)
-    alike = max([of_a, of_b], key=len) if _list_changed_parameters(a, b) else of_a + of_b
+    _, rates_a, rates_b = _read_throughput_per_run(a, b)
+    alike = max([rates_a, rates_b], key=len) if _list_changed_parameters(a, b) else rates_a + rates_b
     if len(alike) < 2 or not min(alike) or compare.mixed(a, b):
         return RunAnswer(None, "No two runs have the same parameters.")
     extremes = (
@@ -103,7 +103,7 @@ def _answer_first_pair_difference(a: Side, b: Side) -> RunAnswer:
     if not before:
         return RunAnswer(None, "The first run of A served no requests.")
     changed = _list_changed_parameters(a, b)
-    text = f'Somebody who stops there reports "{formatting.change(after / before - 1)} with B".'
+    text = f'Comparing only these two runs would suggest "{formatting.change(after / before - 1)} with B".'
     why = f" {count(len(changed), 'parameter differs', 'parameters differ')}, but so does the start time."
     return RunAnswer(100 * abs(after / before - 1), text + (why if changed else " But no parameter differs."))
 
@@ -125,10 +125,10 @@ def _answer_whether_difference_is_significant(a: Side, b: Side) -> RunAnswer:
 
 def _build_chart(a: Side, b: Side) -> Chart | None:
     try:
-        load, of_a, of_b = _read_throughput_per_run(a, b)
+        load, rates_a, rates_b = _read_throughput_per_run(a, b)
     except (LookupError, StopIteration):
         return run_comparison.build_chart(run_comparison.build_answer(a, b))
-    both: list[tuple[str, list[float], Tone]] = [("A", of_a, "blue"), ("B", of_b, "purple")]
+    both: list[tuple[str, list[float], Tone]] = [("A", rates_a, "blue"), ("B", rates_b, "purple")]
     bars = [
         Bar(f"{name}, run {number}", rate, tone=tone)
         for name, rates, tone in both

@@ -13,12 +13,12 @@ def measure_outage(run: Run) -> RunAnswer:
     """Return the outage in milliseconds. For a manual failover, the time between the steps is excluded."""
     rto_ms = findings.read_trial(run).rto_ms
     if rto_ms is None:
-        return RunAnswer(None, "No row was acknowledged before the fault or after it, so there is no gap to measure.")
+        return RunAnswer(None, "The outage cannot be measured: it needs acknowledged rows before and after the fault.")
     if run.parameters.get("by_hand"):
-        took_ms = float(findings.steps(run)["took_ms"].sum())
+        steps_ms = float(findings.steps(run)["took_ms"].sum())
         return RunAnswer(
-            took_ms,
-            "This covers only the failover steps, not failure detection or reconnection. With you at the keyboard, "
+            steps_ms,
+            "This covers only the failover steps, not failure detection or reconnection. Including your own time, "
             f"nobody could write for {formatting.duration(rto_ms)}.",
         )
     return RunAnswer(
@@ -40,7 +40,9 @@ def count_lost_rows(run: Run) -> RunAnswer:
     if lost_rows and (better := findings.skipped_better_replica(trial)):
         text += f"{better} had received more WAL, and {count(lost_rows, 'row')} never reached the replica you chose."
     elif lost_rows:
-        text += "Commits were to wait for a replica, yet " if waited else "No commit waited for a replica, and "
+        text += (
+            "Commits were configured to wait for a replica, yet " if waited else "No commit waited for a replica, and "
+        )
         text += f"{lost_rows:,} never reached {trial.new}."
     elif waited:
         text += "Each row was on a replica before it was acknowledged."

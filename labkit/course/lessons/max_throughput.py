@@ -19,7 +19,7 @@ def _answer_max_sustainable_rate(run: Run) -> RunAnswer:
         return RunAnswer(None, run.answer.heading)
     above = trials.loc[~trials["holds"] & (trials["offered_per_s"] > 1.001 * rate), "offered_per_s"]
     if above.empty:
-        return RunAnswer(rate, "No higher rate failed, so the limit may lie further up.")
+        return RunAnswer(rate, "No higher rate failed, so the true limit may be higher.")
     failed = f"At {formatting.number(float(above.min()))} a second a trial failed."
     return RunAnswer(rate, f"{failed} The result holds only for this query, machine and load test.")
 
@@ -44,7 +44,7 @@ def _answer_latency_growth_source(run: Run) -> RunAnswer:
     )
     text += f" Without the queueing time, the p99 went from {query_change}."
     if query_ms > (worst.p99_ms - passed.p99_ms) / 2:
-        return RunAnswer(_QUERY, f"{text} The queries themselves were held up.")
+        return RunAnswer(_QUERY, f"{text} The queries themselves became slower.")
     return RunAnswer(_WAIT, f"{text} The rest was spent in the queue.")
 
 

@@ -34,7 +34,8 @@ def _answer_sync_latency_ratio(run: Run) -> RunAnswer:
     )
     return RunAnswer(
         step.ratio,
-        f"{alone} became {waiting} with `{step.after}` (95 % CI: {interval} times). A network adds its round trip.",
+        f"Commit latency went from {alone} to {waiting} with `{step.after}` (95 % CI: {interval} times). "
+        "A network would add its round-trip time.",
     )
 
 
@@ -45,7 +46,7 @@ def _answer_which_modes_hang(run: Run) -> RunAnswer:
     hung, went_on = ([c.mode for c in one_stopped if (c.commit_ms is None) == hangs] for hangs in (True, False))
     deadline = formatting.duration(1e3 * run.parameter("deadline_s", float))
     sentences = [f"With {join_and(hung)} a commit still waited after {deadline}."] if hung else []
-    sentences += [f"With {join_and(went_on)} another replica stepped in."] if went_on else []
+    sentences += [f"With {join_and(went_on)} the other replica acknowledged the commit."] if went_on else []
     if "FIRST 1" in went_on:
         sentences += [
             "Had the first replica hung instead, `FIRST 1` would have waited until the primary dropped it, by default "

@@ -58,7 +58,7 @@ def _answer_idle_cpu_share(run: Run) -> RunAnswer:
     used = f"Of {cores}, the servers used {formatting.format_two_significant_digits(sum(account.servers.values()))}"
     used += f" and the load generator {formatting.format_two_significant_digits(account.generator)}."
     if account.disturbed:
-        used += f" Other programs took {formatting.format_two_significant_digits(account.taken)}."
+        used += f" Other programs used {formatting.format_two_significant_digits(account.taken)}."
     if account.is_saturated:
         return RunAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
     return RunAnswer(
@@ -81,7 +81,7 @@ def _build_bars(row: KeyFigure, replicas: int, most: float, promise: bool) -> Ba
         Bar(count(replicas, "replica"), times, text, paired_changes.format_rate(row), low, high, "red"),
     ]
     if promise:
-        bars.append(Bar("what was promised", float(replicas), f"{replicas} ×", tone="grey"))
+        bars.append(Bar("linear scaling", float(replicas), f"{replicas} ×", tone="grey"))
     return BarChart("Reads per second", bars, hint=row.label, most=most)
 
 

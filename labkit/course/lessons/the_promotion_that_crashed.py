@@ -21,7 +21,7 @@ def _list_crashed_promotions(run: Run) -> list[PromotionAttemptBlock]:
 def _answer_promotion_outcome(run: Run) -> RunAnswer:
     tried = _list_crashed_promotions(run) or findings.tried_setups(run)
     if not tried:
-        return RunAnswer(None, "This machine or this user allows none of these set-ups.")
+        return RunAnswer(None, "None of the requested `causes` can be set up on this machine by this user.")
     block = tried[0]
     where = f"Here {findings.CAUSE_DESCRIPTIONS[block.cause]}."
     if block.crashed:
@@ -49,8 +49,8 @@ def _answer_whether_preflight_warns(run: Run) -> RunAnswer:
     warned = sum(bool(block.preflight) for block in crashes)
     return RunAnswer(
         _YES if warned == len(crashes) else _NO,
-        f"The preflight warned of {warned} of {count(len(crashes), 'crash', 'crashes')}. It looks for the file and "
-        "tries to replace it, which needs the same permission as deleting it.",
+        f"The preflight check predicted {warned} of {count(len(crashes), 'crash', 'crashes')}. It looks for the "
+        "file and tries to replace it, which needs the same permission as deleting it.",
     )
 
 

@@ -16,17 +16,15 @@ _POOL, _QUERY, _HTTP = "waiting for a connection", "in the query", "in HTTP and 
 
 def _answer_largest_latency_part(run: Run) -> RunAnswer:
     if answer.build_latency_bar_chart(run) is None:
-        return RunAnswer(
-            None, "The parts of the requests that were timed are missing, or do not add up to the latency."
-        )
+        return RunAnswer(None, "The latency breakdown is missing, or its parts do not add up to the total latency.")
     parts = attribution.latency_breakdown(run)
     part_ms = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)].set_index("part")[
         "ms"
     ]
     total, pool, query = float(part_ms.sum()), float(part_ms["pool"]), float(part_ms["query"])
-    took = {_POOL: pool, _QUERY: query, _HTTP: total - pool - query}
-    text = ", ".join(f"{formatting.duration(ms)} {where}" for where, ms in took.items())
-    longest = max(took, key=took.__getitem__)
+    durations_ms = {_POOL: pool, _QUERY: query, _HTTP: total - pool - query}
+    text = ", ".join(f"{formatting.duration(ms)} {where}" for where, ms in durations_ms.items())
+    longest = max(durations_ms, key=durations_ms.__getitem__)
     caveat = " The database may still be the cause: slow queries keep the pool's connections busy."
     return RunAnswer(longest, f"With the primary alone a request spent {text}.{caveat * (longest == _POOL)}")
 
@@ -36,7 +34,8 @@ def _answer_replica_throughput_gain(run: Run) -> RunAnswer:
     if row.change is None or paired_changes.assess_gain([row]).shown == "nothing":
         return RunAnswer(None, "The rounds vary too much.")
     text = (
-        f"The primary alone gave {formatting.number(row.before)} a second, the replicas {formatting.number(row.value)}"
+        f"The primary alone served {formatting.number(row.before)} requests a second, "
+        f"the replicas {formatting.number(row.value)}"
     )
     same = " Every request still passes through the same single service process." * (row.shows != "better")
     return RunAnswer(100 * row.change, f"{text} (95 % CI: {formatting.format_row_interval(row)} %).{same}")
@@ -50,7 +49,7 @@ def _answer_slowdown_explained_by_lock(run: Run) -> RunAnswer:
         formatting.number(pick_ns / 1e3, 2, math.ceil),
         formatting.format_two_significant_digits(needed_ns / 1e3),
     )
-    text = f"At most: picking a replica under a lock takes up to {pick} µs; the loss equals {needed} µs a request."
+    text = f"This is an upper bound: the lock takes up to {pick} µs per request, and the loss equals {needed} µs."
     return RunAnswer(100 * min(pick_ns / needed_ns, 1), f"{text} Measure a suspected cause before you blame it.")
 
 

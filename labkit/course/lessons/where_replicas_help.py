@@ -56,8 +56,10 @@ def _answer_limited_cpu_speedup(run: Run) -> RunAnswer:
 
 
 def _answer_shared_cpu_speedup(run: Run) -> RunAnswer:
-    gain = "The primary alone could have used every core too, so it was not the amount of CPU that helped here."
-    return _describe_speedup(_read_throughput_change(run, "shared"), gain, "More servers, but the same cores.")
+    gain = "The primary alone could have used every core too, so this gain did not come from more CPU."
+    return _describe_speedup(
+        _read_throughput_change(run, "shared"), gain, "The replicas share the same cores, so they add no CPU."
+    )
 
 
 def _answer_which_budget_leaves_cpu_idle(run: Run) -> RunAnswer:
@@ -72,7 +74,7 @@ def _answer_which_budget_leaves_cpu_idle(run: Run) -> RunAnswer:
         return RunAnswer(None, f"{text} The difference is too close to call.")
     if limited.idle < shared.idle:
         return RunAnswer(_SHARED, text)
-    return RunAnswer(_LIMITED, f"{text} CPU that the primary may not use is what a replica can add.")
+    return RunAnswer(_LIMITED, f"{text} A replica can use the CPU that the primary's budget leaves idle.")
 
 
 LESSON = Lesson(

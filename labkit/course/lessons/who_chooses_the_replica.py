@@ -36,14 +36,14 @@ def _answer_round_robin_outage(run: Run) -> RunAnswer:
 def _answer_whether_libpq_rebalances(run: Run) -> RunAnswer:
     row = _index_replica_kill_results_by_route(run)[names.LIBPQ]
     if math.isnan(row.even_s):
-        return RunAnswer(None, "The replica was not back for long enough.")
+        return RunAnswer(None, "The trial ended too soon after the replica was restarted.")
     if math.isinf(row.even_s):
         why = "libpq chooses a host when it opens a connection. Connections that moved to the other replica stay there"
         return RunAnswer(_NO, f"{why}: give pooled connections a limited lifetime.")
     return RunAnswer(
         _YES,
-        f"After {formatting.format_two_significant_digits(row.even_s)} s it had half "
-        "of its share: new connections were opened to it.",
+        f"After {formatting.format_two_significant_digits(row.even_s)} s the replica served half "
+        "of its normal share of reads again, because new connections were opened to it.",
     )
 
 

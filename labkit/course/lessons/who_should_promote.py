@@ -44,24 +44,24 @@ def _answer_outage_duration(run: Run) -> RunAnswer:
     if (row := next((row for row in rows if row.manager != BUILTIN_MANAGER), None)) is None:
         return _explain_missing_outage(run)
     text = f"Measured with {_format_manager_label(row)} after `{row.fault}`, in {count(row.timed, 'trial')}."
-    for floor in rows:
-        if (floor.manager, floor.fault, floor.mode) == (BUILTIN_MANAGER, row.fault, row.mode):
-            text += f" The built-in failover, which waits for no lease, took {formatting.duration(floor.net_p50_ms)}."
+    for builtin in rows:
+        if (builtin.manager, builtin.fault, builtin.mode) == (BUILTIN_MANAGER, row.fault, row.mode):
+            text += f" The built-in failover, which waits for no lease, took {formatting.duration(builtin.net_p50_ms)}."
     return RunAnswer(row.net_p50_ms / 1e3, text)
 
 
 def _answer_longest_failover_phase(run: Run) -> RunAnswer:
     if (row := next((row for row in _list_measured_outages(run) if row.manager != BUILTIN_MANAGER), None)) is None:
         return _explain_missing_outage(run)
-    took = {
+    durations_ms = {
         _NOTICE: row.detected_ms,
         _CHOOSE: row.elected_ms - row.detected_ms,
         _PROMOTE: row.promoted_ms - row.elected_ms,
     }
-    if not all(map(math.isfinite, took.values())):
+    if not all(map(math.isfinite, durations_ms.values())):
         return RunAnswer(None, f"The log of {_format_manager_label(row)} does not show all three phases in this run.")
-    parts = ", ".join(f"{formatting.duration(max(ms, 0.0))} on {name}" for name, ms in took.items())
-    return RunAnswer(max(took, key=took.__getitem__), f"{_format_manager_label(row)} spent {parts}.")
+    parts = ", ".join(f"{formatting.duration(max(ms, 0.0))} on {name}" for name, ms in durations_ms.items())
+    return RunAnswer(max(durations_ms, key=durations_ms.__getitem__), f"{_format_manager_label(row)} spent {parts}.")
 
 
 def _answer_whether_sync_commits_lose_rows(run: Run) -> RunAnswer:
@@ -77,7 +77,7 @@ def _answer_whether_sync_commits_lose_rows(run: Run) -> RunAnswer:
     for row in list(iter_rows(waited[waited["losing"] > 0]))[:1]:
         text += f" Rows were lost with {_format_manager_label(row)}, after `{row.fault}`."
     if not losing:
-        text += " No row is lost only as long as the manager promotes a replica that has them all."
+        text += " Rows are safe only if the manager promotes a replica that has them all."
     return RunAnswer(_YES if losing else _NO, text + others)
 
 

@@ -43,10 +43,12 @@ def _find_slowest_statement(run: Run) -> Explanation | None:
 def _compare_plans(run: Run) -> RunAnswer:
     if (explanation := _find_slowest_statement(run)) is None:
         return _UNEXPLAINED
-    sides = explanation.measured.primary, explanation.measured.replica
-    named = zip(("primary", "replica"), sides, strict=True)
-    text = " ".join(f"On the {role}: {list_scan_types(side)}, {side.hit + side.read:,} pages." for role, side in named)
-    if sides[0].plan == sides[1].plan:
+    servers = explanation.measured.primary, explanation.measured.replica
+    named = zip(("primary", "replica"), servers, strict=True)
+    text = " ".join(
+        f"On the {role}: {list_scan_types(server)}, {server.hit + server.read:,} pages." for role, server in named
+    )
+    if servers[0].plan == servers[1].plan:
         return RunAnswer(_SAME, f"{text} A replica has the primary's tables, indexes and statistics.")
     return RunAnswer(_OTHER, f"{text} Compare the settings of the two servers.")
 

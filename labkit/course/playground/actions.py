@@ -13,8 +13,9 @@ from labkit.course.playground.cluster_state import ClusterState, ServerState
 class ActionSpec:
     """The definition of an action. In its texts, `{}` stands for the server's name.
 
-    `why_not` returns the reason why the action is unavailable, or an empty string. `wide` marks repair actions, which
-    get a full-width button.
+    `words` and `sign` are the button's label and icon. `under_way` is the status text while the action runs, and `done`
+    labels the event afterwards. `why_not` returns the reason why the action is unavailable, or an empty string. `wide`
+    marks repair actions, which get a full-width button.
     """
 
     name: str
@@ -197,7 +198,7 @@ def refusal_reason(now: ClusterState, verb: str, server: str) -> str:
 
 
 def switch_refusal_reason(now: ClusterState, switch: str) -> str:
-    """Return the reason why the switch cannot be set, or an empty string.
+    """Return the reason why this UI setting cannot be changed now, or an empty string.
 
     An HA manager passes settings through its DCS, so it cannot reconfigure a frozen or partitioned primary.
     """

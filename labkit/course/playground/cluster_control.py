@@ -113,7 +113,10 @@ class ClusterControl:
         raise ClusterError(f"{self.manager} rejoins it as a replica", node=node.name)
 
     def set_sync_replication(self, replication: Replication, primaries: Sequence[Node]) -> None:
-        """Apply the synchronous replication setting to the responsive `primaries`, even with no replica connected."""
+        """Apply the synchronous replication setting, without waiting for a replica to connect.
+
+        Only the Patroni subclass uses `primaries`: it waits until those servers have applied the setting.
+        """
         del primaries
         self.cluster.synchronous(replication.mode, replication.k, replication.level, wait=False)
 

@@ -56,7 +56,8 @@ class ServerState:
 class AuditResult:
     """The audit of the only primary after a promotion, a restart or the end of a split brain.
 
-    `switches` holds the UI settings from when the previous primary last took orders. `lost` is None during the audit.
+    An audit looks up every acknowledged order on the primary. `lost` counts the missing ones, and is None until the
+    audit ends. `switches` holds the UI settings from when the previous primary last accepted orders.
     """
 
     after: Literal["promotion", "restart", "split"]
@@ -76,7 +77,7 @@ class ClusterState:
         posts: all servers.
         primaries: the primaries, newest last. If there is none, the most recent one.
         reckoning: the latest audit.
-        news: no action was applied to a server since that audit began.
+        news: the audit is still current, because no action was applied to a server since it began.
         full: the writers are paused because the table has reached its size limit.
         returning: the name of the server that is being rejoined as a replica.
         vacant_s: how long the HA manager's leader lease has had no holder.

@@ -74,8 +74,7 @@ class PlaygroundEngine:
         self._action: RunningAction | None = None
         self._action_is_done = self._holds_writers = False
         self._outdated_primaries: frozenset[str] = frozenset()
-        """Primaries that were dead or frozen during a settings change. They get no orders until it is applied.
-        """
+        """Primaries that were dead or frozen during a settings change. They get no orders until it is applied."""
         self._action_done_s: float | None = None
         self._lease_last_held_s = 0.0
         self._worker: threading.Thread | None = None
@@ -117,7 +116,7 @@ class PlaygroundEngine:
             return self._frame_count, list(newest)[::-1]
 
     def act(self, verb: str, target: str) -> str:
-        """Start an action on a server, or set a switch, in the background.
+        """Start an action on a server, or change a UI setting (a switch), in the background.
 
         Return the reason if the request is refused, otherwise an empty string.
         """
@@ -255,7 +254,7 @@ class PlaygroundEngine:
                     )
 
     def _poll_and_append_frame(self, time_s: float) -> None:
-        # Read the action's state before polling, so that an action is shown as finished only with up-to-date servers.
+        # Read the action's state before polling. Otherwise a frame could show a finished action with stale servers.
         with self._changed:
             action, is_done, switches = self._action, self._action_is_done, self._switches
         now = self._monitor.poll(

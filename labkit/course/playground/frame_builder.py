@@ -111,23 +111,23 @@ def _build_buttons(now: ClusterState, server: ServerState, step: SuggestedStep) 
 def _build_button(
     now: ClusterState, server: ServerState, action: actions.ActionSpec, step: SuggestedStep, *, is_aside: bool
 ) -> ActionButton:
-    label, urged = action.words.format(server.name), step.click == (action.name, server.name)
+    label, is_suggested = action.words.format(server.name), step.click == (action.name, server.name)
     sign: Icon = action.sign
     if action.name == "promote" or (action.name == "rejoin" and server.leads):
         rows = server.lacks if action.name == "promote" else server.alone
         note = format_loss(PotentialLoss(rows), "order")
         return ActionButton(
-            action.name, label, sign, note, "bad" if rows else "good", action.wide, urged, action.explanation
+            action.name, label, sign, note, "bad" if rows else "good", action.wide, is_suggested, action.explanation
         )
     tone: Tone = "bad" if action.name == "unplug" and server in now.primaries else "plain"
     return _cached_button(
-        action.name, label, sign, "", tone, action.wide, urged, action.explanation, is_aside and not urged
+        action.name, label, sign, "", tone, action.wide, is_suggested, action.explanation, is_aside and not is_suggested
     )
 
 
 @cache
 def _build_switches(values: tuple[tuple[str, str], ...], click: tuple[str, str] | None) -> tuple[Switch, ...]:
-    """Build the switches, followed by a caption with the PostgreSQL settings that they select."""
+    """Build the UI's option selectors, followed by a caption with the PostgreSQL settings that they select."""
     sync = derive_sync_replication_setting(dict(values))
     caption = f"synchronous_standby_names = '{sync.standby_names(['…'])}', synchronous_commit = {sync.level}"
     switches = tuple(

@@ -46,7 +46,8 @@ _AUDIT_TIMEOUT_S = 10.0
 _QUERY_TIMEOUT_S = 3.0
 _REPLAY_TIMEOUT_S = 0.05
 _RETRY_INTERVAL_S = 0.2
-# Uses SQL-level PREPARE: only the `sql` module's plain-text query function can time out on a frozen server.
+# A poll must time out on a frozen server, so it uses `sql.query_with_timeout`. That function sends only plain text,
+# so the statements are prepared with SQL-level PREPARE.
 _PREPARE_SQL = f"""
 PREPARE place (bigint) AS
 SELECT concat_ws('|', pg_is_in_recovery(), EXISTS (SELECT FROM {TABLE} WHERE key = $1),
@@ -188,7 +189,7 @@ def _delete_old_orders(primary: Node, floor: int) -> None:
 
 @dataclass(frozen=True)
 class RunningAction:
-    """A server action or a switch change that is in progress."""
+    """A server action or a change of a UI setting that is in progress."""
 
     verb: str
     target: str
@@ -213,7 +214,7 @@ class _PolledServer:
     heard_s: float = 0.0
     """The start time of the last completed poll."""
     fed_s: float = 0.0
-    """The last time that the server was streaming WAL, or had a known reason not to."""
+    """When the server was last streaming WAL, or was prevented from it by a known fault or a running action."""
 
 
 class ClusterMonitor:
@@ -260,8 +261,8 @@ class ClusterMonitor:
         returning = action.target if action and action.verb == "rejoin" else ""
         self._update_primaries(returning)
         self._audit_if_due(time_s, switches, action)
-        posts = {name: self._derive_server_state(polled, time_s, action) for name, polled in self._servers.items()}
-        primaries = tuple(posts[name] for name in self._primaries or [self._latest_primary])
+        servers = {name: self._derive_server_state(polled, time_s, action) for name, polled in self._servers.items()}
+        primaries = tuple(servers[name] for name in self._primaries or [self._latest_primary])
         full = self._prune_orders(primaries)
         if reroute:
             open_for_orders = [] if full else [p.name for p in primaries if p.state == "up"] or [self._latest_primary]
@@ -269,7 +270,7 @@ class ClusterMonitor:
         customers = self._customers
         return ClusterState(
             time_s,
-            tuple(posts.values()),
+            tuple(servers.values()),
             primaries,
             switches,
             WriterStats(
@@ -324,7 +325,6 @@ class ClusterMonitor:
                     self._record_poll(name, polled, seen, time_s)
 
     def _record_poll(self, name: str, polled: _PolledServer, seen: ProbeResult, time_s: float) -> None:
-        """Record the result of one server's poll."""
         tracker = self._tracker
         since = tracker.on[name] & tracker.confirmed & ~polled.asked_of if seen.role == "primary" else 0
         tracker.on[name] = tracker.to_bitset(seen.keys) | (since if seen.complete else tracker.on[name])
@@ -431,9 +431,9 @@ class ClusterMonitor:
             self._last_served_s, self._last_served_switches = time_s, switches
         if self._audit is not None and self._audit.done():
             done, self._audit = self._audit, None
-            with contextlib.suppress(ClusterError):  # the primary failed during the audit, which stays due
+            with contextlib.suppress(ClusterError):  # the primary failed during the audit; retry later
                 self._record_audit(server.name, done.result())
-        # Repeat the audit if needed: the old primary's last acknowledgements may reach the ledger after it began.
+        # Repeat the audit if needed: the old primary's last acknowledgements may be logged after the audit began.
         if (
             self._audit is None
             and self._audit_result

@@ -167,7 +167,7 @@ def _suggest_step_under_ha_manager(now: ClusterState) -> SuggestedStep:
         return SuggestedStep(("Nobody holds the leader lease. ", watch))
     if old.cut or old.state == "frozen":
         return SuggestedStep((f"{now.manager} waits until the lease expires. ", watch))
-    return SuggestedStep((f"{now.manager} is alive, and need not wait for the lease to expire. ", watch))
+    return SuggestedStep((f"{now.manager} is still running, so it need not wait for the lease to expire. ", watch))
 
 
 def _suggest_step_to_end_split_brain(now: ClusterState) -> SuggestedStep:
@@ -177,6 +177,7 @@ def _suggest_step_to_end_split_brain(now: ClusterState) -> SuggestedStep:
     for server in (old, new):
         if not actions.refusal_reason(now, "rejoin", server.name):
             return SuggestedStep(
-                ("One must discard its orders. ", bold_span(f"Make {server.name} a replica.")), ("rejoin", server.name)
+                ("One primary must discard its orders. ", bold_span(f"Make {server.name} a replica.")),
+                ("rejoin", server.name),
             )
     return suggest_recovery(new, "One of the primaries must be reachable. ")

@@ -14,7 +14,7 @@ from labkit.results.ledger import FAIL, OK, Keys, LedgerEntry
 
 
 class OrderTracker:
-    """Tracks the orders with keys from `floor` upwards in bitsets. Older orders, on every server, are only counted."""
+    """Tracks orders with keys from `floor` upwards in bitsets. Every server has the older ones, so a count suffices."""
 
     def __init__(self, servers: Iterable[str]) -> None:
         self.floor = self._earlier = 0

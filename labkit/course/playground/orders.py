@@ -43,7 +43,7 @@ _GOODS = (
 WRITERS = 10
 # This think time limits ten writers to 210 orders a second.
 _THINK_S = 0.048
-# A ledger of this many orders takes 5 MB.
+# A client write log (ledger) of this many orders takes 5 MB.
 _LEDGER_ORDERS = 100_000
 _WINDOW_NS = 1_000_000_000
 _PAUSE_TARGET = "nobody"
@@ -74,7 +74,7 @@ class OrderWorkload(AppendRows):
 
 
 class OrderWriters:
-    """Ten writers that insert orders with no timeout, and their live statistics from the load's ledger.
+    """Ten writers that insert orders with no timeout, and their live statistics from the client write log.
 
     Raises ClusterError, LoadError, WaitTimeout.
     """

@@ -1,4 +1,4 @@
-"""The quests: each one's goal, its completion check and the hint for its next step. Does no I/O."""
+"""The quests, or guided tasks, of the playground: their goals, completion checks and hints. Does no I/O."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class QuestSpec:
 
 
 def _suggest_setting_change(now: ClusterState, name: str, value: str, lead: str) -> SuggestedStep | None:
-    """Suggest setting a switch to `value`. Return None if it already has that value."""
+    """Suggest changing the UI setting `name` to `value`. Return None if it already has that value."""
     if now.switches[name] == value:
         return None
     return SuggestedStep((lead, bold_span(_SWITCH_LABELS[name][value]), "."), (name, value))

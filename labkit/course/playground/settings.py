@@ -1,4 +1,7 @@
-"""The playground's start-up options: switches, quests, HA manager and port. Imports no server code."""
+"""The playground's start-up options: switches, quests, HA manager and port. Imports no server code.
+
+A switch is a multiple-choice setting in the UI. A quest is a guided task, such as losing an order.
+"""
 
 from __future__ import annotations
 

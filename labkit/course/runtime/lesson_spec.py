@@ -50,7 +50,7 @@ class Lesson:
     experiment: str
     """Empty if the lesson runs no experiment."""
     shown: Mapping[str, str]
-    """The parameters listed first in the notebook, with a comment each. An empty comment selects the default text."""
+    """The parameters listed first in the notebook, each with its comment; "" uses the parameter's own description."""
     questions: tuple[Question, ...]
     quick_s: int
     """The approximate duration of the lesson's short version on 2 cores, in seconds."""
@@ -88,8 +88,8 @@ class Lesson:
 
     def cell_values(self) -> dict[str, Scalar | None]:
         """Return the values of the unedited parameter cell. A value is None if its short and full versions differ."""
-        full, first_look = self.full_values(), self.interactive_values()
-        values = {name: value if first_look[name] == value else None for name, value in full.items()}
+        full, interactive = self.full_values(), self.interactive_values()
+        values = {name: value if interactive[name] == value else None for name, value in full.items()}
         return {"quick": None} | {name: values[name] for name in self.shown} | values
 
     def legacy_cell_values(self) -> dict[str, Scalar]:

@@ -173,7 +173,7 @@ class LessonSession:
         except ProviderUnavailable as error:
             if not self.live or (sample := self._sample_run) is None:
                 raise
-            progress.print_notice(f"{error}\n\nSo this lesson goes on with a recorded run, {sample.id}.")
+            progress.print_notice(f"{error}\n\nSo this lesson continues with a recorded run, {sample.id}.")
             run = sample
         if self.live:
             with progress.show_waiting("reading the recorded run", about_s=2):
@@ -272,7 +272,10 @@ class LessonSession:
         return guesses.GuessResults(replies)
 
     def _refresh_answers(self) -> None:
-        """Update the displayed answers, since a guess typed while cells run reaches the kernel only afterwards."""
+        """Update the displayed answers with the current guesses.
+
+        A guess that is typed while cells are running reaches the kernel only after the answers have been displayed.
+        """
         if self._displayed_answers is not None:
             handle, findings = self._displayed_answers
             handle.update(self._build_guess_results(findings).output().data, raw=True)
@@ -281,8 +284,8 @@ class LessonSession:
 def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParameters:
     """Validate the notebook's parameters, and print the values that differ from those in the parameter cell.
 
-    An unedited line counts as a default, so other parameters may override it: `rate` overrides `vus`. Raises BadInput
-    with all problems.
+    An unedited line of that cell counts as a default, not as the user's choice. For example, setting `rate` overrides
+    an unedited `vus`. Raises BadInput with all problems.
     """
     kind = lesson.parameters
     if (checked := kind.checked_before()) is not None:
@@ -314,10 +317,10 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
 
 
 def _describe_short_or_full_version(
-    p: ServerParameters, is_short: object, given: notebook_parameters.CellParameters
+    parameters: ServerParameters, is_short: object, given: notebook_parameters.CellParameters
 ) -> str:
     """Describe which version will run, with each value that differs from its line in the parameter cell."""
-    values = p.as_dict()
+    values = parameters.as_dict()
     lines = [name for name in values if name in given.in_cell - given.injected and given.values[name] != values[name]]
     version = "short" if quick_preset.is_enabled(is_short) else "full"
     listed = ", ".join(f"{name} = {values[name]!r}" for name in lines)

@@ -38,7 +38,7 @@ _SPHINX_SETTINGS: dict[str, Any] = {
     "root_doc": "index",
     "html_theme": "furo",
     "html_css_files": ["site.css", "charts.css"],
-    # The index page is too wide for a phone, and the search finds more.
+    # Omit Sphinx's alphabetical index: it is too wide for a phone, and the search finds more.
     "html_use_index": False,
     "html_show_sourcelink": False,
     "html_copy_source": False,

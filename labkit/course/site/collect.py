@@ -130,7 +130,8 @@ def _find_runs(folder: Path) -> list[CollectedRun | UnreadableRun]:
 def _infer_machine_name(named: Path, runs_folder: Path) -> str:
     """Return the machine name for the runs in `runs_folder`.
 
-    The name is that of the first non-standard folder below `named`, or else of the nearest one at or above it.
+    Use the first folder name below `named` that is not in `_STANDARD_FOLDERS`: `class/ann/data/runs` gives `ann` if the
+    user named `class`. If there is none, use the nearest such name at or above `named`.
     """
     for ours, machine in ((paths.sample_runs(), SAMPLES), (paths.runs(), LOCAL_MACHINE)):
         if runs_folder.is_relative_to(ours.resolve()):

@@ -63,7 +63,10 @@ def raw_html(content: str) -> str:
 
 
 def _find_project_file(name: str) -> Path | None:
-    """Return the project file with this relative path, or None. An installed labkit has its code in another root."""
+    """Return the project file with this relative path, or None.
+
+    Two places are searched, because an installed labkit keeps its code outside the project folder.
+    """
     places = [paths.home() / name, paths.PACKAGE.parent / name]
     return next((place for place in places if place.is_file()), None)
 

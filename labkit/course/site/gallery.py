@@ -32,7 +32,7 @@ _UNKNOWN_HOST, _UNKNOWN_EXPERIMENT = "unknown machine", "unknown experiment"
 
 @dataclass(frozen=True)
 class RunCard:
-    """One run in the gallery. The texts come from the run's Answer; if it has none, `heading` gives the reason.
+    """One run in the gallery. The texts come from the run's summary. Without a summary, `heading` says why.
 
     `page` is the report's URL relative to the gallery, and `picture` is HTML. Both are empty if missing.
     """

@@ -27,7 +27,9 @@ _LATENCY_PARTS = ("query", "connection")
 def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     given, rate = parse_number(answer[0]), run.record.found_per_s
     if rate is None:
-        raise build_missing_data_error(run, "a rate that met the latency limit", "with a higher `p99_limit_ms` may")
+        raise build_missing_data_error(
+            run, "a rate that met the latency limit", "with a higher `p99_limit_ms` may find one"
+        )
     return [
         RubricPoint(
             "most trials at this rate met the limit",
@@ -45,12 +47,12 @@ def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[RubricPoint
 
 
 def _find_dominant_latency_parts(run: Run) -> set[str]:
-    """Return the part that dominates p99 latency at the first rate above capacity, or both if neither clearly does."""
+    """Return what dominates p99 latency just above capacity: `query`, `connection`, or both if they are similar."""
     trials, rate = blocks(run), run.record.found_per_s
     failed = trials[~trials["holds"] & (trials["offered_per_s"] > (rate or 0))]
     if failed.empty:
         raise build_missing_data_error(
-            run, "what happens above the highest sustainable rate", "with a higher `rate_high` does"
+            run, "what happens above the highest sustainable rate", "with a higher `rate_high` measures it"
         )
     first = next(iter_rows(failed.sort_values("offered_per_s")))
     share = first.service_p99_ms / first.p99_ms
@@ -70,10 +72,10 @@ def _check_plateau(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
             "more users get clearly more requests per second",
         ),
         RubricPoint(
-            "fewer users would not do as well",
+            "fewer users would not reach the same throughput",
             fewer.empty,
             "Where does the curve of requests per second become flat?",
-            "fewer users would do as well",
+            "fewer users would reach the same throughput",
         ),
     ]
 
@@ -152,7 +154,7 @@ EXERCISES = (
             "each query takes as long as before. If the query itself grew, the queue is inside the server, where too "
             "many connections share the CPU or a lock.",
             solution="Just above the sustainable rate, divide the p99 of the query by the p99 of the whole latency. "
-            "Above a half it is the query; below, the wait until it is sent.",
+            "Above 0.5 the answer is query; below 0.5 it is connection.",
         ),
     ),
     RunExercise(
@@ -168,7 +170,7 @@ EXERCISES = (
             hint="Read down the table until throughput stops growing.",
             explanation="With few users the server is idle part of the time, so each further user adds throughput. "
             "Once some resource is busy all the time, throughput stays flat or falls. Every user beyond that point "
-            "only makes the queue longer, and with it the latency of all.",
+            "only makes the queue longer, which raises the latency of every request.",
             solution="Find the highest requests per second, and take the fewest users that get about 95 % of it.",
         ),
     ),
@@ -180,7 +182,7 @@ EXERCISES = (
         check=build_number_check(
             "the mean latency is {} ms",
             _compute_mean_latency_bounds,
-            "Users who never pause are always waiting for a response. Little's law gives the rest.",
+            "Users who never pause are always waiting for a response. Now apply Little's law.",
         ),
         answer=("MS",),
         worksheet=_build_users_worksheet,

@@ -45,13 +45,13 @@ def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
     require_parameter_digest(run)
     predictions = guesses(run)
     if not predictions:
-        raise build_missing_data_error(run, "what you expected", "with your guesses in the parameters `expect_…` does")
+        raise build_missing_data_error(run, "what you expected", "with the parameters `expect_…` set records it")
     if left_out := [policy for policy in DEFAULT_POLICIES if policy not in predictions[0].policies]:
         raise build_missing_data_error(
-            run, f"what readers see under {', '.join(left_out)}", "with the default `policies` does"
+            run, f"what readers see under {', '.join(left_out)}", "with the default `policies` measures it"
         )
     if not any(guess.found for guess in predictions):
-        raise build_missing_data_error(run, "any anomaly", "with more `rounds` may")
+        raise build_missing_data_error(run, "any anomaly", "with more `rounds` may find one")
     return [
         RubricPoint(
             f"{guess.what}: you named the right policies",
@@ -59,7 +59,7 @@ def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
             "The anomaly occurred under a policy that you did not name."
             if guess.missed
             else "You named a policy that rules out this anomaly.",
-            f"{guess.what}: your policies do not fit what readers saw",
+            f"{guess.what}: the policies that you named do not match the observed reads",
         )
         for guess in predictions
         if guess.is_known
@@ -71,10 +71,10 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
         raise BadInput(f"{answer[0]!r} is not a number of connections")
     chosen, per_s = int(answer[0]), pool_size.rates_by_round(run)
     if len(per_s.columns) < 2:
-        raise build_missing_data_error(run, "how many connections are enough", "with several `pool_sizes` does")
+        raise build_missing_data_error(run, "how many connections are enough", "with several `pool_sizes` measures it")
     enough = pool_size.find_sufficient_size(per_s)
     if enough.shown is None:
-        remedy = "with more `step_rounds`, or larger `pool_sizes`, may"
+        remedy = "with more `step_rounds`, or larger `pool_sizes`, may show it"
         raise build_missing_data_error(run, "that a pool smaller than the largest is enough", remedy)
     return [
         RubricPoint(
@@ -84,10 +84,10 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
             f"{answer[0]} connections per node are too few",
         ),
         RubricPoint(
-            "a smaller pool would not do as well",
+            "a smaller pool would not reach the same throughput",
             chosen <= enough.shown,
             "Above some pool size, throughput is flat: more connections only move the queue into the database.",
-            "fewer connections would do as well",
+            "fewer connections would reach the same throughput",
         ),
     ]
 
@@ -96,7 +96,7 @@ def _read_latency_breakdown(run: Run) -> pd.DataFrame:
     """Return the latency breakdown of the first workload on the first arm."""
     shares = attribution.latency_breakdown(run)
     if shares.empty:
-        raise build_missing_data_error(run, "where the time went", "with a `checked_share` above 0 does")
+        raise build_missing_data_error(run, "where the time went", "with a `checked_share` above 0 measures it")
     return filter_rows(shares, workload=shares["workload"].iloc[0], arm=shares["arm"].iloc[0])
 
 
@@ -119,7 +119,7 @@ def _find_most_available_routes(run: Run) -> set[str]:
     """Return the routes on which reads failed or hung for the shortest time. Times within 0.1 s count as equal."""
     results = route_tradeoffs(run).dropna(subset=["bad_s"])
     if results.empty:
-        raise build_missing_data_error(run, "what happens during failures", "with `trials` above 0 does")
+        raise build_missing_data_error(run, "what happens during failures", "with `trials` above 0 measures it")
     return set(results.loc[results["bad_s"] <= results["bad_s"].min() + 0.1, "route"])
 
 
@@ -143,7 +143,12 @@ def _build_routes_worksheet(run: Run) -> Worksheet:
     results = route_tradeoffs(run).dropna(subset=["bad_s"])
     rows = [[str(row.route), f"{row.cpu_us:,.0f}", f"{row.bad_s:.1f}"] for row in iter_rows(results)]
     heads = ["route", "CPU per request, µs", "seconds with reads that fail or hang"]
-    return Worksheet("Normal operation, and one failure of each kind.", heads, rows, {"ROUTE": _list_route_names(run)})
+    return Worksheet(
+        "CPU in normal operation, and downtime over one failure of each kind.",
+        heads,
+        rows,
+        {"ROUTE": _list_route_names(run)},
+    )
 
 
 EXERCISES = (

@@ -45,7 +45,7 @@ def _read_sync_latency_ratio_bounds(run: Run) -> tuple[float, float]:
     """Return bounds on the commit latency at the first synchronous level, as a multiple of a local commit's."""
     times = quorum_commit.slowdown_limits(run)
     if times is None:
-        raise build_missing_data_error(run, "what waiting for a replica costs", "with three rounds or more does")
+        raise build_missing_data_error(run, "what waiting for a replica costs", "with three rounds or more measures it")
     return times
 
 
@@ -54,7 +54,7 @@ def _count_rows_missing_on_other_replica(run: Run) -> tuple[float, float]:
     lost = other.counts["lost"] if other is not None else None
     if not lost:
         what = "which rows the other replica had" if lost is None else "a row that the other replica lacked"
-        raise build_missing_data_error(run, what, "with two replicas and `fault=kill-one-behind` does")
+        raise build_missing_data_error(run, what, "with two replicas and `fault=kill-one-behind` shows it")
     return float(lost), float(lost)
 
 
@@ -77,7 +77,7 @@ class _ReplicationSettingResult:
             f"{self.name} lost no acknowledged row in this run",
             self.safe,
             hint,
-            f"this run does not show {self.name} without a loss",
+            f"this run does not show that {self.name} loses no rows",
         )
 
 
@@ -96,7 +96,7 @@ def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[RubricP
     setting = settings[require_choice(settings, answer[0])]
     safe = [other.commit_ms for other in settings.values() if other.safe]
     if not safe:
-        raise build_missing_data_error(run, "a mode and level that lost nothing", "with the mode `ANY 1` may")
+        raise build_missing_data_error(run, "a mode and level that lost nothing", "with the mode `ANY 1` may show one")
     hint = "Compare the median commit latencies."
     return [
         setting.grade_no_rows_lost(),
@@ -160,10 +160,12 @@ def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 def _build_audit_worksheet(run: Run) -> Worksheet:
     other = failover.audits(run).get("other")
     if other is None:
-        raise build_missing_data_error(run, "which rows the other replica had", "with two replicas does")
+        raise build_missing_data_error(run, "which rows the other replica had", "with two replicas shows it")
     kept, lost = other.counts["kept"] or 0, other.counts["lost"] or 0
     heads = ["acknowledged by the old primary", "found on the other replica"]
-    return Worksheet("Rows, looked up key by key.", heads, [[f"{kept + lost:,}", f"{kept:,}"]])
+    return Worksheet(
+        "Numbers of rows, from looking up each acknowledged key.", heads, [[f"{kept + lost:,}", f"{kept:,}"]]
+    )
 
 
 def _build_settings_worksheet(run: Run) -> Worksheet:
@@ -173,7 +175,7 @@ def _build_settings_worksheet(run: Run) -> Worksheet:
         for setting in settings.values()
     ]
     heads = ["mode/level", "failovers", "failovers with a loss", "median commit, ms"]
-    return Worksheet("All faults together.", heads, rows, {"MODE/LEVEL": list(settings)})
+    return Worksheet("Each row covers the trials of all faults.", heads, rows, {"MODE/LEVEL": list(settings)})
 
 
 def _build_phases_worksheet(run: Run) -> Worksheet:

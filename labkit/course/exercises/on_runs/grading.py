@@ -71,8 +71,9 @@ class RunExercise:
     def grade_own_runs(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[RubricPoint]]:
         """Choose one of the student's runs, and return it with the graded points.
 
-        An answer is graded against the newest suitable run. If the run itself is the solution, the best run counts,
-        because the lesson goes on to record more runs. Raises RunError if no run is suitable.
+        A typed answer is graded against the newest suitable run. Some exercises have no typed answer, and grade the run
+        itself. For those the best run counts, because the lesson records more runs afterwards. Raises RunError if no
+        run is suitable.
         """
         graded: list[tuple[Run, list[RubricPoint]]] = []
         errors: list[RunError] = []
@@ -115,9 +116,9 @@ def build_number_check(template: str, measured: Callable[[Run], tuple[float, flo
 
 
 def build_choice_check(
-    template: str, words: Callable[[Run], Collection[str]], right: Callable[[Run], Collection[str]], hint: str
+    template: str, choices: Callable[[Run], Collection[str]], right: Callable[[Run], Collection[str]], hint: str
 ) -> Check:
-    """Build a check that requires one of `words`, and accepts those that `right` returns.
+    """Build a check that requires one of `choices`, and accepts those that `right` returns.
 
     `template` is the feedback text, with {} in place of the answer.
     """
@@ -125,7 +126,7 @@ def build_choice_check(
     def grade_answer(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
         return [
             RubricPoint(
-                template.format(require_choice(words(run), answer[0])),
+                template.format(require_choice(choices(run), answer[0])),
                 answer[0] in right(run),
                 hint,
                 f"`{answer[0]}` is not what this run shows",
@@ -140,8 +141,8 @@ def build_prediction_check(
 ) -> Check:
     """Build a check that compares the prediction in `parameter` with the (low, high) bounds from `measured`.
 
-    The baseline `above` is subtracted from both, and the remainder may be off by `PREDICTION_FACTOR`. `hint` is offered
-    after a wrong prediction.
+    Only the excess over `above` is compared, and it may be off by `PREDICTION_FACTOR`. For example, with `above=1` and
+    a measured ratio of 1.4, predictions from 1.2 to 1.8 are accepted. `hint` is offered after a wrong prediction.
     """
 
     def grade_answer(run: Run, _: Sequence[str]) -> list[RubricPoint]:
@@ -177,9 +178,9 @@ def build_prediction_check(
 
 
 def require_parameter_digest(run: Run) -> None:
-    """Raise RunError if the run has no digest of its parameters, since they could have been edited afterwards."""
+    """Raise RunError if the run has no digest of its parameters. Without one, a prediction could be edited later."""
     if run.record.seal is None:
-        remedy = Remedy("run", "makes a run that does", experiment=run.experiment)
+        remedy = Remedy("run", "makes a run that records this", experiment=run.experiment)
         raise RunError(f"{run.id} does not prove when its parameters were set", remedy=remedy)
 
 
@@ -196,13 +197,16 @@ def parse_number(text: str) -> float:
         raise BadInput(f"{text!r} is not a number") from None
 
 
-def require_choice(words: Collection[str], given: str) -> str:
-    """Return `given` if it is one of `words`. Otherwise raise BadInput, which lists them."""
-    if given not in words:
-        raise BadInput(f"{given!r} is none of {', '.join(words)}")
+def require_choice(choices: Collection[str], given: str) -> str:
+    """Return `given` if it is one of `choices`. Otherwise raise BadInput, which lists them."""
+    if given not in choices:
+        raise BadInput(f"{given!r} is none of {', '.join(choices)}")
     return given
 
 
 def build_missing_data_error(run: Run, what: str, how: str = "") -> RunError:
-    """Build the error for a run that lacks the data to grade an answer. `how` describes a run that would have it."""
+    """Build the error for a run that lacks the data to grade an answer.
+
+    `what` names the missing data. `how` is printed after the suggested command: `with two replicas shows it`.
+    """
     return RunError(f"{run.id} does not show {what}", remedy=Remedy("run", how, experiment=run.experiment))

@@ -90,7 +90,7 @@ def _check_own_script(run: Run, _: Sequence[str]) -> list[RubricPoint]:
 
 def _list_own_script_names(run: Run) -> list[str]:
     """Return the file names of the student's own scripts in the run's `workload` parameter."""
-    # If the run recorded a dataset, its workloads are built-in ones: only those seed the users table.
+    # Only built-in workloads seed the users table. So if the run recorded a dataset, its workloads are built-in ones.
     measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
     requested = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
     return [Path(name).name for name in requested if name and name not in (*get_args(BuiltInScript), *measured)]
@@ -183,10 +183,10 @@ EXERCISES = (
             minutes=10,
             hint="Choose a change that is much larger than the noise, such as `connections=2` against 16. Make "
             "three runs with it and three without.",
-            explanation="Two runs differ even when nothing was changed, so one run on each side cannot tell a change "
-            "from noise. Several runs on each side show how large the noise is, and the confidence interval of the "
+            explanation="Two runs differ even when nothing was changed, so a single pair cannot separate a change "
+            "from noise. Several runs per group show how large the noise is, and the confidence interval of the "
             "difference takes it into account. With exactly one parameter changed there is one suspect, and if the "
-            "runs alternate, a slow quarter of an hour affects both.",
+            "runs alternate, a slow period of the machine affects both groups.",
             solution="Make six alternating runs: without a change, with connections=2, without, with, without, with. "
             "Name the first, third and fifth as the baseline (A), and the others as the candidate (B).",
         ),

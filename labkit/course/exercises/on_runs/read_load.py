@@ -32,7 +32,7 @@ def _classify_throughput_change(run: Run) -> set[str]:
     """Return the accepted answers for the first workload. `unknown` is also accepted for a disturbed run."""
     comparisons = filter_rows(compare.arms(run, ["requests_per_s"]), arm=REPLICAS, against=PRIMARY_ONLY)
     if comparisons.empty:
-        raise build_missing_data_error(run, "what replicas change", "with both arms does")
+        raise build_missing_data_error(run, "what replicas change", "with both arms measures it")
     first = next(iter_rows(comparisons))
     direction = "more" if first.relative_low > 0 else "fewer" if first.relative_high < 0 else "unknown"
     return {direction, "unknown"} if frames.disturbances(run) else {direction}
@@ -41,7 +41,7 @@ def _classify_throughput_change(run: Run) -> set[str]:
 def _compute_pool_wait_bounds(run: Run) -> tuple[float, float]:
     utilisation = filter_rows(frames.utilisation(run), arm=PRIMARY_ONLY)
     if utilisation.empty:
-        raise build_missing_data_error(run, "how long requests waited", "on the primary alone does")
+        raise build_missing_data_error(run, "how long requests waited", "on the primary alone measures it")
     share = 100 * float(utilisation["wait_share"].iloc[0])
     return share - 3, share + 3
 
@@ -52,7 +52,7 @@ def _find_cpu_budget_with_speedup(run: Run) -> set[str]:
     largest = speedups[speedups["nodes"] == speedups["nodes"].max()]
     shared = largest["node_cpus"].isna()
     if shared.all() or not shared.any():
-        raise build_missing_data_error(run, "what a CPU budget changes", "under both budgets does")
+        raise build_missing_data_error(run, "what a CPU budget changes", "under both budgets measures it")
     helped = {
         budget for budget, rows in (("shared", shared), ("limited", ~shared)) if (largest.loc[rows, "low"] > 1).all()
     }
@@ -63,7 +63,7 @@ def _compute_speedup_bounds(run: Run) -> tuple[float, float]:
     speedups = cpu_budget.speedup(run).dropna(subset=["node_cpus"])
     if speedups.empty:
         raise build_missing_data_error(
-            run, "what nodes with a CPU budget of their own do", "under the budget `limited` does"
+            run, "the speedup with a CPU budget for each node", "under the budget `limited` measures it"
         )
     return tolerance_bounds(float(speedups.sort_values("nodes")["ratio"].iloc[-1]), 0.1)
 

@@ -32,7 +32,7 @@ _HANGING_SERVER_HINT = (
 CONNECT_LIMIT_S = 4.0
 """The time limit for a new connection. Up to version 16, libpq's connect_timeout is at least 2 s per server."""
 CONNECTION_ATTEMPTS = 20
-"""With this many connections, random balancing misses one of two servers only twice in a million checks."""
+"""Enough connections for random balancing to reach both replicas, except in about two of a million checks."""
 
 
 def _fail_over(cluster: Cluster) -> None:
@@ -149,7 +149,8 @@ def _parse_conninfo(conninfo: str) -> dict[str, str | int | None]:
 def _reached_port(cluster: Cluster, conninfo: str) -> int:
     """Connect and return the server's port. Raises BadInput with libpq's message if the connection fails.
 
-    Raises ClusterError if another program listens on a stopped server's port, since libpq would not try the next host.
+    Raises ClusterError if another program listens on a stopped server's port. libpq would stop at that program instead
+    of trying the next host, so a correct connection string would fail.
     """
     for node in cluster.nodes:
         if not node.control.running():

@@ -71,7 +71,7 @@ class Exercise:
         """Raise BadInput unless the cluster was prepared for this exercise and still has its original size."""
         current, servers = read_current_exercise(cluster), 1 + REPLICAS
         if current != self.name:
-            problem = f"is the exercise {current}" if current else "was made for no exercise"
+            problem = f"is set up for the exercise {current}" if current else "was not set up for an exercise"
         elif len(cluster.nodes) != servers:
             problem = f"has {len(cluster.nodes)} servers, and the exercise began with {servers}"
         else:
@@ -83,6 +83,7 @@ class Exercise:
 
 
 _UNFINISHED = "that was cut off while it was set up"
+"""Stored in place of the exercise's name until its setup ends. Messages print it after the words "the exercise"."""
 
 
 def build_start_exercise_remedy(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
@@ -128,7 +129,9 @@ def refuse_during_exercise(cluster: Cluster) -> None:
     if task := read_current_exercise(cluster):
         restart = build_start_exercise_remedy(task, cluster.name, discard=bool(read_unsolved_exercise(cluster)))
         remedies = [make_text_remedy("use SQL to query and change its servers"), restart]
-        raise BadInput(f"cluster {cluster.name} is the exercise {task}, which is done by hand", remedy=remedies)
+        raise BadInput(
+            f"cluster {cluster.name} belongs to the exercise {task}, which you must solve by hand", remedy=remedies
+        )
 
 
 def _exercise_name_path(cluster: Cluster) -> Path:

@@ -23,7 +23,7 @@ from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 BLOCKED_AFTER_S = 2.0
 """A commit that takes longer than this is waiting for an unavailable replica."""
 COMMIT_TIMEOUT_S = 10.0
-# A transactional message commits like any other write, but leaves no row behind.
+# A transactional logical decoding message commits like any other write, but leaves no row behind.
 _COMMIT = b"SELECT pg_logical_emit_message(true, 'labkit', 'exercise')"
 
 
@@ -94,7 +94,7 @@ def _pause_replay_temporarily(replica: Node) -> Iterator[None]:
 
 
 def _promote_without_standby(cluster: Cluster) -> None:
-    """Promote a replica whose commits will hang: it needs a standby, and the other still follows the old primary."""
+    """Promote a replica so that its commits hang: its only synchronous standby still follows the old primary."""
     cluster.synchronous("ANY", 1)
     kill_primary_and_promote(cluster)
 
@@ -117,7 +117,7 @@ def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[RubricPoin
             "commits still wait",
         ),
         RubricPoint(
-            "no commit is on one server only",
+            "every acknowledged commit is on two servers",
             not alone,
             "The primary acknowledges a commit that no other server has. The next failure would lose it.",
             "a commit is acknowledged although it is on one server only",

@@ -204,8 +204,8 @@ class ExerciseCardController:
 def _describe_workspace(work: ClusterWorkspace | RunWorkspace) -> str:
     if isinstance(work, ClusterWorkspace):
         if work.is_started:
-            return "These servers are yours to break. They are deleted when the kernel ends."
-        other = f" The servers of {work.exercise_to_be_replaced} are deleted." if work.exercise_to_be_replaced else ""
+            return "You can safely break these servers. They are deleted when the kernel ends."
+        other = f" It deletes the servers of {work.exercise_to_be_replaced}." if work.exercise_to_be_replaced else ""
         return f"Start creates three servers for this task, in about 5 s.{other}"
     if work.run is not None:
         is_sample = work.run.path.is_relative_to(paths.sample_runs())
@@ -245,9 +245,9 @@ def _build_tab(task: registry.Task, is_solved: bool) -> ExerciseTab:
 
 def _build_solved_panel(task: registry.Task, solved: set[str]) -> SolvedPanel:
     is_code = registry.has_code_solution(task)
-    name, words, lesson = "", "You have solved them all.", ""
+    name, next_label, lesson = "", "You have solved them all.", ""
     if following := registry.find_next_unsolved(task, solved):
-        name, words = following.name, f"Next: {registry.format_title(following)} ({following.guide.tag})"
+        name, next_label = following.name, f"Next: {registry.format_title(following)} ({following.guide.tag})"
         if following.lesson != task.lesson:
-            words, lesson = f"{words}, in lesson {following.lesson[:2]}", following.lesson
-    return SolvedPanel(task.guide.explanation, task.caution, task.guide.solution, is_code, name, words, lesson)
+            next_label, lesson = f"{next_label}, in lesson {following.lesson[:2]}", following.lesson
+    return SolvedPanel(task.guide.explanation, task.caution, task.guide.solution, is_code, name, next_label, lesson)

@@ -19,7 +19,10 @@ class ExerciseTab:
 
 @dataclass(frozen=True)
 class InputField:
-    """An input field. `kind` is `line`, `wide`, `text` (multi-line), `one` (single choice) or `several`."""
+    """An input field. `kind` is `line`, `wide`, `text` (multi-line), `one` (single choice) or `several`.
+
+    `first` is the field's initial text.
+    """
 
     name: str
     label: str
@@ -64,7 +67,18 @@ class SolvedPanel:
 
 @dataclass(frozen=True)
 class CardView:
-    """Everything that the card displays. `offers` maps the available actions to their button labels."""
+    """Everything that the card displays.
+
+    Attributes:
+        tally: the number of solved exercises, as text.
+        offers: the available actions, mapped to their button labels.
+        about: a sentence about the exercise's servers or run.
+        printed: the latest output of psql, or the end of a server's log.
+        blanks: the input fields for parameters that the student sets before a run.
+        waiting: the status text of the action in progress.
+        remarks: the feedback on the last answer.
+        reward: the explanation and model solution, once the exercise is solved.
+    """
 
     tally: str
     tabs: Sequence[ExerciseTab]

@@ -100,7 +100,7 @@ atexit.register(ClusterWorkspace.end)
 
 
 class RunWorkspace:
-    """The run against which an answer is graded, and its worksheet. `unsuitable_reason` explains a missing run."""
+    """The run against which an answer is graded, and its worksheet. `unsuitable_reason` says why no run qualified."""
 
     def __init__(self, task: RunExercise, lesson_run: Run | None) -> None:
         self.task = task

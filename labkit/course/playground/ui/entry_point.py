@@ -53,22 +53,22 @@ def playground(
     `switches` sets the initial value of each switch, and `quests` selects the quests; docs/playground.md lists both.
     With `manager="patroni"`, Patroni handles failover. Raises BadInput, and outside a notebook also ClusterError.
     """
-    plan = PlaygroundOptions(switches, quests, manager, port)
+    options = PlaygroundOptions(switches, quests, manager, port)
     if progress.is_interactive_notebook():
-        return _open_in_cell(plan)
+        return _open_in_cell(options)
     if progress.is_unattended_notebook():
         return Playground(note=_BATCH_NOTE)
     from labkit.course.playground.ui.web_server import serve
 
     with interrupts.raise_on_sigterm():
-        serve(plan, browser=browser, say=lambda line: print(line, flush=True))
+        serve(options, browser=browser, say=lambda line: print(line, flush=True))
     return Playground()
 
 
-def _open_in_cell(plan: PlaygroundOptions) -> Playground:
+def _open_in_cell(options: PlaygroundOptions) -> Playground:
     from labkit.course.playground.ui.widget import NotebookPlayground
 
     background_tasks.stop_all("Another playground has replaced this one.")
-    cell = NotebookPlayground(plan)
+    cell = NotebookPlayground(options)
     background_tasks.register_stop_callback(cell.end)
     return _DisplayedPlayground(cell.end)

@@ -50,11 +50,11 @@ class PlaygroundSession:
     `ended` is empty while the playground runs, and then gives the reason why it stopped.
     """
 
-    def __init__(self, plan: PlaygroundOptions) -> None:
+    def __init__(self, options: PlaygroundOptions) -> None:
         self.audience, self.ended = IdleTimer(), ""
         self.stage: PlaygroundEngine | None = None
         self.waiting: list[Frame] = []
-        self._plan = plan
+        self._plan = options
         self._report_startup_step("Starting the playground")
 
     def run(self, ending: Callable[[], object] = lambda: None) -> None:
@@ -99,7 +99,7 @@ class PlaygroundSession:
         )
 
     def _report_startup_step(self, step: str) -> None:
-        story, hint = f"{step[:1].upper()}{step[1:]} …", "These are real PostgreSQL servers, and yours to break."
+        story, hint = f"{step[:1].upper()}{step[1:]} …", "These are real PostgreSQL servers. You can safely break them."
         self.waiting.append(Frame(_STARTUP_TIME_S + len(self.waiting), (story,), (hint,)))
 
 

@@ -168,20 +168,24 @@ class TimeoutH11Protocol(H11Protocol):
             self.transport.abort()
 
 
-def serve(plan: PlaygroundOptions, *, browser: bool, say: Callable[[str], object]) -> None:
+def serve(options: PlaygroundOptions, *, browser: bool, say: Callable[[str], object]) -> None:
     """Run the playground and serve its page until the playground ends or Ctrl-C is pressed. Raises LabkitError.
 
     Call this within `interrupts.raise_on_sigterm()`.
     """
-    if plan.manager:
-        managers.get_manager(plan.manager).check()
-    session, lessons = PlaygroundSession(plan), LessonPages()
+    if options.manager:
+        managers.get_manager(options.manager).check()
+    session, lessons = PlaygroundSession(options), LessonPages()
 
     def announce_shutdown() -> None:
         with contextlib.suppress(OSError):  # the terminal may be gone
             say(f"{session.ended} Deleting its servers." if session.stage else "The playground has not started.")
 
-    with handle_exit_signals(), contextlib.suppress(KeyboardInterrupt), _listen_on_loopback(plan.port or 0) as listener:
+    with (
+        handle_exit_signals(),
+        contextlib.suppress(KeyboardInterrupt),
+        _listen_on_loopback(options.port or 0) as listener,
+    ):
         auth = TokenAuth(listener.getsockname()[1])
         with contextlib.closing(lessons), _serve_in_thread(auth.protect(make_app(session, lessons)), listener):
             say(f"The playground is at {auth.address}")

@@ -50,7 +50,7 @@ class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
 class NotebookPlayground:
     """Starts the playground's process, and displays its widget in the current cell."""
 
-    def __init__(self, plan: PlaygroundOptions) -> None:
+    def __init__(self, options: PlaygroundOptions) -> None:
         self._lessons = [lesson for lesson in outline.LESSONS if Path(lesson).is_file()]
         self._first_pong_at: dict[str, float] = {}
         self._replacements = 0
@@ -69,8 +69,10 @@ class NotebookPlayground:
         self._input = self._process.stdin
         self._input_cleanup.callback(self._input.close)
         self._input_cleanup.enter_context(files.drop_on_fork(self._input.fileno()))
-        settings = plan.settings()
-        self._send_to_backend({"switches": dict(settings.switches), "quests": settings.quests, "manager": plan.manager})
+        settings = options.settings()
+        self._send_to_backend(
+            {"switches": dict(settings.switches), "quests": settings.quests, "manager": options.manager}
+        )
         self._forwarder = threading.Thread(target=self._forward_output, name="labkit-playground", daemon=True)
         self._forwarder.start()
         self._displayed = display(self._widget, display_id=True)
@@ -85,10 +87,10 @@ class NotebookPlayground:
         return widget
 
     def _handle_view_message(self, message: object) -> None:
-        """Pass a view's message on to the process, or answer its ping.
+        """Pass a view's message on to the process, or respond to its ping.
 
-        If a busy browser takes over 2 s to load a widget, anywidget drops all messages to that widget for good. Its
-        view then keeps pinging although it was answered, and a new widget takes its place.
+        If a busy browser takes over 2 s to load a widget, anywidget drops all later messages to that widget. The view
+        then keeps pinging, because it never receives a pong. When that happens, replace the widget with a new one.
         """
         if not isinstance(message, dict) or message.get("kind") != "ping":
             self._send_to_backend(message)
