@@ -76,7 +76,7 @@ def lease_cluster(
 
 
 def _start_healthy_cluster(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
-    """Start the cluster, and recreate it first if a run left it in an unknown state and only runs have used it.
+    """Start the cluster. Recreate it first if an earlier run did not finish and the user has never worked on it.
 
     A failed run may have left two primaries, a delayed replica or a half-finished pg_rewind.
     """
@@ -86,7 +86,7 @@ def _start_healthy_cluster(provider: ProviderName, spec: ClusterSpec, run: str) 
             print_notice(f"Run {last_run} did not finish. Cluster {name} is recreated: only labkit runs have used it.")
             source.down(name, purge=True)
         else:
-            print_notice(f"Run {last_run} did not finish. Cluster {name} is yours, and stays as that run left it.")
+            print_notice(f"Run {last_run} did not finish. You have used cluster {name}, so it is not recreated.")
     existing = up_down.find(name, provider=provider)
     if isinstance(existing, ManagedCluster):
         return up_down.up(name, spec.replicas, provider=provider)
@@ -143,7 +143,7 @@ def lease_disposable_clusters(provider: ProviderName, run: str, *names: str) -> 
 
 
 def make_temporary_cluster_name() -> str:
-    """Return a unique cluster name: the process id, plus a random part, because ids repeat across containers."""
+    """Return a unique cluster name: the process id, plus a random part, because PIDs repeat across containers."""
     return f"{reservation.TEMPORARY_PREFIX}{os.getpid()}-{secrets.token_hex(3)}"
 
 

@@ -78,9 +78,9 @@ def up(
         hand_over_to_user(cluster.provider, name)
         return cluster
     if provider != EMBEDDED.name:
-        raise BadInput(f"manager: {manager} takes over clusters of provider {EMBEDDED.name}, not of {provider}")
+        raise BadInput(f"manager: {manager} can manage only clusters of provider {EMBEDDED.name}, not of {provider}")
     if base_port:
-        remedy = make_text_remedy("bring the cluster up there first, then have the manager take it over")
+        remedy = make_text_remedy("start the cluster on that port without a manager first, then add the manager")
         raise BadInput("base_port: a manager keeps the ports that a cluster has", remedy=remedy)
     if manager_record and manager not in (None, manager_record.manager):
         raise ClusterError(

@@ -43,5 +43,4 @@ def register_loader(loader: Callable[[], RunAnalysisApi]) -> None:
 
 
 def load_implementation() -> RunAnalysisApi:
-    """Return the registered implementation."""
     return _load()

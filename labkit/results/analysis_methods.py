@@ -57,14 +57,16 @@ class AnalysisMixin:
         return analysis_hook.load_implementation().report(self, path)
 
     def requests(self) -> pd.DataFrame:
-        """Return one row per measured request, without the warm-up and the rounds that were replaced by a repeat.
+        """Return one row per measured request. Exclude the warm-up, and rounds that were discarded and rerun.
 
-        workload, arm, node: category. round, block: int. latency_ms: float, from the intended send time; NaN if the
-        request's end was not recorded. outcome: category, `ok`, `fail` or `unknown`; for a write also
-        `ok-with-warning`. second: float, the intended send time, with the rounds of an arm joined end to end. phase:
-        category, anything else that distinguishes the blocks of an arm, such as a scenario; mostly empty. vus,
-        offered_per_s: float, the users or the rate of a read load; else NaN. in_table: bool, whether `table()` counts
-        the request.
+        workload, arm, node: category.
+        round, block: int.
+        latency_ms: float, from the intended send time; NaN if the request's end was not recorded.
+        outcome: category, `ok`, `fail` or `unknown`; for a write also `ok-with-warning`.
+        second: float, the intended send time, with the rounds of an arm joined end to end.
+        phase: category, anything else that distinguishes the blocks of an arm, such as a scenario; mostly empty.
+        vus, offered_per_s: float, the virtual users or the request rate of a read load; else NaN.
+        in_table: bool, whether `table()` counts the request.
 
         A report's latencies come from the rows `in_table` whose outcome is `ok`. For writers, a request is a
         transaction. In a failover the phase is `before the fault` or `after the fault`. For a run without individual
@@ -76,22 +78,28 @@ class AnalysisMixin:
     def per_second(self) -> pd.DataFrame:
         """Aggregate `requests()` into one row per workload, arm and second. A long read load uses longer intervals.
 
-        workload, arm: str. round: int. second: float, the middle of the interval. requests_per_s: float, correct
-        responses received in it. errors_per_minute, p50_ms, p90_ms, p99_ms: float, over the requests that were due in
-        it; the latencies are NaN if none succeeded. A read load has more columns; see `frames.per_second`.
+        workload, arm: str.
+        round: int.
+        second: float, the middle of the interval.
+        requests_per_s: float, the rate of correct responses received in the interval.
+        errors_per_minute, p50_ms, p90_ms, p99_ms: float, over the requests that were due in the interval.
+
+        The latencies are NaN if no request succeeded. A read load has more columns; see `frames.per_second`.
         """
         return analysis_hook.load_implementation().per_second(self)
 
     def resources(self) -> pd.DataFrame:
-        """Return what the nodes and the host used: one row per node and row of `per_second()`, with the same `second`.
+        """Return the resource usage of the nodes and the host: one row per node and interval of `per_second()`.
 
             run.resources().pivot_table(index="second", columns="node", values="cpu_percent").plot()
 
-        workload, arm, node: str. second: float. role: str, `primary`, `replica`, or `down` if it did not respond.
+        workload, arm, node: str.
+        second: float.
+        role: str, `primary`, `replica`, or `down` if the node did not respond.
         cpu_percent (of one core), memory_bytes, cached_bytes, read_bytes_per_s, written_bytes_per_s,
-        received_bytes_per_s, sent_bytes_per_s, connections, active_connections: float. lag_bytes, lag_s: float, the
-        replay lag of a replica; lag_s is NaN while the replica sends no feedback. load1, runnable, host_cpu_percent
-        (of all cores): float, of the host.
+        received_bytes_per_s, sent_bytes_per_s, connections, active_connections: float.
+        lag_bytes, lag_s: float, the replay lag of a replica; lag_s is NaN while the replica sends no feedback.
+        load1, runnable, host_cpu_percent (of all cores): float, measured on the host.
 
         A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
         with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.

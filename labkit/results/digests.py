@@ -43,7 +43,7 @@ def verify_lines(file: Path, known: LinesDigest, *, ended: bool) -> None:
     if len(content) < known.bytes or _hash_bytes(content[: known.bytes]) != known.digest:
         raise make_damage_error(file, MISMATCH)
     if ended and len(content) > known.bytes:
-        raise make_damage_error(file, "holds more than was recorded")
+        raise make_damage_error(file, "has lines that were added after the run ended")
 
 
 def hash_record(content: str | bytes) -> str:

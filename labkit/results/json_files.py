@@ -61,7 +61,7 @@ def read_parameter(file: Path, run_record: RunRecord[Any], name: str, kind: type
 def read_events(file: Path) -> list[Event]:
     """Read the events in order; none if the file is missing. Raises RunUnreadable.
 
-    A truncated last line, as left by a crash, is skipped; `is_torn` detects it.
+    A truncated last line, as left by a crash, is skipped; `has_truncated_last_line` detects it.
     """
     lines, _ = _split_lines(file)
     return [_parse_event(line, f"{file}, line {number}") for number, line in enumerate(lines, start=1)]

@@ -42,7 +42,7 @@ def find_problems(label: object, note: object = "") -> list[str]:
 
 
 def _is_existing_run_name(label: str) -> bool:
-    """Return whether the label is already a run's name. Labels are looked up first, so it would hide that run."""
+    """Return whether the label is already a run's name. It would hide that run, as labels are looked up first."""
     last = label.rpartition("/")[2]
     if label == PREVIOUS or last == layout.LATEST:
         return True

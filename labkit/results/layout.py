@@ -115,7 +115,7 @@ def live_stats_path(folder: Path, block: int) -> Path:
 
 
 def new_stop_path(folder: Path) -> Path:
-    """Return a new path whose creation tells a load generator to stop."""
+    """Return an unused path for a stop file. A load generator stops when that file is created."""
     path = folder / f".stop-{time.monotonic_ns():x}"
     path.unlink(missing_ok=True)
     return path

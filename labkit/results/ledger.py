@@ -170,7 +170,7 @@ def read(path: Path) -> tuple[dict[str, Any], int]:
     sqlstate[has_outcome] = endings["sqlstate"][index[has_outcome]]
     node = intents["node"].astype(np.int32)
     node[has_outcome] = endings["node"][index[has_outcome]]  # behind a pooler, only the response identifies the server
-    words, codes = np.unique(sqlstate, return_inverse=True)
+    distinct_states, codes = np.unique(sqlstate, return_inverse=True)
     columns = {
         "key": intents["key"],
         "rows": intents["rows"],
@@ -178,7 +178,7 @@ def read(path: Path) -> tuple[dict[str, Any], int]:
         "intent_ns": intents["t_ns"],
         "done_ns": done,
         "outcome": (outcome, WRITE_OUTCOMES),
-        "sqlstate": (codes.astype(np.int32), [word.decode() for word in words]),
+        "sqlstate": (codes.astype(np.int32), [state.decode() for state in distinct_states]),
     }
     return columns, int((~has_outcome).sum())
 
@@ -233,11 +233,11 @@ def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], lis
 
 def move_to_table(path: Path, run: Run, block: int) -> int:
     """Move a finished ledger into the run's `writes` table. Return the number of transactions with no outcome."""
-    columns, open_ended = read(path)
+    columns, without_outcome = read(path)
     with run.writer("writes", block) as writer:
         writer.write({"block": np.full(len(columns["key"]), block, np.int32), **columns})
     path.unlink()
-    return open_ended
+    return without_outcome
 
 
 def has_writes(run: Run) -> bool:

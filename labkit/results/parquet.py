@@ -223,7 +223,10 @@ class Tables:
             return _read_row_group(file, place.group, columns)
 
     def collect_digests(self, without: Sequence[Path] = ()) -> dict[str, str]:
-        """Return part -> digest: the recorded digests, plus those of parts that this process has since finished."""
+        """Return the digest of each Parquet file by name, except for the files in `without`.
+
+        This includes the files that this process has finished since the digests were recorded.
+        """
         excluded = {self._get_relative_name(file) for file in without}
         by_part = {name: digest for name, digest in self._digests.items() if name not in excluded}
         for part in self._list_all_parts():
@@ -298,10 +301,10 @@ class Tables:
         parts = [part for part in parts if part not in unlisted]
         if unlisted and not parts:
             raise digests.make_damage_error(
-                unlisted[0], "is not listed in run.json, its block did not end", "measure again"
+                unlisted[0], "is not listed in run.json, because its block did not finish", "measure again"
             )
         if not parts:
-            raise _make_missing_table_error(self._folder, table, self._record, was_noted=bool(listed))
+            raise _make_missing_table_error(self._folder, table, self._record, is_listed=bool(listed))
         return parts
 
     def _verify_part_digest(self, name: str) -> None:
@@ -340,7 +343,7 @@ def _build_numeric_array(values: npt.ArrayLike, kind: pa.DataType) -> pa.Array:
     given = np.asarray(values)
     numbers = np.ascontiguousarray(given, str(kind))  # older versions of `to_pandas_dtype` load pandas too
     if numbers.dtype != given.dtype and not np.array_equal(numbers, given):
-        raise ValueError(f"not all of these are {kind}: {given}")
+        raise ValueError(f"not all values fit the type {kind}: {given}")
     return pa.Array.from_buffers(kind, len(numbers), [None, pa.py_buffer(numbers)])
 
 
@@ -350,7 +353,7 @@ def _to_arrow(values: Any, kind: pa.DataType) -> pa.Array:
         return _build_dictionary_array(*values)
     if kind == TEXT:
         codes: dict[str, int] = {}
-        return _build_dictionary_array([codes.setdefault(word, len(codes)) for word in values], codes)
+        return _build_dictionary_array([codes.setdefault(string, len(codes)) for string in values], codes)
     if isinstance(values, np.ndarray) and values.ndim == 2:
         ends = np.arange(len(values) + 1, dtype=np.int32) * np.int32(values.shape[1])
         return pa.ListArray.from_arrays(
@@ -359,20 +362,20 @@ def _to_arrow(values: Any, kind: pa.DataType) -> pa.Array:
     return _build_numeric_array(values, kind)
 
 
-def _build_dictionary_array(codes: npt.ArrayLike, words: Iterable[str]) -> pa.DictionaryArray:
-    """Build a dictionary-encoded text array from indices into `words`."""
-    encoded = [word.encode() for word in words]
+def _build_dictionary_array(codes: npt.ArrayLike, strings: Iterable[str]) -> pa.DictionaryArray:
+    """Build a dictionary-encoded text array from indices into `strings`."""
+    encoded = [string.encode() for string in strings]
     ends = np.cumsum([0, *map(len, encoded)], dtype=np.int32)
     dictionary = pa.StringArray.from_buffers(len(encoded), pa.py_buffer(ends), pa.py_buffer(b"".join(encoded)))
     return pa.DictionaryArray.from_arrays(_build_numeric_array(codes, pa.int32()), dictionary)
 
 
 def _make_missing_table_error(
-    folder: Path, table: str, record: RunRecord[Any] | None, *, was_noted: bool
+    folder: Path, table: str, record: RunRecord[Any] | None, *, is_listed: bool
 ) -> RunUnreadable:
-    """Build the error for a table that a run lacks. `was_noted` means that run.json lists parts of it."""
+    """Build the error for a table that a run lacks. `is_listed` means that run.json lists parts of it."""
     message, existing = f"{folder.parent.name}/{folder.name} holds no {table}", layout.list_tables(folder)
-    if was_noted:
+    if is_listed:
         return RunUnreadable(f"{message}: they are not kept")
     if table in get_args(Table) and (record is None or not (record.blocks or record.status == "complete")):
         return RunUnreadable(f"{message}: it was interrupted before anything was measured")
@@ -429,7 +432,7 @@ class PartWriter:
     def write(self, columns: Mapping[str, Any]) -> None:
         """Append one row group from arrays of equal length.
 
-        A text column may be a (codes, words) pair, and a column of equally long lists may be a two-dimensional array.
+        A text column may be a (codes, strings) pair, and a column of equally long lists may be a two-dimensional array.
         Raises OSError if the file cannot be written, and the same error on every later call.
         """
         if self._write_error is not None:

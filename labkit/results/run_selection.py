@@ -57,7 +57,9 @@ def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
     for root in (paths.runs(), *[paths.sample_runs()] * (not is_latest)):
         if (path := run_names.find(root, name, experiment, parts=False)) is not None:
             return read_run(path)
-    accepted = "thresholds take a run's label, its name in the list of runs, its full id or its directory"
+    accepted = (
+        "to check thresholds, identify the run by its label, its name in the list of runs, its full id or its directory"
+    )
     remedy = make_text_remedy("thresholds do not fall back to a sample run" if is_latest else accepted)
     of = f" of {experiment}" if experiment else ""
     raise RunNotFound(
@@ -78,8 +80,8 @@ def resolve_runs(
 def open_labelled_runs(label: str) -> list[Run]:
     """Return the runs that repeat one measurement under a label, oldest first; empty if no run has the label.
 
-    These are the newest run and the earlier complete runs of the same experiment. The newest is included even if it
-    failed, so that older runs cannot pass in its place. Raises RunUnreadable.
+    Of the runs with the label, these are the newest and the earlier complete runs of the same experiment. The newest is
+    included even if it failed, so that older runs cannot pass in its place. Raises RunUnreadable.
     """
     folders = labels.find_runs(paths.runs(), label)
     candidates = [read_run(path.resolve()) for path in folders if path.parent == folders[-1].parent]

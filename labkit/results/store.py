@@ -237,7 +237,7 @@ class Run(AnalysisMixin, deprecation.Members):
         block: int | None = None,
         view: View | None = None,
     ) -> pd.DataFrame:
-        """Return the report's figures, a row per workload and arm: requests_per_s, p99_ms and the experiment's own.
+        """Return the report's figures, a row per workload and arm: requests_per_s, p99_ms and experiment-specific ones.
 
         vus: float, the users of a read load; a sweep has a row for each number of users. passed: bool, whether that row
         passed. It warns if the run has no figures.
@@ -416,8 +416,8 @@ def read_script(run: Run, name: str) -> str:
     Raises RunDamaged if the saved text is missing or changed, and RunError if the run has no digest of it.
     """
     if name not in run.record.scripts:
-        remedy = Remedy("run", "makes a run that does", experiment=run.experiment)
-        raise RunError(f"{run.id} does not prove the text of {name}: no checksum was stored", remedy=remedy)
+        remedy = Remedy("run", "makes a run that stores one", experiment=run.experiment)
+        raise RunError(f"{run.id} does not prove which text {name} had: no checksum was stored", remedy=remedy)
     file = layout.log_path(run.path, name)
     if digests.hash_file(file) != run.record.scripts[name]:
         raise digests.make_damage_error(file, digests.MISMATCH)

@@ -134,7 +134,7 @@ def choose_candidate(
     timeline_problems = rules.find_timeline_refusals(chosen, survivors, known.timeline)
     loss = known.lacks(chosen) if known.lacks else UnreplicatedWal(behind) if behind else None
     unconfirmed, unproven = None, ""
-    # The quorum only guarantees that the replica with the most WAL has every commit, and that one may be ineligible.
+    # The quorum guarantees every commit only on the replica with the most WAL, which may not be the chosen one.
     has_most = not rules.list_replicas_ahead_of(chosen, survivors)
     if (
         not timeline_problems
@@ -189,7 +189,7 @@ def choose_candidate(
 
 
 def keep_earlier_choice(decision: PromotionDecision, name: str) -> PromotionDecision:
-    """Keep the previously chosen replica `name` if the new choice differs only in having replayed more WAL."""
+    """Keep the previously chosen replica `name` if the new choice is better only because it has replayed more WAL."""
     earlier, chosen = next((s for s in decision.survivors if s.name == name), None), decision.chosen
     if (
         earlier

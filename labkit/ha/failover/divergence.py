@@ -22,8 +22,8 @@ def find_diverged_nodes(
 ) -> set[str]:
     """Return the names of the nodes that have diverged from `primary`. Nodes without a session are read from disk.
 
-    If `primary` has no session, another node may have been promoted after it, unless `last` is set. The other nodes
-    are then compared with that newer primary.
+    If `primary` has no session, another node may have been promoted since. The nodes are then compared with that newer
+    primary. Set `last` if `primary` is known to be the most recent primary.
     """
     histories = {
         node.name: timeline_history.read_from_server(sessions[node.name])
@@ -50,7 +50,7 @@ def find_diverged_nodes(
     unsure = {name for name, other in others.items() if reference.conflicts_with(other) is None}
     if primary.name in recorded:  # a diverged node was promoted by hand, so the other nodes are now the diverged ones
         recorded = unsure - recorded
-    # A second primary on the same timeline has diverged, and so have its replicas, which its slots identify.
+    # A second primary on the same timeline has diverged. So have its replicas, which are found from its slot names.
     for name in others.keys() - recorded:
         node, half_copied = cluster.node(name), journal.read_rejoin_state(cluster, name).begun
         if others[name].timeline == reference.timeline and not half_copied and _would_start_as_primary(node):
@@ -97,7 +97,7 @@ def read_diverged_nodes(cluster: Cluster) -> set[str]:
 
 
 def record_diverged_nodes(cluster: Cluster, names: Iterable[str]) -> None:
-    """Record exactly these nodes as diverged in the journal."""
+    """Mark these nodes as diverged in the journal, and clear the mark of all other nodes."""
     now = set(names)
     for name in now ^ read_diverged_nodes(cluster):
         journal.write_rejoin_state(cluster, name, replace(journal.read_rejoin_state(cluster, name), stray=name in now))

@@ -14,7 +14,7 @@ _SHUTDOWN_S = 10.0
 
 
 def kill_server(node: Node) -> bool:
-    """Kill all processes of the node's server, including orphaned backends, and return whether there were any.
+    """Kill all processes of the node's server, including orphaned backends, and return whether any was running.
 
     A backend whose postmaster was killed keeps acknowledging commits until it notices. Raises ClusterError if the
     provider cannot kill processes.

@@ -101,9 +101,10 @@ class FollowingReplicas:
 def explain_required_rejoin(
     cluster: Cluster, replica: SurveyedReplica, session: sql.Connection, new: Node, source: sql.Connection
 ) -> ClusterError | None:
-    """Return why a replica needs a rejoin to follow `new`, or None: it has diverged, or needs WAL that is gone.
+    """Return why a replica needs a rejoin to follow `new`; None if it needs none.
 
-    `source` is a connection to `new`.
+    A rejoin is needed if the replica has diverged, or if `new` has already removed WAL that the replica needs. `source`
+    is a connection to `new`.
     """
     shared = (
         0

@@ -47,7 +47,7 @@ class RejoinState:
         replication: the synchronous replication setting to restore, if one is known from before the failover.
         begun: whether a rejoin has started.
         replacing: whether its data directory is being rewritten. An interruption leaves the data unusable.
-        kept: the path of the copy of its old data directory.
+        kept: the path at which a copy of the node's old data directory was saved, if any.
         stray: whether its WAL history has diverged from the primary's.
         raising: whether it was made a synchronous standby while it may still lack earlier commits.
     """

@@ -56,7 +56,7 @@ class SyncReplicationHistory:
     Attributes:
         in_force_since: the time of the last start, or of the last change that may have raised a setting. Infinite if
             the log shows neither.
-        was_announced: whether a standby has become synchronous since then.
+        was_announced: whether the log shows a standby becoming synchronous after `in_force_since`.
         lower_until: the last time at which commits waited for fewer replicas, or for standbys outside the cluster. None
             if the log shows no such time.
         outsiders: synchronous standbys since the last start that are not nodes of the cluster.
@@ -70,11 +70,13 @@ class SyncReplicationHistory:
     def why_unproven(self, missing_since: float | None, replayed_until: float | None) -> str:
         """Explain why commits that no replica has may have been acknowledged; return "" if they cannot have been.
 
-        None of these commits is older than `missing_since`, and a replica has replayed up to `replayed_until`.
+        `missing_since` is the earliest time at which these commits can have been made. `replayed_until` is the time up
+        to which a replica has replayed all commits.
         """
         if reason := self.find_evidence_against_quorum(missing_since):
             return reason
-        # The postmaster logs a new setting before backends apply it, so also require proof of a connected standby.
+        # The postmaster logs a new setting before the backends apply it, so that log line alone is not enough.
+        # Also require evidence that a standby was connected afterwards.
         had_replica = self.was_announced or (replayed_until or 0) > self.in_force_since
         if had_replica and (missing_since or 0) > self.in_force_since:
             return ""

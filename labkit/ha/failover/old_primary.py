@@ -20,7 +20,7 @@ from labkit.ha.failover.offline_state import SyncReplicationHistory
 from labkit.ha.failover.rules import FailoverSafetyRule
 
 _LOG_LINES = (2000, 100_000)
-"""How many log lines to search for the server's start. Few are tried first, because reading prolongs the outage."""
+"""How many log lines to search for the server's start. The small limit comes first: reading prolongs the outage."""
 # pg_control on a replica holds the time of the last replayed checkpoint, which survives a restart.
 _REPLAYED_UNTIL = """
 SELECT extract(epoch FROM greatest(pg_last_xact_replay_timestamp(),
@@ -58,20 +58,21 @@ def identify_failed_primary(cluster: Cluster) -> Node:
 def check_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[Node] = ()) -> None:
     """Raise ClusterError if `old` responds, because a failover would kill it, or if it was not the primary.
 
-    A `fenced` node may be running as a replica. With `certain`, `old` is accepted even if it has standby.signal, unless
-    one of the `others` is unresponsive and has no standby.signal.
+    If `old` is already `fenced`, it is allowed to be running as a replica. Otherwise a standby.signal file suggests
+    that the wrong node was named. `certain` overrides that check, unless one of the `others` could be the primary,
+    because it is unresponsive and has no standby.signal.
     """
     is_running = old.control.running()
     role = query_role_or_none(old) if is_running else None
     if role == "primary":
         remedies = make_text_remedy("stop the server first, or fencing would kill it")
         raise ClusterError(
-            FailoverSafetyRule.FENCING.cite("it is still running as the primary"), node=old.name, remedy=remedies
+            FailoverSafetyRule.FENCING.cite("the node is still running as primary"), node=old.name, remedy=remedies
         )
     if role == "replica" and not fenced:
         remedies = make_text_remedy("specify the node that was the primary")
         raise ClusterError(
-            FailoverSafetyRule.FENCING.cite("it is a replica, and is running"), node=old.name, remedy=remedies
+            FailoverSafetyRule.FENCING.cite("the node is running as a replica"), node=old.name, remedy=remedies
         )
     if is_running and role is None:
         check_unresponsive(old)
@@ -92,7 +93,7 @@ def check_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: 
 def check_unresponsive(node: Node) -> None:
     """Raise ClusterError if a server responds, even with an error: no replica may be promoted while it is alive."""
     if is_responding(node):
-        reason = "it responds, though it may refuse connections: it is not dead"
+        reason = "the server is not dead: it responds, although it may refuse connections"
         remedies = make_text_remedy("wait until it accepts connections, or stop it first")
         raise ClusterError(FailoverSafetyRule.FENCING.cite(reason), node=node.name, remedy=remedies)
 
@@ -198,7 +199,7 @@ class OldPrimary:
         end = ends[newest] if was_last and ends[self.node] is not None else None
         lacks = partial(offline_state.measure_unreplicated_wal, newest, end)
         rivals = divergence.find_split_brain_nodes(cluster, self.diverged, ends, promoted or newest)
-        # The old primary is no second primary here: `decide_after_promotion` counts its lost commits.
+        # Do not report the old primary as a split brain here: `decide_after_promotion` counts its lost commits.
         if promoted and rivals == [self.node.name]:
             rivals = []
         why_unproven = partial(
@@ -230,7 +231,8 @@ class OldPrimary:
     ) -> PromotionDecision:
         """Update the decision for a node that is already promoted, counting the loss from where the timelines fork.
 
-        If the node was promoted `by_hand`, the old primary may have kept committing, with other replicas as its quorum.
+        After a manual promotion (`by_hand`), the old primary may have kept committing, acknowledged by its remaining
+        synchronous replicas.
         """
         on_quorum = rules.is_quorum_proven(
             decision.survivors, rules.pick_weakest_sync_setting(self._evidence.promised), decision.chosen
@@ -287,8 +289,8 @@ def _explain_unproven_quorum(
     log: SyncReplicationHistory, replayed_until: float | None, wal_was_read: bool, loss: rules.UnreplicatedWal | None
 ) -> str:
     """Explain why commits that a replica lacks may have been acknowledged; return "" if they cannot have been."""
-    # Without the WAL, no commit is known to be missing. The log was probably lost with the same disk, so an
-    # inconclusive log is no reason to refuse.
+    # If the primary's WAL is unreadable, no commit is known to be missing. Its log was probably lost with the same
+    # disk, so refuse only if the log has evidence against the quorum, not if it is merely inconclusive.
     if not wal_was_read:
         return log.find_evidence_against_quorum(replayed_until)
     if loss is None or loss.commits == 0:

@@ -95,7 +95,7 @@ def rejoin(cluster: Cluster, node: Node) -> str:
             # Kill a running server that refuses connections, or the recovery below would wait for it.
             if query_role_or_none(node) is None:
                 node.kill()
-        outcome = recover_node(cluster, node, primary) or "it follows again"
+        outcome = recover_node(cluster, node, primary) or "the node follows the primary again"
         with node.session() as connection:
             node.wait_following(primary, connection)
         rejoining.restore_sync_if_lowered(cluster, node, primary)

@@ -20,7 +20,7 @@ class Policy:
             follows it. Without this, writes resume sooner, but are briefly on one server only.
         deadline_s: the timeout of each step.
         old_returns: the old primary rejoins at once, as in a switchover, so it counts as a synchronous standby.
-        fences: fence the old primary. Without this, it is a second primary as soon as it responds again.
+        fences: fence the old primary. Without fencing, it becomes a second primary as soon as it responds again.
         to: the replica to promote, instead of the one with the most WAL.
     """
 

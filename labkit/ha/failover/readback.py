@@ -34,7 +34,7 @@ _ROW = np.dtype([("fields", ">i2"), ("key_bytes", ">i4"), ("key", ">i8"), ("xid_
 def read_rows(
     connection: sql.Connection, table: str = AppendRows.table, load: str = ""
 ) -> tuple[Int64Array, Int64Array]:
-    """Read the keys and transaction ids of all visible rows, or of those of one `load`, in no order."""
+    """Return the keys and transaction ids of the visible rows, unsorted. `load` selects the rows of one load test."""
     query = SQL("COPY (SELECT key, xmin::text::bigint FROM {} {}) TO STDOUT (FORMAT binary)")
     condition = SQL("WHERE load = {}").format(load) if load else SQL("")
     with connection.cursor() as cursor, cursor.copy(query.format(Identifier(table), condition)) as copy:
@@ -162,7 +162,7 @@ class FailoverTrialRecorder:
     def audit_block(
         self, load: WriteLoad, old: Node, new: Node | None, read_ns: int, why_unread: str = ""
     ) -> dict[str, Any]:
-        """Store all views, audit every write in the ledger, and return the fields of an `AuditedBlock`.
+        """Store the rows read from each node, audit every logged write, and return the fields of an `AuditedBlock`.
 
         Call `stop_writers` first.
         """

@@ -65,7 +65,7 @@ def rejoin(
     if keep is not None and progress.kept != str(keep):
         if progress.replacing:
             remedy = make_text_remedy("do not ask for a copy")
-            raise ClusterError("its old data is gone: a rejoin was interrupted", node=old.name, remedy=remedy)
+            raise ClusterError("an interrupted rejoin overwrote the old data", node=old.name, remedy=remedy)
         control.copy_to(keep)
     kept = str(keep) if keep else progress.kept
     wanted = replication or pending_sync_config.read_pending_setting(cluster, old.name) or progress.replication
@@ -87,7 +87,7 @@ def rejoin(
         if progress.replacing:
             raise ClusterError("an earlier rejoin was interrupted, which left the data unusable", node=old.name)
         if progress.stray and not _timeline_shows_divergence(old, new):
-            raise ClusterError(f"its timeline ID may denote a different history on {new.name}", node=old.name)
+            raise ClusterError(f"the same timeline ID may denote a different history on {new.name}", node=old.name)
         _stop_cleanly(old, control, deadline_s)
         journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
         _rewind(new, control)
@@ -122,8 +122,8 @@ def check_can_rebuild(old: Node, new: Node) -> None:
 def find_source_primary(cluster: Cluster, old: Node) -> Node:
     """Return the primary that `old` should follow. Raises WaitTimeout, and ClusterError if there is none.
 
-    If that primary is down and `old` has no standby.signal either, the primary is started here. No other command starts
-    one of two primaries.
+    If that primary is down and `old` has no standby.signal either, the primary is started here. No other command would
+    start it, because two nodes have a primary's data directory.
     """
     try:
         return cluster.source_for(old.name)
@@ -195,10 +195,11 @@ def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) ->
 def restore_sync_replication(
     cluster: Cluster, new: Node, wanted: Replication, since: int, back: Node | None = None, deadline_s: float = 120.0
 ) -> None:
-    """Set synchronous replication on `new` to `wanted`, capped at the replicas that stream and have reached `since`.
+    """Restore the synchronous replication setting `wanted` on the primary `new`, as far as its replicas allow.
 
-    The other nodes get `wanted` itself, because the next failover or rejoin reads it from them. `back` is the node that
-    has rejoined. Returns when earlier commits are on as many replicas as the setting requires.
+    On `new`, the setting is capped at the number of streaming replicas that have reached the LSN `since`. The other
+    nodes get the uncapped setting, because the next failover or rejoin reads it from them. `back` is the node that has
+    rejoined. Returns when earlier commits are on as many replicas as the setting requires.
 
     Raises ClusterError, and WaitTimeout after restoring the previous setting.
     """
@@ -292,7 +293,7 @@ def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
     control = old.control
     if not isinstance(control, SupportsOfflineFileAccess):
         remedy = make_text_remedy("rebuild it by hand")
-        raise ClusterError("its provider cannot access its files", node=old.name, remedy=remedy)
+        raise ClusterError("the provider cannot access the node's files", node=old.name, remedy=remedy)
     if isinstance(control, Isolatable):
         control.rejoin_network()
     old.control.stop("fast")

@@ -77,7 +77,7 @@ class SurveyedReplica:
         return replay_blockers.describe_pause(self.lacks)
 
     def resume_remedy(self, effect: str) -> Remedy:
-        """Return the remedy that resumes the replica's paused replay."""
+        """Build the hint, for an error message, that tells the user how to resume this replica's paused replay."""
         return replay_blockers.make_resume_remedy(self.lacks, effect, self.name)
 
 
@@ -204,7 +204,7 @@ def find_data_loss_refusals(
         survivors, weakest_known, chosen
     ):
         unresponsive = f"{', '.join(missing)} {'does' if len(missing) == 1 else 'do'} not respond"
-        where = f"{unresponsive} and may have a commit's only copy" if missing else "so they may be nowhere else"
+        where = f"{unresponsive} and may have a commit's only copy" if missing else "no replica may have them"
         if not missing and (unknown := list_replicas_with_unknown_wal(survivors, chosen)):
             where = f"a commit's only copy may be on {' or '.join(unknown)}, whose WAL cannot be read after a restart"
         waited = (
@@ -225,7 +225,7 @@ def find_data_loss_refusals(
         )
     if primary_end is None and not weakest_known.guaranteed_replicas:
         reasons.append(
-            f"how far {chosen.name} is behind is not known: the primary's WAL cannot be read, and commits waited for "
+            f"the lag of {chosen.name} is not known: the primary's WAL cannot be read, and commits waited for "
             "no replica"
         )
     return [FailoverSafetyRule.NO_DATA_LOSS.cite(reason) for reason in reasons]

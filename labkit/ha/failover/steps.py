@@ -470,7 +470,7 @@ class FailoverSteps:
         )
 
     def _choose_sync_setting(self, *, held: bool) -> Replication:
-        """Choose the new primary's synchronous replication setting. It is off unless `held` makes commits wait."""
+        """Choose the new primary's synchronous replication setting. With `held=False`, commits wait for no replica."""
         followers = (
             len(self._followers.available) + (self.policy.old_returns or self._has_old_primary_rejoined())
             if held

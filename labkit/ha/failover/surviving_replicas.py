@@ -22,7 +22,7 @@ Sessions = dict[str, sql.Connection]
 
 
 def connect(nodes: Sequence[Node], sessions: Sessions) -> None:
-    """Add a connection to `sessions` for each node that responds. Working connections are kept."""
+    """Add a connection to `sessions` for each node that responds, unless it already has a working one."""
     for node in nodes:
         if node.name not in sessions or not sql.is_responsive(sessions[node.name]):
             sessions.pop(node.name, None)

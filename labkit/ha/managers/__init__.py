@@ -1,8 +1,9 @@
 """High-availability managers, which watch a cluster and fail it over: Patroni, pg_auto_failover, repmgr and labkit's.
 
-Each manager has a subpackage, and the modules here hold the shared code: declarations and presets, takeover of an
-embedded cluster, faults, and the relays that partition the network. An *agent* is a manager's process on one node; the
-*DCS* (`stores` in parameters) holds its shared state, such as etcd or pg_auto_failover's monitor.
+Each manager has a subpackage, and the modules here hold the shared code: declarations and presets, adoption (putting an
+existing embedded cluster under a manager), faults, and the relays that partition the network. An *agent* is a manager's
+process on one node; the *DCS* (`stores` in parameters) holds its shared state, such as etcd or pg_auto_failover's
+monitor.
 """
 
 from __future__ import annotations

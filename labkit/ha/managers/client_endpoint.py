@@ -21,7 +21,7 @@ def validate_uri(through: str) -> list[str]:
         return [problem]
     keywords = conninfo_to_dict(through)
     if "," in str(keywords.get("host", "")):
-        return ["it names several hosts; name one, or leave it out, and the writers try all servers"]
+        return ["the URI names several hosts; name one, or omit `through` to let the writers try all servers"]
     return ["its port is not a number"] * (not str(keywords.get("port") or 5432).isdecimal())
 
 
@@ -40,7 +40,9 @@ def check_reaches_primary(through: str, primary: Node, table: str) -> None:
     except psycopg.Error as error:
         raise BadInput(f"through: {' '.join(str(error).split())}") from None
     if reached[0] != started:
-        raise BadInput(f"through: it leads to another server than {primary.name}, the primary of {ATTACH_VARIABLE}")
+        raise BadInput(
+            f"through: the URI leads to another server than {primary.name}, the primary of {ATTACH_VARIABLE}"
+        )
     if reached[1] != database:
         raise BadInput(f"through: connects to the database {reached[1]}, and {ATTACH_VARIABLE} to {database}")
     if reached[2] != level:  # the run would report a synchronous_commit that its writers do not use

@@ -1,4 +1,7 @@
-"""The base class of HA managers for embedded servers: finding a cluster, taking it over, undoing a failed takeover."""
+"""The base class of HA managers for embedded servers.
+
+A manager *adopts* a cluster when it is put in control of existing servers (`take_over`). This is not a failover.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ _FIRST_MAJOR_WITH_REQUIRE_AUTH = 16
 
 
 class EmbeddedManager(ABC, Generic[C]):
-    """Creates, takes over and finds the clusters of one HA manager.
+    """Creates, adopts and finds the clusters of one HA manager.
 
     Subclasses implement the abstract methods, which receive the cluster from the embedded provider and its `stored`
     manager record. `extension` names the PostgreSQL extension that the manager needs, if any.
@@ -55,7 +58,7 @@ class EmbeddedManager(ABC, Generic[C]):
 
     @abstractmethod
     def resume(self, cluster: Cluster, stored: ManagerRecord) -> C | None:
-        """Start the stopped components of an already managed cluster. Return None if it needs a new takeover."""
+        """Start the stopped components of an already managed cluster. Return None if it needs a new adoption."""
 
     @abstractmethod
     def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
@@ -73,27 +76,27 @@ class EmbeddedManager(ABC, Generic[C]):
         )
 
     def up(self, spec: ManagedSpec) -> C:
-        """Create or start the cluster; idempotent. An existing unmanaged cluster is taken over with its data.
+        """Create or start the cluster; idempotent. An existing unmanaged cluster is adopted with its data.
 
         Raises BadInput, ProviderUnavailable, ClusterError, WaitTimeout. After an error, a newly created cluster is
-        deleted and an unfinished takeover is undone. In a cluster that was already managed, running processes keep
+        deleted and an unfinished adoption is undone. In a cluster that was already managed, running processes keep
         running.
         """
         self.declared.timings(spec.preset, spec.timings)
         spec, embedded = self.validate_spec(spec), EmbeddedProvider(self.extension)
         name, timing_fields = spec.name, {"preset": spec.preset, "timings": dict(spec.timings)}
-        with _lock(f"{name}.{self.declared.name}"):
+        with _hold_lock(f"{name}.{self.declared.name}"):
             existing, stored = embedded.find(name), manager_record.read(name)
             if existing is not None and stored is not None:
                 self._check_cluster_matches_spec(spec, stored, existing)
                 stored = stored.with_changes(**timing_fields)
-                with _lock(name):
+                with _hold_lock(name):
                     if managed := self.resume(existing, stored):
                         manager_record.write(name, stored.with_changes(ready=True))
                         return managed
             cluster = embedded.up(ClusterSpec(name, spec.replicas, settings=spec.settings))
             try:
-                with _lock(name):
+                with _hold_lock(name):
                     ready = existing is not None and stored is not None and stored.ready
                     stored = ManagerRecord(self.declared.name, links=spec.links, ready=ready)
                     stored = stored.with_changes(**timing_fields, **self.build_manager_record_fields(cluster, spec))
@@ -105,16 +108,16 @@ class EmbeddedManager(ABC, Generic[C]):
                 if existing is None:
                     embedded.down(name, purge=True)
                 elif (stored := manager_record.read(name)) and not stored.ready:
-                    with interrupts.defer_sigterm(), _lock(name):
+                    with interrupts.defer_sigterm(), _hold_lock(name):
                         self.undo_takeover(cluster, stored)
                 raise
 
     def add_relays_if_needed(self, spec: ManagedSpec) -> ManagedSpec:
         """Return `spec`, with relays enabled if PostgreSQL is too old for `require_auth`.
 
-        Such a libpq sends its password in clear text to any server that asks, and the relays never forward to another
-        user's process. A cluster that is already managed without relays stays that way. Raises ProviderUnavailable if
-        one of the manager's programs is missing.
+        Without `require_auth`, libpq sends its password in clear text to any server that asks for it. The relays
+        prevent that leak, because they never forward a connection to another user's process. A cluster that is already
+        managed without relays stays that way. Raises ProviderUnavailable if one of the manager's programs is missing.
         """
         self.check()
         stored, cluster_state = manager_record.read(spec.name), state.read(paths.clusters(), spec.name)
@@ -147,6 +150,6 @@ class EmbeddedManager(ABC, Generic[C]):
             )
 
 
-def _lock(name: str) -> AbstractContextManager[None]:
-    """Take the named lock. `down` waits for a cluster's lock, so it misses no process started while that is held."""
+def _hold_lock(name: str) -> AbstractContextManager[None]:
+    """Take the named lock. `down` waits for a cluster's lock, so it also stops processes started under the lock."""
     return checks.lock_cluster(paths.clusters(), name, EmbeddedProvider.lock_deadline_s)

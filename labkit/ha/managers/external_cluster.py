@@ -34,7 +34,10 @@ _TERMINATE_WRITERS_SQL = f"""
 SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
 WHERE usename = session_user AND datname = current_database() AND application_name = 'labkit'
   AND pid <> pg_backend_pid() AND pid IN (SELECT pid FROM pg_locks WHERE relation = to_regclass('{TABLE}'))"""
-"""Terminates writers left by a killed labkit or a hung server: their commits may wait for a replica and hold locks."""
+"""Terminates leftover writer sessions after labkit was killed or a server hung.
+
+Their commits may still be waiting for a replica, and so hold locks on the table.
+"""
 
 
 class ExternalCluster(ManagedCluster):
@@ -71,7 +74,11 @@ class ExternalCluster(ManagedCluster):
 
     def _describe_health_problem(self) -> str:
         roles = list(self.roles().values())
-        return "" if roles.count("primary") == 1 and None not in roles else "one primary, and all others as replicas"
+        return (
+            ""
+            if roles.count("primary") == 1 and None not in roles
+            else "not all nodes respond, or there is not exactly one primary"
+        )
 
 
 def attach_cluster(name: str) -> Cluster:
@@ -188,7 +195,7 @@ def create_scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator
                 _drop_scratch_table(node)
             if not primaries:
                 print_notice(
-                    f"no primary responds, so {TABLE} stays; the next run removes it, as does DROP TABLE {TABLE}"
+                    f"no primary responds, so {TABLE} was not dropped; the next run drops it, or run DROP TABLE {TABLE}"
                 )
 
 

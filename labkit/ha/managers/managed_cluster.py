@@ -71,9 +71,9 @@ class FailoverLogEntry:
 _TIMESTAMPED_LINE = re.compile(r"\[?(\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(?:[.,]\d+)?)[]Z]? (.*)")
 _SERVER_LOG_LINE = re.compile(r"UTC \[\d+\] .*?LOG:  (.*)")
 _HEALTH_CHECK_INTERVAL_S = 0.5
-"""The interval is this long because each health check opens new connections to every node.
+"""The time between health checks, each of which opens new connections to every node.
 
-Clusters that run in parallel would otherwise take CPU from the failover being measured.
+With a shorter interval, checks of parallel clusters would take CPU from the failover that is being measured.
 """
 
 

@@ -31,7 +31,7 @@ class ManagerRecord:
         stores: the number of DCS members.
         links: whether the nodes and the DCS connect through relays.
         ports: purpose -> local port. The manager chooses the keys, such as `pg1.rest`, `etcd1.client`, `monitor`.
-        ready: whether the manager has ever reported the cluster healthy. Until then, `up` may restart the takeover.
+        ready: whether the manager has ever reported the cluster healthy. Until then, `up` may restart the adoption.
     """
 
     manager: names.Manager

@@ -29,7 +29,7 @@ _CONNECT_TIMEOUT_S = 2
 class RoleMonitor:
     """Polls pg_is_in_recovery() on every node during a with-block, in separate threads so that a hung node delays none.
 
-    A claim lasts from the first to the last of consecutive responses that say "primary". At the start of each claim,
+    A *claim* is a period in which a node reports itself as primary in every poll. At the start of each claim,
     one probe transaction is committed on the writers' `table`. The probe rolls back its row, so it leaves no data, but
     it writes WAL and waits for synchronous replicas as the writers' commits do. Times are relative to the run's
     `epoch_ns`.

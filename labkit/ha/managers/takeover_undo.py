@@ -1,4 +1,7 @@
-"""Undoing of a failed or interrupted takeover: the servers' state is saved beforehand, and restored afterwards."""
+"""Rollback of a failed or interrupted adoption, that is, of putting an existing cluster under an HA manager.
+
+The servers' state is saved before the adoption, so that it can be restored.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ _AUTO_CONF, _SLOT_FOLDER = "postgresql.auto.conf", "pg_replslot"
 
 
 def save_node_state(node: Node, manager: str) -> None:
-    """Save a node's role, replication slots and postgresql.auto.conf before the takeover changes them."""
+    """Save a node's role, replication slots and postgresql.auto.conf before the adoption changes them."""
     server = get_embedded_server(node)
     saved = {"primary": server.starts_as_primary, "slots": server.list_files(_SLOT_FOLDER)}
     files.write_atomically(_get_saved_state_path(node, manager, "json"), json.dumps(saved), mode=0o600)
@@ -63,7 +66,7 @@ def restore_cluster(name: str, manager: str) -> None:
     )
     for other in cluster.without(primary.name).nodes:
         with primary.session() as connection:
-            sql.create_slot(connection, other.name)  # the takeover replaced labkit's slots with the manager's
+            sql.create_slot(connection, other.name)  # the adoption replaced labkit's slots with the manager's
         _drop_slots(
             other, names if replaced else names - set(_read_saved_node_state(other, manager).get("slots", names))
         )
@@ -113,7 +116,7 @@ def _repoint_stopped_replica(replica: Node, primary: Node) -> None:
 
 
 def _read_saved_node_state(node: Node, manager: str) -> dict[str, Any]:
-    """Return the node's saved role and slots; empty if the takeover ended before saving them."""
+    """Return the node's saved role and slots; empty if the adoption ended before saving them."""
     file = _get_saved_state_path(node, manager, "json")
     return dict(json.loads(file.read_text(encoding="utf-8"))) if file.exists() else {}
 

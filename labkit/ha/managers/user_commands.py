@@ -77,7 +77,7 @@ class UserShellCommand:
                 raise
             finally:
                 if finish and process.poll() is None:
-                    print_notice(f"{self.name} is cut short: check your servers")
+                    print_notice(f"{self.name} was killed before it finished: check your servers")
                 _terminate_process_group(process)
 
     def _wait_for_exit(self, process: subprocess.Popen[bytes], output: IO[bytes]) -> None:

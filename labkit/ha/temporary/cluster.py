@@ -196,7 +196,7 @@ def _kill_servers(cluster: Cluster, folder: Path) -> None:
 
 
 def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: BackgroundDeletionFolder) -> None:
-    """Restore the snapshot on stopped servers, clear the failover journal, and start them.
+    """Clear the failover journal, restore the stopped servers from the snapshot, and start them.
 
     Raises ClusterError, WaitTimeout.
     """

@@ -1,6 +1,7 @@
 """The data-loss audit: set arithmetic on the keys that were written and the keys that were read back.
 
-Each row in the ledger is classified by its transaction's outcome and by whether it is present afterwards:
+Each row in the writers' log (the *ledger*) is classified by its transaction's outcome and by whether it is present
+afterwards:
 
     acknowledged, present     kept
     acknowledged, absent      LOST
@@ -168,7 +169,7 @@ def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | 
         return None
     survivors = run.table("survivors", ["view", "key"], block, view)
     in_view = survivors[survivors["view"] == view]
-    # An empty result may also mean an empty table, so check in run.json whether the node's rows were read.
+    # No rows means either that the node was not read or that its table was empty. run.json records which.
     was_read = any(view in trial.views for trial in _select_trials(run, block))
     return in_view["key"].to_numpy(dtype=np.int64) if was_read or len(in_view) else None
 

@@ -26,7 +26,7 @@ from labkit.results.schema import Block, Comparison, LoadBlock, QuorumCommitBloc
 Setting = str | float | None | tuple[str | float | None, ...]
 Settings = Mapping[str, Setting]
 SettingsByArm = Mapping[str, Mapping[Hashable, Settings]]
-"""Each block's settings, by arm and position in the plan. Blocks at the same position are compared."""
+"""Each block's settings, by arm and position in the schedule. Blocks at the same position are compared."""
 
 NODES, CONNECTIONS = "nodes that serve reads", "connections"
 CLOSED, OPEN = "closed loop", "open, constant rate"  # arms of measuring-honestly
@@ -40,21 +40,21 @@ def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Compariso
     """Return a run's comparisons in the order of its arms; none if the experiment compares no arms."""
     if costs := [block for block in blocks if isinstance(block, QuorumCommitBlock)]:
         return _list_commit_level_comparisons(costs)
-    sides = _group_settings_by_arm([block for block in blocks if isinstance(block, LoadBlock) and block.counts])
+    settings = _group_settings_by_arm([block for block in blocks if isinstance(block, LoadBlock) and block.counts])
     pairs = {
         "measuring-honestly": ((OPEN, CLOSED), SELF_COMPARISON),
-        "service": _list_service_arm_pairs(sides),
-        "routing": [(ROUND_ROBIN, arm) for arm in sides if arm != ROUND_ROBIN],
+        "service": _list_service_arm_pairs(settings),
+        "routing": [(ROUND_ROBIN, arm) for arm in settings if arm != ROUND_ROBIN],
     }.get(experiment)
     if pairs is None:
-        return compare_read_arms(sides)
-    return [_compare_arms(sides, arm, against) for against, arm in pairs if {arm, against} <= sides.keys()]
+        return compare_read_arms(settings)
+    return [_compare_arms(settings, arm, against) for against, arm in pairs if {arm, against} <= settings.keys()]
 
 
-def _list_service_arm_pairs(sides: SettingsByArm) -> list[tuple[str, str]]:
-    """Return the pairs that isolate the effects of replicas, the service, its process count and its policy."""
+def _list_service_arm_pairs(settings: SettingsByArm) -> list[tuple[str, str]]:
+    """Return pairs of arms that differ in one thing: replicas, the HTTP service, its process count or its policy."""
     alone, spread = (PRIMARY_ONLY, direct_arm_name(PRIMARY_ONLY)), (REPLICAS, direct_arm_name(REPLICAS))
-    policies = [name for name in get_args(Policy) if name in sides and name != ROUND_ROBIN]
+    policies = [name for name in get_args(Policy) if name in settings and name != ROUND_ROBIN]
     processes = [
         (PRIMARY_ONLY, multiprocess_arm_name(PRIMARY_ONLY)),
         (multiprocess_arm_name(PRIMARY_ONLY), multiprocess_arm_name(REPLICAS)),
@@ -68,29 +68,29 @@ def _list_service_arm_pairs(sides: SettingsByArm) -> list[tuple[str, str]]:
     ]
 
 
-def compare_read_arms(sides: SettingsByArm) -> list[Comparison]:
+def compare_read_arms(settings: SettingsByArm) -> list[Comparison]:
     """Compare each arm with the first earlier arm that differs in exactly one setting, or else with the first arm.
 
     The order is: primary only, primary with more connections, then the other arms as given.
     """
-    order = sorted(sides, key=lambda arm: (arm != PRIMARY_ONLY, arm not in (PRIMARY_ONLY, PRIMARY_ONLY_MORE)))
+    order = sorted(settings, key=lambda arm: (arm != PRIMARY_ONLY, arm not in (PRIMARY_ONLY, PRIMARY_ONLY_MORE)))
     by_arm = {}
     for i, arm in enumerate(order[1:], 1):
-        candidates = [_compare_arms(sides, arm, against) for against in order[:i]]
+        candidates = [_compare_arms(settings, arm, against) for against in order[:i]]
         by_arm[arm] = next((candidate for candidate in candidates if len(candidate.differs) == 1), candidates[0])
-    return [by_arm[arm] for arm in sides if arm in by_arm]
+    return [by_arm[arm] for arm in settings if arm in by_arm]
 
 
 def _group_settings_by_arm(blocks: Sequence[LoadBlock]) -> SettingsByArm:
-    sides: dict[str, dict[Hashable, Settings]] = {}
+    settings: dict[str, dict[Hashable, Settings]] = {}
     for block in blocks:
-        by_position = sides.setdefault(block.arm, {})
+        by_position = settings.setdefault(block.arm, {})
         # In a sweep, a round has several blocks per arm, in the same order for all arms.
         positions = ((block.workload, block.round, n) for n in itertools.count())
         by_position[next(position for position in positions if position not in by_position)] = _get_block_settings(
             block
         )
-    return sides
+    return settings
 
 
 def _get_block_settings(block: LoadBlock) -> Settings:
@@ -111,8 +111,8 @@ def _get_routing_settings(block: LoadBlock) -> dict[str, Setting]:
     return {NODES: ", ".join(block.nodes), WAY: way, POLICY: block.policy or ROUND_ROBIN}
 
 
-def _compare_arms(sides: SettingsByArm, arm: str, against: str) -> Comparison:
-    candidate, baseline = sides[arm], sides[against]
+def _compare_arms(settings: SettingsByArm, arm: str, against: str) -> Comparison:
+    candidate, baseline = settings[arm], settings[against]
     pairs = [(baseline[position], candidate[position]) for position in candidate if position in baseline]
     return Comparison(arm=arm, against=against, differs=_find_differences(pairs))
 
@@ -126,7 +126,7 @@ def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[Settin
         ]
         if unlike:
             before, after = (
-                " or ".join(dict.fromkeys(map(_format_setting, side))) for side in zip(*unlike, strict=True)
+                " or ".join(dict.fromkeys(map(_format_setting, values))) for values in zip(*unlike, strict=True)
             )
             differences.append(SettingDifference(thing=name, before=before, after=after))
     return differences
@@ -140,15 +140,15 @@ def _is_same_setting(one: Setting, other: Setting) -> bool:
     return one == other
 
 
-def _format_setting(fact: Setting) -> str:
-    if isinstance(fact, tuple):
-        vus, think_s, rate, arrival = fact
+def _format_setting(value: Setting) -> str:
+    if isinstance(value, tuple):
+        vus, think_s, rate, arrival = value
         if vus is None:
             return f"{_format_setting(rate)} requests/s, {arrival}"
         return count(float(vus), "user") + (f" who think {1000 * float(think_s or 0):.3g} ms" if think_s else "")
-    if isinstance(fact, int | float):
-        return f"{fact:,.0f}" if fact >= 100 or fact == int(fact) else f"{fact:.3g}"
-    return "no limit" if fact is None else fact
+    if isinstance(value, int | float):
+        return f"{value:,.0f}" if value >= 100 or value == int(value) else f"{value:.3g}"
+    return "no limit" if value is None else value
 
 
 def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[Comparison]:
@@ -176,8 +176,8 @@ def _find_commit_setting_differences(before: tuple[str, str], after: tuple[str, 
     (mode, level), (other_mode, other_level) = before, after
     if mode == ASYNC and level == "local" and other_level in REMOTE_LEVELS:
         level = other_level  # without synchronous replicas, the remote levels behave like local
-    facts = [
+    settings = [
         {"replicas that commits wait for": mode, "synchronous_commit": level},
         {"replicas that commits wait for": other_mode, "synchronous_commit": other_level},
     ]
-    return _find_differences([(facts[0], facts[1])])
+    return _find_differences([(settings[0], settings[1])])

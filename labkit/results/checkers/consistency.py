@@ -47,7 +47,7 @@ from labkit.results.schema import (
 from labkit.results.store import Run
 
 PAUSE_NS = 250_000_000
-"""A longer gap in a node's responses starts a new span. Users notice a stall of this length."""
+"""A gap longer than this between a node's responses ends a `ServingSpan`. Users notice a stall of this length."""
 _BUCKET_BOUNDS_MS = [
     round(step * 10.0**power, 9) for power in range(-2, 6) for step in (1, 1.25, 1.6, 2, 2.5, 3.15, 4, 5, 6.3, 8)
 ]
@@ -58,7 +58,7 @@ Versions = np.ndarray[Any, np.dtype[np.int32]]
 
 @dataclass(frozen=True)
 class SnapshotConflicts:
-    """The indices of the snapshots that conflict with another, and for each the first one that it conflicts with."""
+    """Pairs of snapshots that form a long fork, by index: `snapshots[i]` conflicts with `by[i]`, its first conflict."""
 
     snapshots: Numbers
     by: Numbers

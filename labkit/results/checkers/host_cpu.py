@@ -47,7 +47,9 @@ class CpuCounters:
         late: Collection[str] = (),
     ) -> None:
         self._monotonic = {
-            key: _monotonic(series, restarts=key[0] != HOST) for key, series in counters.items() if len(series[0]) > 1
+            key: _remove_counter_resets(series, restarts=key[0] != HOST)
+            for key, series in counters.items()
+            if len(series[0]) > 1
         }
         self._cores, self._has_unmeasured_servers, self._delayed_nodes = cores, blind, late
 
@@ -90,10 +92,10 @@ class CpuCounters:
         )
 
     def _compute_cpu_speed(self, from_ns: int, to_ns: int) -> float | None:
-        pieces, cpu_s = (
+        units, cpu_s = (
             self._compute_counter_increase(HOST, metric, from_ns, to_ns) for metric in (SPEED_UNITS, SPEED_CPU)
         )
-        return pieces / cpu_s if pieces and cpu_s else None
+        return units / cpu_s if units and cpu_s else None
 
     def _list_measured_nodes(self) -> list[str]:
         return [node for node, metric in self._monotonic if metric == PROCESSES]
@@ -117,7 +119,7 @@ class CpuCounters:
         return float(after - before) * (1.0 if missing else (to_ns - from_ns) / counted_ns)
 
 
-def _monotonic(series: Series, *, restarts: bool) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]:
+def _remove_counter_resets(series: Series, *, restarts: bool) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]:
     """Return a counter with its decreases removed.
 
     A server's counter resets to zero on a restart. A host counter falls only through rounding or iowait accounting
@@ -157,8 +159,9 @@ def compute_average_usage(accounts: Sequence[tuple[HostCpu, float]]) -> HostCpu:
 def find_disturbed_blocks(known: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
     """Return, by block number, whether other programs disturbed the block; None if unknown.
 
-    Short blocks are pooled, because tick rounding would dominate them: intervention rounds by workload and arm, and
-    other blocks of less than a second by cell.
+    The kernel counts CPU time in ticks, which are too coarse for a short block, so short blocks are averaged in groups.
+    Intervention rounds are grouped by workload and arm. Other blocks of less than a second are grouped with their
+    repetitions.
     """
     groups: dict[Hashable, list[tuple[Block, HostCpu]]] = {}
     for block, usage in known:

@@ -29,9 +29,11 @@ def has_too_many_errors(blocks: Sequence[LoadBlock]) -> bool:
 def explain_load_limit(blocks: Sequence[LoadBlock]) -> str | None:
     """Explain why only the offered load limited the throughput of these blocks; None if something else did.
 
-    Open loop: responses kept up with the actual arrivals, and not only with the mean rate, from which a small sample
-    can deviate widely. Closed loop: users spent over 90 % of their time thinking and the machine had spare CPU, so even
-    instant responses would raise throughput by at most a ninth.
+    In an open loop, the responses must keep up with both the offered rate and the actual arrivals. The rate alone is
+    not enough, because the arrivals of a short block can deviate widely from it.
+
+    In a closed loop, users must spend over 90 % of their time thinking, and the machine must have spare CPU. Even
+    instant responses would then raise throughput by at most a ninth.
     """
     if has_too_many_errors(blocks):
         return None

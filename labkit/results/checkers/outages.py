@@ -1,4 +1,4 @@
-"""Outages and split brain, computed from the acknowledgements in the writers' ledger.
+"""Outages and split brain, computed from the acknowledgements in the writers' client-side log (the *ledger*).
 
 A ledger has the columns key, rows, node, intent_ns, done_ns and outcome. `present` holds the keys on the final primary,
 or is None if they were not read back.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 PAUSE_NS = 1_000_000_000
-"""A longer gap in a node's acknowledgements starts a new span, because the node may have been demoted meanwhile."""
+"""A gap longer than this between a node's acknowledgements ends a span: the node may have been demoted meanwhile."""
 Span = tuple[int, int]
 
 
@@ -131,9 +131,9 @@ def find_dual_primary_spans(reigns: list[PrimaryPeriod]) -> list[Span]:
 def split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int = PAUSE_NS) -> SplitBrain | None:
     """Count the rows that were acknowledged while there were two primaries; None if that never happened.
 
-    An acknowledged transaction committed at some time between its send and its response. If all of node A's may have
-    committed before all of node B's, or vice versa, a change of primary explains the ledger, so an ordinary failover is
-    never mistaken for split brain. Otherwise both were primaries at once.
+    An acknowledged transaction committed at some time between its send and its response. If all transactions of one
+    node may have committed before all those of the other, an ordinary failover explains the ledger, and no split brain
+    is reported. Otherwise both nodes were primaries at once.
     """
     spans_of_nodes = _split_at_pauses(writes, pause_ns)
     shared = find_dual_primary_spans(

@@ -38,7 +38,7 @@ class StaleReads:
     """The reads that returned an older version than one that was already acknowledged or read (a *due* version)."""
 
     chances: int  # the number of reads for which a version was due
-    reads: Numbers  # the rows of the reads that missed it
+    reads: Numbers  # the rows of the reads that missed a due version
     first: Numbers  # for each stale read, the row of the earliest operation that it missed
     versions: Numbers  # how many versions the read was behind the newest due one
     for_ns: Numbers  # how long the earliest missed version had been due when the read began
@@ -119,7 +119,7 @@ def find_bounded_staleness_violations(ops: SessionOperations, bound_ns: int = 0)
 
 def find_stale_reads(due: TimedVersions, shown: TimedVersions) -> StaleReads:
     """Find the reads in `shown` that are older than the version due at their start, in O(n log n)."""
-    register = _dense_ranks(np.concatenate([due.register, shown.register]))
+    register = _compute_dense_ranks(np.concatenate([due.register, shown.register]))
     versions, rank = np.unique(np.concatenate([due.version, shown.version]), return_inverse=True)
     rank, ranks = rank + 1, len(versions) + 1  # Rank 0 means that no version was due.
     is_read = np.arange(len(register)) >= len(due.register)
@@ -141,6 +141,6 @@ def find_stale_reads(due: TimedVersions, shown: TimedVersions) -> StaleReads:
     )
 
 
-def _dense_ranks(numbers: Numbers) -> Numbers:
+def _compute_dense_ranks(numbers: Numbers) -> Numbers:
     """Renumber values from 0 without gaps, so that their products stay small."""
     return np.unique(numbers, return_inverse=True)[1]

@@ -18,7 +18,7 @@ class KeyFigure(Record):
     measure: str  # the metric and its unit: `requests/s`, `p99, ms`
     value: int | float | None
     before: int | float | None = None  # the baseline's value
-    change: float | None = None  # value ÷ before − 1; all three describe a typical round
+    change: float | None = None  # value ÷ before − 1; `value`, `before` and `change` describe a typical round
     low: float | None = None  # 95 % CI of the change if there is a `before`, else of the value
     high: float | None = None
     better: Better | None = None

@@ -33,7 +33,7 @@ VERDICT_WORDS: Mapping[Verdict, str] = {
     "false": "found lost or wrong rows",
     "unknown": "has no verdict",
 }
-"""The wording of each audit verdict. `false` is not a failure if commits waited for no replica."""
+"""The wording of each audit verdict. `false` is not worded as a failure: asynchronous commits may be lost."""
 
 OUTCOMES = ("ok", "fail", "unknown")
 """A request's outcome for its client. unknown: the connection died or the deadline passed before the response."""
@@ -41,15 +41,15 @@ WRITE_OUTCOMES = ("ok", "ok-with-warning", "fail", "unknown")
 """A transaction's outcome for its writer. ok-with-warning: the server warned that the commit may be local only."""
 
 
-def _validate_replication_mode(words: str) -> str:
+def _validate_replication_mode(text: str) -> str:
     """Raise ValueError unless the mode is in the canonical spelling of `Replication`."""
     try:
-        written = str(Replication.parse(words))
+        written = str(Replication.parse(text))
     except BadInput as error:
         raise ValueError(error.reason) from error
-    if written != words:
-        raise ValueError(f"{words!r} is written {written!r}")
-    return words
+    if written != text:
+        raise ValueError(f"{text!r} is written {written!r}")
+    return text
 
 
 ReplicationMode = Annotated[str, AfterValidator(_validate_replication_mode)]

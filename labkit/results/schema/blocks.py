@@ -73,7 +73,10 @@ class Block(Record):
 
     @property
     def cell(self) -> str:
-        """The key of `planned` in run.json that this block belongs to. Repeated rounds or trials share a cell."""
+        """The combination of conditions that this block measures, as a key of `planned` in run.json.
+
+        Repeated rounds or trials have the same key.
+        """
         return ""
 
     @property
@@ -97,15 +100,16 @@ Intervention = Literal["nothing", "connections doubled", "users halved", "one lo
 
 
 class PlanPosition(Record):
-    """A block's position in the experiment's plan: its workload, arm and round."""
+    """A block's position in the experiment's schedule: its workload, arm and round."""
 
     workload: str
     arm: str  # the configuration under test, such as the nodes that serve reads
     round: int  # numbered from 0; blocks of one round are compared with each other
     budget: str = ""  # cpu-budget only: shared or limited
     node_cpus: float | None = None  # cpu-budget only: CPUs that each node may use; None: no limit
-    node_connections: int | None = None  # connections per node under a quota; None: all arms have the same total
-    # max-throughput: doubling, bisection, confirmation; service: pool size, policy; routing: a condition; intervention
+    node_connections: int | None = None  # connections per node under a CPU quota; None: all arms have the same total
+    # The stage of the experiment. In max-throughput: doubling, bisection or confirmation. In service: pool size or
+    # policy. In routing: the name of a condition. In a diagnostic round: intervention.
     phase: str = ""
     intervention: Intervention | None = None  # the setting changed in a short diagnostic round
     pools: dict[str, int] = {}  # the HTTP service's connections to each node; empty: nodes were queried directly
@@ -113,7 +117,7 @@ class PlanPosition(Record):
 
     @property
     def name(self) -> str:
-        """The workload and arm, which all rounds of the cell share."""
+        """The block's workload and arm as one string, which is the same in every round."""
         return f"{self.workload}, {self.arm}"
 
 
@@ -178,7 +182,7 @@ class LoadBlock(Block, PlanPosition, OfferedLoad, LoadStats):
     nodes: list[str]  # the nodes that served the load, directly or behind the service
     connections: dict[str, int]  # connections opened to each node, or to the service
     shards: list[LoadStats] = []  # the statistics of each process, if the load ran in several
-    replaced: bool = False  # disturbed, or paired with a disturbed block; excluded from all results
+    replaced: bool = False  # discarded and rerun, because other programs disturbed it or its paired block
     # This factor widens the confidence interval if the rounds are time windows of one recording, or stopped early.
     widened_by: float = Field(default=1.0, ge=1, le=20)
     holds: bool = True  # max-throughput only: whether the rate was sustained
@@ -207,7 +211,7 @@ class LoadBlock(Block, PlanPosition, OfferedLoad, LoadStats):
         return True
 
     def why_undecided(self, figure: str) -> str:
-        """Explain why the record cannot prove a threshold on `errors`, `latency` or `requests/s`; "" if it can."""
+        """Explain why this block's data cannot decide a threshold on `errors`, `latency` or `requests/s`; else ""."""
         del figure
         return ""
 
@@ -277,7 +281,10 @@ class StreamingReplicationBlock(Block):
 
 
 class WriteStats(Record):
-    """The writers' statistics on the initial primary: after the warm-up in quorum-commit, else before the fault."""
+    """The writers' statistics on the initial primary.
+
+    In quorum-commit they cover the time after the warm-up. In a trial they cover the time before the fault.
+    """
 
     transactions: dict[str, int]  # outcome -> count, over the whole load
     rate_per_s: float  # acknowledged rows per second
@@ -380,7 +387,7 @@ class AuditedBlock(Block, ReplicationFields, Outage):
     old: str  # the primary at the time of the fault
     new: str | None  # primary at the end; None: there was none
     fault_ns: int
-    signalled_ms: float | None = None  # from the first signal sent to the server to the last; None: none, or unknown
+    signalled_ms: float | None = None  # time taken to signal all server processes; None: no signals, or unknown
     from_ns: int  # when the writers started
     to_ns: int  # when the writers stopped
     cut_off: int = 0  # transactions without an outcome, because their generator was killed
@@ -440,7 +447,7 @@ class PromotionAttemptBlock(Block, PromotionAttempt):
     cause: TamperingCause
     tried: bool
     reason: str | None = None  # why the promotion was not tried
-    repaired: str | None = None  # the role after the repair, if it was not promoted at once
+    repaired: str | None = None  # the server's role after the repair, if the first promotion failed
 
     @model_validator(mode="after")
     def _has_required_fields(self) -> Self:

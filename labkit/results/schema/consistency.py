@@ -39,7 +39,8 @@ class AnomalySummary(Record):
 class ReadsAfterWrite(Record):
     """The reads that directly follow the session's write of the same register, at one synchronous_commit level.
 
-    Their miss rate, unlike that of all reads of own writes, does not fall when a session reloads more often.
+    Only the first read after each write counts. If later reads counted too, a session that reads more often would show
+    a lower share of stale reads.
     """
 
     level: Level
@@ -97,7 +98,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
 
     policy: names.ReadPolicy
     scenario: names.ReadScenario
-    workload: str = names.REGISTERS  # reads query only the registers, or the user's scripts as well
+    workload: str = names.REGISTERS  # whether reads query only the registers, or also run the user's scripts
     round: int  # counts from 0; blocks of one round are compared with each other
     mode: ReplicationMode
     levels: list[Level]  # synchronous_commit levels, assigned to the writers round-robin

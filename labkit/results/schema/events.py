@@ -19,7 +19,7 @@ MIN_TURNS = 6
 
 
 class StatementTimings(Record):
-    """A statement's executions on one server: a time per turn, and median page counts. It holds no user data."""
+    """A statement's EXPLAIN results on one server: each execution's time, and median page counts. No user data."""
 
     node: str
     plan: tuple[str, ...]  # the plan nodes from the top down, indented by depth
@@ -179,7 +179,7 @@ class PickCost(Event):
 
 
 class NodeSnapshot(Event):
-    """A server before or after the lesson."""
+    """A server's role and WAL position before or after the lesson."""
 
     kind: str = "node"
     when: str  # before or after

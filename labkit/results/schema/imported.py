@@ -15,7 +15,7 @@ IMPORTED = "imported"
 
 
 class ImportedBlock(LoadBlock):
-    """The requests of one side and workload that ended in one round. Times are ns since the first request began."""
+    """The requests of one arm and workload that ended in one round. Times are ns since the first request began."""
 
     generator_cpu_percent: float = math.nan
     pool_busy_fraction: float = math.nan

@@ -1,4 +1,4 @@
-"""The result of loading several arms in short, alternating turns."""
+"""The result of loading several arms in short, alternating time slices."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _Positive = Annotated[float, Field(ge=1e-9, allow_inf_nan=False)]
 
 
 class ArmTurns(Record):
-    """One arm's turns, summed into consecutive batches. The batches of all arms cover the same spans of time."""
+    """One arm's time slices, summed into consecutive batches. The batches of all arms cover the same periods."""
 
     nodes: list[str]  # the nodes that served the arm
     connections: int  # the total over all nodes
     responses: list[_Count] = Field(min_length=1)  # correct responses in each batch
-    seconds: list[_Positive]  # the measured time of the arm's turns, in each batch
+    seconds: list[_Positive]  # the measured duration of the arm's time slices, in each batch
     sqlstates: dict[str, _Count] = {}  # requests that failed, by SQLSTATE
     problems: dict[str, str] = {}  # the first error message for each SQLSTATE
 
@@ -39,11 +39,11 @@ class ArmTurns(Record):
 
 
 class InterleavedResult(Record):
-    """One workload on several arms that took turns. It gives ratios of throughput; single requests are not kept."""
+    """One workload on several arms in alternating time slices, for throughput ratios. Single requests are not kept."""
 
     workload: str
     node_cpus: _Positive | None = None  # the CPU quota of each node; None: the nodes shared the machine's cores
-    turn_s: float = Field(default=0.0, ge=0)  # the length of a turn
+    turn_s: float = Field(default=0.0, ge=0)  # the length of a time slice
     arms: dict[str, ArmTurns] = {}  # empty if the measurement was skipped
     skipped: str = ""  # why the arms could not be interleaved
 

@@ -40,7 +40,7 @@ class FaultKind(Record):
 
     fault: str
     does: str  # the fault's description, as a sentence without a full stop
-    serves: bool  # the old primary can keep serving clients, so a failover would be a false one
+    serves: bool  # the old primary can keep serving clients, so a failover would be a false positive
 
 
 class SkippedCase(Record):
@@ -81,8 +81,9 @@ class SplitBrain(Record):
 class ManagedBlock(AuditedBlock):
     """One trial of a managed cluster.
 
-    `rto_ms` is the longest time after the fault in which no writer's row was acknowledged by any node, from
-    `last_before_ns` to `first_after_ns`; the latter two are None where no row was acknowledged before, or after.
+    `rto_ms` is the longest time after the fault in which no node acknowledged a row. This gap lasts from
+    `last_before_ns` to `first_after_ns`. The first is None if no row was acknowledged before the gap, and the second if
+    none was acknowledged after it.
     """
 
     manager: names.Manager
@@ -99,7 +100,7 @@ class ManagedBlock(AuditedBlock):
 
     @property
     def measures_waiting(self) -> bool:
-        """Always true: an outage lasts until a lease expires or a health check fires."""
+        """Always true: the trial measures the manager's timeouts, which other CPU load affects only at saturation."""
         return True
 
     @property

@@ -7,7 +7,7 @@ from labkit.results.schema.base import Record
 from labkit.results.schema.blocks import LoadBlock
 
 WRITES = "-writes"
-"""The suffix of a failure's name that marks its effect on writes."""
+"""The suffix added to a fault's name for a block that measures writes instead of reads."""
 
 
 class FaultImpact(Record):
@@ -19,10 +19,12 @@ class FaultImpact(Record):
     bad_s: float  # total length of the 0.1 s bins in which a failed or hanging request was due
     longest_s: float
     misled: float | None
-    """The share of responses from the faulted node while it should have served none; None if it always may serve. For
-    writes: the share that reached a node that could not accept them.
+    """The share of misrouted requests; None if the fault never makes the node a wrong target.
+
+    A read is misrouted if the faulted node served it while that node should have served none. A write is misrouted if
+    it reached a node that could not accept writes.
     """
-    even_s: float | None  # from the node's return until it has its share of reads again; None: not by the end
+    even_s: float | None  # time from the node's return until it serves its share of reads; None: it never did
 
 
 class RouteBlock(LoadBlock):
@@ -49,7 +51,7 @@ class RouteBlock(LoadBlock):
 
     @property
     def measures_waiting(self) -> bool:
-        """True in a trial: a fault lasts until it is detected, which only a saturated CPU would delay."""
+        """True for fault trials. They measure detection timeouts, which other CPU load affects only at saturation."""
         return self.trouble is not None
 
     @property

@@ -18,7 +18,7 @@ class StepEvent(TrialEvent):
 
     caption: ClassVar[str] = ""
     mark: ClassVar[str] = ""  # its label in the outage chart, if it is marked there
-    fact: ClassVar[str] = ""  # If the event is never recorded, this names the trial's field with its time.
+    fact: ClassVar[str] = ""  # for an event that is never recorded: the field of the trial's block with its time
 
     def label(self) -> str:
         """Return the event's label in the failover's timeline; "" if it is not shown there."""
@@ -57,11 +57,11 @@ class ReplicasHeldBack(StepEvent):
     nodes: list[str]
 
     def describe(self) -> str:
-        return f"{', '.join(self.nodes)} held back: no more WAL is received there"
+        return f"{', '.join(self.nodes)} held back: WAL streaming is stopped"
 
 
 class Fault(StepEvent):
-    """The primary is lost."""
+    """The fault was injected into the primary."""
 
     kind: str = "fault"
     fault: str
@@ -107,7 +107,8 @@ class WalPositionsRead(StepCompleted):
 
     def describe(self) -> str:
         return "\n".join(
-            f"{s.name} has received {_lsn(s.received)} and replayed {_lsn(s.replayed)}, timeline {s.timeline}"
+            f"{s.name} has received {_format_optional_lsn(s.received)} "
+            f"and replayed {_format_optional_lsn(s.replayed)}, timeline {s.timeline}"
             + (" on a different history from the primary's" if s.stray else "")
             + (f", has WAL up to {format_lsn(s.on_disk)} on its disk" if s.on_disk else "")
             + (", replays WAL with a delay" if s.delayed else "")
@@ -261,7 +262,7 @@ class WritesResumed(StepEvent):
 
 
 class WritersStopped(StepEvent):
-    """The writers have ended."""
+    """The writers have stopped."""
 
     kind: str = "written"
     outcomes: dict[str, int]  # outcome -> transactions
@@ -321,7 +322,7 @@ class RewindFailed(StepEvent):
 
 
 class Rejoined(StepEvent):
-    """The old primary follows as a replica."""
+    """The old primary has rejoined the cluster as a replica."""
 
     kind: str = "rejoined"
     node: str
@@ -339,5 +340,5 @@ def _describe_sync_setting(settings: Mapping[str, str]) -> str:
     return f": commits wait for {names}, synchronous_commit = {level}" if waits else ": commits wait for no replica"
 
 
-def _lsn(lsn: int | None) -> str:
+def _format_optional_lsn(lsn: int | None) -> str:
     return "nothing" if lsn is None else format_lsn(lsn)

@@ -122,6 +122,6 @@ class BuiltinCluster(ManagedCluster):
                 log_file.write(f"{line}\n")
 
     def start_agent(self, node: str) -> None:
-        """Restart the watcher, which is the agent of every node."""
+        """Restart the watcher. This manager has no per-node agents, so `node` is only validated."""
         self.node(node)
         self.start_dcs()

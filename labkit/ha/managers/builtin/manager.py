@@ -1,4 +1,4 @@
-"""Takeover and restart of clusters under the built-in manager."""
+"""Adoption of existing clusters by the built-in manager, and their restart."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from labkit.ha.managers.manager_record import ManagerRecord
 class BuiltinManager(EmbeddedManager[BuiltinCluster]):
     """The built-in HA manager.
 
-    A failed takeover needs no undoing: the next `up` continues where the failed one stopped.
+    A failed adoption needs no rollback: the next `up` continues where the failed one stopped.
     """
 
     declared = BUILTIN

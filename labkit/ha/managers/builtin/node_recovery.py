@@ -26,7 +26,7 @@ def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
         # The node is paused, partitioned or still starting, and will come back without help.
         return ""
     if role is None and _try_start_replica(cluster, node, primary):
-        return "it was started again"
+        return "the server was started again"
     if (
         role == "replica"
         and not _is_detached_from_primary(cluster, node, primary)
@@ -36,11 +36,11 @@ def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
             return ""
         with rejoining.restore_sync_replication_on_exit(cluster, node, primary), node.session() as session:
             node.wait_following(primary, session, _READY_TIMEOUT_S)
-        return "its interrupted rejoin was completed"
+        return "the node's interrupted rejoin was completed"
     replication = rejoining.read_sync_setting_before_failover(cluster, node, primary)
     discarded = rejoining.count_discarded_commits(cluster, node, primary)
     method = rejoining.rejoin(cluster, node, primary, replication, _READY_TIMEOUT_S)
-    loss_note = "" if discarded == 0 else f"; this discarded what only it had, {format_commit_count(discarded)}"
+    loss_note = "" if discarded == 0 else f"; discarded from this node: {format_commit_count(discarded)}"
     return f"rejoined by {method}{loss_note}"
 
 

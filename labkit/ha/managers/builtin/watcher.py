@@ -36,7 +36,7 @@ _START_TIMEOUT_S = 60.0
 
 
 class FailoverWatcher:
-    """Monitors `cluster` until the process exits. `timings` come from a preset in manager_metadata.py."""
+    """The loop that monitors `cluster` and fails it over. `timings` come from a preset in manager_metadata.py."""
 
     def __init__(self, cluster: Cluster, timings: Mapping[str, int], folder: Path) -> None:
         self.cluster, self._folder = cluster, folder
@@ -149,7 +149,9 @@ class FailoverWatcher:
         """
         if (unfinished := journal.read_failover_progress(self.cluster)) is not None:
             if unfinished.promoting is not None:
-                self._start_node(self.cluster.node(unfinished.promoting), "its promotion had been requested")
+                self._start_node(
+                    self.cluster.node(unfinished.promoting), "an interrupted failover had requested its promotion"
+                )
             return self._run_failover(FailoverSteps(self.cluster, log=self._log_step))
         roles = self.cluster.roles()
         primaries = [node for node in self.cluster.nodes if roles[node.name] == "primary"]
@@ -161,7 +163,7 @@ class FailoverWatcher:
             raise ClusterError(f"{listed} would start as the primary: it is not known which one is current")
         (node,) = primaries_on_disk
         try:
-            self._start_node(node, "its data says that it is the primary")
+            self._start_node(node, "the node has the primary's data directory")
         except ClusterError as error:
             self._log_event(node.name, "detected", error.reason)
             return self._run_failover(FailoverSteps(self.cluster, node, log=self._log_step))

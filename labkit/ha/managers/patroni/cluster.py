@@ -306,7 +306,7 @@ class PatroniCluster(ManagedCluster):
     ) -> None:
         """Send an authenticated request to the agent of `node`, or the leader's. Raises ClusterError."""
         target = node or self.leader() or next(iter(self.rest))
-        self._check_agents_running([target])  # the request carries the password, so a dead agent's port must not get it
+        self._check_agents_running([target])  # never send the password to a dead agent's port, which anyone may own
         if port_owner.belongs_to_other_user((HOST, self.rest[target]), account.choose_server_account().uid):
             raise ClusterError(f"another user listens on port {self.rest[target]} of its Patroni", node=target)
         try:

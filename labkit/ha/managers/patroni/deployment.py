@@ -95,7 +95,7 @@ class PatroniDeployment:
         config = json.loads(self.etcd.get(self._build_etcd_key("config")) or "{}")
         self.etcd.put(self._build_etcd_key("config"), json.dumps(configuration.merge_config(config, changes)))
 
-    # --- takeover and its undoing -----------------------------------------------------------------------------------
+    # --- adoption and its rollback ----------------------------------------------------------------------------------
 
     def has_config_in_etcd(self) -> bool:
         """Return whether etcd has the dynamic configuration, which marks the cluster as Patroni's."""
@@ -131,9 +131,9 @@ class PatroniDeployment:
     def start(self) -> None:
         """Start each Patroni that is not running, and wait until the cluster is healthy.
 
-        If no agent is running and exactly one data directory is a primary's, that node is given the leader key, because
-        any node could win an election among equals. The fastest timings are then set to speed up the start;
-        `set_timings` applies the requested ones. Raises ClusterError, WaitTimeout.
+        If no agent is running and exactly one data directory is a primary's, that node is given the leader key.
+        Otherwise a replica with equal WAL could win the election. In that case the fastest timings are also set to
+        speed up the start; `set_timings` applies the requested ones. Raises ClusterError, WaitTimeout.
         """
         self._check_system_identifier()
         idle = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]

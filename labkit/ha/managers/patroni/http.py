@@ -39,7 +39,7 @@ def request_json(
 ) -> Any:
     """Send a request to 127.0.0.1, and return the response as parsed JSON or else as text.
 
-    Raises HttpStatusError, NoResponse.
+    Raises HttpStatusError, NoHttpResponse.
     """
     request = urllib.request.Request(
         f"{'https' if tls else 'http'}://127.0.0.1:{port}{path}",

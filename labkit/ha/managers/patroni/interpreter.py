@@ -100,7 +100,7 @@ def find_interpreter(user: ServerAccount) -> PatroniInterpreter:
 @functools.cache
 def _find_cached(user: ServerAccount, requested: str) -> PatroniInterpreter:
     tried, missing = [], _find_installation_error()
-    for program in _candidates(requested):
+    for program in _iter_candidate_interpreters(requested):
         probe = _probe_interpreter(program, user)
         if probe.version:
             return PatroniInterpreter(program, probe.version)
@@ -146,7 +146,7 @@ def _probe_interpreter(program: str, user: ServerAccount, packages: Path | None 
     return _ProbeResult(tuple(int(number) for number in python.split()), version, problem)
 
 
-def _candidates(requested: str) -> Iterator[str]:
+def _iter_candidate_interpreters(requested: str) -> Iterator[str]:
     if requested:
         yield str(Path(requested).expanduser())
         return

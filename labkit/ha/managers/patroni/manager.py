@@ -1,4 +1,4 @@
-"""Takeover and restart of clusters under Patroni.
+"""Adoption of existing clusters by Patroni, and their restart.
 
 1. The embedded provider creates the cluster, and its servers are stopped.
 2. The dynamic configuration is written to etcd.
@@ -27,7 +27,7 @@ _ETCD_SIZES = (1, 3)
 
 
 class PatroniManager(EmbeddedManager[PatroniCluster]):
-    """The Patroni HA manager. Undoing a takeover leaves the servers stopped."""
+    """The Patroni HA manager. Rolling back an adoption leaves the servers stopped."""
 
     declared = PATRONI
 

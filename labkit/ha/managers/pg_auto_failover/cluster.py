@@ -172,7 +172,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         """
         if not wait:
             raise BadInput(
-                "wait: the monitor changes it in steps, which must be waited for", subject="synchronous replication"
+                "wait: must be true, because the monitor applies the change in steps", subject="synchronous replication"
             )
         wanted = Replication.from_arguments(mode, k, level)
         primary = self.primary()

@@ -1,11 +1,11 @@
-"""Takeover and restart of clusters under pg_auto_failover.
+"""Adoption of existing clusters by pg_auto_failover, and their restart.
 
 1. The embedded provider creates the cluster, and its servers are stopped.
 2. A monitor is created.
 3. The primary's pg_autoctl registers and starts its server.
 4. The replicas' pg_autoctl processes do the same, keeping the existing data.
 
-The takeover is complete once the monitor reports a healthy cluster.
+The adoption is complete once the monitor reports a healthy cluster.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _HEALTHY_TIMEOUT_S, _FIRST_NODE_TIMEOUT_S, _REPORT_TIMEOUT_S = 120.0, 60.0, 30.0
 
 
 class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
-    """The pg_auto_failover HA manager. Undoing a takeover leaves the servers stopped."""
+    """The pg_auto_failover HA manager. Rolling back an adoption leaves the servers stopped."""
 
     declared = PG_AUTO_FAILOVER
     extension = EXTENSION
@@ -189,7 +189,7 @@ def _start_relays(cluster: Cluster, stored: ManagerRecord) -> Relays:
 
 
 def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
-    """Start the stopped components, the primary first: replicas that came up before it would replace it.
+    """Start the stopped components. The primary starts before the replicas, or the monitor would promote one of them.
 
     Raises ClusterError before starting anything if a port is taken.
     """

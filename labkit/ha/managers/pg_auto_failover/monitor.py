@@ -33,7 +33,7 @@ EXTENSION = "pgautofailover"
 # pg_autoctl requires exactly these database and user names.
 DATABASE, NODE_USER = "pg_auto_failover", "autoctl_node"
 STARTUP_TIMINGS = {"health_check_period": 500, "startup_grace_period": 60_000}
-"""Timings while nodes are joining: frequent health checks, and a grace period so that a starting node is not failed."""
+"""Timings while nodes are joining: frequent health checks, and a grace period that prevents failovers at startup."""
 _READY_TIMEOUT_S = 60.0
 _NODES_SQL = """
 SELECT nodename AS name, reportedstate::text AS reported, goalstate::text AS goal,

@@ -51,8 +51,9 @@ def parse_logs(
     """Return the log entries about failovers and switchovers, in time order.
 
     `server_logs` maps each node to its PostgreSQL log. A `detected` entry names the old primary, once for each repmgrd
-    that gave up on it; `elected` and `promoted` name the new primary. `detected` is dated at the end of its logged
-    second, or at a promote request within that second, because detection precedes the request.
+    that gave up on it; `elected` and `promoted` name the new primary. repmgrd logs only whole seconds, so `detected`
+    gets the end of its second as its time. If a promote request falls within that second, `detected` gets the request's
+    time instead, because detection comes first.
     """
     entries = [
         FailoverLogEntry(at_s, node, phase, text.strip())

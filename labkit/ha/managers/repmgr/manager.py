@@ -1,11 +1,11 @@
-"""Takeover and restart of clusters under repmgr.
+"""Adoption of existing clusters by repmgr, and their restart.
 
 1. The embedded provider creates or starts the cluster.
 2. repmgr gets its own database, and a configuration file on every node.
 3. The nodes are registered, and the replicas follow the primary with repmgr's settings.
 4. One repmgrd starts on each node.
 
-Every step is idempotent, so a takeover and an `up` of an already managed cluster run the same steps.
+Every step is idempotent, so an adoption and an `up` of an already managed cluster run the same steps.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _HEALTHY_TIMEOUT_S = 60.0
 
 
 class RepmgrManager(EmbeddedManager[RepmgrCluster]):
-    """The repmgr HA manager. Undoing a takeover leaves the servers running."""
+    """The repmgr HA manager. Rolling back an adoption leaves the servers running."""
 
     declared = REPMGR
     extension = EXTENSION
@@ -83,7 +83,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         return managed
 
     def resume(self, cluster: Cluster, stored: ManagerRecord) -> None:
-        """Start only the servers, and return None so that `up` runs the remaining steps as a takeover."""
+        """Start only the servers, and return None so that `up` runs the remaining steps as an adoption."""
         _start_servers(self._start_relays(cluster, stored))
 
     def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:  # noqa: ARG002
@@ -135,7 +135,7 @@ def _list_preload_libraries(settings: Mapping[str, str]) -> list[str]:
 
 
 def _start_servers(cluster: RepmgrCluster) -> None:
-    """Start the stopped servers and make all follow the newest primary: repmgr would let an old primary run too."""
+    """Start the stopped servers, and rejoin old primaries, which repmgr would otherwise let run next to the new one."""
     old = _find_old_primaries(cluster)
     for node in cluster.nodes:
         if node.name not in old:
@@ -187,7 +187,7 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
     with ThreadPoolExecutor() as pool:
         list(pool.map(register_and_repoint_replica, managed.replicas()))
     with primary.session() as connection:
-        for node in managed.nodes:  # drop the slots that the replicas used before the takeover
+        for node in managed.nodes:  # drop the slots that the replicas used before the adoption
             sql.drop_slot(connection, node.name)
     for programs in managed.programs.values():
         programs.start_repmgrd()
