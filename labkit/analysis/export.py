@@ -174,8 +174,8 @@ def _tabulate_consistency_blocks(run: Run) -> pd.DataFrame:
     """Return one row per completed block of a read-consistency run, with fields named as in run.json.
 
     - levels (str); think_s, delay_s (float).
-    - long_fork, long_fork_chances, and so on for each anomaly (int): how often it occurred, and could have.
-    - first_reads, first_missed (int): see `FirstReads`; only if the run counted them.
+    - long_fork, long_fork_chances, and so on for each anomaly (int): occurrences and opportunities.
+    - first_reads, first_missed (int): the totals of `ReadsAfterWrite`; only if the run counted them.
     - write_read_p50_ms, write_read_p99_ms (float): the latency of a write plus the read after it.
     """
     rows = []
@@ -200,7 +200,7 @@ def write_trials_csv(run: Run, file: TextIO) -> None:
 
 
 def _write_csv(run: Run, rows: pd.DataFrame, file: TextIO) -> None:
-    """Write `rows` as CSV, preceded by a column with the run's id and, unless they have one, with its seed."""
+    """Write `rows` as CSV. Prepend a column with the run's id, and one with its seed unless `rows` has a seed."""
     if "seed" not in rows and "seed" in run.parameters:
         rows.insert(0, "seed", run.parameters["seed"])
     rows.insert(0, "run", run.path.name)

@@ -30,7 +30,10 @@ def format_loss(price: PotentialLoss, noun: str) -> str:
 
 
 def describe_promotion_loss(server: ServerView, noun: str) -> RichText:
-    """Describe the loss if the server were promoted now; empty if the loss is unknown or the server has buttons."""
+    """Describe the rows that promoting the server now would lose.
+
+    The text is empty if the loss is unknown, or if the server has buttons: its promote button then shows the loss.
+    """
     if server.price is None or server.offers:
         return ()
     text = format_loss(server.price, noun)
@@ -75,7 +78,10 @@ def describe_rows(server: ServerView, frame: Frame) -> RichText:
 
 
 def _is_catching_up(server: ServerView, frame: Frame) -> bool:
-    """Return whether replication will deliver all rows that the server lacks, which its primary must then have."""
+    """Return whether the server's missing rows are only delayed, so that replication will still deliver them.
+
+    This requires a working link to its upstream and no second primary. An upstream primary must have all rows itself.
+    """
     ends = [node for node in frame.servers if node.name in (server.name, server.follows)]
     others = [node for node in frame.servers if node.role == "primary" and node.state == "up" and node not in ends]
     reached = len(ends) == 2 and all(node.state == "up" and not node.cut_off for node in ends)

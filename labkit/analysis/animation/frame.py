@@ -56,7 +56,7 @@ class ActionButton:
     explanation: str = ""
     """One sentence, for a tooltip and for screen readers."""
     spare: bool = False
-    """Hide the button behind "more", because it is not relevant at the moment."""
+    """Hide the button behind "more", because its action is not relevant at the moment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ class ReaderStats:
 
 @dataclass(frozen=True, slots=True)
 class SwitchOption:
-    """One option of a switch."""
+    """One selectable option. `words` is its label, and `urged` highlights it."""
 
     value: str
     words: str
@@ -135,7 +135,7 @@ class SwitchOption:
 
 @dataclass(frozen=True, slots=True)
 class Switch:
-    """A label followed by a choice of options. A click calls `act(name, option value)`."""
+    """A label (`words`) followed by options (`notches`) to choose from. A click calls `act(name, option value)`."""
 
     name: str
     words: str
@@ -172,7 +172,7 @@ class AuditListing:
 
 @dataclass(frozen=True, slots=True)
 class EventMark:
-    """An event on the time slider. It only has to appear in one frame; repeats in later frames are ignored."""
+    """An event marked on the time slider. One frame has to list it; repeats in later frames are ignored."""
 
     time_s: float
     sign: Icon

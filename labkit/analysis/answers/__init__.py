@@ -1,4 +1,4 @@
-"""Building blocks for an experiment's Answer, the summary of a run, and the renderers that display it.
+"""Building blocks and renderers for the summary of a run, which is an `Answer` object.
 
 Wording, number formats and warnings that several experiments share belong here. Each experiment assembles its own
 Answer in its `answer.py`.

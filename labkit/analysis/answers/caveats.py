@@ -20,14 +20,15 @@ from labkit.results.store import Run
 
 _MAX_PHRASE_CHARS = 140  # length limit for a warning that quotes a server's error message
 MANUAL_RUN_TAG = "by hand"
-"""The tag of the warning that a person stepped through the run. It precedes the warning about shared CPU.
+"""The tag of the warning that a person stepped through the run manually.
 
-A person's pauses distort the timings more than other programs do.
+This warning is listed before the one about shared CPU, because a person's pauses distort the timings more than other
+programs do.
 """
 
 
 def add_cpu_warnings(run: Run, own: Sequence[Caveat]) -> list[Caveat]:
-    """Add the warnings about a CPU quota and about other programs using the CPU to an Answer's own warnings.
+    """Return the warnings `own`, plus warnings about a CPU quota and about other programs that used the CPU.
 
     The warning about other programs comes first if they affected at least half of the measurements.
     """

@@ -57,7 +57,7 @@ class Explanation(Chart):
         says: a sentence that compares the times.
         because: the `cause` with its evidence, or why the cause is unknown.
         also: further causes that the evidence supports.
-        is_held_up: whether the replica gets "less CPU" in a way that only the means show, regardless of `ratio`.
+        is_held_up: whether mean times show that the replica gets less CPU, even if `ratio` (from minimums) does not.
     """
 
     measured: StatementExplained
@@ -240,7 +240,7 @@ def _normalise_by_control_time(side: StatementTimings) -> tuple[float, ...]:
 def _describe_cpu_throttling(primary: StatementTimings, replica: StatementTimings) -> str:
     """Return evidence that the replica gets less CPU on average; empty if there is none.
 
-    A CPU quota or another program lets some executions run at full speed, so only the means reveal it.
+    CPU throttling or contention slows only some executions, so compare means, not minimums.
     """
     took, took_low, _ = _estimate_time_ratio(primary.took_ms, replica.took_ms, _average_per_batch)
     cpu, cpu_low, _ = _estimate_time_ratio(primary.control_ms, replica.control_ms, _average_per_batch)
@@ -261,8 +261,8 @@ def _describe_plan_difference(primary: StatementTimings, replica: StatementTimin
 
 
 def _describe_cold_start(primary: StatementTimings, replica: StatementTimings) -> str:
-    """Report a colder cache on the replica. Only the first execution shows it, because it warms the cache."""
+    """Describe a colder cache on the replica, if any. Only the first execution shows it: later ones find it warm."""
     more = replica.first_read - replica.read - (primary.first_read - primary.read)
     if more <= max(_PAGE_TOLERANCE * (replica.hit + replica.read), 10):
         return ""
-    return f"The first time, the replica also had to fetch {count(more, 'page')} more than the primary."
+    return f"On its first run, the replica also had to fetch {count(more, 'page')} more than the primary."

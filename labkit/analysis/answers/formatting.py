@@ -67,7 +67,6 @@ def format_min_to_max(values: Iterable[float], words: Callable[[float], str] = n
 
 
 def format_two_significant_digits(value: float) -> str:
-    """Format a number with two significant digits."""
     return number(float(value), 2)
 
 
@@ -108,7 +107,11 @@ def format_row_interval(row: KeyFigure) -> str:
 
 
 def explain_machine_drift(rows: Sequence[KeyFigure]) -> list[str]:
-    """Return a note if a row's change, measured with interleaved arms, disagrees with the two rates that it shows."""
+    """Return a note if a row's change disagrees with the two rates printed next to it.
+
+    This happens with interleaved arms. The change is then measured in short time slices, but the rates come from whole
+    rounds, between which the machine's speed drifts.
+    """
     names = dict.fromkeys(
         row.label.partition(",")[0]
         for row in rows

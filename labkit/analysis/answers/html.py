@@ -17,7 +17,7 @@ _LONG_HEADING_CHARS = 160  # a longer heading gets a smaller font
 
 
 def render_answer(answer: Answer, picture: Chart | None, anchor: Callable[[str], str], heading: str = "h1") -> Markup:
-    """Render the question, the answer, the main warning, the chart and the follow-up questions.
+    """Render the question, the conclusion, the main warning, the chart and the follow-up questions.
 
     `anchor` maps a section's heading to its id, or to an empty string if the page has no such section.
     """
@@ -47,7 +47,7 @@ def render_for_notebook(answer: Answer, picture: Chart | None, below: str = "") 
 
 
 def build_summary_output(answer: Answer) -> CellOutput:
-    """Return the answer's sentence and its most serious warning, as a notebook shows them above the figure."""
+    """Return the summary's conclusion and its most serious warning, as a notebook shows them above the figure."""
     return html_output(
         *(tag("strong", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)),
         tag(
@@ -62,7 +62,7 @@ def build_summary_output(answer: Answer) -> CellOutput:
 
 
 def build_follow_ups_output(answer: Answer, below: str) -> CellOutput:
-    """Return the further questions and their answers, as a notebook shows them below the figure."""
+    """Return the follow-up questions and their answers, as a notebook shows them below the figure."""
     items = [
         tag(
             "li",

@@ -20,7 +20,7 @@ _LARGE_CHANGE = 0.1
 
 @dataclass(frozen=True)
 class OfferedLoadRows:
-    """The throughput rows that cannot decide which of baseline and candidate is faster."""
+    """The throughput rows that reflect the offered load, and so do not show whether the candidate is faster."""
 
     undeciding: tuple[KeyFigure, ...] = ()
     other_loads: tuple[KeyFigure, ...] = ()  # These rows of `undeciding` show clearly different offered loads.
@@ -29,9 +29,11 @@ class OfferedLoadRows:
 def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedBlock]) -> OfferedLoadRows:
     """Find the throughput rows that reflect the offered load. `rows` compare requests/s, mean latency and p99.
 
-    By Little's law, closed-loop clients gain throughput only as far as the mean latency falls. A larger change comes
-    from a fixed rate, a traffic share or more clients. A very small change is ignored too, because the latency of a
-    round's last requests lengthens the round.
+    By Little's law, the throughput of closed-loop clients can rise only by the factor by which mean latency falls. A
+    larger change must come from a fixed rate, a different traffic share or more clients.
+
+    Very small changes are returned too. A round lasts until its last request ends, so a change in tail latency alone
+    shifts the computed rate slightly.
     """
     rates, means, tails = ([r for r in rows if r.measure == name] for name in ("requests/s", "mean, ms", "p99, ms"))
     # Take the bounds over all workloads, because a slow workload delays the others if they share clients.

@@ -23,7 +23,7 @@ from labkit.results.store import Run
 MAX_ROWS = 6
 """The maximum number of rows in an Answer."""
 INCONCLUSIVE_GAIN = 0.3
-"""A confidence interval that includes both zero and a gain this large (0.3 is 30 %) is inconclusive."""
+"""A result is inconclusive if its confidence interval includes both zero and a gain this large (0.3 is 30 %)."""
 MEASURES: dict[str, tuple[str, Better]] = {
     "requests_per_s": ("requests/s", "more"),
     "p50_ms": ("p50, ms", "less"),
@@ -34,7 +34,7 @@ MEASURES: dict[str, tuple[str, Better]] = {
 def build_paired_row(
     label: str, measure: str, better: Better, before: npt.ArrayLike, after: npt.ArrayLike, widened_by: float = 1.0
 ) -> KeyFigure:
-    """Build a row from paired measurements. Its values are geometric means, so that they agree with its change."""
+    """Build a summary row from paired rounds. It shows geometric means, whose ratio equals the reported change."""
     sides = [np.asarray(side, dtype=np.float64) for side in (before, after)]
     limits = intervals.widen(intervals.paired_ratio(*sides), widened_by)
     middle, low, high = (formatting.finite_or_none(float(limit) - 1) for limit in limits)
@@ -67,10 +67,10 @@ def widening_factor(run: Run) -> float:
 
 
 def arm_rows(run: Run, arm: str, against: str, metric: str) -> list[KeyFigure]:
-    """Return a row for each workload that both arms measured in the same rounds. `metric` is a key of `MEASURES`.
+    """Return a summary row for each workload that both arms measured in the same rounds.
 
-    If the arms were also interleaved in short turns, the throughput change comes from the turns, while the row's values
-    still come from the rounds.
+    `metric` is a key of `MEASURES`. If the arms also alternated in short time slices, the throughput change comes from
+    those slices. The row's two values always come from the rounds.
     """
     rounds, rows = frames.rounds(run), []
     widened_by = widening_factor(run)
@@ -88,7 +88,10 @@ def arm_rows(run: Run, arm: str, against: str, metric: str) -> list[KeyFigure]:
 
 
 def format_rate(row: KeyFigure) -> str:
-    """Format the row's throughput. Return "" if the change was measured with interleaved arms, as they may disagree."""
+    """Format the row's throughput, such as `13,300/s`.
+
+    Return "" if the change was measured with interleaved arms, because the rate may then contradict the change.
+    """
     return "" if row.interleaved else f"{formatting.number(row.value)}/s"
 
 
@@ -111,7 +114,7 @@ def pair_values_by_round(
 
 @dataclass(frozen=True)
 class GainVerdict:
-    """The conclusion from several rows of one measure. `says`, `adds` and `short` are as in an Answer."""
+    """The conclusion from several rows of one metric: a headline (`says`), a detail (`adds`) and a short form."""
 
     shown: Literal["gain", "some gain", "no gain", "some loss", "loss", "nothing"]
     says: str

@@ -16,7 +16,7 @@ _SCALE_HEADER = "less │ more"
 _TYPICAL_HEADER = "in a typical round"
 _TURNS_HEADER = "change is from turns"
 _MAX_PROBLEMS = 3
-_MIN_CELL_WIDTH = 12  # a cell is never truncated to less
+_MIN_CELL_WIDTH = 12  # A cell is never truncated to fewer characters.
 
 Style = Callable[[str], str]
 Column = tuple[list[str], str]
@@ -33,10 +33,10 @@ def list_all_sentences(answer: Answer) -> Sentences:
 
 
 def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, bold: Style = str) -> str:
-    """Render the question, answer, table, main warning and first follow-up question in at most `most` lines.
+    """Render the question, conclusion, table, main warning and first follow-up question in at most `most` lines.
 
-    To fit, drop the follow-up question first, then the blank lines, then the last rows. The answer, the first validity
-    problems and the warning are always kept.
+    To fit, drop the follow-up question first, then the blank lines, then the last rows. The conclusion, the first
+    validity problems and the warning are always kept.
     """
     question = f"{answer.question}  ({answer.setup})"
     head = [question if answer.setup and len(question) <= width else truncate(answer.question, width)]

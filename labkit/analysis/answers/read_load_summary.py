@@ -25,10 +25,10 @@ from labkit.results.store import Run
 
 _BOTTLENECK_EVIDENCE = {
     "offered": "All load was served.",
-    "pool": "Adding more raised throughput.",
+    "pool": "More connections raised throughput.",
     "users": "Halving users raised throughput.",
-    "client": "One more raised throughput.",
-    "servers": "Raising it improved throughput.",
+    "client": "Adding a generator raised throughput.",
+    "servers": "A higher limit raised throughput.",
     "host": "The CPU was saturated, and no other intervention helped.",
 }
 
@@ -92,8 +92,8 @@ def explain_early_stopping(run: Run) -> list[str]:
         within = run.parameter("within_percent", float)
         reasons = {
             "within_percent": f"the change was known to ± {within:g} %",
-            "time_limit_s": "time was up",
-            "rounds": "the limit was reached",
+            "time_limit_s": "the time limit was reached",
+            "rounds": "the round limit was reached",
         }
         notes.append(f"Measuring ended after {count(event.rounds, 'round')}: {reasons[event.why]}.")
     if (factor := paired_changes.widening_factor(run)) > 1:
@@ -137,7 +137,7 @@ def build_bottleneck_follow_up(
 
 
 def describe_original_report_gain(run: Run) -> str:
-    """Describe the replicas' effect on these workloads' throughput in the original report; empty if it has none."""
+    """Describe how replicas changed these workloads' throughput in the reference report; empty if it lacks them."""
     original = original_differences(run).query("metric == 'requests_per_s'").dropna()
     original = original[original["workload"].isin(frames.headline(run)["workload"])]
     return " and ".join(f"{formatting.change(row.relative)} for {row.workload}" for row in iter_rows(original))

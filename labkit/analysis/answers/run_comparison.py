@@ -120,7 +120,10 @@ def build_answer(a: Side, b: Side, metrics: Sequence[str] = ()) -> Answer:
 
 
 def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: Side, b: Side) -> Answer:
-    """Replace an inconclusive heading by the thresholds' verdict and its assumption, if the thresholds give one."""
+    """Replace an inconclusive heading with the thresholds' verdict, if one is broken or all of them held.
+
+    If the verdict relies on an assumed noise between runs, the new heading states that assumption.
+    """
     broken = [row for row in decisions.rows if row.verdict == "broken"]
     all_held = decisions.passed and all(row.verdict == "held" for row in decisions.rows)
     if summary.short != "cannot tell" or not (broken or all_held):
@@ -170,7 +173,7 @@ def _collect_user_notes(a: Side, b: Side) -> list[str]:
 
 
 def _build_metric_rows(a: Side, b: Side, metric: str) -> list[KeyFigure]:
-    """Build the rows of one metric. Their values are geometric means of the runs, so they agree with the change."""
+    """Build the rows of one metric. They show geometric means of the runs, whose ratio equals the reported change."""
     sides = [[{(load, arm): figures(blocks)[metric] for load, arm, blocks in groups(run)} for run in s] for s in (a, b)]
     rows = []
     for diff in iter_rows(compare.runs(a, b, [metric])):
@@ -294,7 +297,7 @@ def _build_parameters_follow_up(a: Side, b: Side) -> FollowUp:
             "" if is_noted else " Add a label or a note to record the change."
         )
     elif compare.have_server_details([*a, *b]):
-        same = "No parameter differs, nor any setting or index that labkit records. The data or the machine may."
+        same = "No parameter differs, nor any setting or index that labkit records. The data or machine may differ."
     differing = _list_differing_parameters(a, b)
     return FollowUp(question="What was changed?", answer=f"{_list_names(differing)}." if differing else same)
 

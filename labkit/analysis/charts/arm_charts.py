@@ -1,4 +1,4 @@
-"""Charts that compare the arms of a load: throughput next to the original report's, and relative changes."""
+"""Charts that compare the arms of a load: throughput next to the reference report's, and relative changes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from labkit.results.store import Run
 def throughput_chart(run: Run) -> Chart:
     """Chart the mean requests per second of each arm, for each workload.
 
-    With three or more rounds, the bars have 95 % confidence intervals. If the original report measured the workload,
+    With three or more rounds, the bars have 95 % confidence intervals. If the reference report measured the workload,
     its results appear alongside, on their own scale.
     """
     rounds, original = frames.rounds(run), frames.reference(run)

@@ -24,7 +24,7 @@ class Segment:
 
 @dataclass(frozen=True)
 class Bar:
-    """One bar, stacked if it has `parts`. It is followed by `text` (by default the value) and then by `small`."""
+    """One bar, stacked if it has `parts`. After it come `text` (by default the value) and `small`, in a small font."""
 
     label: str
     value: float | None

@@ -12,9 +12,9 @@ from labkit._internal.units import MIB
 class Metric:
     """The definition of one chartable metric.
 
-    `name` labels its tab. `columns` are columns of the `per_second` frame or metrics of the `resources` frame; the
-    latter are summed per node unless `lines` names a line for each. An `optional` metric is omitted if the run has no
-    data on it.
+    `name` labels the metric's tab. `columns` names columns of the `per_second` frame, or metrics of the `resources`
+    frame. Resource metrics are summed into one line per node, unless `lines` gives each its own line. An `optional`
+    metric is omitted if the run has no data on it.
     """
 
     name: str
@@ -40,7 +40,7 @@ def _define_byte_metric(name: str, title: str, column: str, hint: str) -> Metric
     return Metric(name, title, unit, (column,), hint, nodes="host" if name.startswith("host") else "servers", per=MIB)
 
 
-_STEP_HINT = "A step between rounds: the load or the machine changed."
+_STEP_HINT = "A sudden jump between rounds means that the load or the machine changed."
 _DIP_HINT = "A dip may be a checkpoint, vacuum or another program."
 _CONNECTION_STATES = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
 _GROWTH_HINT = "Memory usage should not grow under a constant load."
@@ -72,10 +72,10 @@ METRICS = (
         "If the wait is most of the latency, users queue for connections.",
     ),
     _define_latency_metric(
-        "service time", "Latency without the wait for a connection", "service_", "Time on the connection."
+        "service time", "Latency without the wait for a connection", "service_", "Time spent using a connection."
     ),
-    Metric("connections", "Open connections", "", _CONNECTION_STATES, "More users than connections means waiting."),
-    Metric("active", "Connections running a query", "", _CONNECTION_STATES[:1], "The rest wait for their client."),
+    Metric("connections", "Open connections", "", _CONNECTION_STATES, "Users wait if they outnumber connections."),
+    Metric("active", "Connections running a query", "", _CONNECTION_STATES[:1], "The others wait for their client."),
     Metric(
         "pool in use",
         "Connections in use in the service's pools",
@@ -124,7 +124,7 @@ METRICS = (
         "Load average of the host",
         "tasks",
         ("load1", "load5", "load15", "runnable"),
-        "Load average trails by a minute, and carries over from the previous arm. Runnable tasks do not.",
+        "Load average lags by a minute, so it includes the previous arm. The count of runnable tasks does not lag.",
         nodes="host",
         lines=("1 min", "5 min", "15 min", "runnable now"),
     ),
@@ -171,7 +171,7 @@ OVERVIEW_METRICS = (
     _define_overview_metric(
         "load average",
         "Load average",
-        "Host-wide. Load average trails by a minute and carries over from the previous arm; runnable tasks do not.",
+        "The host's load average lags by a minute, so it includes the previous arm. Runnable tasks do not lag.",
         columns=("load1", "runnable"),
         lines=("1 min", "runnable now"),
     ),

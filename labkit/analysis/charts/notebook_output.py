@@ -18,7 +18,7 @@ class CellOutput:
 
 
 def html_output(*blocks: str) -> CellOutput:
-    """Make an output of text or markup, each block on lines of its own.
+    """Build a cell output from blocks of text or markup. Each block starts on a new line.
 
     Use only a, b, code, div, em, li, ol, span, strong, table, td, tr and ul: nbconvert's sanitizer shows other tags as
     source.

@@ -120,7 +120,7 @@ def overview_chart(run: Run) -> Chart:
 
 
 def has_time_series(run: Run) -> bool:
-    """Return whether the run has a load whose individual requests were recorded."""
+    """Return whether the run recorded individual requests, which a chart over time needs."""
     return any(block.reported is None for block in _list_load_blocks(run))
 
 

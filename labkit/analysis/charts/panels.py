@@ -62,7 +62,7 @@ def _render_row(name: str, plots: Sequence[Plot]) -> Markup:
 
 
 def share_axes(plots: Sequence[Plot], end: float | None = None) -> list[Plot]:
-    """Give the plots the same axes; x reaches at least to `end`."""
+    """Return the plots with identical axis limits. The x axis extends at least to `end`."""
     series = [line for plot in plots for line in plot.series]
     x = plots[0].x.scale([end, *(value for line in series for value in line.x)], room=0.03)
     y = plots[0].y.scale(value for line in series for value in line.y)

@@ -126,7 +126,6 @@ class Plot(Chart):
 
 
 def render_series_legend(series: Iterable[Series]) -> Markup:
-    """Render the legend of these series."""
     return render_legend((line.name, f"{line.tone}.{_get_shape_css_class(line.shape)}") for line in series)
 
 
@@ -199,7 +198,11 @@ class PlacedLabel(NamedTuple):
 def stack_labels(
     labels: Iterable[tuple[float, float, str]], char_width: float = _CHAR_WIDTH, line_height: float = _LINE_HEIGHT
 ) -> Iterator[PlacedLabel]:
-    """Place (x, y, text) labels from the lowest up, each above the labels and labelled points that it would cover."""
+    """Position (x, y, text) labels so that they do not overlap.
+
+    Labels are placed from the lowest point upwards. Each is raised above any label or labelled point that it would
+    cover.
+    """
     occupied: list[tuple[float, float, float]] = []
     points, near = sorted(labels, key=lambda label: label[1]), line_height / 2
     for x, y, text in points:

@@ -7,7 +7,7 @@ second count the successful responses that arrived in that part.
 
     headline(run)      one row per workload and arm: requests, throughput, latency percentiles, errors
     rounds(run)        the same for each block, for paired comparisons
-    interleaved(run)   one row per arm and batch of interleaved turns, for changes in throughput
+    interleaved(run)   one row per arm and batch of alternating time slices, for changes in throughput
     blocks(run)        one row per block, with the load that was offered
     scripts(run)       throughput, latency and errors of each script in a mix of scripts
     errors(run)        failed requests by SQLSTATE
@@ -27,7 +27,7 @@ second count the successful responses that arrived in that part.
     littles_law(run)   a check that users, throughput and latency are consistent
     piled_up(run)      the arms that could not keep up with the offered rate, so that a backlog grew
     validity(run)      the problems that invalidate the measurement, if any
-    reference()        the original report's results, with the columns of headline
+    reference()        the reference report's results, with the columns of headline
 """
 
 from labkit._internal import deprecation

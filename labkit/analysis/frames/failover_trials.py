@@ -1,4 +1,4 @@
-"""Failover trials as DataFrames: one row per trial, or per cell. A cell is all trials with the same settings."""
+"""Failover trials as DataFrames: one row per trial, or one per combination of settings."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def trials(run: Run) -> pd.DataFrame:
     - block, mode, level, fault, seed, verdict, rto_ms, rate_per_s, commit_p50_ms, commit_p99_ms: as in run.json.
     - kept, lost, recovered, gone, wrong: the number of rows in each class of the audit.
     - lost_late: lost rows that were acknowledged after the fault's first signal; None if not recorded.
-    - signalled_ms: the time from the first signal to the last; None if not recorded.
+    - signalled_ms: the time from the fault's first signal to its last; None if not recorded.
     - other_lost: the rows that would have been lost if the other replica had been promoted.
     - took_s: the duration of the trial, from creating its cluster to its verdict; NaN if not recorded.
 
@@ -50,7 +50,7 @@ def trials(run: Run) -> pd.DataFrame:
 def summarize_by_cell(
     trials: pd.DataFrame, key: list[str], more: Callable[[pd.DataFrame], dict[str, Any]]
 ) -> pd.DataFrame:
-    """Group trials by `key`, keeping their order; each row has `summarize_data_loss` and the columns from `more`."""
+    """Return one row per value of the `key` columns, with the results of `summarize_data_loss` and of `more`."""
     groups = trials.groupby(key, sort=False)
     return pd.DataFrame(
         [dict(zip(key, names, strict=True)) | summarize_data_loss(group) | more(group) for names, group in groups]
@@ -93,7 +93,7 @@ def with_headline_columns(cells: pd.DataFrame, arm: pd.Series[str]) -> pd.DataFr
 
 
 def is_synchronous(rows: pd.DataFrame) -> npt.NDArray[np.bool_]:
-    """Return for each trial or cell whether its commits waited for a replica."""
+    """Return for each row (a trial or a group of trials) whether its commits waited for a replica."""
     return np.array(
         [Replication.parse(row.mode, row.level).guaranteed_replicas > 0 for row in iter_rows(rows)], dtype=bool
     )

@@ -25,7 +25,7 @@ def host_cpu(run: Run) -> pd.DataFrame:
 
     Includes the short rounds of bottleneck interventions; omits blocks without CPU data.
 
-    - block (int). cell (str): the part of the experiment's plan that the block belongs to.
+    - block (int). cell (str): the combination of settings that the block measured.
     - For load blocks also round (int); workload, arm, intervention (str); counts (bool): whether the block is included
       in the run's results.
     - CPU in cores (float), adding up to `cores`: one column per server on this machine, generator, lab (the labkit
@@ -56,8 +56,8 @@ def cores_by_consumer(usage: HostCpu) -> dict[str, float]:
 def cpu_usage_by_block(run: Run) -> dict[int, HostCpu | None]:
     """Map each block number to its CPU usage, or to None if that is unknown.
 
-    The usage is taken from run.json or, for a load block that lacks it, derived from the samples. Samples miss the CPU
-    of a killed server unless one was taken right before the kill.
+    The usage comes from run.json. For a load block without it, the usage is derived from the resource samples. A killed
+    server's CPU time is then missing, unless a sample was taken just before the kill.
     """
     return _compute_cpu_usage_of_blocks(run, run.blocks)
 

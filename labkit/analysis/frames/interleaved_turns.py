@@ -1,4 +1,4 @@
-"""Throughput comparisons that were measured by switching between the arms in short, interleaved turns."""
+"""Throughput measured by alternating between the arms in short time slices, which run.json calls turns."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _COLUMNS |= dict.fromkeys(["turn_s", "measured_s", "requests_per_s"], "float64")
 
 
 def interleaved(run: Run) -> pd.DataFrame:
-    """Return one row per workload, arm and batch of interleaved turns; empty if the run has none.
+    """Return one row per workload, arm and batch of alternating time slices (turns); empty if the run has none.
 
     - workload, arm (str).
     - node_cpus (float): the CPU quota of each node; NaN on shared cores.
     - batch (int): counted from 0. Batches with the same number cover the same period on all arms.
-    - turn_s, measured_s (float): the duration of one turn, and the measured time of the batch.
+    - turn_s, measured_s (float): the duration of one time slice, and the measured time of the batch.
     - requests_per_s (float): switching between arms lowers it, so use it only for ratios.
     """
     rows = [
@@ -47,7 +47,7 @@ def paired_rates(run: Run, workload: str, arm: str, against: str) -> tuple[list[
 
 
 def describe_failures(run: Run) -> list[str]:
-    """List the arms whose turns had a wrong response or an error rate above 1 %, one sentence each."""
+    """List the arms whose time slices had a wrong response or an error rate above 1 %, one sentence each."""
     return [
         f"{result.workload}, {arm}: {turns.errors:,} of {turns.errors + sum(turns.responses):,} requests failed in the "
         "interleaved turns" + "".join(f"; on {' '.join(text.split())}" for text in list(turns.problems.values())[:1])

@@ -33,12 +33,12 @@ def trials(run: Run) -> pd.DataFrame:
     - block, seed (int); manager, preset, fault, mode, level, verdict, reason (str).
     - arm (str): the display name of the manager and preset.
     - kept, lost, wrong: the number of rows in each class of the audit.
-    - fatal (bool): the fault stopped the old primary from serving. able (bool): it could go on serving writers.
+    - fatal (bool): the fault stopped the old primary from serving. able (bool): it could still acknowledge writes.
     - disturbed (bool): other programs took CPU from the trial.
-    - timeout_s: the writers' transaction timeout. through (bool): they used the user's own pooler or proxy.
+    - timeout_s: the writers' transaction timeout. through (bool): writers used the user's pooler or proxy.
 
     Durations in ms:
-    - rto_ms: the outage; inf if no row was acknowledged after it began, NaN if none ever was.
+    - rto_ms: the outage; inf if no row was acknowledged after it began, NaN if the trial acknowledged no row at all.
     - watched_ms: from the start of the outage until the writers stopped.
     - client_ms: from writable_ms until a writer found that primary; NaN if the outage ended in another way.
     - signalled_ms: from the first signal sent to the server to the last.

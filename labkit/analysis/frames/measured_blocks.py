@@ -44,7 +44,7 @@ _COLUMNS = (*_TIME_COLUMNS, "sqlstate")
 
 @dataclass(frozen=True)
 class RequestArrays:
-    """Requests of one block as parallel arrays. Each was due in the measured part, completed in it, or both."""
+    """One block's requests as parallel arrays: those that were due in its measured part or completed in it."""
 
     done_s: Float32Array  # time of the response, since the end of the warm-up
     latency_ms: Float32Array
@@ -120,7 +120,7 @@ class MeasuredBlock:
     facts: LoadBlock
     begins_s: float  # start of the measured part on the arm's time axis
     answers: float = 0.0  # Throughput counts successful responses, weighted by overlap with the measured part.
-    ended: float = 0.0  # This count is like `answers`, but includes requests that were sent and failed.
+    ended: float = 0.0  # Like `answers`, but also counts requests that were sent and failed.
     requests: int = 0
     errors: Counter[str] = field(default_factory=Counter)  # SQLSTATE -> number of failed requests
     latency_ms: float = 0.0  # the total latency of all requests
@@ -263,7 +263,7 @@ def _select_requests(batch: OpsRowGroup, facts: LoadBlock) -> tuple[RequestArray
 
 
 def compute_block_offsets(blocks: Sequence[LoadBlock]) -> list[float]:
-    """Return the start of each block's measured part in seconds, with the rounds of a workload and arm joined."""
+    """Return each block's start in seconds, on a time axis that joins the measured parts of its workload and arm."""
     ends: dict[tuple[str, str], float] = {}
     begins = []
     for facts in blocks:
@@ -300,7 +300,7 @@ def counted_blocks(run: Run) -> list[LoadBlock]:
 
 
 def intervention_blocks(run: Run) -> list[LoadBlock]:
-    """Return the blocks of the short rounds after the measurement, each of which changes at most one setting."""
+    """Return the blocks of the short extra rounds that look for the bottleneck by changing at most one setting."""
     return [block for block in run.blocks_of(LoadBlock) if block.intervention and block.measured_s > 0]
 
 

@@ -1,8 +1,10 @@
 """Detection of nodes that were down while they should have served a load.
 
 The error rate does not reveal an outage: a routing policy or a service may avoid the node, and a hung node blocks only
-a few requests. So the sampler's failed queries locate the outage, and the gap in the node's responses gives its
-duration. If requests do not record their node (an HTTP service, k6), the sampler's timestamps are used instead.
+a few requests.
+
+An outage is therefore detected from the failed queries of the metrics sampler. Its duration is the gap in the node's
+responses. If requests do not record their node (an HTTP service, k6), the sampler's timestamps give the duration.
 """
 
 from __future__ import annotations
@@ -34,7 +36,10 @@ _CLUSTER_OPERATIONS = ("failover", "switchover")
 
 @dataclass(frozen=True)
 class NodeOutage:
-    """The downtime of a node: `down_s` out of `load_s` seconds of load. Both are 0 during interleaved turns."""
+    """The downtime of a node: `down_s` out of `load_s` seconds of load.
+
+    Both are 0 if the node was down between blocks, while the arms alternated in short time slices.
+    """
 
     node: str
     down_s: float

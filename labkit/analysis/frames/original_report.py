@@ -1,4 +1,7 @@
-"""The results of the original report (data/reference/original_report.csv), which labkit's runs are compared with."""
+"""The results of the reference report, the homework report that labkit reproduces.
+
+They are stored in data/reference/original_report.csv, and labkit's runs are compared with them.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +29,10 @@ _MISSING_COLUMNS = ("service_p50_ms", "service_p99_ms", "dropped", "offered_per_
 
 
 def reference(run: Run | None = None) -> pd.DataFrame:
-    """Return the original report's read tests with the columns of `headline`, one row per workload and arm.
+    """Return the reference report's read tests with the columns of `headline`, one row per workload and arm.
 
-    The frame is empty for a run on attached servers, because in the original report all servers shared one machine. The
-    report's searches matched no rows, so they are omitted for a run whose searches have hits.
+    The frame is empty for a run on attached servers, because in the reference report all servers shared one machine.
+    The report's searches matched no rows, so they are omitted for a run whose searches have hits.
 
     Latency is k6's `http_req_duration`, which includes an HTTP backend between user and database. p99_ms is NaN,
     because k6's default summary lacks it. Each arm ran only once, so there is no confidence interval. Raises

@@ -23,7 +23,7 @@ _BUCKET_OFFSET = int(np.float32(2.0**-21).view(np.uint32)) >> _LOW_BITS
 """The offset of bucket numbers. Bucket 0 holds only 0, as the smallest latency (1 ns = 1e-6 ms) exceeds 2 ** -21."""
 BUCKET_COUNT = (int(np.float32(2.0**31).view(np.uint32)) >> _LOW_BITS) - _BUCKET_OFFSET
 
-_MAX_PERCENT_GAP = 1.0  # the widest gap between the listed percentiles of a summary that can be pooled
+_MAX_PERCENT_GAP = 1.0  # Summaries can be pooled only if their percentiles are at most this far apart.
 
 
 @dataclass(frozen=True)

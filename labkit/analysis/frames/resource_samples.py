@@ -39,7 +39,7 @@ _SAMPLE_COLUMNS = ("t_ns", "node", "metric", "value")
 _MIN_SAMPLES_PER_BLOCK = 20  # Downsampling keeps at least this many samples of each block.
 _MAX_LATENESS = 0.25  # how long after a block's end a sample may still be used, as a fraction of its duration
 _DOCKER_STATS_INTERVAL_S = 1.0
-_INTERVALS_FOR_A_RATE = 2.2  # A block this many sampling intervals long always holds the two samples a rate needs.
+_INTERVALS_FOR_A_RATE = 2.2  # A rate needs two samples. A block of this many intervals always has them.
 _DISK_SPACE_METRICS = ["data_directory_bytes", "pg_wal_bytes"]
 _MAX_BUFFERED_BATCHES = 32  # row groups that are held in memory before they are downsampled
 _COLUMNS = ["workload", "arm", "round", "second", "node", "metric", "value"]
@@ -90,7 +90,11 @@ def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
 
 
 def _select_late_samples(samples: pd.DataFrame, measured: BoolArray, late: BoolArray) -> BoolArray:
-    """Select the first late sample of each counter that has exactly one sample in the block's measured part."""
+    """Select the samples just after a block's end that are needed to compute a rate.
+
+    A rate needs two samples. So for each counter with only one in the block's measured part, select its first late
+    sample.
+    """
     keys = ["place", "node", "metric"]
     series = samples.groupby(keys, observed=True, sort=False).ngroup().to_numpy()
     has_one = np.bincount(series, weights=measured)[series] == 1

@@ -19,7 +19,7 @@ def trials(run: Run) -> pd.DataFrame:
 
     - trouble (str): the fault, with the suffix `-writes` if the requests were writes.
     - route (str); trial, block (int).
-    - disturbed (bool): other programs left no CPU.
+    - disturbed (bool): other programs saturated the CPU.
     - requests, errors, hanging (int); bad_s, longest_s (float): see `labkit.results.schema.FaultImpact`.
     - misled (float): the fraction of requests that reached the wrong node; NaN if no node was wrong.
     - even_s (float): the time until the load was balanced again; inf if it never was, NaN if no node was back for long

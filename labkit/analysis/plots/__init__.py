@@ -5,9 +5,9 @@
 The other figures take DataFrames:
 
     beside(frame, panels, missing)      panels for each workload, with the arms side by side on one y axis
-    headline(rounds, reference)         throughput with confidence intervals, next to the original report's
+    headline(rounds, reference)         throughput with confidence intervals, next to the reference report's
     differences(frame, original)        relative differences with confidence intervals
-    ORIGINAL                            the panels of the original report's charts, by title
+    ORIGINAL                            the panels of the reference report's charts, by title
 
 These return a Sheet, a Figure that a notebook displays as SVG; `sheet.savefig("x.png")` works as usual.
 Only `side_by_side` uses pyplot, and nothing here changes matplotlib's global settings.

@@ -28,7 +28,7 @@ from labkit.results.store import Run
 
 @dataclass(frozen=True)
 class _PlottedMetric:
-    """A metric's `columns` in `per_second` or `resources`. Per-node columns are summed; others are separate `lines`."""
+    """A metric and its DataFrame `columns`. Per-node columns are summed; any other column gets its own line."""
 
     label: str
     columns: tuple[str, ...]

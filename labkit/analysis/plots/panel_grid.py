@@ -77,7 +77,7 @@ def beside(
     *,
     columns: str = "arm",
 ) -> Sheet:
-    """Draw panels for every workload in rows, with the values of `columns` next to each other on one y axis.
+    """Draw a row of plots per workload and panel, with one plot per arm (or value of `columns`) on a shared y axis.
 
     `frame` has the columns workload and arm, and run where `columns` is "run". `missing` is the frame
     `not_measured`.

@@ -31,7 +31,7 @@ _MAX_MARKED_POINTS = 400
 
 
 def _draw_line(frame: Any, ax: Axes, column: str, label: str | None = None, **style: Any) -> None:
-    """Draw one line, broken between rounds, where the other arms were measured."""
+    """Draw one line with a gap between rounds, because the other arms were measured in between."""
     rounds, names = pd.factorize(frame["round"])
     order = np.argsort(rounds, kind="stable")
     ends = np.flatnonzero(np.diff(rounds[order])) + 1
@@ -205,7 +205,7 @@ ORIGINAL = {
         _define_resource_panel("Sent traffic", "sent_bytes_per_s", "MiB/s", scale=MIB),
     )
 }
-"""The fourteen charts of the original report, with its titles and in its order.
+"""The fourteen charts of the reference report, with its titles and in its order.
 
 The first five draw `per_second`. The others draw `resources`, including a service's `pool_wait_over_time`.
 """

@@ -57,7 +57,7 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
 
 
 def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
-    """Plot each arm's throughput next to the original report's. Each workload has its own row and scale."""
+    """Plot each arm's throughput next to the reference report's. Each workload has its own row and scale."""
     workloads = list(dict.fromkeys(rounds["workload"]))
     sides = {"this run": rounds} | ({"original report": reference} if len(reference) else {})
     many = rounds["arm"].nunique() > 2  # With more than two arms, the labels do not fit below the bars.
@@ -123,7 +123,7 @@ def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sh
     """Plot each arm's difference from its baseline in percent, with one panel per comparison.
 
     Each workload and metric has one line. `frame` holds rows of `compare.arms` or `compare.runs`. `original` holds the
-    original report's differences (workload, arm, metric, relative), which are drawn as diamonds.
+    reference report's differences (workload, arm, metric, relative), which are drawn as diamonds.
     """
     chosen = frame[frame["metric"].isin(list(METRIC_LABELS))]
     pairs = list(dict.fromkeys(zip(chosen["arm"], chosen["against"], strict=True))) or [("", "nothing")]

@@ -24,7 +24,7 @@ def int_array(values: npt.ArrayLike = ()) -> IntArray:
 
 @dataclass(frozen=True)
 class AcknowledgedRows:
-    """The rows that one node acknowledged, in that order, with the times at which each was sent and acknowledged."""
+    """The send time and the acknowledgement time of each row that one node acknowledged, sorted by the latter."""
 
     sent_ns: IntArray = field(default_factory=int_array)
     done_ns: IntArray = field(default_factory=int_array)
@@ -88,7 +88,7 @@ class FaultEffect:
 
 @dataclass(frozen=True)
 class FailoverRecord:
-    """One fault, and what happened to the servers and the acknowledged rows afterwards."""
+    """One fault, and the subsequent history of the servers and of the acknowledged rows."""
 
     block: int
     title: str

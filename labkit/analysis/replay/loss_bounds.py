@@ -1,13 +1,13 @@
 """Bounds on the rows that promoting a replica at a given moment would lose.
 
-These are the rows acknowledged by that moment that the replica was missing at its next sample. A real failover has the
-same order: the primary stops, and then the replicas are queried. Three sources narrow the bounds:
+A row counts as lost if it was acknowledged by that moment but is missing in the replica's next sample. This matches a
+real failover, in which the primary stops before the replicas are queried. Three sources narrow the bounds:
 
 - The samples of WAL positions bound the LSN of each row.
 - The audit of a node shows exactly which rows are missing at that node's last LSN.
 - Commits that wait for k synchronous replicas are on the k most advanced replicas.
 
-The bounds on LSNs are computed for each primary in turn, over the rows that it acknowledged.
+The bounds on LSNs are computed separately for each primary, over the rows that it acknowledged.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ def build_clip(record: FailoverRecord, label: str, about: str = "") -> Clip:
 
 
 def choose_frame_times(views: ServerViewBuilder) -> list[int]:
-    """Choose the times of the frames: events and sampling times, because less is known between samples."""
+    """Choose the times of the frames. Use only events and sampling times, because the state between is uncertain."""
     record, later = views.record, views.losses.tenures[1:]
     key_times = [record.fault_ns, *record.held_ns.values(), *(tenure.from_ns for tenure in later)]
     key_times += [int(tenure.confirmed.done_ns[0]) for tenure in later if len(tenure.confirmed.done_ns)]
@@ -137,7 +137,10 @@ def _compute_writer_stats(
 
 
 def _count_rows_at_risk(servers: Sequence[ServerView], final_primary: str | None) -> int:
-    """Return the rows that the best replica certainly lacks; in a split brain, those only on the losing primary."""
+    """Count the rows that the most advanced replica is certainly missing.
+
+    During a split brain, count instead the rows that exist only on the primary that will be discarded.
+    """
     alone = [server.alone for server in servers if server.alone and server.name != final_primary]
     missing = [server.lacks for server in servers if server.role == "replica" and server.lacks is not None]
     return min(alone or missing, default=0)
@@ -145,7 +148,7 @@ def _count_rows_at_risk(servers: Sequence[ServerView], final_primary: str | None
 
 @dataclass(frozen=True, repr=False)
 class Replay:
-    """The failovers of a run as animations. A notebook shows them with a time slider. False if there are none."""
+    """The failovers of a run as animations. A notebook shows them with a time slider. Falsy if there are none."""
 
     run_id: str
     reels: Sequence[Clip]

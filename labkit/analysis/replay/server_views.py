@@ -81,7 +81,10 @@ class ServerViewBuilder:
         return view
 
     def _was_sampled_as_primary(self, node: str, at_ns: int) -> bool:
-        """Return whether the newest primary has been sampled as primary. Until then, replica samples are stale."""
+        """Return whether a sample has shown the newly promoted node as primary yet.
+
+        Until then, samples that still show it as a replica are out of date.
+        """
         from_ns = self.losses.tenure_at(at_ns).from_ns
         return any(sample.role == "primary" and from_ns <= sample.t_ns <= at_ns for sample in self.record.samples[node])
 

@@ -1,4 +1,4 @@
-"""A table that compares k6 summaries with labkit's runs and with the figures of the original report."""
+"""A table that compares k6 summaries with labkit's runs and with the figures of the reference report."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _COMPARABLE_EXPERIMENTS = ("service", "read-scaling")
 
 
 def collect_results(tests: Mapping[str, GeneratorSummary], workload: str, runs: Sequence[Run]) -> pd.DataFrame:
-    """Return one workload's results: a row per k6 test, per arm of each run, and per arm of the original report.
+    """Return one workload's results: a row per k6 test, per arm of each run, and per arm of the reference report.
 
     A `service` run contributes only its two main arms; its others vary the pool size or policy, or bypass the service.
 

@@ -69,12 +69,12 @@ def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.Da
 
 
 def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
-    """Tabulate every metric of every arm, the difference with its 95 % CI, and the original report's figures.
+    """Tabulate every metric of every arm, the difference with its 95 % CI, and the reference report's figures.
 
     Rows are workload and metric. The first columns are the run's arms, each over all requests of its rounds. `typical
     round` has the geometric means of the rounds, as in the summary. `paired difference` and `95 % interval` give the
     change between these means, from `compare.arms`. With several comparisons, each has one column that holds all three.
-    The original report's figures come last; they are single runs and have no confidence interval.
+    The reference report's figures come last; they are single runs and have no confidence interval.
 
     An open-loop workload adds the offered rate, the dropped requests and the service time (latency without queueing).
     `arms` limits the table to these arms and the comparisons among them.
@@ -111,7 +111,7 @@ def _filter_arms(frame: pd.DataFrame, arms: Collection[str]) -> pd.DataFrame:
 
 
 def original_differences(run: Run | None = None) -> pd.DataFrame:
-    """Return the effect of replicas in the original report. `run` is passed to `frames.reference`.
+    """Return the effect of replicas in the reference report. `run` is passed to `frames.reference`.
 
     Columns: workload, arm, metric, and relative (the change as a fraction).
     """
@@ -133,7 +133,7 @@ def _relative_change(before: float, after: float) -> float:
 def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> str:
     """Format both arms' geometric means over their shared rounds, as in `61.9 → 75.4`. Return "" for error counts.
 
-    If the arms ran in interleaved turns, the rates come from those turns, like the difference next to them.
+    If the arms alternated in short time slices, the rates come from those slices, as does the difference column.
     """
     if comparison.metric == "errors":
         return ""
@@ -160,7 +160,7 @@ def _format_difference_cells(comparison: Any, typical: str, *, alone: bool) -> d
 
 
 def turns(run: Run) -> pd.DataFrame:
-    """Describe the interleaved turns of each workload and arm. Their rates are lower than under continuous load."""
+    """Tabulate the alternating time slices by workload and arm. Their rates are lower than under continuous load."""
     rows = {
         (result.workload, arm_label(name)): {
             "nodes": ", ".join(arm.nodes),
@@ -176,7 +176,7 @@ def turns(run: Run) -> pd.DataFrame:
     return (
         Table(pd.DataFrame.from_dict(rows, orient="index"))
         if rows
-        else OmittedTable(placeholder_table("turns", "none were taken"))
+        else OmittedTable(placeholder_table("turns", "the arms were not interleaved"))
     )
 
 

@@ -10,8 +10,8 @@ nothing, in alternating order. The verdict is:
 - If other programs took CPU from the machine, nothing can be concluded.
 
 An arm that differs from another only by having more connections is also an intervention, measured in the regular
-rounds. It uses the same interval as the comparison of arms, so that both agree. If it has exactly twice as many
-connections, it replaces the short rounds with doubled connections, whatever they show, because its rounds are longer.
+rounds. Its confidence interval is the one from the comparison of arms, so that both agree. If the arm has exactly twice
+as many connections, the short rounds with doubled connections are ignored, because the regular rounds are longer.
 
 The 10 % matches the tolerance for saturation: a machine with a tenth of its CPU idle counts as saturated, and that
 tenth could serve a ninth more requests.
@@ -53,7 +53,7 @@ from labkit.results.store import Run
 
 UNKNOWN = "unknown"
 MIN_RELEVANT_GAIN = SIGNIFICANT_CPU_SHARE
-"""A change is not reported as useless if it may have raised throughput by this fraction."""
+"""An intervention counts as ineffective only if its confidence interval rules out a gain of this fraction."""
 _INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
     "connections doubled": ("pool", "twice the connections"),
     "users halved": ("users", "half the users"),

@@ -6,7 +6,7 @@ logarithms; see the module `intervals`. This differs from comparing the pooled v
 a slow round has the same weight as any other. Percentiles are never averaged, only ratios of two percentiles that were
 measured one after the other.
 
-When runs are compared, each of the two groups is called a side: A is the baseline, and B the candidate.
+Runs are compared in two groups: A is the baseline, and B the candidate.
 
 A comparison of runs also lists how the servers of A and B differ: version, settings, indexes, TLS and scripts.
 """
@@ -39,7 +39,7 @@ from labkit.results.store import Run, open_run
 from labkit.results.store import runs as recorded
 
 FEWEST = intervals.MIN_ROUNDS  # the minimum number of rounds or runs for a confidence interval
-ARMS = (PRIMARY_ONLY, REPLICAS)  # the arms of the original report, baseline first
+ARMS = (PRIMARY_ONLY, REPLICAS)  # the arms of the reference report, baseline first
 METRICS = ("requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms", "errors")
 FIELDS = ["baseline", "other", "difference", "low", "high", "relative", "relative_low", "relative_high", "n"]
 COMPARABLE = tuple(name for name, kind in BLOCKS.items() if issubclass(kind, LoadBlock))
@@ -179,8 +179,9 @@ def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     - difference (float): other − baseline. low, high (float): relative_low and relative_high × baseline.
     - n (int): the number of pairs. A round that either arm did not finish is omitted.
 
-    If the run also has interleaved turns, the relative change of requests_per_s comes from them; `difference` is then
-    that change × baseline, and n counts batches. A workload measured only in turns has only that metric.
+    If the arms also alternated in short time slices, the relative change of requests_per_s comes from those slices.
+    `difference` is then that change × baseline, and n counts batches of slices. A workload that was measured only in
+    time slices has only that metric.
     """
     all_rows = _compare_all_arms(run)
     wanted = all_rows[all_rows["metric"].isin(list(metrics))]
@@ -208,7 +209,7 @@ def _compare_all_arms(run: Run) -> pd.DataFrame:
 
 
 def _use_interleaved_turns(row: dict[str, Any], before: list[float], after: list[float]) -> dict[str, Any]:
-    """Replace the throughput change in a row of `paired` with the one measured in interleaved turns."""
+    """Replace the throughput change in a row of `paired` with the one measured in alternating time slices."""
     if row["metric"] != "requests_per_s" or len(before) < FEWEST:
         return row
     relative, low, high = (float(limit) - 1 for limit in intervals.paired_ratio(before, after))
@@ -362,7 +363,10 @@ def parameters(a: Side, b: Side) -> pd.DataFrame:
 
 
 def _list_connection_differences(a: Side, b: Side) -> list[dict[str, Any]]:
-    """List arms whose connection counts differ although `connections` is equal. Older runs applied it per node."""
+    """List the arms whose connection counts differ although the parameter `connections` is equal.
+
+    This happens with older runs, which applied that parameter to each node.
+    """
     if len({run.parameters.get("connections") for run in (*a, *b)}) > 1:
         return []
     first, second = (
@@ -454,7 +458,10 @@ def comparable(a: Side, b: Side) -> None:
 
 
 def one_run(one: Run, other: Run) -> str | None:
-    """Return an error message if both are the same run, else None. A copy has the same start time or table digests."""
+    """Return an error message if both arguments are the same run, else None.
+
+    A copy in another directory counts as the same run. It is recognised by its start time or its table digests.
+    """
     if one.path == other.path:
         return f"{one.id} is named twice; a run cannot differ from itself"
     same = one.record.epoch == other.record.epoch or (one.record.digests and one.record.digests == other.record.digests)

@@ -14,7 +14,7 @@ from labkit.analysis.statistics.intervals import CONFIDENCE, Vector
 MISFIT_TOLERANCE = 0.10
 """The relative error that is always tolerated between a model and the measurements, as a model is an approximation."""
 MAX_MISFIT = 0.25
-"""The largest relative error that is tolerated for noisy rounds. More noise than this would hide a wrong model."""
+"""The cap on the relative error that is tolerated for noisy rounds. A larger tolerance would hide a wrong model."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -210,7 +210,7 @@ def widen(limits: Interval, factor: float) -> Interval:
 
 
 def bonferroni_factor(intervals: int, values: int) -> float:
-    """Return how much wider a t interval over `values` values gets with a Bonferroni correction for `intervals`."""
+    """Return the Bonferroni widening factor for `intervals` simultaneous t intervals, each of sample size `values`."""
     alone, shared = scipy.special.stdtrit(values - 1, [_QUANTILE, 1 - (1 - _QUANTILE) / intervals])
     return float(shared / alone)
 

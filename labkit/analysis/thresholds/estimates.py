@@ -51,7 +51,10 @@ def _make_unbounded_estimate(value: float, unit: str = "rounds", low: float = 0.
 
 
 def mean(value: float, rounds: Values, unit: str = "rounds") -> Estimate:
-    """Return the pooled `value` with the confidence interval of the rounds' mean, widened if that mean differs."""
+    """Return the pooled `value` with the confidence interval of the rounds' mean.
+
+    If `value` differs from that mean, the interval is extended towards `value` by their ratio.
+    """
     known = [result for result in rounds if math.isfinite(result)]
     if len(known) < MIN_ROUNDS:
         return _make_unbounded_estimate(value, unit)
@@ -62,7 +65,11 @@ def mean(value: float, rounds: Values, unit: str = "rounds") -> Estimate:
 
 
 def rate(answers: Values, seconds: Values) -> Estimate:
-    """Estimate responses per second. At a constant rate all rounds have the same count, exact to within one."""
+    """Estimate responses per second.
+
+    At a constant offered rate all rounds have the same count, which gives no t interval. The interval is then ± one
+    response per round.
+    """
     value = sum(answers) / sum(seconds)
     estimate = mean(value, [count / time for count, time in zip(answers, seconds, strict=True)])
     if estimate.why and len(answers) >= MIN_ROUNDS:

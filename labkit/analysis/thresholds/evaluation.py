@@ -30,7 +30,10 @@ Measurement = tuple[str, Estimate, str]
 
 
 def decide_verdict(threshold: Threshold, estimate: Estimate) -> ThresholdVerdict:
-    """Return `held` if the whole confidence interval meets the threshold, `broken` if none does, else `cannot tell`."""
+    """Return `held` if the whole confidence interval meets the threshold, and `broken` if no part of it does.
+
+    Otherwise return `cannot tell`.
+    """
     inside = threshold.allows(estimate.low), threshold.allows(estimate.high)
     if all(inside):
         return "held"
@@ -114,14 +117,14 @@ def _collect_by_subject(
 def _match_subjects(
     candidates: Sequence[ThresholdSubject], baselines: Sequence[ThresholdSubject]
 ) -> dict[ThresholdSubject, ThresholdSubject]:
-    """Map each candidate subject to its baseline. One candidate and one baseline match even if names differ."""
+    """Map each candidate target to its baseline. One candidate and one baseline match even if names differ."""
     if len(candidates) == len(baselines) == 1:
         return {candidates[0]: baselines[0]}
     return {subject: subject for subject in candidates if subject in baselines}
 
 
 def _match_arms(runs: Side, candidates: Sequence[ThresholdSubject]) -> dict[ThresholdSubject, ThresholdSubject]:
-    """Map each subject of a single run to the same load on its baseline arm."""
+    """Map each target of a single run to the same load on its baseline arm."""
     if len(runs) > 1 or subjects.has_trials(runs[0].experiment):
         return {}
     against = {pair.arm: pair.against for pair in reversed(compare.comparisons(runs[0]))}
@@ -160,7 +163,10 @@ def _measure_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[
 
 
 def _widen_if_unproven(threshold: Threshold, estimate: Estimate, of_runs: Sequence[Blocks]) -> Estimate:
-    """Make the interval unbounded if an imported log lacks data for the metric. Keep the lower bound on errors."""
+    """Make the interval unbounded if an imported log lacks data for the metric.
+
+    For errors the lower limit is kept, because the errors that were logged did occur.
+    """
     metric = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
     why = next(filter(None, (block.facts.why_undecided(metric) for run in of_runs for block in run)), "")
     if not why:
@@ -232,7 +238,10 @@ def _find_waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]
 
 
 def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: Side) -> list[str]:
-    """Return a note with the upper confidence bound on the rate of violations that no round or trial showed."""
+    """Return a note on how often a threshold that held could still be violated.
+
+    The note gives the upper confidence bound on the rate of an event that occurred in none of the rounds or trials.
+    """
     held = [row.threshold for row in rows if row.verdict == "held" and row.threshold.of != "change"]
     if subjects.has_trials(runs[0].experiment):
         tried = min(sum(map(len, item)) for item in _collect_by_subject(measurements.trials_by_subject, runs).values())

@@ -142,7 +142,7 @@ def _compute_latency_percentiles(blocks: Blocks, percents: Sequence[float]) -> l
 
 
 def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run: Run | None = None) -> Estimate:
-    """Estimate the change between two arms from their common rounds. Throughput uses interleaved turns, if any."""
+    """Estimate the change between two arms from their common rounds. Throughput uses time slices, if recorded."""
     if run is not None and threshold.metric == "requests/s":
         baseline, candidate = before[0].facts, after[0].facts
         if rates := interleaved_turns.paired_rates(run, candidate.workload, candidate.arm, baseline.arm):

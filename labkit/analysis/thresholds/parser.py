@@ -46,7 +46,7 @@ class Threshold:
     """A parsed threshold. `limit` is in ms, requests per second, rows or requests, or is a fraction from 0 to 1."""
 
     text: str
-    names: tuple[str, ...]  # lower-case names that select the subjects; empty selects all
+    names: tuple[str, ...]  # lower-case names that select the targets; empty selects all
     metric: Metric
     percent: float  # For a percentile metric, this is its rank, such as 99.
     comparison: str
@@ -109,7 +109,7 @@ def _parse_metric(name: str) -> tuple[Metric, float]:
         return _METRICS[name], 0.0
     if match := _PERCENTILE.fullmatch("p50" if name in ("med", "median") else name):
         if not 0 < (percent := float(match[1] or match[2])) < 100:
-            raise BadInput("a percentile lies between p0 and p100, such as p99.9; use max for the slowest request")
+            raise BadInput("a percentile must be between p0 and p100, such as p99.9; use max for the slowest request")
         return "percentile", percent
     suggestions = difflib.get_close_matches(name, _METRICS, n=1, cutoff=0.75)
     raise BadInput(

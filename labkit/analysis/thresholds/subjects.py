@@ -1,4 +1,4 @@
-"""The subjects that thresholds apply to (a workload on an arm, or one kind of trial), and checks that they match."""
+"""The targets of thresholds (a workload on an arm, or one kind of trial), and checks that each threshold has one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ ONE_SIDE_ONLY_MESSAGE = "measured in only the baseline or the candidate, so ther
 
 @dataclass(frozen=True)
 class ThresholdSubject:
-    """A load or a kind of trial, identified by its recorded names: for a load, workload, arm and (in a sweep) users."""
+    """A load or a kind of trial that a threshold can apply to.
+
+    For a load, `names` holds the workload, the arm and, in a sweep, the number of users.
+    """
 
     names: tuple[str, ...]
 
@@ -27,16 +30,16 @@ class ThresholdSubject:
         return cls((workload, arm, *([] if vus is None else [count(round(vus), "user").replace(",", "")])))
 
     def with_arm(self, arm: str) -> ThresholdSubject:
-        """Return the subject for the same load on another arm."""
+        """Return the target for the same load on another arm."""
         return ThresholdSubject((self.names[0], arm, *self.names[2:]))
 
     def is_selected_by(self, threshold: Threshold) -> bool:
-        """Return whether this subject has all the threshold's names, either as recorded or as shown in tables."""
+        """Return whether this target has all the threshold's names, either as recorded or as shown in tables."""
         aliases = [*self.names, *map(arm_label, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
         return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
 
     def title(self, among: Sequence[ThresholdSubject]) -> str:
-        """Join the names that distinguish this subject from the others, or all its names if it is the only one."""
+        """Join the names that distinguish this target from the others, or all its names if it is the only one."""
         own = [name for name in self.names if not all(name in other.names for other in among)]
         return ", ".join(map(arm_label, own or self.names))
 
@@ -46,7 +49,10 @@ def has_trials(experiment: str) -> bool:
 
 
 def has_loads(experiment: str) -> bool:
-    """Return whether the experiment's rounds repeat one load. max-throughput varies the rate; routing has faults."""
+    """Return whether every round of the experiment repeats the same load.
+
+    This excludes max-throughput, which varies the rate, and routing, which injects faults.
+    """
     kind = BLOCKS.get(experiment, Block)
     return issubclass(kind, LoadBlock) and not issubclass(kind, RouteBlock) and experiment != "max-throughput"
 
@@ -60,7 +66,7 @@ def find_inapplicable(
 ) -> list[str]:
     """Return an error message for each threshold that applies to nothing.
 
-    `compared` lists the subjects that have a baseline. Pass None for `subjects` or `compared` if they are not known
+    `compared` lists the targets that have a baseline. Pass None for `subjects` or `compared` if they are not known
     yet.
     """
 
