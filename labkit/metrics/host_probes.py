@@ -84,8 +84,8 @@ class HostProbe(Probe):
 class CpuSpeedProbe(Probe):
     """A probe of CPU speed, which measures the CPU time of a small, fixed computation.
 
-    No kernel counter shows this. If another virtual machine uses the sibling hyperthread, or the processor is hot, the
-    same program takes up to twice the CPU time, which affects every result.
+    No kernel counter shows the CPU's effective speed. If another virtual machine uses the sibling hyperthread, or the
+    processor is hot, the same program takes up to twice the CPU time, which affects every result.
     """
 
     node, name = HOST, "speed"
@@ -110,8 +110,8 @@ class CpuSpeedProbe(Probe):
 class ProcessProbe(Probe):
     """A probe of the total CPU time and resident memory of a group of processes and their children.
 
-    `pids` may grow. The CPU time of a process that has exited stays in the total while any process of the group is
-    alive.
+    The caller may add to `pids` later. The CPU time of a process that has exited stays in the total while any process
+    of the group is alive.
     """
 
     name = "processes"
@@ -167,7 +167,8 @@ class LabkitCpuProbe(Probe):
         now: dict[int, int] = {}
         others = {pid for pids in self._others for pid in pids}
         self._collect_cpu_ticks(procfs.list_children_of_all_threads(os.getpid()), others, now)
-        # Track exited children here: this process's child counters would include the CPU time of every reaped server.
+        # Add up the CPU time of exited children here. The kernel's total for reaped children cannot be used, because
+        # it includes PostgreSQL servers.
         self._ended_ticks += sum(ticks for pid, ticks in self._ticks.items() if now.get(pid, -1) < ticks)
         self._ticks = now
         own_s = 0.0 if os.getpid() in others else time.process_time()
@@ -189,8 +190,8 @@ class LabkitCpuProbe(Probe):
 class KernelThreadProbe(Probe):
     """A probe of the CPU time of kernel threads: the cost of disk and network I/O that no process is charged for.
 
-    There are about sixty such threads on two cores, and over a thousand on a large machine. Reading them is therefore
-    limited to 2 % of one core, and the last value is repeated in between.
+    There are about sixty such threads on two cores, and over a thousand on a large machine. The probe therefore reads
+    them only as often as 2 % of one core allows, and repeats its last value in between.
     """
 
     node, name = KERNEL, "kernel threads"

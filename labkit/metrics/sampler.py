@@ -56,7 +56,7 @@ _ProbeResult = tuple[int, "list[Reading] | Exception"]
 """The time of a read on the run's clock, and its readings or its error."""
 
 _BEFORE_END_S = 0.1
-"""A block's last sample is taken up to this much early, while the load's connections are still open."""
+"""A block's last sample is taken up to this long before its end, while the load's connections are still open."""
 
 
 class TickSchedule:
@@ -300,7 +300,7 @@ class Sampler:
         for probe in (*self._every_tick, *(self._disk_probes if with_disk else ())):
             if probe not in self._in_flight:
                 self._in_flight[probe] = (now, asyncio.create_task(self._read_probe(probe)))
-        # Disk space is slow to count in a container. Waiting for it could delay the sample at a block's boundary.
+        # Do not wait for the disk probes: they are slow in a container, and could delay the sample at a block boundary.
         awaited = [
             task for probe, (_, task) in self._in_flight.items() if waits_for_all or probe not in self._disk_probes
         ]
@@ -312,7 +312,7 @@ class Sampler:
                 del self._in_flight[probe]
                 self._store_result(probe, *task.result())
             elif time.monotonic() - started_at >= PROBE_TIMEOUT_S:
-                # analysis/frames/node_outages.py matches these words in stored runs.
+                # analysis/frames/node_outages.py matches this message in stored runs.
                 self._report_failure(probe, f"no answer within {PROBE_TIMEOUT_S:g} s")
         if time.monotonic() - self._flushed_at >= FLUSH_INTERVAL_S:
             self._write_buffered_samples()

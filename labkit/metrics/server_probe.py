@@ -115,7 +115,7 @@ class ServerStatisticsProbe(Probe):
     def __init__(self, node: Node, others: Collection[Node]) -> None:
         self.node = node.name
         self._replicas = {other.application_name: other.name for other in others if other.application_name}
-        # A frozen server never responds, and statement_timeout works only on a running one.
+        # Set client-side timeouts, because statement_timeout has no effect if the server is frozen.
         self._conninfo = node.own_conninfo(
             application_name=APPLICATION_NAME, connect_timeout=2, tcp_user_timeout=5000, target_session_attrs="any"
         )

@@ -21,8 +21,8 @@ from labkit.results.store import Run
 QUESTION = "Which commits survive a failover?"
 _LOSS_SECTION = "What is lost, and what does it cost?"
 _MAX_FAULTS = 3
-"""With more faults than this, each summary row combines all faults."""
-_LEGEND: dict[Tone, str] = {
+"""If a run tested more faults than this, the summary adds them up instead of showing a row for each fault."""
+_LEGEND_BY_TONE: dict[Tone, str] = {
     "green": "waited for a replica, none lost",
     "grey": "did not wait, none lost this time",
     "red": "acknowledged rows lost",
@@ -36,36 +36,36 @@ _FAULT_TITLES = {
 
 def answer(run: Run) -> Answer:
     """Compare the losses of commits that waited for a replica with the others. CPU noise does not affect the counts."""
-    all_cells = _load_cells_with_sync_flag(run)
-    kinds = _split_sync_from_async(all_cells)
-    (first, cells), *others = kinds.items()
-    largest_loss = int(cells["lost_max"].max())
+    results = _load_results_with_sync_flag(run)
+    kinds = _split_sync_from_async(results)
+    (first, subset), *others = kinds.items()
+    largest_loss = int(subset["lost_max"].max())
     adds = f"The largest loss was {count(largest_loss, 'row')}." if largest_loss else ""
-    if not first and not largest_loss and cells["judged"].any():
+    if not first and not largest_loss and subset["judged"].any():
         adds = "That is no guarantee: another failover may lose some."
     return Answer(
         question=QUESTION,
-        says=f"Commits that {WAITING_LABELS[first]} {_describe_losses(cells)}.",
+        says=f"Commits that {WAITING_LABELS[first]} {_describe_losses(subset)}.",
         adds=f"The others {_describe_losses(others[0][1])}." if others else adds,
         short="; ".join(
             f"{'waiting' if waited else 'not waiting'}: {_describe_losses_briefly(group)}"
             for waited, group in kinds.items()
         ),
-        setup=f"{count(int(all_cells['trials'].sum()), 'failover')}: {', '.join(dict.fromkeys(all_cells['fault']))}",
-        rows=tuple(_build_loss_rows(all_cells)),
+        setup=f"{count(int(results['trials'].sum()), 'failover')}: {', '.join(dict.fromkeys(results['fault']))}",
+        rows=tuple(_build_loss_rows(results)),
         doubts=(*_warn_of_slow_kill(run), *warn_about_unflushed_commits(run)),
         next=(
-            _build_confidence_follow_up(all_cells),
+            _build_confidence_follow_up(results),
             _build_latency_follow_up(run),
-            _build_machine_crash_follow_up(all_cells),
+            _build_machine_crash_follow_up(results),
         ),
-        notes=tuple(_build_summary_notes(run, all_cells)),
+        notes=tuple(_build_summary_notes(run, results)),
     )
 
 
-def _load_cells_with_sync_flag(run: Run) -> pd.DataFrame:
-    all_cells = findings.cells(run)
-    return all_cells.assign(waited=is_synchronous(all_cells))
+def _load_results_with_sync_flag(run: Run) -> pd.DataFrame:
+    results = findings.cells(run)
+    return results.assign(waited=is_synchronous(results))
 
 
 def _split_sync_from_async(rows: pd.DataFrame) -> dict[bool, pd.DataFrame]:
@@ -73,13 +73,13 @@ def _split_sync_from_async(rows: pd.DataFrame) -> dict[bool, pd.DataFrame]:
     return {waited: rows[rows["waited"] == waited] for waited in WAITING_LABELS if (rows["waited"] == waited).any()}
 
 
-def _count_trials(cells: pd.DataFrame) -> tuple[int, int, int]:
+def _count_trials(subset: pd.DataFrame) -> tuple[int, int, int]:
     """Return the numbers of trials that lost rows, that have an audit verdict, and that have no verdict."""
-    return int(cells["losing"].sum()), int(cells["judged"].sum()), int(cells["unknown"].sum())
+    return int(subset["losing"].sum()), int(subset["judged"].sum()), int(subset["unknown"].sum())
 
 
-def _describe_losses(cells: pd.DataFrame) -> str:
-    losing, judged, unknown = _count_trials(cells)
+def _describe_losses(subset: pd.DataFrame) -> str:
+    losing, judged, unknown = _count_trials(subset)
     if losing:
         return f"lost rows in {losing:,} of {count(judged, 'failover')}"
     if not judged:
@@ -88,16 +88,16 @@ def _describe_losses(cells: pd.DataFrame) -> str:
     return f"survived {'all ' * (judged > 2 and not unknown)}{count(judged, 'failover')}{rest}"
 
 
-def _describe_losses_briefly(cells: pd.DataFrame) -> str:
-    losing, judged, _ = _count_trials(cells)
+def _describe_losses_briefly(subset: pd.DataFrame) -> str:
+    losing, judged, _ = _count_trials(subset)
     return f"{losing:,} of {judged:,} lost rows" if judged else "unknown"
 
 
-def _build_loss_rows(all_cells: pd.DataFrame) -> list[KeyFigure]:
+def _build_loss_rows(results: pd.DataFrame) -> list[KeyFigure]:
     rows = []
-    for waited, cells in _split_sync_from_async(all_cells).items():
-        by_fault = cells["fault"] if all_cells["fault"].nunique() <= _MAX_FAULTS else ["all faults"] * len(cells)
-        for fault, group in cells.assign(fault=by_fault).groupby("fault", sort=False):
+    for waited, subset in _split_sync_from_async(results).items():
+        by_fault = subset["fault"] if results["fault"].nunique() <= _MAX_FAULTS else ["all faults"] * len(subset)
+        for fault, group in subset.assign(fault=by_fault).groupby("fault", sort=False):
             losing, judged, _ = _count_trials(group)
             lost = f"up to {count(int(group['lost_max'].max()), 'row')}"
             kept = f"{count(int(group['acknowledged'].sum()), 'row')} kept"
@@ -113,7 +113,10 @@ def _build_loss_rows(all_cells: pd.DataFrame) -> list[KeyFigure]:
 
 
 def _warn_of_slow_kill(run: Run) -> list[Caveat]:
-    """Warn if the run lacks `signalled_ms`: such older runs killed WAL senders up to 15 ms before other processes."""
+    """Warn if an older labkit lost rows after killing the primary's processes one by one.
+
+    It killed the WAL senders up to 15 ms before the other processes. Such runs have no `signalled_ms`.
+    """
     if (
         run.parameters.get("provider") != "embedded"
         or not _find_kill_trials_with_loss(run)["signalled_ms"].isna().any()
@@ -127,9 +130,9 @@ def _find_kill_trials_with_loss(run: Run) -> pd.DataFrame:
     return trials(run).query("lost > 0 and fault in ('kill', 'server-killed')")
 
 
-def _build_confidence_follow_up(all_cells: pd.DataFrame) -> FollowUp:
+def _build_confidence_follow_up(results: pd.DataFrame) -> FollowUp:
     """State the upper confidence bound of the loss rate, which applies to each mode, level and fault separately."""
-    safe = all_cells[(all_cells["judged"] > 0) & (all_cells["losing"] == 0)]
+    safe = results[(results["judged"] > 0) & (results["losing"] == 0)]
     text = "Every acknowledged row was looked up by its key on the new primary."
     if len(safe):
         fewest = int(safe["judged"].min())
@@ -138,7 +141,7 @@ def _build_confidence_follow_up(all_cells: pd.DataFrame) -> FollowUp:
             f"Rows were looked up by key. But no loss in {count(fewest, 'trial')} of a setting only shows that at most "
             f"{bound} of its failovers lose rows (95 % confidence)."
         )
-    elif unknown := int(all_cells["unknown"].sum()):
+    elif unknown := int(results["unknown"].sum()):
         text = f"{count(unknown, 'trial has', 'trials have')} no verdict, so more rows may be lost."
     return FollowUp(question="How sure is this?", answer=text, section=_LOSS_SECTION)
 
@@ -152,7 +155,7 @@ def _build_latency_follow_up(run: Run) -> FollowUp:
             f"{formatting.format_min_to_max(ms.tolist(), formatting.format_two_significant_digits)} "
             f"ms {'with' if waited else 'without'} waiting"
         )
-    text = f"A commit took {' and '.join(spans)}." if spans else "No undisturbed trial timed its commits."
+    text = f"A commit took {' and '.join(spans)}." if spans else "No undisturbed trial measured the commit latency."
     return FollowUp(
         question="What does waiting cost?",
         answer=f"{text} For confidence intervals:",
@@ -160,69 +163,74 @@ def _build_latency_follow_up(run: Run) -> FollowUp:
     )
 
 
-def _build_machine_crash_follow_up(all_cells: pd.DataFrame) -> FollowUp:
-    losing, judged, _ = _count_trials(all_cells[(all_cells["level"] == "remote_write") & all_cells["waited"]])
+def _build_machine_crash_follow_up(results: pd.DataFrame) -> FollowUp:
+    losing, judged, _ = _count_trials(results[(results["level"] == "remote_write") & results["waited"]])
     weaker = " `remote_write` lost nothing here, but may in a machine crash." if judged and not losing else ""
-    text = f"Killing processes cannot test that.{weaker}"
+    text = f"Killing processes cannot simulate a machine crash.{weaker}"
     return FollowUp(question="What if the machines crash too?", answer=text, section=_LOSS_SECTION)
 
 
-def _build_summary_notes(run: Run, all_cells: pd.DataFrame) -> list[str]:
+def _build_summary_notes(run: Run, results: pd.DataFrame) -> list[str]:
     notes = []
     if late := int(_find_kill_trials_with_loss(run)["lost_late"].fillna(0).sum()):
         notes.append(
             f"For {count(late, 'lost row')}, writers read the response after the first signal of the kill. "
             "These responses may already have been in flight."
         )
-    if any(fault.endswith("all-behind") for fault in all_cells.loc[all_cells["waited"], "fault"]):
+    if any(fault.endswith("all-behind") for fault in results.loc[results["waited"], "fault"]):
         notes.append(
             "Replicas that are held behind receive no WAL for "
             f"{formatting.number(run.parameter('behind_s', float))} s "
             "before the kill. Commits that wait for them block, so their outage includes that time."
         )
-    if run.parameters.get("hold_writes") and len(_split_sync_from_async(all_cells)) > 1:
+    if run.parameters.get("hold_writes") and len(_split_sync_from_async(results)) > 1:
         notes.append(
             "Where commits waited, the new primary also held writes until a replica followed it (`hold_writes`): "
-            "these outages differ from the others in two ways."
+            "their outages reflect both the replication mode and that setting."
         )
     return notes
 
 
 def picture(run: Run) -> Chart | None:
-    """Return a grid of modes by levels for each fault, or with more than two faults, one grid of waiting by fault."""
-    all_cells = _load_cells_with_sync_flag(run)
+    """Chart the trials that lost rows, as one grid of modes and levels per fault.
+
+    With more than two faults, chart a single grid: a column per fault, and rows for synchronous and async commits.
+    """
+    results = _load_results_with_sync_flag(run)
     hint = "trials that lost rows"
-    if all_cells["fault"].nunique() <= 2:
+    if results["fault"].nunique() <= 2:
         grids = [
-            _build_loss_grid(_FAULT_TITLES.get(str(fault), f"Fault: {fault}"), hint, cells, "mode", "level")
-            for fault, cells in all_cells.groupby("fault", sort=False)
+            _build_loss_grid(_FAULT_TITLES.get(str(fault), f"Fault: {fault}"), hint, subset, "mode", "level")
+            for fault, subset in results.groupby("fault", sort=False)
         ]
     else:
         grids = [
             _build_loss_grid(
-                "Commits that …", hint, all_cells.assign(kind=all_cells["waited"].map(WAITING_LABELS)), "kind", "fault"
+                "Commits that …", hint, results.assign(kind=results["waited"].map(WAITING_LABELS)), "kind", "fault"
             )
         ]
-    tones = {cell.tone for grid in grids for cells in grid.rows.values() for cell in cells}
-    return Stacked([SideBySide(grids), Legend({words: tone for tone, words in _LEGEND.items() if tone in tones})])
+    tones = {cell.tone for grid in grids for subset in grid.rows.values() for cell in subset}
+    return Stacked(
+        [SideBySide(grids), Legend({label: tone for tone, label in _LEGEND_BY_TONE.items() if tone in tones})]
+    )
 
 
-def _build_loss_grid(title: str, hint: str, cells: pd.DataFrame, down: str, across: str) -> GridChart:
-    columns = list(dict.fromkeys(cells[across]))
+def _build_loss_grid(title: str, hint: str, subset: pd.DataFrame, down: str, across: str) -> GridChart:
+    columns = list(dict.fromkeys(subset[across]))
     rows = {
         str(name): [_build_loss_grid_cell(group[group[across] == column]) for column in columns]
-        for name, group in cells.groupby(down, sort=False)
+        for name, group in subset.groupby(down, sort=False)
     }
     return GridChart(title, columns, rows, hint)
 
 
-def _build_loss_grid_cell(cells: pd.DataFrame) -> GridCell:
-    losing, judged, unknown = _count_trials(cells)
+def _build_loss_grid_cell(subset: pd.DataFrame) -> GridCell:
+    losing, judged, unknown = _count_trials(subset)
     if not judged:
         return GridCell("unknown" if unknown else "not tried")
     if losing:
-        most = count(int(cells["lost_max"].max()), "row")
+        most = count(int(subset["lost_max"].max()), "row")
         return GridCell(f"{losing:,} of {judged:,}", f"≤ {most}" if losing > 1 else most, "red")
     if unknown:
         return GridCell(f"0 of {judged:,}", f"{unknown:,} unknown")
-    return GridCell(f"0 of {judged:,}", tone="green" if cells["waited"].all() else "grey")
+    return GridCell(f"0 of {judged:,}", tone="green" if subset["waited"].all() else "grey")

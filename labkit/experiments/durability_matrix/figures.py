@@ -19,7 +19,7 @@ _WIDTH_IN = 7.3  # All figures in a report have this width.
 
 
 def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
-    """Plot durability against its cost, with one band per fault and one row per mode.
+    """Plot lost rows, commit latency and outage by replication mode, with one row of panels per fault.
 
     `cells` and `trials` come from `findings`. On the left is a heat map of the largest loss of acknowledged rows, with
     one column per level. Each cell gives the number of trials that lost rows and their median, smallest and largest
@@ -35,7 +35,7 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
         bands = sheet.subplots(len(faults), 3, sharex="col", sharey=True, squeeze=False, width_ratios=widths)
         for (left, middle, right), fault in zip(bands, faults, strict=True):
             _draw_loss_heat_map(left, cells[cells["fault"] == fault], modes, levels, max_lost)
-            left.set_title(f"rows lost: median (least–most), fault: {fault}", loc="left")
+            left.set_title(f"rows lost: median (min–max), fault: {fault}", loc="left")
             of_fault = trials[(trials["fault"] == fault) & trials["rto_ms"].notna()]
             for row in iter_rows(cells[cells["fault"] == fault]):
                 lane = _compute_level_y_position(modes.index(row.mode), levels.index(row.level), len(levels))

@@ -49,7 +49,7 @@ def _compute_timing_columns(group: pd.DataFrame) -> dict[str, Any]:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Return `cells`, formatted for display."""
+    """Return the losses, outages and commit latency of each mode, level and fault, formatted for display."""
     rows = {}
     for row in iter_rows(cells(run)):
         rows[f"{row.mode}/{row.level}", row.fault] = {
@@ -87,7 +87,7 @@ def outages(run: Run) -> pd.DataFrame:
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return `cells()` with the columns that all experiments share: workload, arm, requests_per_s and p99_ms."""
+    """Return one row per mode, level and fault, with the standard columns workload, arm, requests_per_s and p99_ms."""
     frame = cells(run)
     return with_headline_columns(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
 

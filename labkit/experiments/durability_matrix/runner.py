@@ -33,17 +33,19 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
     resumed = open_interrupted_run(p.resume, p.experiment) if p.resume else None
     if resumed is not None:
         p = DurabilityMatrix.build(resumed.parameters)
-    plan = [(number, *cell) for number, cell in enumerate(p.cells * p.kills)]
-    doing = f"{count(len(plan), 'failover')}, each on new servers"
+    schedule = [(number, *cell) for number, cell in enumerate(p.cells * p.kills)]
+    doing = f"{count(len(schedule), 'failover')}, each on new servers"
     with (
         run_on_fresh_clusters(p, resumed) as (run, recreate),
         GeneratorPool() as generators,
-        Progress(doing, len(plan), "trials", about_s=len(plan) * (p.before_s + p.after_s + _TRIAL_OVERHEAD_S)) as bar,
+        Progress(
+            doing, len(schedule), "trials", about_s=len(schedule) * (p.before_s + p.after_s + _TRIAL_OVERHEAD_S)
+        ) as bar,
     ):
         run.drop_unfinished()
-        run.update(planned=Counter(f"{replication}/{replication.level} {fault}" for _, replication, fault in plan))
+        run.update(planned=Counter(f"{replication}/{replication.level} {fault}" for _, replication, fault in schedule))
         done = {block.block for block in run.blocks}
-        for number, replication, fault in plan:
+        for number, replication, fault in schedule:
             if number not in done:
                 trial = _build_trial_settings(p, number, replication, fault)
                 began = time.monotonic()

@@ -1,2 +1,2 @@
-# A sample of durability-matrix for data/sample: every mode and level, five kills of two kinds each. About 20 minutes.
+# A sample of durability-matrix for data/sample: every mode and level, with five trials of each of two faults. About 20 minutes.
 kills: 5

@@ -35,7 +35,7 @@ def answer(run: Run) -> Answer:
     says, short = _describe_loss(audited)
     outage = formatting.duration(trial.rto_ms)
     has_outage = trial.rto_ms is not None
-    # Name the level too: `ANY 1` alone implies a guarantee that `local` and `off` do not give.
+    # Include synchronous_commit: `ANY 1` alone would suggest durability that `local` and `off` do not provide.
     setting = trial.mode if trial.level == "on" else f"{trial.mode}/{trial.level}"
     rows = [KeyFigure(label="confirmed", measure="rows", value=audited.acknowledged)]
     rows.append(
@@ -76,11 +76,11 @@ def _describe_loss(audited: audit.Audit) -> tuple[str, str]:
 def _build_summary_warnings(run: Run) -> list[Caveat]:
     warnings = []
     if run.parameters.get("by_hand"):
-        took = formatting.duration(findings.steps(run)["took_ms"].sum())
-        phrase = f"The outage includes your time between the cells: the steps themselves took {took}"
+        steps_duration = formatting.duration(findings.steps(run)["took_ms"].sum())
+        phrase = f"The outage includes your time between notebook cells: the steps themselves took {steps_duration}"
         warnings.append(Caveat(phrase=phrase, tag=caveats.MANUAL_RUN_TAG))
-    if open_ended := audit.count_in_flight(run):
-        have = count(open_ended, "transaction has", "transactions have")
+    if in_flight := audit.count_in_flight(run):
+        have = count(in_flight, "transaction has", "transactions have")
         warnings.append(Caveat(phrase=f"{have} no outcome: the load generator was killed", tag="writers killed"))
     return warnings
 
@@ -95,7 +95,7 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp
         return FollowUp(question="How sure is this?", answer=checked + caveat, section=_LOSS_SECTION)
     why = f"Commits had to wait for {count(required_acks, 'replica')}, yet {trial.new} lacks them"
     why = why if required_acks else "No commit waited for a replica"
-    # One disconnected replica does not explain a loss if another replica could have been promoted.
+    # Blame the disconnection only if it affected every replica; otherwise an up-to-date one could have been promoted.
     if better := findings.skipped_better_replica(trial):
         why += f": {better} had received more WAL but was not promoted"
     elif trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):

@@ -37,7 +37,7 @@ _SLOW_STEPS = {
 
 
 def _add_step_methods(drill: type[FailoverDrill]) -> type[FailoverDrill]:
-    """Add a method for each trial step that lacks one, and list all steps in the class's docstring."""
+    """Generate a method for each trial step that the class does not define, and list the steps in its docstring."""
 
     def make_step_method(step: StepDefinition) -> Callable[[FailoverDrill], StepSummary]:
         def method(self: FailoverDrill) -> StepSummary:
@@ -99,7 +99,8 @@ class FailoverDrill:
             self.run, self.cluster = stack.enter_context(
                 hold_run_on_cluster(parameters, by_hand=parameters.by_hand, beside=start_generators)
             )
-            generators = stack.enter_context(start_generators())  # Enter again, so they stop before the servers.
+            # Enter the generator pool a second time, so that on exit it stops before the servers do.
+            generators = stack.enter_context(start_generators())
             generators.wait_ready()
             with connection_reuse.reuse_connections():
                 stack.enter_context(preserve_sync_replication(self.cluster))
@@ -123,8 +124,8 @@ class FailoverDrill:
     def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> StepSummary:
         """Choose the replica `to`, or else the one with the most WAL. The choice can be changed until `fence`.
 
-        Raises BadInput. Raises Refused if rows could be lost, unless `accept_data_loss`; the next call then surveys the
-        replicas again.
+        Raises BadInput if `to` is not a replica. Raises Refused if rows could be lost, unless `accept_data_loss` is
+        set. After a refusal, the next call surveys the replicas again.
         """
         if to is not None:
             self._reset_replica_choice(to)
@@ -135,7 +136,7 @@ class FailoverDrill:
     def look(self) -> DrillStatus:
         """Return a summary of the steps called since the last `look`.
 
-        While the servers run, it includes a picture of their state, which takes a second to collect.
+        While the servers run, the summary includes a diagram of their state, which takes a second to collect.
         """
         summaries = tuple(summarize_step(self.run, step) for step in dict.fromkeys(self._not_shown))
         self._not_shown.clear()
@@ -146,7 +147,10 @@ class FailoverDrill:
         return DrillStatus(summaries, drill_animation.build_animation_frame(self._steps, self._completed[-1]))
 
     def close(self) -> Run:
-        """End the run and stop the servers, unless `keep_cluster`. Before `read_back`, mark the run as failed."""
+        """End the run and stop the servers, unless `keep_cluster` is set.
+
+        If `read_back` has not run yet, or the last step failed, the run is marked as failed.
+        """
         if self._steps is not None and failover_steps.READ_BACK in self._completed and not self._failure:
             self._release_resources()
         else:
@@ -223,7 +227,7 @@ class FailoverDrill:
                 self._run_step(step, **options)
         elif step not in self._completed and not self.parameters.run_id:
             reason = f"{step}() can no longer be called: the drill is closed"
-            raise ClusterError(reason, remedy=make_text_remedy("begin another"))
+            raise ClusterError(reason, remedy=make_text_remedy("start a new drill"))
         self._not_shown.append(step)
         return summarize_step(self.run, step)
 
@@ -288,8 +292,9 @@ def _abort_open_drills(why: str = "") -> None:
 @functools.cache
 def _register_exit_handlers() -> None:
     """Register handlers that abort open drills when this process exits or receives SIGTERM."""
-    # atexit handlers run only after Python has joined the load generators, which would keep writing. The handlers of
-    # `threading` run earlier, in reverse order, so this one must be registered after the generators' own handler.
+    # atexit is too late: Python first waits for the load generators to exit, and they would keep writing forever.
+    # The exit handlers of `threading` run before that wait, in reverse order of registration. This handler must
+    # therefore be registered after the generators' own handler.
     getattr(threading, "_register_atexit", atexit.register)(_abort_open_drills)
     # A notebook server sends SIGTERM to a kernel that does not exit promptly.
     interrupts.register_cleanup(_abort_open_drills)

@@ -67,7 +67,7 @@ def _build_server_view(
         return ServerView(node.name, "primary", "dead", caption=caption, holds=("does not respond",))
     with contextlib.suppress(ClusterError, psycopg.Error), node.session() as connection:
         position, present = sql.read_wal_position(connection), readback.read_rows(connection)[0]
-        lacks = len(np.setdiff1d(acknowledged, present))
+        missing_rows = len(np.setdiff1d(acknowledged, present))
         primary = trial.new if _has_reached_step(last, failover_steps.REPOINT) else trial.old
         streams = connection.execute("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'").rowcount > 0
         is_replica = position.role == "replica"
@@ -78,8 +78,8 @@ def _build_server_view(
             replayed_lsn=position.replayed if is_replica else None,
             follows=primary.name if is_replica else None,
             wire="whole" if streams or not is_replica else "cut",
-            has=len(acknowledged) - lacks,
-            lacks=lacks,
+            has=len(acknowledged) - missing_rows,
+            lacks=missing_rows,
             caption=f"replica of {primary.name}" if is_replica else "primary",
         )
     return ServerView(node.name, "replica", "dead", holds=("does not respond",))
@@ -115,7 +115,7 @@ def _build_caption(
             and is_followed
             and not trial.trial.replication.guaranteed_replicas
         ):
-            return (f"{new} has a replica again.",), ("The writers did not wait for that: no commit waits for one.",)
+            return (f"{new} has a replica again.",), ("Writes had already resumed: no commit waits for a replica.",)
         if writers.per_s:
             return (success_span(f"Writes have resumed: {new} acknowledges {rate}."),), (
                 "But did every earlier row survive?",

@@ -23,7 +23,7 @@ from labkit.results.failover_steps import list_event_classes
 def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
     """Plot acknowledged rows per second around the fault, one line per node, and mark the main steps.
 
-    `rows` comes from `findings.acknowledged`, and `steps` from `findings.steps`.
+    `rows` comes from `findings.acknowledged_write_rate`, and `steps` from `findings.load_step_times`.
     """
     with style_context():
         sheet = Sheet(figsize=(WIDTH_IN, 3.2), layout="constrained")
@@ -33,7 +33,9 @@ def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
         top = float(rows["rows_per_s"].max()) if len(rows) else 1.0
         ax.set_ylim(0, top * 1.57)
         flip_labels_ms = float(rows["at_ms"].max()) * 0.55 if len(rows) else np.inf
-        marks = {moment.default_kind(): moment.mark for moment in list_event_classes() if moment.mark}
+        marks = {
+            event_class.default_kind(): event_class.mark for event_class in list_event_classes() if event_class.mark
+        }
         marked = [row for row in iter_rows(steps) if row.step in marks]
         for position, row in enumerate(marked):
             ax.axvline(row.at_ms, color=GREY, linewidth=0.8)

@@ -48,7 +48,10 @@ AUDIT_CLASS_LABELS = {
     "unexpected": "there, never attempted",
 }
 ORIGINAL_REPORT_COUNTS = {"successful_tx_count": 355_766, "failed_tx_count": 350_209}
-"""The counts of the original report's write test: 10 users for 5 minutes, during which the primary was killed."""
+"""Transaction counts from the homework report that labkit reproduces (the reference report).
+
+Its write test ran 10 users for 5 minutes, during which the primary was killed.
+"""
 
 
 def read_trial(run: Run) -> TrialBlock:
@@ -74,31 +77,34 @@ def _build_step_not_reached_error(run: Run, step: StepDefinition) -> RunUnreadab
 
 
 def steps(run: Run) -> pd.DataFrame:
-    """Return one row per step, in order of time, with the columns step, words, at_ms and took_ms.
+    """Return one row per step, in time order, with the columns step, words (a description), at_ms and took_ms.
 
-    at_ms counts from the loss of the primary; took_ms is NaN for a step that was not timed. For a failover in progress,
-    return the steps so far. Raises RunUnreadable if the primary has not been lost yet.
+    at_ms is the time since the primary was lost. took_ms is the step's duration, NaN if it was not timed. For a
+    failover in progress, return the steps so far. Raises RunUnreadable if the primary has not been lost yet.
     """
     events = run.events_of(Event)
     trial = read_trial(run) if run.blocks else None
     fault_ns = trial.fault_ns if trial is not None else _read_fault_time_ns(run)
     rows = []
-    for moment in list_event_classes():
-        event = _find_step_event(moment, events, trial)
-        if event is not None and (words := event.label()):
+    for event_class in list_event_classes():
+        event = _find_step_event(event_class, events, trial)
+        if event is not None and (label := event.label()):
             at_ms, took_ms = (event_time_ns(event) - fault_ns) / 1e6, getattr(event, "took_ms", np.nan)
-            rows.append({"step": moment.default_kind(), "words": words, "at_ms": at_ms, "took_ms": took_ms})
+            rows.append({"step": event_class.default_kind(), "words": label, "at_ms": at_ms, "took_ms": took_ms})
     return pd.DataFrame(rows).sort_values("at_ms", ignore_index=True)
 
 
 def _find_step_event(
-    moment: type[happened.StepEvent], events: Sequence[Event], trial: TrialBlock | None
+    event_class: type[happened.StepEvent], events: Sequence[Event], trial: TrialBlock | None
 ) -> happened.StepEvent | None:
-    """Return the last event of type `moment`, or build it from its time in `trial`. Return None if there is none."""
-    if moment.fact:
-        at = None if trial is None else getattr(trial, moment.fact)
-        return None if at is None else moment(kind=moment.default_kind(), t_ns=at)
-    return next((event for event in reversed(events) if isinstance(event, moment)), None)
+    """Return the last event of type `event_class`, or None if there is none.
+
+    Some events are stored only as a timestamp in `trial`. These are rebuilt from that timestamp.
+    """
+    if event_class.fact:
+        at = None if trial is None else getattr(trial, event_class.fact)
+        return None if at is None else event_class(kind=event_class.default_kind(), t_ns=at)
+    return next((event for event in reversed(events) if isinstance(event, event_class)), None)
 
 
 def _read_fault_time_ns(run: Run) -> int:
@@ -110,7 +116,7 @@ def _read_fault_time_ns(run: Run) -> int:
 
 
 def timeline(run: Run) -> pd.DataFrame:
-    """Return `steps`, formatted for display."""
+    """Return the failover's steps with their times and durations, formatted for display."""
     frame = steps(run)
     table = TextTable(
         {"ms after": frame["at_ms"].map(number), "what": frame["words"], "took, ms": frame["took_ms"].map(number)}
@@ -140,7 +146,7 @@ def decision(run: Run) -> pd.DataFrame:
 
 
 def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
-    """Return the latest decision table of a failover in progress. A refused decision has a table too."""
+    """Return the replicas that the latest `decide` step compared, even if that step refused the failover."""
     decisions = [event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failed)]
     tables = [
         event.table
@@ -153,7 +159,7 @@ def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
 
 
 def writes_by_outcome(run: Run) -> pd.DataFrame:
-    """Count transactions and rows by the outcome that the writer saw, next to the original report's counts."""
+    """Count transactions and rows by the outcome that the writer saw, next to the reference report's counts."""
     block, writes = read_trial(run), ledger.read_writes(run)
     names = {
         "ok": "acknowledged",
@@ -162,9 +168,9 @@ def writes_by_outcome(run: Run) -> pd.DataFrame:
         "unknown": "unknown: the connection ended first",
     }
     rows = {}
-    for name, words in names.items():
+    for name, label in names.items():
         ended = writes[writes["outcome"] == name]
-        rows[words] = {
+        rows[label] = {
             "transactions": format_integer(len(ended)),
             "rows": format_integer(len(audit.collect_distinct_keys(ended))),
         }
@@ -190,7 +196,7 @@ def _audit_new_primary(run: Run) -> audit.Audit:
 
 @cache_per_run
 def audits(run: Run) -> dict[View, audit.Audit]:
-    """Return the audit of each server that was read back, by view (`promoted`, `other` or `old`).
+    """Return the audit of each server read back: `promoted` (new primary), `other` (replica) and `old` (old primary).
 
     The other replica and the old primary are checked only against the writes sent to the old primary, because they
     never received the later ones.
@@ -207,7 +213,7 @@ def audits(run: Run) -> dict[View, audit.Audit]:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Count the rows in each audit class, with one column for each server that was read back."""
+    """Count the rows by audit result (kept, lost and so on), with one column per server that was read back."""
     by_view = audits(run)
     table = {
         VIEW_LABELS[view]: {AUDIT_CLASS_LABELS[c]: format_integer(n) for c, n in a.counts.items()}

@@ -1,4 +1,4 @@
-# A sample of failover for data/sample: the primary and its replicas' connections to it are lost, and commits waited for none.
+# A sample of failover for data/sample: async replication; the replicas are disconnected, then the primary is killed.
 mode: async
 fault: kill-all-behind
 before_s: 2

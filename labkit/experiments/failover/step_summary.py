@@ -21,7 +21,10 @@ from labkit.results.store import Run
 
 @dataclass(frozen=True)
 class SummaryLine:
-    """One line of a step's summary. `at_s` counts from the start of the run; `took_ms` is None if not timed."""
+    """One line of a step's summary.
+
+    `at_s` is the time since the run started, `words` the event's description, and `took_ms` its duration, if timed.
+    """
 
     at_s: float
     words: str
@@ -91,7 +94,7 @@ class DrillStatus:
 
 def summarize_step(run: Run, step: StepDefinition) -> StepSummary:
     """Summarize the events of `step` in a run. If the step ran more than once, include every attempt."""
-    kinds = (*(moment.default_kind() for moment in step.moments), step.failed)
+    kinds = (*(event_class.default_kind() for event_class in step.moments), step.failed)
     lines = tuple(
         line
         for event in run.events_of(Event)

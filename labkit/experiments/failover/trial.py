@@ -55,7 +55,7 @@ class FailoverTrialSettings:
 def run_trial(
     trial: FailoverTrialSettings, cluster: Cluster, run: Run, generators: GeneratorPool, sampler: Sampler
 ) -> TrialBlock:
-    """Run all steps of a trial on a healthy cluster, and return its block. Rows read go to the run's tables.
+    """Run all steps of a trial on a healthy cluster, and return its block. The audited rows are stored in the run.
 
     Raises Refused, ClusterError, LoadError, WaitTimeout.
     """
@@ -69,7 +69,7 @@ def run_trial(
 class FailoverTrialSteps:
     """A trial on a healthy cluster, run step by step: call `run_step` for each of `failover_steps.TRIAL` in order.
 
-    As a context manager, it stops all writers on exit. `facts` is set by `read_back`.
+    As a context manager, it stops all writers on exit. `facts` holds the trial's results once `read_back` has run.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class FailoverTrialSteps:
         self._load: WriteLoad | None = None
         self._failover: FailoverSteps | None = None
         self._readers: surviving_replicas.Sessions = {}
-        """Replica connections for the audit, opened before the fault to keep logins out of the outage."""
+        """Replica connections for the audit, opened before the fault so that logins do not lengthen the outage."""
         self._recorder = readback.FailoverTrialRecorder(
             run, trial.block, trial.replication, str(trial.fault), trial.seed
         )
@@ -91,7 +91,7 @@ class FailoverTrialSteps:
     def run_step(self, step: StepDefinition, **options: Any) -> None:
         """Run a step by calling the method of that name on this object, or else on the FailoverSteps.
 
-        Every step can raise ClusterError and WaitTimeout, and steps that involve writers LoadError. `decide`,
+        Every step can raise ClusterError and WaitTimeout. Steps that involve the writers can raise LoadError. `decide`,
         `preflight` and `fence` can raise Refused.
         """
         method = getattr(self, step.name, None)
@@ -145,6 +145,7 @@ class FailoverTrialSteps:
         self.failover.decide()
 
     def route(self) -> None:
+        """Redirect the writers to the new primary."""
         self.failover.route(self.load.follow)
 
     def repoint(self) -> None:
@@ -201,7 +202,7 @@ class FailoverTrialSteps:
         """If `trial.rejoin` is set, read the rows that only the old primary has, then make it a replica."""
         if self.trial.rejoin:
             self._rejoin_old_primary()
-        self._positions.close()  # Close the file now, because its digest is recorded with the block next.
+        self._positions.close()  # Finish the WAL position file, because saving the block records its checksum.
 
     @connection_reuse.reuse_connections()
     def _rejoin_old_primary(self) -> None:

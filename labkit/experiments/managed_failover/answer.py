@@ -36,16 +36,19 @@ _PREFERRED_FAULT = "node-killed"
 _UNRESPONSIVE_FAULTS = ("host-silent", "primary-cut-off")
 """Faults after which the primary is unresponsive, so that writers wait for their own timeout."""
 _CLIENT_DELAY_MS = 500.0
-"""Writers that find the new primary within this time have not waited for a timeout."""
+"""If writers take longer than this to find the new primary, the summary reports their delay: a timeout caused it."""
 _MAX_PAUSE_MS = 1000.0
 """Writes count as uninterrupted if no pause was longer than this."""
 _MAX_NAMED_ARMS, _MAX_ROWS = 3, 6
 
 
 def answer(run: Run) -> Answer:
-    """Summarize one fault and mode. Rows are counted in all trials, but only undisturbed trials are timed."""
-    all_cells = _apply_display_names(run, cells(run))
-    shown = _select_cells_of_main_fault(all_cells)[0]
+    """Summarize the outage and lost rows for the run's main fault and replication mode.
+
+    Lost rows are counted in all trials. Outage times exclude the trials that other programs disturbed.
+    """
+    results = _apply_display_names(run, cells(run))
+    shown = _select_rows_of_main_fault(results)[0]
     first, managers = shown.iloc[0], _exclude_builtin_failover(shown)
     fault = str(first["fault"]).replace("-", " ")
     stopped, short = _describe_outage(run, managers)
@@ -53,18 +56,18 @@ def answer(run: Run) -> Answer:
     summary = Answer(
         question=QUESTION,
         says=f"{fault[0].upper()}{fault[1:]}: {stopped}.",
-        adds=_describe_split_brain_or_loss(all_cells, managers),
+        adds=_describe_split_brain_or_loss(results, managers),
         short=f"{fault}: {short}",
         setup=f"{first['fault']}, {first['mode']}/{first['level']}"
         + f", preset {_find_shared_preset(run)}" * bool(_find_shared_preset(run)),
         rows=tuple(map(_build_outage_row, listed if len(listed) <= _MAX_ROWS else [*listed[:3], *listed[-3:]])),
         doubts=tuple(_build_summary_warnings(run, managers)),
         next=(
-            _build_loss_follow_up(all_cells),
-            _build_split_brain_follow_up(all_cells),
+            _build_loss_follow_up(results),
+            _build_split_brain_follow_up(results),
             _build_fastest_manager_follow_up(run),
         ),
-        notes=tuple(_build_summary_notes(run, all_cells, managers)),
+        notes=tuple(_build_summary_notes(run, results, managers)),
     )
     return external_cluster_summary.answer(run, summary) if external_cluster_summary.uses_own_cluster(run) else summary
 
@@ -88,25 +91,25 @@ def _exclude_builtin_failover(rows: pd.DataFrame) -> pd.DataFrame:
     return managers if len(managers) else rows
 
 
-def _select_cells_of_main_fault(all_cells: pd.DataFrame) -> list[pd.DataFrame]:
-    """Return one fault's cells as one frame per mode, sorted by outage, with the built-in failover last.
+def _select_rows_of_main_fault(results: pd.DataFrame) -> list[pd.DataFrame]:
+    """Return the result rows of the fault that the summary reports, as one DataFrame per replication mode.
 
-    The fault and the first mode are those with the most timed managers. Ties go to `node-killed` and to synchronous
-    replication.
+    That fault, and the first mode, are those for which the most managers have a measured outage. Ties go to
+    `node-killed` and to synchronous replication. Rows are sorted by outage, with the built-in failover last.
     """
-    has_managers = (all_cells["manager"] != BUILTIN_MANAGER).any()
+    has_managers = (results["manager"] != BUILTIN_MANAGER).any()
 
-    def rank_cell_group(group: pd.DataFrame) -> tuple[int, ...]:
+    def rank_fault_and_mode(group: pd.DataFrame) -> tuple[int, ...]:
         managers, first = group[(group["manager"] != BUILTIN_MANAGER) | (not has_managers)], group.iloc[0]
         timed = managers.loc[managers["timed"] > 0, "manager"].nunique()
         kind = first["fatal"], first["fault"] == _PREFERRED_FAULT, managers["stopped"].any(), is_synchronous(group)[0]
         return timed, len(managers) > 0, *map(int, kind)
 
-    ordered = all_cells.assign(floor=all_cells["manager"] == BUILTIN_MANAGER).sort_values(
+    ordered = results.assign(floor=results["manager"] == BUILTIN_MANAGER).sort_values(
         ["floor", "net_p50_ms"], kind="stable"
     )
     groups = sorted(
-        (group for _, group in ordered.groupby(["fault", "mode", "level"])), key=rank_cell_group, reverse=True
+        (group for _, group in ordered.groupby(["fault", "mode", "level"])), key=rank_fault_and_mode, reverse=True
     )
     return [group for group in groups if group["fault"].iloc[0] == groups[0]["fault"].iloc[0]]
 
@@ -133,15 +136,15 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
     if len(endless):
         never = f"did not {'always ' * bool((endless['endless'] < endless['timed']).any())}come back"
         clauses.append(f"{never} with {', '.join(endless['arm'])}")
-        short.append("or no end" if len(ended) else f"writes {never}")
+        short.append("or never resumed" if len(ended) else f"writes {never}")
     return f"writes {', and '.join(clauses)}", ", ".join(short)
 
 
 def _group_by_display_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.DataFrame]]:
-    """Group the cells under the names that the heading shows.
+    """Group the result rows for the summary's heading, and return each group with its label.
 
-    Use only the shared preset if every manager has it. Name each arm if there are few, or one per manager; otherwise
-    group the arms by manager.
+    If all managers ran one common timing preset, keep only its rows. Label the rows by arm (manager and preset) if
+    there are few arms or one per manager, and otherwise by manager.
     """
     shared = rows[rows["preset"] == _find_shared_preset(run)]
     if shared["manager"].nunique() == rows["manager"].nunique():
@@ -156,7 +159,7 @@ def _format_duration_range(times: pd.Series[float]) -> str:
     return formatting.format_min_to_max(times.tolist(), formatting.duration)
 
 
-def _describe_split_brain_or_loss(all_cells: pd.DataFrame, shown: pd.DataFrame) -> str:
+def _describe_split_brain_or_loss(results: pd.DataFrame, shown: pd.DataFrame) -> str:
     """Describe the worst split brain or data loss, preferring the trials that the heading covers."""
     if split_brains := int(shown["divided"].sum()):
         return f"Two primaries took writes in {split_brains} of {count(int(shown['trials'].sum()), 'trial')}."
@@ -164,8 +167,8 @@ def _describe_split_brain_or_loss(all_cells: pd.DataFrame, shown: pd.DataFrame) 
         return f"Rows were lost in {losing} of {count(int(shown['judged'].sum()), 'trial')}."
     if shown["unknown"].any():
         return "Whether rows were lost is unknown."
-    lost = all_cells[all_cells["losing"] > 0]
-    lost_by_managers = lost[lost["manager"].isin(_exclude_builtin_failover(all_cells)["manager"])]
+    lost = results[results["losing"] > 0]
+    lost_by_managers = lost[lost["manager"].isin(_exclude_builtin_failover(results)["manager"])]
     if len(same := lost_by_managers[lost_by_managers["fault"].isin(shown["fault"])]):
         return f"With {' and '.join(sorted(set(same['mode'])))}, rows were lost."
     if len(lost):
@@ -174,9 +177,9 @@ def _describe_split_brain_or_loss(all_cells: pd.DataFrame, shown: pd.DataFrame) 
             if len(lost_by_managers)
             else "Only the built-in failover lost rows."
         )
-    if all_cells["divided"].any():
+    if results["divided"].any():
         return "Other trials had two primaries."
-    return "Other trials have no verdict." if all_cells["unknown"].any() else "No row was lost."
+    return "Other trials have no verdict." if results["unknown"].any() else "No row was lost."
 
 
 def _format_arm_label(row: Any) -> str:
@@ -221,7 +224,7 @@ def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
         warnings.append(Caveat(phrase=f"Only {few} per manager: a confidence interval needs 6", tag="few trials"))
     if without_writes := int(all_trials["rto_ms"].isna().sum()):
         phrase = (
-            f"No row was acknowledged before the fault in {count(without_writes, 'trial')}: no outage is known there"
+            f"No row was acknowledged before the fault in {count(without_writes, 'trial')}: their outage is unknown"
         )
         warnings.append(Caveat(phrase=phrase, tag="no writes"))
     return warnings
@@ -234,36 +237,36 @@ def _name_worst_arm_and_fault(rows: pd.DataFrame, column: str) -> str:
     return f"{most['arm']}, {most['fault']}" + ", and elsewhere" * (len(summed) > 1)
 
 
-def _build_loss_follow_up(all_cells: pd.DataFrame) -> FollowUp:
-    waits, clauses = is_synchronous(all_cells), []
-    for group, kind in ((all_cells[waits], "waited for a replica"), (all_cells[~waits], "did not wait")):
+def _build_loss_follow_up(results: pd.DataFrame) -> FollowUp:
+    waits, clauses = is_synchronous(results), []
+    for group, kind in ((results[waits], "waited for a replica"), (results[~waits], "did not wait")):
         if judged := int(group["judged"].sum()):
             losing = int(group["losing"].sum())
             # Name the arm and fault of a loss that synchronous replication should have prevented.
             place = f" ({_name_worst_arm_and_fault(group, 'losing')})" if losing and is_synchronous(group).all() else ""
             clauses.append(f"in {losing} of {count(judged, 'trial')} where commits {kind}{place}")
-    words = f"I{'; '.join(clauses)[1:]}." if clauses else "Unknown: no trial has a verdict."
-    if clauses and not all_cells["losing"].any():
-        words += f" {_describe_loss_bound(all_cells)}"
-    return FollowUp(question="Were acknowledged rows lost?", answer=words, section="What was lost?")
+    text = f"I{'; '.join(clauses)[1:]}." if clauses else "Unknown: no trial has a verdict."
+    if clauses and not results["losing"].any():
+        text += f" {_describe_loss_bound(results)}"
+    return FollowUp(question="Were acknowledged rows lost?", answer=text, section="What was lost?")
 
 
-def _describe_loss_bound(all_cells: pd.DataFrame) -> str:
+def _describe_loss_bound(results: pd.DataFrame) -> str:
     """State the upper confidence bound of the loss rate, which applies to each manager, fault and mode separately."""
-    if not all_cells["failovers"].any():
+    if not results["failovers"].any():
         return "No trial had a failover."
-    fewest = int(all_cells.loc[all_cells["failovers"] > 0, "failovers"].min())
+    fewest = int(results.loc[results["failovers"] > 0, "failovers"].min())
     bound = formatting.percent(proportion_upper_bound(0, fewest), math.ceil)
     return f"With {count(fewest, 'failover')} per setting, up to {bound} could still lose rows."
 
 
-def _build_split_brain_follow_up(all_cells: pd.DataFrame) -> FollowUp:
-    tried, split_brains = count(int(all_cells["trials"].sum()), "trial"), all_cells[all_cells["divided"] > 0]
+def _build_split_brain_follow_up(results: pd.DataFrame) -> FollowUp:
+    tried, split_brains = count(int(results["trials"].sum()), "trial"), results[results["divided"] > 0]
     text = f"In none of {tried} did two nodes acknowledge rows at the same time."
     if len(split_brains):
         survived = float(split_brains["by_two_survived"].sum(skipna=False))
         kept = "how many survived is unknown" if np.isnan(survived) else f"{survived:,.0f} survived"
-        place = f" ({_name_worst_arm_and_fault(split_brains, 'divided')})" * (len(all_cells) > 1)
+        place = f" ({_name_worst_arm_and_fault(split_brains, 'divided')})" * (len(results) > 1)
         text = (
             f"In {split_brains['divided'].sum()} of {tried}{place}. They acknowledged "
             f"{count(int(split_brains['by_two'].sum()), 'row')} meanwhile; {kept}."
@@ -277,7 +280,7 @@ def _build_fastest_manager_follow_up(run: Run) -> FollowUp:
     if not soonest:
         text = "A ranking needs two managers, timed after the same primary failure."
         return FollowUp(question=question, answer=text, command="labkit run managed-failover -p trials=6")
-    text = f"After the worst fault of each: {soonest[0].take}."
+    text = f"Comparing each manager's worst fault: {soonest[0].take}."
     if soonest[0].take == UNDECIDED:
         worst = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0]).sort_values("net_p50_ms").iloc[[0, -1]]
         ends = " to ".join(f"{_format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(worst))
@@ -291,20 +294,20 @@ def _format_outage(ms: float) -> str:
     return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else formatting.duration(ms)
 
 
-def _build_summary_notes(run: Run, all_cells: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
+def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
     notes = []
-    if disturbed := int(all_cells["disturbed"].sum()):
+    if disturbed := int(results["disturbed"].sum()):
         notes.append(f"Times exclude the {count(disturbed, 'trial')} that other programs disturbed.")
     if (
-        all_cells["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS
+        results["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS
     ):  # Otherwise the summary already has a warning about this delay.
-        later = formatting.duration(float(all_cells["client_ms"].max()))
+        later = formatting.duration(float(results["client_ms"].max()))
         notes.append(f"Writers found the new primary up to {later} later (a median). The times here exclude that.")
-    could_serve = all_cells[all_cells["able"]]
+    could_serve = results[results["able"]]
     if needless := int(could_serve["false_failovers"].sum()):
         tried = count(int(could_serve["watched_over"].sum()), "trial")
         notes.append(f"Another node took over in {needless} of the {tried} in which the old primary could still serve.")
-    if (all_cells["manager"] == BUILTIN_MANAGER).any():
+    if (results["manager"] == BUILTIN_MANAGER).any():
         notes.append(
             "The built-in failover is a lower bound, not a manager to choose: one watcher without a quorum, which can "
             "kill the old primary only because both are on one machine."
@@ -318,9 +321,7 @@ def picture(run: Run) -> Chart | None:
     """Chart each manager's outage after the heading's fault, next to the same chart for a second mode."""
     if external_cluster_summary.uses_own_cluster(run):
         return external_cluster_summary.picture(run)
-    panels = [
-        list(iter_rows(panel)) for panel in _select_cells_of_main_fault(_apply_display_names(run, cells(run)))[:2]
-    ]
+    panels = [list(iter_rows(panel)) for panel in _select_rows_of_main_fault(_apply_display_names(run, cells(run)))[:2]]
     times = [ms for rows in panels for row in rows for ms in (row.net_p50_ms, row.net_high_ms) if np.isfinite(ms)]
     return (
         SideBySide([_build_outage_bar_chart(rows, max(times), _find_shared_preset(run)) for rows in panels])
@@ -330,7 +331,8 @@ def picture(run: Run) -> Chart | None:
 
 
 def _build_outage_bar_chart(rows: Sequence[Any], most: float, preset: str) -> BarChart:
-    # Split the bars only if every trial was a failover with a logged detection time. A restart has other phases.
+    # Split the bars into detection and promotion only if every trial was a failover with a logged detection time.
+    # A trial in which the manager restarted the old primary has different phases.
     split = all(
         row.fatal and row.failovers == row.trials and np.isfinite([row.detected_ms, row.net_p50_ms]).all()
         for row in rows

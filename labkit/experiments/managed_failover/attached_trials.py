@@ -221,7 +221,7 @@ class UserCommandTrial:
         acknowledged_ns = [observer.fault_ns]
         while (now := time.monotonic()) < deadline:
             now_ns, ended = observer.run.now_ns(), [entry for entry in tail.read_new() if entry.kind != ledger.INTENT]
-            # Use the ledger's timestamps: a stall may have begun and ended while the command ran.
+            # Use the writers' timestamps, because a stall may have begun and ended while fault_command was running.
             acknowledged_ns = sorted([acknowledged_ns[-1], *(entry.t_ns for entry in ended if entry.kind == ledger.OK)])
             pause_ns = max(later - earlier for earlier, later in itertools.pairwise([*acknowledged_ns, now_ns]))
             rows += len(acknowledged_ns) - 1

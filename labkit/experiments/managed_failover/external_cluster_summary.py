@@ -33,44 +33,43 @@ def uses_own_cluster(run: Run) -> bool:
 
 def answer(run: Run, general: Answer) -> Answer:
     """Adapt `general`, the summary that any manager would get, to the user's own cluster."""
-    (cell,), through = iter_rows(cells(run)), run.parameters.get("through")
-    outage = _format_outage(cell.rto_p50_ms)
-    if not cell.timed or math.isinf(cell.rto_p50_ms):
-        says = "Writes did not come back." if cell.timed else "How long writes stopped is unknown."
-    elif not trials(run)["failed_over"].any() and cell.rto_max_ms <= PAUSE_NS / 1e6:
-        says = f"Writes continued: their longest pause took {_format_outage(cell.rto_max_ms)}."
-    elif cell.timed == 1:
+    (result,), through = iter_rows(cells(run)), run.parameters.get("through")
+    outage = _format_outage(result.rto_p50_ms)
+    if not result.timed or math.isinf(result.rto_p50_ms):
+        says = "Writes did not come back." if result.timed else "How long writes stopped is unknown."
+    elif not trials(run)["failed_over"].any() and result.rto_max_ms <= PAUSE_NS / 1e6:
+        says = f"Writes continued: their longest pause took {_format_outage(result.rto_max_ms)}."
+    elif result.timed == 1:
         says = f"Writes stopped for {outage}."
     else:
-        says = (
-            f"Writes stopped for {outage} (median of {cell.timed} trials; longest: {_format_outage(cell.rto_max_ms)})."
-        )
+        says = f"Writes stopped for {outage} "
+            f"(median of {result.timed} trials; longest: {_format_outage(result.rto_max_ms)})."
     lost, split_brain, _ = general.next
     return general.changed(
         question=QUESTION,
         says=says,
-        short=f"no writes for {outage}" if math.isfinite(cell.rto_p50_ms) else "outage unknown",
-        setup=f"{cell.mode}/{cell.level}" + f", through {through}" * bool(through),
-        rows=[row.changed(label="your cluster", **_get_median_outage_with_ci(cell)) for row in general.rows],
+        short=f"no writes for {outage}" if math.isfinite(result.rto_p50_ms) else "outage unknown",
+        setup=f"{result.mode}/{result.level}" + f", through {through}" * bool(through),
+        rows=[row.changed(label="your cluster", **_get_median_outage_with_ci(result)) for row in general.rows],
         doubts=[
-            *_build_summary_warnings(run, cell),
+            *_build_summary_warnings(run, result),
             *(each for each in general.doubts if each.tag in ("no end", "no writes")),
         ],
-        next=(lost, split_brain, _build_longest_outage_follow_up(cell)),
-        notes=[f"Times exclude the {count(cell.disturbed, 'trial')} that other programs disturbed."]
-        * bool(cell.disturbed),
+        next=(lost, split_brain, _build_longest_outage_follow_up(result)),
+        notes=[f"Times exclude the {count(result.disturbed, 'trial')} that other programs disturbed."]
+        * bool(result.disturbed),
     )
 
 
-def _get_median_outage_with_ci(cell: Any) -> dict[str, float | None]:
+def _get_median_outage_with_ci(result: Any) -> dict[str, float | None]:
     value, low, high = (
-        formatting.finite_or_none(ms / 1e3) for ms in (cell.rto_p50_ms, cell.rto_low_ms, cell.rto_high_ms)
+        formatting.finite_or_none(ms / 1e3) for ms in (result.rto_p50_ms, result.rto_low_ms, result.rto_high_ms)
     )
     return {"value": value, "low": None if high is None else low, "high": high}
 
 
-def _build_summary_warnings(run: Run, cell: Any) -> list[Caveat]:
-    warnings, tried = [], count(cell.trials, "trial")
+def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
+    warnings, tried = [], count(result.trials, "trial")
     if stayed := int((~trials(run)["failed_over"]).sum()):
         warnings.append(Caveat(phrase=f"In {stayed} of {tried} no other server became primary", tag="no failover"))
     # For each outage that ended after the repair began, record whether it also started after that time.
@@ -80,26 +79,26 @@ def _build_summary_warnings(run: Run, cell: Any) -> list[Caveat]:
         if block.healed_ns is not None and block.healed_ns < (block.first_after_ns or 0)
     ]
     if lasted := late.count(False):
-        phrase = f"In {lasted} of {tried} the outage lasted into the repair: it includes labkit's wait for that"
+        phrase = f"In {lasted} of {tried} the outage lasted into the repair: it includes labkit's delay before it"
         warnings.append(Caveat(phrase=phrase, tag="until repair"))
     if caused := late.count(True):
         phrase = f"In {caused} of {tried} the longest pause came after the repair began, not with the fault"
         warnings.append(Caveat(phrase=phrase, tag="in repair"))
-    if cell.timed and math.isnan(cell.rto_low_ms):
+    if result.timed and math.isnan(result.rto_low_ms):
         warnings.append(
-            Caveat(phrase=f"Only {count(cell.timed, 'timed trial')}: a confidence interval needs 6", tag="few trials")
+            Caveat(phrase=f"Only {count(result.timed, 'timed trial')}: a confidence interval needs 6", tag="few trials")
         )
     return warnings
 
 
-def _build_longest_outage_follow_up(cell: Any) -> FollowUp:
+def _build_longest_outage_follow_up(result: Any) -> FollowUp:
     text = "Unknown: no trial was timed."
-    if cell.timed:
-        # No trial exceeded the longest outage, so the bound for zero observed events applies.
-        longer = formatting.percent(proportion_upper_bound(0, cell.timed), math.ceil)
-        text = f"The shortest outage took {_format_outage(cell.rto_min_ms)}."
-        if math.isfinite(cell.rto_max_ms):
-            longest = f"The longest of {count(cell.timed, 'outage')} took {_format_outage(cell.rto_max_ms)}."
+    if result.timed:
+        # None of the n trials had a longer outage, so use the upper confidence bound for 0 events in n trials.
+        longer = formatting.percent(proportion_upper_bound(0, result.timed), math.ceil)
+        text = f"The shortest outage took {_format_outage(result.rto_min_ms)}."
+        if math.isfinite(result.rto_max_ms):
+            longest = f"The longest of {count(result.timed, 'outage')} took {_format_outage(result.rto_max_ms)}."
             text = f"{longest} Up to {longer} of such outages could take longer."
     return FollowUp(question="How long can an outage last?", answer=text, section="How long could nobody write?")
 

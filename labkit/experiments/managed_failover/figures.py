@@ -87,7 +87,7 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
         ]
         marks.append(Line2D([], [], linestyle="", marker="o", markersize=3, color=BLACK, label="a trial"))
         if shown["promised_high_s"].notna().any():
-            marks.append(Line2D([], [], marker="|", markersize=6, color=BLACK, linewidth=1, label="promised"))
+            marks.append(Line2D([], [], marker="|", markersize=6, color=BLACK, linewidth=1, label="documented range"))
         sheet.legend(handles=marks, loc="outside upper right", ncols=4, columnspacing=1.0, handlelength=1.2)
     sheet.alt = "Time without an acknowledged row by fault, manager and preset, with the phases of the failover"
     return sheet
@@ -105,7 +105,7 @@ def _rank_by_median_outage(trials: pd.DataFrame) -> tuple[bool, float]:
 
 
 def _compute_axis_end_s(timed: pd.DataFrame) -> float:
-    """Return the end of the axis: the longest outage, counting an unfinished one for as long as it was watched."""
+    """Return the axis limit, which is the longest outage. An outage that never ended counts as its observed length."""
     rto = timed["rto_ms"].where(np.isfinite(timed["rto_ms"]), timed["watched_ms"])
     return max(float(rto.max()), 1.0) / 1e3
 
@@ -122,8 +122,8 @@ def _draw_outage_bars(ax: Axes, arms: list[pd.DataFrame], end_s: float) -> None:
         ax.plot(rto_s[ends], np.full(ends.sum(), lane), "o", color=BLACK, markersize=3, alpha=0.45, markeredgewidth=0)
         ax.plot(np.full((~ends).sum(), end_s), np.full((~ends).sum(), lane), ">", color=BLACK, markersize=4)
         farthest = end_s if (~ends).any() else float(rto_s.max())
-        words = format_seconds_with_unit(float(np.median(rto_s)) * 1e3) + trials["note"].iloc[0]
-        ax.annotate(words, (farthest, lane), (5, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
+        text = format_seconds_with_unit(float(np.median(rto_s)) * 1e3) + trials["note"].iloc[0]
+        ax.annotate(text, (farthest, lane), (5, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
     ax.set_yticks(range(len(arms)), [_format_arm_label(trials.iloc[0]) for trials in arms])
     ax.set_ylim(len(arms) - 0.4, -0.6)
     ax.grid(visible=False, axis="y")
@@ -155,7 +155,7 @@ def _draw_documented_ranges(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFr
 def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
     """Plot each arm's outage next to its share of trials with a needless failover and with lost acknowledged rows.
 
-    `arms` comes from `findings.arms`. The arms are sorted by outage.
+    `arms` comes from `findings.summarize_by_manager_preset`. The arms are sorted by outage.
     """
     ordered = arms.assign(floor=arms["manager"] == BUILTIN_MANAGER).sort_values(
         ["floor", "net_p50_ms"], ignore_index=True
@@ -185,7 +185,7 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
         for ax in (false, lost):
             ax.set_xlim(0, 1.45)
             ax.set_xticks([0, 1], ["0", "100 %"])
-        colours = {"commits waited for no replica": mode_colour(ASYNC), "for one": mode_colour("ANY 1")}
+        colours = {"commits waited for no replica": mode_colour(ASYNC), "for a replica": mode_colour("ANY 1")}
         marks = [Patch(color=colour, label=label) for label, colour in colours.items()]
         sheet.legend(handles=marks, loc="outside lower right", ncols=2, handlelength=1.0)
     sheet.alt = "Median outage, needless failovers and trials that lost rows, by manager and preset"
@@ -196,16 +196,16 @@ def _draw_median_outage(ax: Axes, lane: int, row: Any) -> None:
     if np.isfinite(row.net_p50_ms):
         ax.barh(lane, row.net_p50_ms / 1e3, 0.62, color=BLUE)
     at = row.net_p50_ms / 1e3 if np.isfinite(row.net_p50_ms) else 0
-    words = format_seconds_with_unit(row.net_p50_ms).removesuffix(" s")
-    ax.annotate(words, (at, lane), (3, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
+    text = format_seconds_with_unit(row.net_p50_ms).removesuffix(" s")
+    ax.annotate(text, (at, lane), (3, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
 
 
 def _draw_proportion_bar(ax: Axes, lane: float, hits: int, total: int, colour: str, height: float = 0.62) -> None:
     share = hits / total if total else 0.0
     ax.barh(lane, share, height, color=colour)
-    words = f"{hits}/{total}" if total else UNKNOWN
+    text = f"{hits}/{total}" if total else UNKNOWN
     ax.annotate(
-        words,
+        text,
         (share, lane),
         (3, 0),
         textcoords="offset points",
@@ -245,7 +245,7 @@ def plot_split_brain(block: ManagedBlock) -> Sheet:
         if block.split_brain:
             begins, ends = _convert_span_to_seconds_since_fault(block, block.split_brain)
             ax.axvspan(begins, ends, color=BLACK, alpha=0.14, linewidth=0, zorder=0)
-            marks.append(Patch(color=BLACK, alpha=0.14, linewidth=0, label="two at once"))
+            marks.append(Patch(color=BLACK, alpha=0.14, linewidth=0, label="split brain"))
         ax.axvline(0, color=BLACK, linewidth=1)
         ax.set_yticks(range(len(nodes)), [_format_node_label(block, node) for node in nodes])
         ax.set_ylim(len(nodes) - 0.5, -0.5)
@@ -290,10 +290,10 @@ def _describe_primaries(block: ManagedBlock) -> str:
     return "One primary at a time"
 
 
-def _build_placeholder_figure(words: str) -> Sheet:
+def _build_placeholder_figure(text: str) -> Sheet:
     sheet = Sheet(figsize=(WIDTH_IN, 0.8), layout="constrained")
-    draw_message(sheet.subplots(), words)
-    sheet.alt = words
+    draw_message(sheet.subplots(), text)
+    sheet.alt = text
     return sheet
 
 

@@ -46,54 +46,63 @@ __all__ = [
     "validity",
     "worst_split_brain_trial",
 ]
-_CELL_COLUMNS = ["manager", "preset", "arm", "fault", "mode", "level"]
+_GROUPING_COLUMNS = ["manager", "preset", "arm", "fault", "mode", "level"]
 _TOLERANCE_MS = 100.0
 """Tolerance when an outage is compared with a documented range, which is given in whole seconds."""
 _MIN_OUTAGE_MS = 1000.0
 """If the old primary survives the fault, a shorter pause between two rows does not count as an outage."""
-_SINCE_FAULT = ("silent", *PHASES, "writable", "written", "back")
+_MILESTONES_SINCE_FAULT = ("silent", *PHASES, "writable", "written", "back")
 _RTO_COLUMNS = ("rto_p50_ms", "rto_low_ms", "rto_high_ms")
 _NET_COLUMNS = ("net_p50_ms", "net_low_ms", "net_high_ms")
 _NOT_RECOMMENDED = (BUILTIN_MANAGER, "external")
 """Managers that are never recommended. The built-in failover is only a lower bound, and `external` is not a choice."""
 
-SHORTEST_OUTAGE_GOAL = "Writes back soonest"
-UNDECIDED = "these trials cannot tell"
+SHORTEST_OUTAGE_GOAL = "Shortest outage"
+UNDECIDED = "inconclusive"
 _NOTABLE_DELAY_MS = 50.0
 
 
 @once_a_run
 def cells(run: Run) -> pd.DataFrame:
-    """Return one row per manager, preset, fault, mode and level, in the order of the plan.
+    """Return one row per manager, preset, fault, mode and level, in the order in which they were scheduled.
 
     It has the columns of `labkit.analysis.frames.failover_trials.summarize_data_loss`, and the following.
 
-    Flags: fatal (the fault left the old primary unable to serve), stopped (fatal, or the median pause exceeded one
-    second), able (the old primary could still acknowledge commits).
+    Flags:
+        fatal: the fault left the old primary unable to serve.
+        stopped: the fault was fatal, or the median pause in writes exceeded one second.
+        able: the old primary could still acknowledge commits.
 
-    Numbers of trials: disturbed (by other programs), timed (undisturbed, with a known outage), endless (timed, and
-    writes never resumed), divided (two nodes acknowledged rows at the same time), claimed_by_two (two nodes reported
-    themselves as primary at the same time) out of claims, false_failovers out of watched_over, and returned (the old
-    primary came back by itself) out of awaited. Each total counts the trials for which the fact is known. failovers
-    counts the audited trials in which another node became primary, and failovers_losing those that lost rows;
-    failovers_bound is `bound` for the failovers alone.
+    Numbers of trials (in "x of y", y counts the trials for which x is known):
+        disturbed: other programs used the CPU.
+        timed: undisturbed, with a known outage.
+        endless: timed, and writes never resumed.
+        divided: two nodes acknowledged rows at the same time (split brain).
+        claimed_by_two of claims: two nodes reported themselves as primary at the same time.
+        false_failovers of watched_over: another node became primary although the old one could serve.
+        returned of awaited: the old primary rejoined automatically.
+        failovers: the trial was audited, and another node became primary.
+        failovers_losing: failovers that lost rows. failovers_bound is the upper confidence bound of their share.
 
-    Outage of the timed trials, inf if no end was seen: rto_p50_ms, rto_low_ms and rto_high_ms (its 95 % confidence
-    interval, NaN with fewer than six trials), rto_min_ms, rto_max_ms. net_p50_ms, net_low_ms, net_high_ms, net_min_ms
-    and net_max_ms exclude client_ms, except with `through`, where the user's proxy is part of the test. The net outage
-    is compared with the documented range, promised_low_s to promised_high_s (NaN without one); shorter and longer count
-    the trials outside it.
+    Outage of the timed trials, inf if writes never resumed:
+        rto_p50_ms, rto_min_ms, rto_max_ms: the median, shortest and longest outage.
+        rto_low_ms, rto_high_ms: the median's 95 % confidence interval, NaN with fewer than six trials.
+        net_p50_ms, net_low_ms, net_high_ms, net_min_ms, net_max_ms: the same, minus the time that writers needed to
+            find the new primary (client_ms). With `through` nothing is subtracted: the user's proxy is being tested.
+        promised_low_s, promised_high_s: the outage range that the manager documents, NaN if there is none.
+        shorter, longer: the numbers of trials whose net outage was outside that range.
 
     Median times since the fault, NaN if unknown: silent_ms (writes stopped), detected_ms, elected_ms, promoted_ms,
     writable_ms, written_ms (the first row afterwards), back_ms. If some trials were plain promotions, only those are
     used. client_ms is the median of that column of `trials`.
 
-    Rows in the divided trials: by_two, and by_two_survived (NaN if they were not read back).
+    Rows acknowledged during split brain: by_two counts them, and by_two_survived those that the final primary has (NaN
+    if they were not read back).
     """
     known = manager_declarations(run)
     return summarize_by_cell(
         trials(run).sort_values("block"),
-        _CELL_COLUMNS,
+        _GROUPING_COLUMNS,
         lambda group: _compute_trial_counts(group) | _compute_timing_columns(group, known),
     )
 
@@ -139,7 +148,7 @@ def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str],
         "net_min_ms": float(net.min()) if len(net) else np.nan,
         "net_max_ms": float(net.max()) if len(net) else np.nan,
         "client_ms": float(timed["client_ms"].median()),
-        **{f"{name}_ms": float(comparable[f"{name}_ms"].median()) for name in _SINCE_FAULT},
+        **{f"{name}_ms": float(comparable[f"{name}_ms"].median()) for name in _MILESTONES_SINCE_FAULT},
         "promised_low_s": float(least),
         "promised_high_s": float(most),
         "shorter": int((net < least * 1e3 - _TOLERANCE_MS).sum()),
@@ -149,15 +158,18 @@ def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str],
 
 @once_a_run
 def arms(run: Run) -> pd.DataFrame:
-    """Return one row per manager and preset, in plan order, with its outage, needless failovers and losses.
+    """Return one row per manager and preset, in schedule order, with its outage, needless failovers and losses.
 
     manager and arm name the row. fault, mode, level, timed, rto_p50_ms, rto_low_ms, rto_high_ms, net_p50_ms, net_low_ms
-    and net_high_ms describe its worst cell (empty, 0 and NaN without one). The worst cell has the longest net_p50_ms
-    among the fatal faults that every manager and preset was tested with.
+    and net_high_ms describe its worst case: the fault and mode with the longest net_p50_ms. Only fatal faults that
+    every manager and preset was tested with are considered. If there is none, these columns are empty, 0 or NaN.
 
-    Numbers of trials: watched_over and false_failovers, for the faults that left the old primary able to serve and that
-    all managers were tested with; judged and losing, where commits waited for no replica; judged_waiting and
-    losing_waiting, where commits waited; failovers_waiting, where commits waited and a failover happened.
+    Numbers of trials:
+        false_failovers of watched_over: needless failovers. Only faults that left the old primary able to serve, and
+            that all managers were tested with, are counted.
+        losing of judged: asynchronous trials that lost rows, out of those audited.
+        losing_waiting of judged_waiting: the same for synchronous trials.
+        failovers_waiting: synchronous trials in which a failover happened.
     """
     groups = [group for _, group in cells(run).groupby(["manager", "preset"], sort=False)]
     common = set.intersection(*(_collect_tested_settings(group[group["fatal"]]) for group in groups))
@@ -176,7 +188,7 @@ def _summarize_arm(
     return {
         "manager": group["manager"].iloc[0],
         "arm": group["arm"].iloc[0],
-        **_find_longest_outage_cell(group, common),
+        **_find_longest_outage_row(group, common),
         "watched_over": int(able["watched_over"].sum()),
         "false_failovers": int(able["false_failovers"].sum()),
         "judged": int(group.loc[~waits, "judged"].sum()),
@@ -191,8 +203,8 @@ def _collect_tested_settings(group: pd.DataFrame) -> set[tuple[str, str, str]]:
     return {(row.fault, row.mode, row.level) for row in iter_rows(group)}
 
 
-def _find_longest_outage_cell(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
-    """Return the cell in `common` with the longest median outage. An unknown outage counts as the longest."""
+def _find_longest_outage_row(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
+    """Return the row with the longest median outage among the settings in `common`. Unknown counts as longest."""
     candidates = [row for row in iter_rows(group) if (row.fault, row.mode, row.level) in common]
     if not candidates:
         return {"fault": "", "mode": "", "level": "", "timed": 0} | dict.fromkeys(
@@ -204,8 +216,8 @@ def _find_longest_outage_cell(group: pd.DataFrame, common: set[tuple[str, str, s
 
 def outcomes(rows: pd.DataFrame) -> list[str]:
     """Return, for each trial, whether the manager restarted the old primary, promoted a replica, both, or neither."""
-    words = {(True, True): "restart, then promotion", (True, False): "restart", (False, True): "promotion"}
-    return [words.get((row.restarted, row.failed_over), "neither") for row in iter_rows(rows)]
+    labels = {(True, True): "restart, then promotion", (True, False): "restart", (False, True): "promotion"}
+    return [labels.get((row.restarted, row.failed_over), "neither") for row in iter_rows(rows)]
 
 
 @once_a_run
@@ -249,7 +261,7 @@ def worst_split_brain_trial(run: Run) -> ManagedBlock:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Return each cell's outage, and the number of trials that lost acknowledged rows."""
+    """Return the outage and the number of trials that lost rows, for each manager, preset, fault and mode."""
     return build_cell_table(
         run,
         lambda row: {
@@ -263,9 +275,9 @@ def table(run: Run) -> pd.DataFrame:
     )
 
 
-def build_cell_table(run: Run, words: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
-    """Build a table by formatting each row of `cells` with the function `words`."""
-    rows = {(row.arm, row.fault, f"{row.mode}/{row.level}"): words(row) for row in iter_rows(cells(run))}
+def build_cell_table(run: Run, format_row: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
+    """Build a table with one row per manager, preset, fault and mode. `format_row` returns each row's columns."""
+    rows = {(row.arm, row.fault, f"{row.mode}/{row.level}"): format_row(row) for row in iter_rows(cells(run))}
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
@@ -280,7 +292,7 @@ def format_seconds_with_unit(ms: float) -> str:
 
 
 def format_median_outage(row: Any) -> str:
-    """Format a cell's median outage, or return `disturbed` if other programs disturbed all its trials."""
+    """Format a result row's median outage, or return `disturbed` if other programs disturbed all its trials."""
     return "disturbed" if row.disturbed == row.trials else format_seconds(row.rto_p50_ms)
 
 
@@ -290,7 +302,7 @@ def format_count_of_total(hits: int, total: int) -> str:
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return `cells` with the common headline columns: workload, arm, requests_per_s and p99_ms.
+    """Return one row per arm, fault and mode, with the standard columns workload, arm, requests_per_s and p99_ms.
 
     An outage whose end was not seen is NaN.
     """
@@ -314,7 +326,7 @@ class ManagerRecommendation:
 
 
 def recommend_managers(arms: pd.DataFrame) -> list[ManagerRecommendation]:
-    """Recommend managers for each goal, given the result of `arms`. Return none if fewer than two arms compete."""
+    """Recommend managers for each goal, given one row per manager and preset. Fewer than two rows give none."""
     candidates = arms[~arms["manager"].isin(_NOT_RECOMMENDED)]
     if len(candidates) < 2:
         return []

@@ -52,7 +52,7 @@ ProxyUri = Annotated[str, Field(repr=False), PlainSerializer(_strip_secrets)]
 
 @dataclass(frozen=True)
 class TrialCombination:
-    """A cell of the experiment: one combination of manager, preset, fault and replication setting."""
+    """One combination of manager, preset, fault and replication setting."""
 
     manager: names.Manager
     preset: str
@@ -64,7 +64,7 @@ class TrialCombination:
         return self.manager, self.preset
 
     def __str__(self) -> str:
-        """Return the cell's name as blocks record it."""
+        """Return the combination's name, as it is stored with each trial."""
         return f"{self.manager} {self.preset} {self.fault} {self.replication}/{self.replication.level}"
 
 
@@ -82,7 +82,9 @@ class ManagedFailover(ServerParameters):
         "labkit,patroni,pg_auto_failover,repmgr",
         "HA managers to test; external: whatever manages the servers that LABKIT_ATTACH names",
     )
-    presets: OneOrMore[Preset] = param(FASTEST_PRESET, "timing presets; each manager is tested with those that it has")
+    presets: OneOrMore[Preset] = param(
+        FASTEST_PRESET, "timing presets to test; a manager skips any preset that it does not have"
+    )
     faults: OneOrMore[AnyFault] = param(
         "postgres-killed,node-killed",
         "faults to inject; their magnitudes can be changed",
@@ -90,10 +92,10 @@ class ManagedFailover(ServerParameters):
     modes: OneOrMore[SyncMode] = param("async,ANY 1", "which replicas commits wait for")
     level: Level = param("on", "synchronous_commit: what a commit waits for")
     trials: int = param(1, "number of trials per manager, preset, fault and mode", low=1, high=10_000)
-    at_once: int = param(1, "clusters to test in parallel; a trial mostly waits", low=1, high=32)
+    at_once: int = param(1, "number of clusters to test in parallel; a trial uses little CPU", low=1, high=32)
     replicas: int = param_like(PrimaryLossParameters, "replicas", 2)
     stores: int = param(1, "number of etcd members for Patroni: 1 or 3", low=1, high=3)
-    writers: int = param(10, "concurrent writers; each waits for its last response", low=1, high=200)
+    writers: int = param(10, "number of concurrent writers; each has one write in flight", low=1, high=200)
     think_s: float = param(0.01, "seconds that a writer waits after each response; 0: none", low=0, high=60)
     lifetime_s: float = param(5.0, "seconds until a writer's connection is replaced, as pools do", low=0.1, high=3600)
     timeout_s: float = param_like(PrimaryLossParameters, "timeout_s", 5.0)
@@ -105,7 +107,7 @@ class ManagedFailover(ServerParameters):
         low=0,
         high=3600,
     )
-    outage_s: float = param(120.0, "seconds within which writes must resume after any other fault", low=1, high=3600)
+    outage_s: float = param(120.0, "seconds to wait for writes to resume after a fatal fault", low=1, high=3600)
     after_s: float = param(2.0, "seconds of writing after writes resume", low=0.1, high=600)
     return_s: float = param(60.0, "seconds within which the old primary may rejoin automatically", low=1, high=3600)
     fault_command: UnrecordedCommand = param(
@@ -137,7 +139,7 @@ class ManagedFailover(ServerParameters):
         ]
         if self.provider != "embedded":
             problems.append(
-                f"provider: {join_list(self.manager)} take over embedded servers; provider is {self.provider}"
+                f"provider: {join_list(self.manager)} can only manage embedded servers; provider is {self.provider}"
             )
         if self.stores == 2:
             problems.append("stores: etcd tolerates no more failures with 2 members than with 1; use 1 or 3")
@@ -213,7 +215,8 @@ class ManagedFailover(ServerParameters):
             skipped += [
                 SkippedCase(what=f"{declared.title} {preset}", reason="the manager has no preset of that name")
                 for preset in self.presets
-                # A manager without a fenced preset always fences, so its plain preset counts as the fenced one.
+                # A manager with no `-fenced` variant of a preset always fences. Do not report that variant as skipped
+                # if the plain preset is tested.
                 if preset not in declared.presets
                 and preset.removesuffix(FENCED_SUFFIX) not in declared.presets.keys() & set(self.presets)
             ]

@@ -1,6 +1,6 @@
 """The runner of `managed-failover`: it tests every manager, preset, fault and mode under write load, in rounds.
 
-With `at_once`, several clusters are tested in parallel. Each has a worker (a lane): a thread and a load generator.
+With `at_once`, several clusters are tested in parallel. Each has a worker: a thread and a load generator.
 """
 
 from __future__ import annotations
@@ -63,27 +63,35 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     elif EXTERNAL in p.manager:
         return run_attached_trials(p)
     versions, missing = _check_managers_installed(p)
-    plan = [(number, cell) for number, cell in enumerate(p.cells * p.trials) if cell.manager in versions]
+    schedule = [
+        (number, combination)
+        for number, combination in enumerate(p.cells * p.trials)
+        if combination.manager in versions
+    ]
     names = list_parallel_cluster_names(p)
-    doing = f"{count(len(plan), 'trial')}: a fault, then waiting for the manager"
-    about_s = sum(_BUILTIN_TRIAL_S if cell.manager == "labkit" else _TRIAL_S for _, cell in plan) / len(names)
+    doing = f"{count(len(schedule), 'trial')}: a fault, then waiting for the manager"
+    about_s = sum(
+        _BUILTIN_TRIAL_S if combination.manager == "labkit" else _TRIAL_S for _, combination in schedule
+    ) / len(names)
     with (
         run_on_custom_clusters(p, partial(_start_cluster, p), resumed, names[1:]) as (run, recreate),
         contextlib.ExitStack() as workers,
-        Progress(doing, len(plan), "trials", about_s=about_s) as bar,
+        Progress(doing, len(schedule), "trials", about_s=about_s) as bar,
     ):
         run.drop_unfinished()
-        _record_plan(run, p, plan, versions, missing)
+        _record_schedule(run, p, schedule, versions, missing)
         done = {block.block for block in run.blocks}
         bar.update(len(done))
-        queue = TrialQueue([(number, cell) for number, cell in plan if number not in done], len(p.cells), len(names))
+        queue = TrialQueue(
+            [(number, combination) for number, combination in schedule if number not in done], len(p.cells), len(names)
+        )
 
-        def run_queued_trials(lane: TrialWorker) -> None:
-            while trials := queue.take(lane.arm):
-                for number, cell in trials:
+        def run_queued_trials(worker: TrialWorker) -> None:
+            while trials := queue.take(worker.arm):
+                for number, combination in trials:
                     if queue.closed:
                         return
-                    _run_trial(p, number, cell, run, lane, recreate)
+                    _run_trial(p, number, combination, run, worker, recreate)
                     bar.update(len(run.blocks))
 
         run_trial_workers(
@@ -92,50 +100,57 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     return run
 
 
-def _start_cluster(p: ManagedFailover, name: str, cell: TrialCombination) -> ManagedCluster:
-    """Start a healthy cluster under the cell's manager and preset."""
-    links = any(other.fault.kind.links for other in p.cells if other.manager == cell.manager)
-    stores = p.stores if cell.manager == "patroni" else 1
-    return managers.get_manager(cell.manager).up(ManagedSpec(name, p.replicas, cell.preset, stores=stores, links=links))
+def _start_cluster(p: ManagedFailover, name: str, combination: TrialCombination) -> ManagedCluster:
+    """Start a healthy cluster under the combination's manager and preset."""
+    links = any(other.fault.kind.links for other in p.cells if other.manager == combination.manager)
+    stores = p.stores if combination.manager == "patroni" else 1
+    return managers.get_manager(combination.manager).up(
+        ManagedSpec(name, p.replicas, combination.preset, stores=stores, links=links)
+    )
 
 
 def _run_trial(
-    p: ManagedFailover, number: int, cell: TrialCombination, run: Run, lane: TrialWorker, recreate: RecreateCluster
+    p: ManagedFailover,
+    number: int,
+    combination: TrialCombination,
+    run: Run,
+    worker: TrialWorker,
+    recreate: RecreateCluster,
 ) -> None:
     """Run a trial and record it. Retry on a new cluster if the cluster or the trial fails before the fault."""
     for attempt in range(1, _MAX_ATTEMPTS + 1):
         began = time.monotonic()
         trial: ManagedTrial | None = None
         try:
-            if lane.cluster is None or lane.arm != cell.arm:
-                lane.cluster, lane.arm = recreate(cell, lane.name), cell.arm
-            cluster = lane.cluster
+            if worker.cluster is None or worker.arm != combination.arm:
+                worker.cluster, worker.arm = recreate(combination, worker.name), combination.arm
+            cluster = worker.cluster
             with sample_host_cpu(
                 run,
                 cluster,
-                lane.generators.pids,
+                worker.generators.pids,
                 interval_s=_CPU_SAMPLE_INTERVAL_S,
-                beside=OtherWorkerPids(lane),
+                beside=OtherWorkerPids(worker),
                 block=number,
             ) as sampler:
-                trial = ManagedTrial(p, run, number, cell, cluster)
-                block = trial.execute(lane.generators, sampler)
+                trial = ManagedTrial(p, run, number, combination, cluster)
+                block = trial.execute(worker.generators, sampler)
                 run.note_block(block.changed(took_s=time.monotonic() - began))
         except (ClusterError, LoadError) as error:
-            if lane.ended or attempt == _MAX_ATTEMPTS or (trial is not None and trial.done):
+            if worker.ended or attempt == _MAX_ATTEMPTS or (trial is not None and trial.done):
                 raise
             run.note(events.TrialSetupFailed(block=number, reason=str(error)))
             run.drop_unfinished(number)
-            lane.cluster = None
+            worker.cluster = None
             continue
         if (
             block.split_brain
             or not trial.healthy
-            or (block.verdict == "false" and cell.replication.guaranteed_replicas)
+            or (block.verdict == "false" and combination.replication.guaranteed_replicas)
         ):
             save_logs(run, cluster, f"trial-{number}-")
         if not trial.healthy:
-            lane.cluster = None
+            worker.cluster = None
         return
 
 
@@ -155,16 +170,19 @@ def _check_managers_installed(p: ManagedFailover) -> tuple[dict[Manager, str], l
     ]
 
 
-def _record_plan(
-    run: Run, p: ManagedFailover, plan: Plan, versions: Mapping[Manager, str], missing: Sequence[SkippedCase]
+def _record_schedule(
+    run: Run, p: ManagedFailover, schedule: Plan, versions: Mapping[Manager, str], missing: Sequence[SkippedCase]
 ) -> None:
     """Record the planned trials and the skipped combinations in the run, and print the skipped ones."""
     left_out = [*missing, *p.left_out]
     for skipped in left_out:
         print_notice(f"not tried: {skipped.what} ({skipped.reason})")
     run.update(
-        planned=Counter(str(cell) for _, cell in plan),
-        managers=[_describe_manager(*arm, versions[arm[0]]) for arm in dict.fromkeys(cell.arm for _, cell in plan)],
+        planned=Counter(str(combination) for _, combination in schedule),
+        managers=[
+            _describe_manager(*arm, versions[arm[0]])
+            for arm in dict.fromkeys(combination.arm for _, combination in schedule)
+        ],
         faults=[FaultKind(fault=str(f), does=f.kind.does, serves=f.kind.keeps_serving) for f in p.faults],
         left_out=left_out,
     )
@@ -186,15 +204,16 @@ def _describe_manager(manager: Manager, preset: str, version: str) -> ManagerPre
 class TrialQueue:
     """The remaining trials, handed out round by round. In a round, one cluster runs all of a manager preset's trials.
 
-    If there is a worker for every arm, each cluster stays with its arm across rounds. Slow periods of the machine then
-    affect all arms anyway, and creating a cluster would take CPU from the other workers' failovers.
+    If there is a worker for every arm (manager and preset), each worker keeps its arm and cluster across rounds. All
+    arms then run at the same time, so a slowdown of the machine affects them equally without interleaving. Recreating
+    clusters would only take CPU from the other workers' failovers.
     """
 
-    def __init__(self, plan: Plan, cells: int, lanes: int = 1) -> None:
-        self._sticky_arms = lanes >= len({cell.arm for _, cell in plan})
+    def __init__(self, schedule: Plan, cells: int, lanes: int = 1) -> None:
+        self._sticky_arms = lanes >= len({combination.arm for _, combination in schedule})
         self._lock, self._remaining = threading.Lock(), dict[tuple[int, Arm], list[tuple[int, TrialCombination]]]()
-        for number, cell in plan:
-            self._remaining.setdefault((number // cells, cell.arm), []).append((number, cell))
+        for number, combination in schedule:
+            self._remaining.setdefault((number // cells, combination.arm), []).append((number, combination))
         self.closed = False
 
     def take(self, arm: Arm | None) -> Plan:
@@ -228,10 +247,10 @@ class TrialWorker:
 
 
 class OtherWorkerPids(Sequence[int]):
-    """The postmaster PIDs of the other workers' clusters, including those still starting. They are never cached."""
+    """The postmaster PIDs of the other workers' clusters, including those still starting, read on each access."""
 
-    def __init__(self, lane: TrialWorker) -> None:
-        self._lane = lane
+    def __init__(self, worker: TrialWorker) -> None:
+        self._lane = worker
 
     def _iter_postmaster_pids(self) -> Iterator[int]:
         for other in self._lane.others:
@@ -260,20 +279,20 @@ def run_trial_workers(lanes: Sequence[TrialWorker], work: Callable[[TrialWorker]
     if len(lanes) == 1:
         work(lanes[0])
         return
-    for lane in lanes:
-        lane.others = [other for other in lanes if other is not lane]
+    for worker in lanes:
+        worker.others = [other for other in lanes if other is not worker]
     with ThreadPoolExecutor(len(lanes), "labkit-lane") as threads:
-        futures = [threads.submit(work, lane) for lane in lanes]
+        futures = [threads.submit(work, worker) for worker in lanes]
         try:
             for future in wait(futures, return_when=FIRST_EXCEPTION).done:
                 future.result()
         except BaseException:
             queue.close()
             with interrupts.defer_sigterm():  # Unblock the workers that still wait for a cluster or a writer.
-                for lane in lanes:
-                    lane.ended = True
-                    lane.generators.kill()
-                for lane in lanes:
+                for worker in lanes:
+                    worker.ended = True
+                    worker.generators.kill()
+                for worker in lanes:
                     with contextlib.suppress(ClusterError):  # A starting cluster is removed when the run ends.
-                        providers.get_provider("embedded").down(lane.name, purge=True)
+                        providers.get_provider("embedded").down(worker.name, purge=True)
             raise

@@ -25,7 +25,7 @@ from labkit.results.store import Run
 
 
 def outages(run: Run) -> pd.DataFrame:
-    """Return each cell's outage, next to the range that the manager documents."""
+    """Return the outage of each manager, preset, fault and mode, next to the range that the manager documents."""
     return build_cell_table(
         run,
         lambda row: {
@@ -81,9 +81,9 @@ def phases(run: Run) -> pd.DataFrame:
 
     def format_phase_times(row: Any) -> dict[str, str]:
         declaration = known.get((row.manager, row.preset))
-        promised = declaration.phases.get(row.fault, {}) if declaration else {}
+        documented = declaration.phases.get(row.fault, {}) if declaration else {}
         reached: dict[str, str] = {phase: format_seconds(getattr(row, f"{phase}_ms")) for phase in PHASES}
-        for phase, (low, high) in promised.items():
+        for phase, (low, high) in documented.items():
             reached[phase] += f" ({number(low)} … {number(high)})"
         reached["takes writes"] = format_seconds(row.writable_ms)
         if row.timed and not row.stopped:
@@ -155,12 +155,12 @@ def faults(run: Run) -> pd.DataFrame:
 
 
 def _has_documented_range(row: Any) -> bool:
-    """Return whether a cell has both a documented outage range and a timed trial to compare with it."""
+    """Return whether a result row has both a documented outage range and a timed trial to compare with it."""
     return not np.isnan(row.promised_high_s) and row.timed > 0
 
 
 def _describe_outages_outside_range(row: Any) -> str:
-    """Describe how many of a cell's outages were shorter or longer than documented; empty if none was."""
+    """Describe how many of a result row's outages were shorter or longer than documented; empty if none was."""
     return " and ".join(f"{many} {how}" for many, how in ((row.shorter, "shorter"), (row.longer, "longer")) if many)
 
 

@@ -166,7 +166,7 @@ class ManagedTrial(TrialObserver):
             back_ns=back_ns if failed_over and not problem else None,
         )
 
-    # --- while writers write ------------------------------------------------------------------------------------------
+    # --- during the write load ----------------------------------------------------------------------------------------
 
     def _keep_writing_during_fault(self) -> None:
         """Keep writing for a fixed time if the primary survives the fault, and otherwise until writes resume."""
@@ -177,7 +177,10 @@ class ManagedTrial(TrialObserver):
             self.keep_writing(self.p.after_s)
 
     def _wait_for_writes(self, deadline_s: float) -> bool:
-        """Wait until writes resume, and return whether they did. One acknowledgement per writer may be from before."""
+        """Wait until writes resume, and return whether they did.
+
+        Each writer may still receive one acknowledgement from before the fault, so wait for one more than that.
+        """
         with contextlib.suppress(WaitTimeout):
             self.load.wait_acknowledged(self.p.writers + 1, deadline_s)
             return True
@@ -190,7 +193,7 @@ class ManagedTrial(TrialObserver):
             self.read_other_primary(old)
 
     def _undo_fault(self, node: Node) -> tuple[str, int | None]:
-        """Undo the fault. Return the error text (empty on success) and the time, None if nothing was undone."""
+        """Undo the fault. Return the error text (empty on success), and when it was undone (None if it was not)."""
         fault = self.cell.fault
         if fault.name == "postgres-killed":
             return "", None
@@ -223,7 +226,7 @@ class ManagedTrial(TrialObserver):
             return node.application_name in query_streaming_replicas(self.cluster.primary())
         return False
 
-    # --- afterwards ---------------------------------------------------------------------------------------------------
+    # --- after the write load -----------------------------------------------------------------------------------------
 
     def _rejoin_manually(self, old: Node) -> None:
         """Rejoin the old primary as the manager's operator would."""
@@ -257,7 +260,7 @@ class ManagedTrial(TrialObserver):
 
 
 def is_down_without_supervisor(cluster: ManagedCluster, node: Node) -> bool:
-    """Return whether a node is down, and so is the agent or cluster-wide watcher that could restart it."""
+    """Return whether a node is down and nothing can restart it: its agent, or the cluster's watcher, is down too."""
     agent = cluster.agents.get(node.name)
     watching = cluster.stores if agent is None else [agent]
     return not any(each.running() for each in watching) and not node.control.running()

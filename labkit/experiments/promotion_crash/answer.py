@@ -33,7 +33,7 @@ def answer(run: Run) -> Answer:
     how_often = f"crashed in {len(crashed) or 'none'} of {count(len(tried), 'set-up')}"
     says, adds, short = f"pg_promote() {how_often}.", "", how_often
     if not tried:
-        says, adds, short = "Unknown.", "This machine or this user allows none of the set-ups.", "no set-up was tried"
+        says, adds, short = "Unknown.", "No set-up could be tried with this machine and user.", "no set-up was tried"
     elif crashed and all("standby.signal" in "".join(block.log) for block in crashed):
         says, adds = "The server cannot delete standby.signal.", f"The promotion {how_often}."
         short = f"cannot delete standby.signal: {how_often}"
@@ -65,7 +65,7 @@ def _build_client_message_follow_up(crashed: list[PromotionAttemptBlock]) -> Fol
     text = f"In {same} of {count(len(crashed), 'crash', 'crashes')}: “{findings.ORIGINAL_REPORT_ERROR}”."
     return FollowUp(
         question="What does the client see?",
-        answer=text if same else "The message of the original report did not appear.",
+        answer=text if same else "The error from the reference report did not appear.",
         section="What the client sees, and what the log says",
     )
 

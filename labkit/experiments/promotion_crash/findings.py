@@ -20,11 +20,11 @@ CAUSE_DESCRIPTIONS: dict[TamperingCause, str] = {
     "foreign": "standby.signal belongs to another user, its directory to the server",
 }
 ORIGINAL_REPORT_ERROR = "terminating connection because of crash of another server process"
-"""The first line of the error that the original report's author saw and could not explain."""
+"""The first line of the unexplained error in the homework report that labkit reproduces."""
 
 
 def tried_setups(run: Run) -> list[PromotionAttemptBlock]:
-    """Return the set-ups that this machine allowed."""
+    """Return the set-ups that were tried, leaving out those that need privileges that labkit did not have."""
     return [block for block in run.blocks_of(PromotionAttemptBlock) if block.tried]
 
 

@@ -36,9 +36,9 @@ _DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
         "rm -f ../mounted.signal",
     ),
     "immutable": ("chattr +i standby.signal", "chattr -i standby.signal"),
-    # The directory must change owner too, because its owner may delete any file in it. A server refuses to start in
-    # such a directory, but a running one continues if the group gets access before the chown. Otherwise the
-    # startup process would exit with "PANIC: could not open file pg_wal/…: Permission denied".
+    # The directory must change owner too, because its owner may delete any file in it. PostgreSQL refuses to start in
+    # a directory of another user, but a running server continues. Grant the group access before the chown, or the
+    # startup process exits with "PANIC: could not open file pg_wal/…: Permission denied".
     "sticky": ("chmod 1770 .; chown 0 standby.signal .", "chown {owner} .; chmod 700 .; rm -f standby.signal"),
     "unwritable": ("chmod 500 .", "chmod 700 ."),
     "foreign": ("chown 0 standby.signal", ""),

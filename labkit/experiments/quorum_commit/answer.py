@@ -31,22 +31,24 @@ _BENEFIT_FOLLOW_UP = FollowUp(
 
 def answer(run: Run) -> Answer:
     """Compare each synchronous setting with `async/local`, paired by round."""
-    wide, waiting = findings.latency_by_round(run), _compare_sync_settings_with_async(run)
+    latencies, waiting = findings.latency_by_round(run), _compare_sync_settings_with_async(run)
     rows = waiting or [
-        KeyFigure(label=name, measure=_MEASURE, value=paired_changes.geometric_mean(wide[name]))
-        for name in wide.columns
+        KeyFigure(label=name, measure=_MEASURE, value=paired_changes.geometric_mean(latencies[name]))
+        for name in latencies.columns
     ]
     rows = sorted(rows, key=lambda row: row.value or 0.0)
     says, adds, short = describe_sync_commit_cost(rows) if waiting else _describe_latency_only(rows)
     few_rounds = (
-        [caveats.warn_about_too_few_rounds(len(wide))] if len(wide) < intervals.MIN_ROUNDS and not waiting else []
+        [caveats.warn_about_too_few_rounds(len(latencies))]
+        if len(latencies) < intervals.MIN_ROUNDS and not waiting
+        else []
     )
     return Answer(
         question=QUESTION,
         says=says,
         adds=adds,
         short=short,
-        setup=f"{count(len(wide.columns), 'setting')}, {count(len(wide), 'round')}",
+        setup=f"{count(len(latencies.columns), 'setting')}, {count(len(latencies), 'round')}",
         rows=_limit_rows(rows),
         sides=("no waiting", "waiting") if waiting else ("", ""),
         doubts=(*few_rounds, *warn_about_unflushed_commits(run)),
@@ -56,15 +58,19 @@ def answer(run: Run) -> Answer:
 
 
 def _compare_sync_settings_with_async(run: Run) -> list[KeyFigure]:
-    wide = findings.latency_by_round(run)
-    names = [name for name in wide.columns if not name.startswith(ASYNC)] if BASELINE_SETTING in wide else []
+    latencies = findings.latency_by_round(run)
+    names = [name for name in latencies.columns if not name.startswith(ASYNC)] if BASELINE_SETTING in latencies else []
     return [
-        paired_changes.build_paired_row(name, _MEASURE, "less", wide[BASELINE_SETTING], wide[name]) for name in names
+        paired_changes.build_paired_row(name, _MEASURE, "less", latencies[BASELINE_SETTING], latencies[name])
+        for name in names
     ]
 
 
 def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
-    """Return `says`, `adds` and `short`. Quantify a cost only if its confidence interval excludes zero."""
+    """Describe how much synchronous commits slow down: return the main sentence, a second one, and a short form.
+
+    A cost is quantified only if its confidence interval excludes zero.
+    """
     if open_ended := [row for row in rows if row.low is None]:
         return (
             "Inconclusive.",
@@ -83,7 +89,10 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
 
 
 def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
-    """Return `says`, `adds` and `short` for a run that lacks the baseline or a synchronous setting."""
+    """Describe the commit latency of a run that did not measure both the baseline and a synchronous setting.
+
+    Return the main sentence, a second one, and a short form.
+    """
     needs = f"The cost of waiting is unknown: measure {BASELINE_SETTING} and a setting that waits."
     if not (known := [row for row in rows if row.value is not None]):
         return "Inconclusive.", "No round measured a commit in every setting.", "inconclusive"
@@ -147,17 +156,22 @@ def _build_prediction_note(run: Run) -> tuple[str, ...]:
     expected = float(run.parameters.get("expect_times") or 0)
     if not expected or frames.disturbed_blocks(run) or not (times := findings.slowdown_limits(run)):
         return ()
-    guess, took = formatting.number(expected), formatting.format_value_interval(*times)
-    return (f"You expected waiting for a replica to take {guess} times as long; at its first level it took {took}.",)
+    guess, measured = formatting.number(expected), formatting.format_value_interval(*times)
+    return (
+        f"You expected waiting for a replica to take {guess} times as long; at its first level it took {measured}.",
+    )
 
 
 def picture(run: Run) -> Chart | None:
     """Chart each setting's commit latency in a typical round, with its confidence interval."""
-    wide, change = findings.latency_by_round(run), {row.label: row for row in _compare_sync_settings_with_async(run)}
+    latencies, change = (
+        findings.latency_by_round(run),
+        {row.label: row for row in _compare_sync_settings_with_async(run)},
+    )
     bars = []
-    for name in wide.columns if len(wide) else ():
-        _, low, high = map(float, intervals.paired_ratio(np.ones(len(wide)), wide[name]))
-        ms, row = paired_changes.geometric_mean(wide[name]), change.get(name)
+    for name in latencies.columns if len(latencies) else ():
+        _, low, high = map(float, intervals.paired_ratio(np.ones(len(latencies)), latencies[name]))
+        ms, row = paired_changes.geometric_mean(latencies[name]), change.get(name)
         small = formatting.change(row.change) if row and row.shows != "nothing" else ""
         bars.append(
             Bar(name, ms, formatting.duration(ms), small, low, high, "grey" if name.startswith(ASYNC) else "blue")

@@ -13,19 +13,19 @@ from labkit.analysis.plots.style import Sheet, make_count_tick_formatter, mode_c
 def plot_commit_costs(costs: pd.DataFrame) -> Sheet:
     """Plot each setting's mean commit latency and rows per second, with 95 % confidence intervals over rounds.
 
-    `costs` comes from `findings.costs`.
+    `costs` comes from `findings.summarize_commit_costs`.
     """
     columns = {"commit_p50_ms": "commit latency p50, ms", "rate_per_s": "acknowledged rows/s"}
     with new_figure(0.4 * len(costs) + 1.0) as sheet:
         axes = sheet.subplots(1, 2, sharey=True)
-        for ax, (column, words) in zip(axes, columns.items(), strict=True):
+        for ax, (column, label) in zip(axes, columns.items(), strict=True):
             for place, row in enumerate(iter_rows(costs)):
                 value, low, high = (getattr(row, column + end) for end in ("", "_low", "_high"))
                 colour = mode_colour(row.mode)
                 if not np.isnan(low):
                     ax.plot([max(low, 0), high], [place, place], color=colour, linewidth=2.5, solid_capstyle="butt")
                 ax.plot(value, place, "o", color=colour, markersize=7)
-            ax.set_xlabel(words)
+            ax.set_xlabel(label)
             ax.set_xlim(0, None)
             ax.grid(visible=False, axis="y")
         axes[1].xaxis.set_major_formatter(make_count_tick_formatter())

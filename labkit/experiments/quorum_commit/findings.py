@@ -17,7 +17,7 @@ from labkit.results.store import Run
 
 deprecation.names(__name__)
 
-_SAFETY: dict[Level, tuple[str, str, str, str]] = {
+_DATA_LOSS_BY_LEVEL: dict[Level, tuple[str, str, str, str]] = {
     # Whether each failure can lose commits at each level, assuming that the replica with the most WAL is promoted.
     # Source: PostgreSQL's documentation of synchronous_commit, and its description of recovery.
     "off": ("may lose", "may lose", "may lose", "may lose"),
@@ -108,12 +108,12 @@ def step_table(run: Run) -> pd.DataFrame:
 
 def _describe_slowdown(low: float, high: float) -> str:
     if np.isnan(low):
-        return "too few rounds to tell"
-    return "yes" if low > 1 else "no, faster" if high < 1 else "not shown"
+        return "too few rounds"
+    return "yes" if low > 1 else "no, faster" if high < 1 else "not significant"
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Return `costs`, formatted for display."""
+    """Return the commit latency and throughput of each mode and level, formatted for display."""
     rows = {
         row.label: {
             "commit p50, ms": number(row.commit_p50_ms),
@@ -165,11 +165,11 @@ def data_loss_by_level() -> pd.DataFrame:
 
     The best replica is the one that has received the most WAL.
     """
-    return TextTable(pd.DataFrame.from_dict(_SAFETY, orient="index", columns=list(_FAILURES)))
+    return TextTable(pd.DataFrame.from_dict(_DATA_LOSS_BY_LEVEL, orient="index", columns=list(_FAILURES)))
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return `costs` with the headline columns that all experiments share."""
+    """Return one row per mode and level, with the standard columns workload, arm, requests_per_s and p99_ms."""
     frame = costs(run)
     frame.insert(0, "workload", APPEND_ROWS)
     return frame.assign(arm=frame["label"], requests_per_s=frame["rate_per_s"], p99_ms=frame["commit_p99_ms"])

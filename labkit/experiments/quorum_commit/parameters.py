@@ -22,9 +22,11 @@ class QuorumCommit(ClusterParameters):
     modes: OneOrMore[SyncMode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
     levels: OneOrMore[Level] = param(join_list(LEVELS), "levels of synchronous_commit")
     rounds: int = param(4, "number of rounds; each covers all modes and levels", low=1, high=1000)
-    block_s: float = param(0.6, "measured seconds of one mode and level in one round", low=0.1, high=3600)
+    block_s: float = param(0.6, "seconds to measure each mode and level in each round", low=0.1, high=3600)
     warmup_s: float = param(0.2, "seconds at the start of every block that are not counted", low=0, high=600)
-    writers: int = param(10, "concurrent writers; each waits for a response before its next write", low=1, high=1000)
+    writers: int = param(
+        10, "number of concurrent writers; each waits for a response before its next write", low=1, high=1000
+    )
     deadline_s: float = param(1.0, "seconds to wait for a commit that no replica acknowledges", low=0.1, high=60)
     seed: int = param(20230604, "seed of the payload", low=0, high=2**31 - 1)
     expect_times: float = param(

@@ -41,12 +41,16 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
     if p.run_id:
         return open_recorded_run(p)
     with run_on_cluster(p) as (run, cluster), preserve_sync_replication(cluster), GeneratorPool() as generators:
-        plan = [(round_number, arm) for round_number in range(p.rounds) for arm in order_in_round(round_number, p.arms)]
-        run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in plan))
+        schedule = [
+            (round_number, arm) for round_number in range(p.rounds) for arm in order_in_round(round_number, p.arms)
+        ]
+        run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in schedule))
         doing = f"measuring {count(p.rounds, 'round')} of {count(len(p.arms), 'setting')}"
-        bar = Progress(doing, len(plan), "blocks", about_s=len(plan) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S))
+        bar = Progress(
+            doing, len(schedule), "blocks", about_s=len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
+        )
         with sample_host_cpu(run, cluster, generators.pids), bar:
-            for number, (round_number, replication) in enumerate(plan):
+            for number, (round_number, replication) in enumerate(schedule):
                 run.note_block(_measure_block(p, cluster, run, generators, number, round_number, replication))
                 bar.update(number + 1)
         with show_waiting("stopping replicas, to see which commits hang", about_s=4 * p.deadline_s + 5):
@@ -144,8 +148,8 @@ class _PendingCommit:
 
     def wait(self, deadline_s: float) -> float | None:
         """Return the milliseconds until the server responded, or None if it did not within the deadline."""
-        answered = sql.wait_for_response(self._connection, deadline_s)
-        return (time.monotonic() - self._began) * 1e3 if answered else None
+        responded = sql.wait_for_response(self._connection, deadline_s)
+        return (time.monotonic() - self._began) * 1e3 if responded else None
 
     def cancel(self, deadline_s: float) -> str:
         """Cancel the statement, and return the server's notices followed by the command tag or `ERROR`."""
@@ -153,8 +157,8 @@ class _PendingCommit:
         self.wait(deadline_s)
         result = self._connection.pgconn.get_result()
         status = result.status if result is not None else None
-        answer = result.command_status if result is not None and status == pq.ExecStatus.COMMAND_OK else None
-        return "\n".join([*self._notices, answer.decode() if answer else "ERROR"])
+        command_tag = result.command_status if result is not None and status == pq.ExecStatus.COMMAND_OK else None
+        return "\n".join([*self._notices, command_tag.decode() if command_tag else "ERROR"])
 
     def close(self) -> None:
         self._connection.close()

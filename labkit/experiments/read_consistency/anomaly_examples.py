@@ -1,4 +1,4 @@
-"""Examples (witnesses) of anomalies: the commits involved, and the reads that saw or missed them."""
+"""Examples of anomalies: the commits involved, and the reads that saw or missed them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class AnomalyExample:
 
     @property
     def commits(self) -> dict[int, tuple[str, int]]:
-        """For each register, the label of its commit (A or B) and the version written, which is the newest one seen."""
+        """For each register (row), the label of its commit (A or B) and the newest version that any operation saw."""
         newest: dict[int, int] = {}
         for moment in self.moments:
             for register, version in moment.versions.items():

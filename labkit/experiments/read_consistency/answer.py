@@ -49,7 +49,10 @@ _SCENARIO_PHRASES = {
 
 
 def answer(run: Run) -> Answer:
-    """Summarize read-your-writes violations in the first scenario: round-robin's if any, else the worst policy's."""
+    """Summarize the read-your-writes violations in the first scenario.
+
+    The main sentence reports round-robin if that policy had any violations, and otherwise the worst policy.
+    """
     all_anomalies = anomalies(run)
     first = filter_first_scenario(all_anomalies)
     own = _rank_rows_by_anomaly_rate(first, _STALE_OWN_WRITE)
@@ -82,7 +85,7 @@ def answer(run: Run) -> Answer:
 
 
 def picture(run: Run) -> Chart | None:
-    """Chart the rate of each anomaly under each policy. Anomalies that never occurred are only counted in the hint."""
+    """Chart the rate of each anomaly under each policy. Anomalies shown to be absent are only counted, in the hint."""
     first = filter_first_scenario(anomalies(run))
     shown = [
         name
@@ -135,7 +138,7 @@ def _build_summary_row(row: Any) -> KeyFigure:
 
 
 def _describe_read_your_writes_result(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
-    """Return the summary's `says`, `adds` and `short`."""
+    """Describe how often reads missed their own write: return the main sentence, a second one, and a short form."""
     tried = [row for row in own if row.policy != PRIMARY_ONLY]
     seen, clean = ([row for row in tried if row.verdict == verdict] for verdict in ("seen", "absent"))
     if not tried:
@@ -191,7 +194,7 @@ def _build_best_policy_follow_up(run: Run, own: Sequence[Any]) -> FollowUp:
         served = f"The primary served {formatting.percent(best.on_primary)}."
         throughput = f"{formatting.number(best.reads_per_s)} reads/s{_describe_cost_ratio(best)}"
         text = f"{best.policy} missed no writes, at {throughput}. {served}"
-    section = "What did readers see, and what does it cost to see none of it?"
+    section = "Which anomalies occurred, and what does preventing them cost?"
     return FollowUp(question="Which policy misses no writes?", answer=text, section=section)
 
 
@@ -243,7 +246,7 @@ def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
     ]
     seconds, what, policy = max(stall_times, key=lambda stall: stall[0], default=(0, "", ""))
     text += f" {what} stopped for {formatting.duration(1e3 * seconds)} with {policy}." if seconds else ""
-    return FollowUp(question=question, answer=text, section="And when a replica is in trouble?")
+    return FollowUp(question=question, answer=text, section="What happens when a replica lags or fails?")
 
 
 def _warn_of_violated_guarantees(all_anomalies: pd.DataFrame) -> list[Caveat]:

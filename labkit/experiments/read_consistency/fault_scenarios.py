@@ -46,7 +46,7 @@ class FaultScenario:
     def play(self, duration_s: float) -> None:
         """Run for `duration_s` seconds, with the fault active in the middle half. Raises ClusterError, WaitTimeout."""
         if self.kind == "steady":
-            time.sleep(duration_s)  # This sleep is the block's duration, so its length is fixed.
+            time.sleep(duration_s)  # No fault is injected: just let the sessions run for the block's duration.
             return
         # Looking up the roles is slow, so do it before the timed part begins.
         primary, replica = self.cluster.primary(), self.cluster.replicas()[-1]

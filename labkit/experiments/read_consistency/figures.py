@@ -67,14 +67,14 @@ def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Shee
     policies, workload = list(costs["policy"]), costs["workload"].iloc[0]
     with new_figure(0.42 * len(policies) + 1.5) as sheet:
         axes = sheet.subplots(1, 3, sharey=True, width_ratios=(2, 2, 5))
-        for ax, column, words in zip(axes, ("reads_per_s", "commit_p50_ms"), ("reads/s", "commit, ms"), strict=False):
+        for ax, column, text in zip(axes, ("reads_per_s", "commit_p50_ms"), ("reads/s", "commit, ms"), strict=False):
             for place, row in enumerate(iter_rows(costs)):
                 value, low, high = (getattr(row, column + end) for end in ("", "_low", "_high"))
                 if not np.isnan(low):
                     ax.plot([low, high], [place, place], color=GREY, linewidth=2.5, solid_capstyle="butt")
                 ax.plot(value, place, "o", color=BLACK, markersize=5)
             ax.set_xlim(0, None)
-            ax.set_xlabel(words)
+            ax.set_xlabel(text)
         axes[0].xaxis.set_major_formatter(make_count_tick_formatter())
         kinds = list(dict.fromkeys(anomalies["anomaly"][anomalies["count"] > 0]))
         shown = anomalies[anomalies["anomaly"].isin(kinds) & (anomalies["chances"] > 0)]
@@ -134,22 +134,22 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
     if found is None:
         return make_message_figure("This anomaly was not seen.")
     nodes = sorted(found.roles, key=lambda node: (found.roles[node] == "replica", node))
-    max_registers = max(len(moment.versions) for moment in found.moments)
+    max_registers = max(len(operation.versions) for operation in found.moments)
     with new_figure((0.75 + 0.25 * max_registers) * len(nodes) + 0.6) as sheet:
         ax = sheet.subplots()
-        begins = min(moment.start_ns for moment in found.moments)
+        begins = min(operation.start_ns for operation in found.moments)
         for lane, node in enumerate(nodes):
             colour = GREY if found.roles[node] == "replica" else SKY
             ax.axhspan(lane - 0.44, lane + 0.44, color=colour, alpha=0.13, linewidth=0)
-        for place, moment in enumerate(found.moments):
-            from_ms, to_ms = ((at_ns - begins) / 1e6 for at_ns in (moment.start_ns, moment.end_ns))
-            label = f"{moment.who}\n{from_ms:,.1f}–{to_ms:,.1f} ms"
+        for place, operation in enumerate(found.moments):
+            from_ms, to_ms = ((at_ns - begins) / 1e6 for at_ns in (operation.start_ns, operation.end_ns))
+            label = f"{operation.who}\n{from_ms:,.1f}–{to_ms:,.1f} ms"
             _draw_operation(
                 ax,
                 place,
-                nodes.index(moment.node) - 0.25,
+                nodes.index(operation.node) - 0.25,
                 label,
-                _build_commit_labels(found, moment),
+                _build_commit_labels(found, operation),
                 0.36 if max_registers == 1 else 0.25,
             )
         ax.set_xlim(-0.55, max(len(found.moments), 2) - 0.45)
@@ -161,7 +161,9 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
         ax.spines["left"].set_visible(False)
         ax.tick_params(axis="y", length=0)
         sheet.suptitle(_TITLES[found.anomaly], x=0.01, ha="left", fontsize=11, fontweight="bold")
-    sheet.alt = f"{_TITLES[found.anomaly]}: {'; '.join(_describe_operation(found, moment) for moment in found.moments)}"
+    sheet.alt = (
+        f"{_TITLES[found.anomaly]}: {'; '.join(_describe_operation(found, operation) for operation in found.moments)}"
+    )
     return sheet
 
 
@@ -170,13 +172,13 @@ def _draw_operation(
 ) -> None:
     """Draw one operation: its label, and a coloured box for each commit that it wrote or looked for."""
     ax.text(place, lane, label, ha="center", va="center", fontsize=SMALL_FONT_PT)
-    for line, (words, colour) in enumerate(seen):
+    for line, (text, colour) in enumerate(seen):
         box = {"boxstyle": "round,pad=0.25", "facecolor": colour, "linewidth": 0}
         below = lane + 0.1 + spacing * (line + 1)
         ax.text(
             place,
             below,
-            words,
+            text,
             ha="center",
             va="center",
             fontsize=SMALL_FONT_PT,
@@ -186,21 +188,21 @@ def _draw_operation(
         )
 
 
-def _build_commit_labels(found: AnomalyExample, moment: ExampleOperation) -> list[tuple[str, str]]:
-    if moment.did == "wrote":
-        answers = found.anomaly == "reply-before-original" and "B" in found.seen(moment)
-        return [("B replies to A" if answers else f"commits {commit}", BLUE) for commit in found.seen(moment)]
+def _build_commit_labels(found: AnomalyExample, operation: ExampleOperation) -> list[tuple[str, str]]:
+    if operation.did == "wrote":
+        is_reply = found.anomaly == "reply-before-original" and "B" in found.seen(operation)
+        return [("B replies to A" if is_reply else f"commits {commit}", BLUE) for commit in found.seen(operation)]
     return [
         (f"{commit}: {'there' if is_visible else 'MISSING'}", GREEN if is_visible else VERMILLION)
-        for commit, is_visible in found.seen(moment).items()
+        for commit, is_visible in found.seen(operation).items()
     ]
 
 
-def _describe_operation(found: AnomalyExample, moment: ExampleOperation) -> str:
-    seen = found.seen(moment)
-    if moment.did == "wrote":
-        return f"{moment.who} commits {', '.join(seen)} on {moment.node}"
-    return f"{moment.who} on {moment.node} " + " and ".join(
+def _describe_operation(found: AnomalyExample, operation: ExampleOperation) -> str:
+    seen = found.seen(operation)
+    if operation.did == "wrote":
+        return f"{operation.who} commits {', '.join(seen)} on {operation.node}"
+    return f"{operation.who} on {operation.node} " + " and ".join(
         f"{'sees' if is_visible else 'does not see'} {commit}" for commit, is_visible in seen.items()
     )
 
@@ -208,7 +210,7 @@ def _describe_operation(found: AnomalyExample, moment: ExampleOperation) -> str:
 def plot_stalls(blocks: Sequence[ConsistencyBlock]) -> Sheet:
     """Plot when reads and commits completed during each fault, with a lane per policy. Gaps are stalls.
 
-    `blocks` comes from `findings.blocks`. Each scenario gets a panel, which shows the first round of each policy.
+    `blocks` are the run's completed blocks. Each scenario gets a panel, which shows the first round of each policy.
     """
     panels: dict[str, dict[str, ConsistencyBlock]] = {}
     for block in blocks:
@@ -249,8 +251,8 @@ def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
                 ax.barh(lane + above, width, 0.3, left=left, color=colour, linewidth=0)
                 if end - begin > 0:
                     middle = ((begin + end) / 2 - block.from_ns) / 1e9
-                    words = f"{number((end - begin) / 1e9)} s"
-                    ax.text(middle, lane + above, words, ha="center", va="center", fontsize=SMALL_FONT_PT)
+                    text = f"{number((end - begin) / 1e9)} s"
+                    ax.text(middle, lane + above, text, ha="center", va="center", fontsize=SMALL_FONT_PT)
                 reached = end
     ax.set_yticks(range(len(blocks)), [block.policy for block in blocks])
     ax.set_ylim(len(blocks) - 0.5, -0.5)

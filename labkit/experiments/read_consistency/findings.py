@@ -26,7 +26,7 @@ __all__ = ["anomalies", "blocks", "costs", "find_worst_example", "headline", "pa
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return the first scenario's `costs`, with the standard headline columns and the rate of each anomaly."""
+    """Return each policy's throughput, latency and anomaly rates in the first scenario, with the standard columns."""
     frame, rates = filter_first_scenario(costs(run)).reset_index(drop=True), filter_first_scenario(anomalies(run))
     shares = rates.pivot_table(index="policy", columns="anomaly", values="share", dropna=False)
     for anomaly in ANOMALIES:
@@ -37,8 +37,8 @@ def headline(run: Run) -> pd.DataFrame:
 def validity(run: Run) -> list[str]:
     """Return the problems that invalidate the run, one sentence each.
 
-    An anomaly in the control points to a bug in labkit, because readers of a healthy primary see none. If servers were
-    unavailable or operations failed, the rates and costs do not describe the policy.
+    An anomaly under the control policy, primary-only, indicates a bug in labkit: readers of a healthy primary see none.
+    If servers were unavailable or operations failed, the rates and costs do not describe the policy.
     """
     rates = anomalies(run)
     in_control = rates[(rates["policy"] == PRIMARY_ONLY) & (rates["scenario"] != "failover") & (rates["count"] > 0)]

@@ -44,11 +44,11 @@ class ReadConsistency(ScriptParameters):
     scenarios: OneOrMore[ReadScenario] = param(
         "steady,replica-behind", "fault scenarios to run while the sessions read"
     )
-    mode: Parsed[SyncMode] = param("ANY 1", "which replicas commits wait for; under remote-apply all of them")
+    mode: Parsed[SyncMode] = param("ANY 1", "which replicas commits wait for; the remote-apply policy waits for all")
     levels: OneOrMore[Level] = param("on", "synchronous_commit levels, assigned to the writers round-robin")
     sessions: int = param(16, "concurrent sessions, each with one request in flight", low=2, high=1000)
     think_s: float = param(0.0, "think time before each read and write, in seconds", low=0, high=600)
-    registers: int = param(8, "registers that all sessions read; each is written by one session", low=2, high=256)
+    registers: int = param(8, "number of shared rows that all sessions read; each has one writer", low=2, high=256)
     reloads: int = param(3, "number of times a session reads back each of its writes", low=1, high=1000)
     after_write_s: float = param(
         0.02, "primary-after-write: seconds that a session reads from the primary after a write", low=0, high=3600
@@ -61,10 +61,10 @@ class ReadConsistency(ScriptParameters):
     )
     poll_s: float = param(0.001, "token-wait: seconds between two polls; 0 polls continuously", low=0, high=1)
     apply_reads: Literal["all-nodes", "own-replica"] = param(
-        "all-nodes", "remote-apply: where sessions read; own-replica as under sticky-replica and the token policies"
+        "all-nodes", "remote-apply: whether a session reads from all nodes, or only from its own replica"
     )
     delay_s: float = param(
-        0.0, "seconds by which every replica replays commits late (recovery_min_apply_delay)", low=0, high=5
+        0.0, "seconds by which every replica delays replay (recovery_min_apply_delay)", low=0, high=5
     )
     observers: bool = param(
         True, "look for long forks (commits seen in opposite orders), with extra readers that use CPU"
@@ -72,8 +72,8 @@ class ReadConsistency(ScriptParameters):
     bound_ms: float = param(
         300.0, "an acknowledged write that a read misses after this many ms counts as unseen", low=1, high=3_600_000
     )
-    rounds: int = param(3, "rounds over all policies in every scenario; order alternates A B, B A, …", low=1, high=1000)
-    block_s: float = param(1.2, "measured seconds of one policy in one round", low=0.5, high=86_400)
+    rounds: int = param(3, "number of rounds; each runs all policies, in alternating order", low=1, high=1000)
+    block_s: float = param(1.2, "seconds to measure each policy in each round", low=0.5, high=86_400)
     warmup_s: float = param(0.2, "seconds at the start of every block that are not counted", low=0, high=600)
     timeout_s: float = param(10.0, "timeout for one statement or one run of a script, in seconds", low=0.1, high=600)
     seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1)
@@ -94,14 +94,14 @@ class ReadConsistency(ScriptParameters):
     def fitting(self) -> Iterator[Adjustment]:
         yield from super().fitting()
         if self.registers > self.sessions:
-            yield "registers", self.sessions, "as each register needs a session that writes it"
-            yield "sessions", self.registers, "as each register needs a session that writes it"
+            yield "registers", self.sessions, "because each register needs a session that writes it"
+            yield "sessions", self.registers, "because each register needs a session that writes it"
         if self.delay_s >= self.block_s:
-            yield "block_s", 10 * self.delay_s, "as a block must be longer than delay_s"
+            yield "block_s", 10 * self.delay_s, "because block_s must exceed delay_s"
         if self.think_s >= self.block_s:
-            yield "block_s", 10 * self.think_s, "as a block must be longer than think_s"
+            yield "block_s", 10 * self.think_s, "because block_s must exceed think_s"
         if self.think_s >= self.after_write_s and "primary-after-write" in self.policies:
-            yield "after_write_s", 2 * self.think_s, "as after_write_s must exceed think_s"
+            yield "after_write_s", 2 * self.think_s, "because after_write_s must exceed think_s"
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
@@ -153,7 +153,10 @@ class ReadConsistency(ScriptParameters):
 
     @property
     def to_each_node(self) -> int:
-        """The maximum connections per node: per session one for registers and one for scripts, plus the observers."""
+        """The maximum number of connections per node.
+
+        Each session has one for the registers, and a second one if it runs scripts. The observers add their own.
+        """
         return self.sessions * (2 if self.own else 1) + OBSERVER_CONNECTIONS
 
     def needs(self) -> Mapping[type, str]:

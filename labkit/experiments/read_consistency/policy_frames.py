@@ -78,12 +78,17 @@ def _has_failures(run: Run, group: Iterable[ConsistencyBlock]) -> bool:
 def anomalies(run: Run) -> pd.DataFrame:
     """Return one row per scenario, policy and anomaly, pooled over all rounds.
 
-    scenario, policy, anomaly: str. levels: str, the writers' synchronous_commit, on which the rate depends, such as
-    `on` or `on and off, mixed`. chances: int, operations that could have shown the anomaly; count: int, those that did.
-    share, low, high: float, the rate and its 95 % confidence interval over rounds. ruled_out: bool, whether the policy
-    guarantees its absence. verdict: str, `seen`, `absent` (shown to be rarer than `ABSENT_BELOW_RATE`) or `unknown`;
-    more: int, further operations needed for a verdict. worst_ms: float, the age of the oldest missed commit; NaN if
-    none was missed. spoiled: bool, a server was unavailable or operations failed, so nothing is counted.
+    Columns:
+        scenario, policy, anomaly: str.
+        levels: the writers' synchronous_commit, on which the rate depends, such as `on` or `on and off, mixed`.
+        chances: the number of operations that could have shown the anomaly.
+        count: the number of operations that showed it.
+        share, low, high: the rate and its 95 % confidence interval over rounds.
+        ruled_out: whether the policy guarantees that the anomaly cannot occur.
+        verdict: `seen`, `absent` (shown to be rarer than `ABSENT_BELOW_RATE`) or `unknown`.
+        more: the number of further operations needed for a verdict.
+        worst_ms: the age of the oldest missed commit; NaN if none was missed.
+        spoiled: whether a server was unavailable or operations failed, in which case nothing is counted.
     """
     rows = []
     for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
@@ -120,9 +125,11 @@ def filter_first_scenario(frame: pd.DataFrame) -> pd.DataFrame:
 def stale_first_read_rates(run: Run) -> pd.DataFrame:
     """Return how often the first read after a session's write missed it, by scenario, policy and commit level.
 
-    scenario, policy, level: str. reads, missed: int. share, low, high: float, the rate and its 95 % confidence interval
-    over rounds. pause_ms: float, from the commit's acknowledgement to the read, the median of the rounds' medians. The
-    frame is empty if the run did not count first reads.
+    The frame is empty if the run did not count first reads. Columns:
+        scenario, policy, level: str.
+        reads, missed: the number of first reads, and of those that missed the write.
+        share, low, high: the rate and its 95 % confidence interval over rounds.
+        pause_ms: the time from the commit's acknowledgement to the read, as the median of the rounds' medians.
     """
     rows = []
     for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
@@ -143,13 +150,13 @@ def compute_anomaly_rate_ratio(
 
     Adds 0.5 to each count, so that a round without the anomaly also has a ratio.
     """
-    sides = (_collect_anomaly_counts_per_block(side, anomaly) for side in zip(*pairs, strict=True))
-    before, after = ([(found.count + 0.5) / (found.chances + 1) for found in side] for side in sides)
+    groups = (_collect_anomaly_counts_per_block(group, anomaly) for group in zip(*pairs, strict=True))
+    before, after = ([(found.count + 0.5) / (found.chances + 1) for found in group] for group in groups)
     return tuple(map(float, intervals.paired_ratio(before, after)))
 
 
 def pool_anomaly_counts(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> AnomalySummary:
-    """Sum an anomaly's counts over several blocks, and keep the witness of the first block that has one."""
+    """Sum an anomaly's counts over several blocks, and keep the example from the first block that has one."""
     per_block = _collect_anomaly_counts_per_block(group, anomaly)
     worst = [found.worst_ms for found in per_block if found.worst_ms is not None]
     return AnomalySummary(
@@ -170,10 +177,11 @@ def _collect_anomaly_counts_per_block(group: Iterable[ConsistencyBlock], anomaly
 def staleness_per_policy(run: Run) -> pd.DataFrame:
     """Return how stale the reads were, with one row per scenario and policy.
 
-    scenario, policy: str. share: float, the share of reads that missed a commit already acknowledged to any session.
-    versions_p50, versions_p99: float, how many versions of a register these reads were behind. ms_p50, ms_p99,
-    ms_worst: float, the time since the first missed commit was acknowledged; NaN if none was missed. Percentiles are
-    rounded up to the bounds of the run's histogram buckets.
+    Percentiles are rounded up to the bounds of the run's histogram buckets. Columns:
+        scenario, policy: str.
+        share: the share of reads that missed a commit already acknowledged to any session.
+        versions_p50, versions_p99: how many versions of a register these reads were behind.
+        ms_p50, ms_p99, ms_worst: the time since the first missed commit was acknowledged; NaN if none was missed.
     """
     rows = []
     for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
@@ -202,21 +210,23 @@ def _compute_histogram_percentile(counts: Mapping[Any, int], percent: int) -> fl
 def costs(run: Run) -> pd.DataFrame:
     """Return throughput and latency, with one row per scenario and policy.
 
-    workload, scenario, policy: str. rounds: int. Each of `MEASURES` is the mean over rounds (for a p99, the median),
-    with its 95 % confidence interval in `_low` and `_high`, NaN for fewer than three rounds. `on_primary` is the share
-    of reads that the primary served. `ratio`, `ratio_low`, `ratio_high`: reads per second divided by those of the
-    primary alone, over paired rounds.
+    Columns:
+        workload, scenario, policy: str. rounds: int.
+        reads_per_s and the other throughput and latency metrics: the mean over rounds (for a p99, the median). The
+            columns ending in `_low` and `_high` hold the 95 % confidence interval, NaN for fewer than three rounds.
+        on_primary: the share of reads that the primary served.
+        ratio, ratio_low, ratio_high: reads per second relative to primary-only, over paired rounds.
     """
     rows = []
-    cells = _group_by_scenario_and_policy(run)
-    for (scenario, policy), group in cells.items():
+    blocks_by_policy = _group_by_scenario_and_policy(run)
+    for (scenario, policy), group in blocks_by_policy.items():
         row = {"workload": group[0].workload, "scenario": scenario, "policy": policy, "rounds": len(group)}
         for name in MEASURES:
             values = [value for block in group if (value := getattr(block, name)) is not None]
             estimate = intervals.median if name.endswith("p99_ms") else intervals.mean
             middle, low, high = map(float, estimate(values)) if values else (np.nan,) * 3
             row |= {name: middle, f"{name}_low": low, f"{name}_high": high}
-        alone = {block.round: block.reads_per_s for block in cells.get((scenario, PRIMARY_ONLY), [])}
+        alone = {block.round: block.reads_per_s for block in blocks_by_policy.get((scenario, PRIMARY_ONLY), [])}
         pairs = [(alone[block.round], block.reads_per_s) for block in group if block.round in alone]
         ratio, low, high = np.nan, np.nan, np.nan
         if pairs and policy != PRIMARY_ONLY:
@@ -228,8 +238,11 @@ def costs(run: Run) -> pd.DataFrame:
 def longest_stalls_per_block(run: Run) -> pd.DataFrame:
     """Return the longest stalls, with one row per block in which a fault was injected.
 
-    block, round: int. scenario, policy, cause: str. disturbed_s: float, the duration of the fault. reads_s, commits_s:
-    float, the longest time without a completed session read, and without an acknowledged commit.
+    Columns:
+        block, round: int. scenario, policy, cause: str.
+        disturbed_s: the duration of the fault.
+        reads_s: the longest time in which no session completed a read.
+        commits_s: the longest time in which no commit was acknowledged.
     """
     rows = []
     for block in blocks(run):

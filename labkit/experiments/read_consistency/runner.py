@@ -57,7 +57,7 @@ def read_consistency(parameters: ReadConsistency) -> Run:
     if p.run_id:
         return open_recorded_run(p)
     _check_servers(p)
-    plan = [
+    schedule = [
         (r, scenario, policy)
         for r in range(p.rounds)
         for scenario in p.scenarios
@@ -71,11 +71,13 @@ def read_consistency(parameters: ReadConsistency) -> Run:
     ):
         check_sessions(p, cluster)
         scripts = user_scripts.prepare_for_sessions(p, run, cluster) if p.own else None
-        run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in plan))
+        run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in schedule))
         doing = f"measuring {count(p.rounds, 'round')} of {count(len(p.policies), 'policy', 'policies')}"
-        bar = Progress(doing, len(plan), "blocks", about_s=len(plan) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S))
+        bar = Progress(
+            doing, len(schedule), "blocks", about_s=len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
+        )
         with sample_host_cpu(run, cluster, generators.pids), bar:
-            for number, (r, scenario, policy) in enumerate(plan):
+            for number, (r, scenario, policy) in enumerate(schedule):
                 run.note_block(_run_block(p, run, cluster, generators, scripts, number, r, scenario, policy))
                 bar.update(number + 1)
         run.mark("measured")

@@ -249,7 +249,7 @@ def _build_table_by_policy(
 ) -> pd.DataFrame:
     """Build a table with one row per policy, or per scenario and policy if there are several and `only` is None.
 
-    `format_row` receives the policy's row of `costs`, and its rows of `anomalies` keyed by anomaly.
+    `format_row` receives the policy's throughput and latency row, and its anomaly rate rows keyed by anomaly.
     """
     rates, rows = anomalies(run), {}
     several = only is None and rates["scenario"].nunique() > 1

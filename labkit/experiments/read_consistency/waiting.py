@@ -52,14 +52,14 @@ def picture() -> Chart:
         ("Write and read back, ms", FEW_SESSIONS, "write_read_p50_ms"),
         ("Reads per second", MANY_SESSIONS, "reads_per_s"),
     ):
-        sides = {
+        panels = {
             f"{title}: {state}": _build_policy_bars(load_recorded_blocks(sessions, delay_s), measure)
             for state, delay_s in (("replica keeps up", 0), ("replica 10 ms behind", 0.01))
         }
-        axis_max = max(bar.high or 0 for bars in sides.values() for bar in bars)
+        axis_max = max(bar.high or 0 for bars in panels.values() for bar in bars)
         rows.append(
             SideBySide(
-                [BarChart(name, bars, f"{sessions}\N{NO-BREAK SPACE}users", axis_max) for name, bars in sides.items()]
+                [BarChart(name, bars, f"{sessions}\N{NO-BREAK SPACE}users", axis_max) for name, bars in panels.items()]
             )
         )
     return Stacked(rows)

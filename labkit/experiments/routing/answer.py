@@ -26,7 +26,7 @@ from labkit.results.store import Run
 _MAX_ROWS = 6
 _STEADY_STATE_SECTION, _FAILURE_SECTION = (
     "What does each route cost in normal operation?",
-    "What does each route do in trouble?",
+    "How does each route handle failures?",
 )
 _CONDITION_PHRASES = {
     "alike": "Without faults",
@@ -36,7 +36,7 @@ _CONDITION_PHRASES = {
 
 
 def answer(run: Run) -> Answer:
-    """Summarise the balancers under the first workload, or all other routes if no balancer was measured."""
+    """Compare the load balancers with round-robin on the first workload, or the other routes if no balancer ran."""
     route_stats = cost_per_route(run)
     condition = "alike" if (route_stats["condition"] == "alike").any() else str(route_stats["condition"].iloc[0])
     workloads = route_stats.loc[route_stats["condition"] == condition, "workload"].unique()

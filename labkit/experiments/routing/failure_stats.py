@@ -22,7 +22,7 @@ from labkit.results.schema.routing import WRITES
 from labkit.results.store import Run
 
 _FAILURE_LABELS: Mapping[str, str] = {
-    "killed": "a replica is killed, and back",
+    "killed": "a replica is killed and restarted",
     "paused": "a replica hangs",
     "behind": "a replica is behind",
     "failover": "built-in failover",
@@ -50,17 +50,20 @@ def failure_summary(run: Run) -> pd.DataFrame:
     """Return one row per kind of failure and route, over all trials.
 
     Columns:
-        trouble, route: str. trials: int.
-        errors, hanging, bad_s: the means per trial. longest_s: the maximum over all trials.
-        misled: the mean share of requests that reached a wrong node.
-        even_s: the median time until the load was balanced again, inf if it mostly was not.
-        watched: the number of trials in which rebalancing could be observed. never: those of them without rebalancing.
+        trouble (the kind of failure), route: str. trials: int.
+        errors, hanging: the mean number of failed and of hanging requests per trial.
+        bad_s: the mean number of seconds per trial in which requests failed or hung.
+        longest_s: the highest latency of a request in any trial.
+        misled: the mean share of requests that reached a wrong node, such as a lagging replica.
+        even_s: the median time until the load was balanced again, inf if in most trials it never was.
+        watched: the number of trials in which rebalancing could be observed.
+        never: the number of those trials in which the load was not rebalanced.
     """
     rows = []
-    for (trouble, route), group in trials(run).groupby(["trouble", "route"], sort=False):
+    for (fault, route), group in trials(run).groupby(["trouble", "route"], sort=False):
         even = group["even_s"].dropna()
         rows.append(
-            {"trouble": trouble, "route": route, "trials": len(group)}
+            {"trouble": fault, "route": route, "trials": len(group)}
             | {name: float(group[name].mean()) for name in ("errors", "hanging", "bad_s", "misled")}
             | {"longest_s": float(group["longest_s"].max())}
             | {"even_s": float(np.median(even)) if len(even) else np.nan, "never": int(np.isinf(even).sum())}
@@ -75,7 +78,7 @@ def error_timeline(run: Run) -> pd.DataFrame:
     """Return one row per kind of failure, route and 0.1 s bin in which requests were due, over all trials.
 
     Columns:
-        trouble, route: str. requests: int.
+        trouble (the kind of failure), route: str. requests: int.
         second: the start of the bin, relative to the start of the failure.
         bad: the share of the requests that failed or took longer than a second.
     """
@@ -138,19 +141,17 @@ def recommend_routes(run: Run) -> list[RouteRecommendation]:
     """Recommend a route for each goal from this run's results. Tied routes are named together."""
     summary, normal = failure_summary(run), cost_per_route(run)
     candidates = [
-        _recommend_fastest(normal, "alike", "Most answers in normal operation"),
-        _recommend_fastest(normal, "slowed", "Most answers while one replica is slow"),
+        _recommend_fastest(normal, "alike", "Highest throughput in normal operation"),
+        _recommend_fastest(normal, "slowed", "Highest throughput while one replica is slow"),
     ]
     candidates += [
         _recommend_route_with_lowest_value(
-            summary, "killed", "bad_s", "Reads go on when a replica dies", _format_disruption
+            summary, "killed", "bad_s", "Reads continue when a replica dies", _format_disruption
         ),
         _recommend_route_with_lowest_value(
-            summary, "paused", "bad_s", "Reads go on when a replica hangs", _format_disruption
+            summary, "paused", "bad_s", "Reads continue when a replica hangs", _format_disruption
         ),
-        _recommend_route_with_lowest_value(
-            summary, "behind", "misled", "No answers from old data", _format_stale_share
-        ),
+        _recommend_route_with_lowest_value(summary, "behind", "misled", "No stale reads", _format_stale_share),
         _recommend_route_with_lowest_value(
             summary, "killed", "even_s", "An even load once a replica is back", _format_rebalance_time
         ),
@@ -172,9 +173,9 @@ def _recommend_fastest(normal: pd.DataFrame, condition: str, want: str) -> Route
 
 
 def _recommend_route_with_lowest_value(
-    summary: pd.DataFrame, trouble: RouteFault, column: str, want: str, format_value: Callable[[float], str]
+    summary: pd.DataFrame, fault: RouteFault, column: str, want: str, format_value: Callable[[float], str]
 ) -> RouteRecommendation | None:
-    rows = summary[(summary["trouble"] == trouble) & summary[column].notna()]
+    rows = summary[(summary["trouble"] == fault) & summary[column].notna()]
     if rows.empty or np.isinf(lowest := float(rows[column].min())):
         return None
     best = rows[rows[column] == lowest]

@@ -49,7 +49,7 @@ _STOP_TIMEOUT_S = 10.0
 _ATTEMPTS = 3
 FAILOVERS: Sequence[RouteFault] = ("failover", "patroni-failover")
 """The failures that affect the primary. All others affect a replica."""
-_READ_ONLY = "25006"
+_READ_ONLY_SQLSTATE = "25006"
 """The SQLSTATE read_only_sql_transaction, which a replica returns for a write."""
 
 
@@ -168,7 +168,7 @@ def _measure_fault_impact(run: Run, block: LoadBlock, fault: InjectedFault, repl
     )
     if block.workload != AppendRows.name:
         return checker.measure_impact(reads, fault.from_ns, fault.back_ns, block.to_ns, replicas, fault.wrong_ns)
-    refused = np.concatenate([(part["sqlstate"] == _READ_ONLY).to_numpy() for part in parts])
+    refused = np.concatenate([(part["sqlstate"] == _READ_ONLY_SQLSTATE).to_numpy() for part in parts])
     outcome = checker.measure_impact(reads, fault.from_ns, None, block.to_ns, replicas)
     return outcome.model_copy(update={"misled": float(refused[reads.asked_ns >= fault.from_ns].mean())})
 

@@ -18,7 +18,7 @@ AnyRoute = Annotated[ReadRoute, one_of(*ROUTES.values())]
 
 
 class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
-    """Reads from replicas on several routes, in normal operation and in failures: who should choose the replica?"""
+    """Compare client-side routing and load balancers for reads from replicas, in normal operation and in failures."""
 
     experiment = "routing"
 
@@ -40,8 +40,8 @@ class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
         "state of the replicas in normal operation: alike, one at half its CPU time, or one lagging",
     )
     vus: int = param(200, "virtual users, each waiting for a response before its next request", low=1, high=100_000)
-    block_s: float = param(0.6, "measured seconds of one workload on one route in one round", low=0.3, high=3600)
-    rounds: int = param(3, "maximum rounds of each workload", low=1, high=1000)
+    block_s: float = param(0.6, "seconds to measure each workload on each route in each round", low=0.3, high=3600)
+    rounds: int = param(3, "maximum number of rounds for each workload", low=1, high=1000)
     precision: float = param(
         0.05,
         "after 10 rounds, stop measuring a route once the CI of its change in requests/s is within ± this fraction",
@@ -56,9 +56,9 @@ class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
         "killed,paused,behind,failover,patroni-failover",
         "failures to inject into a replica or the primary while all routes read from the replicas",
     )
-    trials: int = param(2, "trials of each failure; 0: none", low=0, high=10_000)
-    rate: float = param(100.0, "requests per second on each route in a trial", low=10, high=10_000)
-    pool: int = param(8, "connections of each route in a trial", low=2, high=100)
+    trials: int = param(2, "number of trials of each failure; 0: none", low=0, high=10_000)
+    rate: float = param(100.0, "requests per second on each route in a failure trial", low=10, high=10_000)
+    pool: int = param(8, "number of connections per route in a failure trial", low=2, high=100)
     before_s: float = param(1.0, "seconds of reading before the failure", low=0.5, high=600)
     trouble_s: float = param(2.0, "seconds for which a replica stays down or paused", low=0.5, high=600)
     behind_s: float = param(10.0, "seconds by which a replica falls behind", low=0.5, high=600)

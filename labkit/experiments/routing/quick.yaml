@@ -1,4 +1,4 @@
-# A look at every step in about a minute; its intervals are wide.
+# A short run of every step, in about a minute; its confidence intervals are wide.
 #   labkit run routing -f configs/experiments/quick/routing.yaml
 users: 5000
 routes: round-robin,least-in-flight-watched,libpq,haproxy-leastconn

@@ -15,7 +15,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
 
-_PERIOD_S = 0.02
+_THROTTLE_PERIOD_S = 0.02
 _CATCHUP_TIMEOUT_S = 60.0
 
 
@@ -44,9 +44,9 @@ def throttle_replica(node: Node) -> Iterator[None]:
         try:
             while not stop_event.is_set():
                 pids = _signal_server(pid, signal.SIGSTOP)
-                time.sleep(_PERIOD_S / 2)
+                time.sleep(_THROTTLE_PERIOD_S / 2)
                 _signal_server(pid, signal.SIGCONT, pids)
-                time.sleep(_PERIOD_S / 2)
+                time.sleep(_THROTTLE_PERIOD_S / 2)
         finally:
             _signal_server(pid, signal.SIGCONT)
 

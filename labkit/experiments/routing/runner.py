@@ -47,7 +47,7 @@ def check_patroni_requirements(p: Routing) -> list[SkippedCase]:
     if not p.makes_tables and not (p.own and p.own.is_built_in):
         reason = "your queries need tables on a second cluster; `setup` creates them"
     if up_down.find(name, provider=p.provider) and not find_abandoning_run(p.provider, name):
-        reason = f"it would take the name of your cluster {name}"
+        reason = f"its cluster would have the same name as your cluster {name}"
     try:
         managers.get_manager(PATRONI.name).check()
     except ProviderUnavailable as error:

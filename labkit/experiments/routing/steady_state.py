@@ -59,9 +59,9 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRou
                     time.sleep(LAG_DETECTION_S)
                 for load, pending_routes in pending_loads.items():
                     before = len(reads.run.blocks)
-                    plan = _plan_round(reads, load, state, pending_routes, r, p)
-                    measure_rounds(reads, plan, repeats)
-                    repeats -= (len(reads.run.blocks) - before) // len(plan) - 1
+                    schedule = _schedule_round(reads, load, state, pending_routes, r, p)
+                    measure_rounds(reads, schedule, repeats)
+                    repeats -= (len(reads.run.blocks) - before) // len(schedule) - 1
         pending = {
             (state, load): imprecise
             for (state, load), pending_routes in pending.items()
@@ -75,7 +75,7 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRou
             return
 
 
-def _plan_round(
+def _schedule_round(
     reads: ReadLoad,
     load: Workload,
     state: ReplicaCondition,
@@ -83,7 +83,10 @@ def _plan_round(
     r: int,
     p: Routing,
 ) -> list[PlannedBlock[TargetProvider]]:
-    """Plan one round of a workload, in alternating order. Number it after all earlier rounds, including repeats."""
+    """Schedule one round of a workload, with the routes in alternating order.
+
+    The round gets the next unused number, because repeated rounds have used up numbers too.
+    """
     name = format_workload_label(load.name, state)
     number = 1 + max((block.round for block in _select_workload_blocks(reads, name)), default=-1)
     return [

@@ -102,9 +102,9 @@ def plot_row_visibility(run: Run) -> Sheet:
     synchronous = {commits.synchronous for commits in require_events(run, CommitLatencies)}
     nodes = group_by(require_events(run, Visibility), lambda visibility: visibility.node)
     panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", of_node) for node, of_node in nodes.items()]
-    words = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
+    xlabel = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
     alt = "Share of rows that reads found on each replica, by the time between commit and read"
-    return _stack_panels(panels, draw_replica_panel, words, alt)
+    return _stack_panels(panels, draw_replica_panel, xlabel, alt)
 
 
 def _stack_panels(groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axes], xlabel: str, alt: str) -> Sheet:

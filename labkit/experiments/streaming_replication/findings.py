@@ -54,12 +54,16 @@ def require_events(run: Run, kind: type[E]) -> list[E]:
 def differences(run: Run) -> pd.DataFrame:
     """Return how long rows stayed invisible after their commit, with one row per synchronous_commit level and replica.
 
-    Columns: level, node, synchronous (whether commits may wait for this replica) and commits. visible_share is the
-    share of rows that every read after the acknowledgement found, so that a client would have read its own write.
-    p50_ms, p95_ms, p99_ms and max_ms give, over all rows, the time from the acknowledgement to the start of the last
-    read that missed the row (0 if none did). resolution_ms is the time between two reads, by which these times may be
-    too low. answered_p50_ms is an upper bound: the time to the first response that contained the row, including the
-    round trip and the pause before it.
+    Columns:
+        level, node: str. commits: int.
+        synchronous: whether commits may wait for this replica.
+        visible_share: the share of rows that no read missed after the acknowledgement. For these rows a client would
+            have read its own write.
+        p50_ms, p95_ms, p99_ms, max_ms: over all rows, the time from the acknowledgement to the start of the last read
+            that missed the row (0 if none did).
+        resolution_ms: the time between two reads. The times above may be too low by this much.
+        answered_p50_ms: the time to the first response that contained the row. It is an upper bound, because it
+            includes the round trip and the pause before it.
     """
     synchronous = {commits.level: commits.synchronous for commits in require_events(run, CommitLatencies)}
     rows = []
@@ -102,7 +106,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Return `differences` formatted for display, next to the commit latency."""
+    """Return the commit latency and how long rows stayed invisible, per level and replica, formatted for display."""
     cost = {row.arm: row.p50_ms for row in iter_rows(headline(run))}
     rows = {
         (row.level, f"{row.node}{' (synchronous)' if row.synchronous else ''}"): {

@@ -299,8 +299,8 @@ def _invalidate_slot_and_rebuild_replica(run: Run, cluster: Cluster, p: Streamin
     """Stop a replica and write WAL until its slot is lost. Then start it, record its error, and rebuild it."""
     primary = cluster.primary()
     replica = cluster.nodes[-1] if cluster.nodes[-1] is not primary else cluster.nodes[0]
-    keeper = providers.get_provider(p.provider)
-    assert isinstance(keeper, SupportsReplicaRebuild)
+    provider = providers.get_provider(p.provider)
+    assert isinstance(provider, SupportsReplicaRebuild)
     replica.control.stop()
     limits = {"max_slot_wal_keep_size": f"{p.slot_keep_mb}MB", "wal_keep_size": "0"}
     with _apply_temporary_settings(primary, limits), primary.session() as connection:
@@ -318,7 +318,7 @@ def _invalidate_slot_and_rebuild_replica(run: Run, cluster: Cluster, p: Streamin
         assert line is not None
         run.note(SlotLost(node=replica.name, line=line, role=replica.role()))
     begun = time.monotonic()
-    keeper.rebuild(cluster.name, replica.name)
+    provider.rebuild(cluster.name, replica.name)
     run.note(ReplicaRebuilt(node=replica.name, seconds=time.monotonic() - begun))
     cluster.wait_for_catchup(DEADLINE_S)
 
@@ -327,7 +327,7 @@ def _find_missing_wal_error(replica: Node) -> str | None:
     """Return the replica's latest log line about missing WAL or an invalidated slot, if any."""
     lines = replica.control.log_tail(50).splitlines()
     errors = [line for line in lines if "ERROR:" in line or "FATAL:" in line]
-    return next((line for line in reversed(errors) if any(words in line for words in _MISSING_WAL_PHRASES)), None)
+    return next((line for line in reversed(errors) if any(phrase in line for phrase in _MISSING_WAL_PHRASES)), None)
 
 
 def _wait_until_replica_is_synchronous(cluster: Cluster, replica: Node) -> None:

@@ -1,2 +1,2 @@
-# A sample of streaming-replication for data/sample, at its defaults but for the slot, which is lost sooner.
+# A sample of streaming-replication for data/sample, with the defaults except for a lower WAL limit for the slot.
 slot_keep_mb: 32
