@@ -42,8 +42,8 @@ def answer(run: Run, general: Answer) -> Answer:
     elif result.timed == 1:
         says = f"Writes stopped for {outage}."
     else:
-        says = f"Writes stopped for {outage} "
-            f"(median of {result.timed} trials; longest: {_format_outage(result.rto_max_ms)})."
+        longest = _format_outage(result.rto_max_ms)
+        says = f"Writes stopped for {outage} (median of {result.timed} trials; longest: {longest})."
     lost, split_brain, _ = general.next
     return general.changed(
         question=QUESTION,
