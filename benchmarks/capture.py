@@ -18,7 +18,7 @@ import click
 
 from benchmarks.shop import MIX, Shop, open_shop, pgbench
 from labkit._internal import interrupts
-from labkit._internal.units import MIB
+from labkit._internal.number_formatting import MIB
 
 BOUND = 0.02
 

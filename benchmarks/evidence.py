@@ -177,12 +177,12 @@ def do(step: Step, notes: Notes) -> None:
     if not step.experiment:
         notes.note(step, "")
         return
-    run = RunStore(paths.runs()).latest(step.experiment)
+    run = RunStore(paths.runs_folder()).latest(step.experiment)
     if run.record.left_out:
         left_out = "; ".join(f"{each.what} ({each.reason})" for each in run.record.left_out)
         raise click.ClickException(f"{step.name} did not try {left_out}")
     notes.note(step, run.id)
-    for table in export.table_formats(run):
+    for table in export.list_csv_formats(run):
         try:
             export.export_run(run, table, notes.folder / f"{step.name}-{table}.csv")
         except (LabkitError, OSError) as error:
@@ -191,7 +191,7 @@ def do(step: Step, notes: Notes) -> None:
 
 def _is_complete(step: Step, notes: Notes) -> bool:
     """Whether the newest run of its experiment ended, and is that of no other step."""
-    last = RunStore(paths.runs()).latest(step.experiment)
+    last = RunStore(paths.runs_folder()).latest(step.experiment)
     return last.status == "complete" and last.id not in {known["run"] for known in notes.done.values()}
 
 
@@ -200,11 +200,11 @@ def _to_resume(step: Step) -> list[str]:
     if not step.experiment:
         return []
     kind = EXPERIMENTS[step.experiment].parameters
-    preset = paths.configs() / "experiments" / f"{step.preset}.yaml" if step.preset else None
+    preset = paths.configs_folder() / "experiments" / f"{step.preset}.yaml" if step.preset else None
     asked = kind.load(preset, step.changes).as_dict()
     if "resume" not in asked:
         return []
-    store = RunStore(paths.runs())
+    store = RunStore(paths.runs_folder())
     for path in reversed([path for path in store.paths() if path.parent.name == step.experiment]):
         run = store.open(path)
         if run.status not in ("measured", "complete") and run.parameters | {"resume": ""} == asked:
@@ -219,7 +219,7 @@ def main(names: tuple[str, ...], only_list: bool) -> None:
     """Record every STEP that is not recorded yet, or those that are named, again."""
     if unknown := set(names) - {step.name for step in STEPS}:
         raise click.BadParameter(f"there is no step {', '.join(sorted(unknown))}")
-    notes = Notes(paths.data() / "evidence")
+    notes = Notes(paths.data_folder() / "evidence")
     left = [step for step in STEPS if step.name in names or (not names and step.name not in notes.done)]
     for step in STEPS:
         known = notes.done.get(step.name)

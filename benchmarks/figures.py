@@ -36,12 +36,20 @@ FIGURES: dict[str, dict[str, Callable[[Run], Sheet]]] = {
         )
     },
     "service": {"service": service.plot_cpu_per_request},
-    "durability-matrix": {"durability": lambda run: matrix.plot_durability(losses.cells(run), losses.trials(run))},
+    "durability-matrix": {
+        "durability": lambda run: matrix.plot_durability(
+            losses.summarize_by_mode_level_and_fault(run), losses.trials(run)
+        )
+    },
     "read-consistency": {
-        "what_users_see": lambda run: consistency.anomalies_against_cost(readers.costs(run), readers.anomalies(run)),
+        "what_users_see": lambda run: consistency.plot_anomalies_against_cost(
+            readers.compute_policy_costs(run), readers.compute_anomaly_rates(run)
+        ),
         "long_fork": lambda run: consistency.plot_anomaly_example(readers.find_worst_example(run, "long-fork")),
     },
-    "managed-failover": {"managers": lambda run: managers.plot_outages(outages.trials(run), outages.cells(run))},
+    "managed-failover": {
+        "managers": lambda run: managers.plot_outages(outages.trials(run), outages.summarize_by_manager_and_fault(run))
+    },
     "routing": {"routing": routes.plot_cpu_against_disruption},
 }
 """Experiment -> name of the figure in docs/ -> what draws it."""
@@ -68,14 +76,14 @@ def main(run_name: str) -> None:
     """Draw the pictures that docs/ has of RUN's experiment. The README's is that of the failover 3c6e03."""
     run = labkit.open_run(run_name)
     if run.experiment == "failover":
-        path = paths.docs() / f"{REPORT}.png"
+        path = paths.docs_folder() / f"{REPORT}.png"
         first_screen(run, path)
         click.echo(path)
         return
     if run.experiment not in FIGURES:
         raise click.BadParameter(f"docs/ has no figure of {run.experiment}")
     for name, draw in FIGURES[run.experiment].items():
-        path = paths.home() / "docs" / f"{name}.png"
+        path = paths.project_folder() / "docs" / f"{name}.png"
         with style_context():
             draw(run).savefig(path, dpi=_DPI)
         click.echo(path)

@@ -106,7 +106,7 @@ def main(
     names = [name for name in wanted if name == LABKIT or not http_contenders.missing(name)]
     if left_out := [LABELS[name] for name in wanted if name not in names]:
         print(f"not installed, left out: {', '.join(left_out)}\n")
-    out = out or paths.data() / "bench"
+    out = out or paths.data_folder() / "bench"
     out.mkdir(parents=True, exist_ok=True)
     seed = dataset.DatasetSpec(1).seed
     found: dict[str, list[Round]] = {}

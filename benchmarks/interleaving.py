@@ -26,7 +26,7 @@ from labkit.experiments.paired_rounds import order_in_round
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
-from labkit.loadgen.generator.interleaving import InterleavedSpec, run_interleaved
+from labkit.loadgen.generator.interleaving import InterleavedSpec, run_interleaved_loads
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.workloads import create_workload
@@ -56,7 +56,7 @@ def _load(serving: ServingNodes) -> LoadSpec:
 
 def in_turns(arms: Mapping[str, ServingNodes], seconds: float, cpus: float | None = None) -> Rates:
     loads = {name: _load(serving) for name, serving in arms.items()}
-    result = run_interleaved(InterleavedSpec("get-user", loads, seconds, time.monotonic_ns(), None, cpus))
+    result = run_interleaved_loads(InterleavedSpec("get-user", loads, seconds, time.monotonic_ns(), None, cpus))
     if result.skipped or any(arm.errors for arm in result.arms.values()):
         raise click.ClickException(result.skipped or "requests failed")
     return [result.arms[name].rates for name in arms]

@@ -32,7 +32,7 @@ def main(kills: int) -> None:
         return sorted(targets, key=processes.is_wal_sender, reverse=taken[-1] == ORDERS[0])
 
     asked = {"modes": "async", "levels": "on", "faults": "kill", "kills": 2 * kills, "before_s": 0.3, "after_s": 0.2}
-    with mock.patch.object(processes, "balanced_signal_order", in_turns):
+    with mock.patch.object(processes, "order_for_unbiased_kill", in_turns):
         run = labkit.durability_matrix(labkit.DurabilityMatrix.build(asked))
     click.echo(f"run {run.id}; `labkit export {run.id} --format trials` writes its trials")
     for order, trials in failover_trials.trials(run).assign(order=taken).groupby("order"):

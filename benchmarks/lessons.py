@@ -88,7 +88,7 @@ def _copy(original: Path, own: Path, asked: Mapping[str, object]) -> None:
             there = _assigned("\n".join(lines))
             values = dict(asked)
             if "quick" not in there and experiment:
-                quick = paths.configs() / "experiments" / "quick" / f"{experiment[1]}.yaml"
+                quick = paths.configs_folder() / "experiments" / "quick" / f"{experiment[1]}.yaml"
                 values = yaml.safe_load(quick.read_text(encoding="utf-8")) | values
             kept = [line for line in lines if line.partition(" =")[0] not in values]
             cell["source"] = "\n".join([*kept, *(f"{name} = {value!r}" for name, value in values.items())])
@@ -117,7 +117,7 @@ def main(
     given: Sequence[str],
     clicks: Sequence[str],
 ) -> None:
-    notebooks = list(_chosen(folder or paths.notebooks(), named))
+    notebooks = list(_chosen(folder or paths.notebooks_folder(), named))
     asked = {name: yaml.safe_load(value) for name, _, value in (each.partition("=") for each in given)}
     place = Path(tempfile.mkdtemp(prefix="labkit-lessons-"))
     failed, total_s = 0, 0.0

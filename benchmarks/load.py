@@ -188,7 +188,7 @@ def main(
     if psycopg.pq.__impl__ == "python":
         raise click.ClickException("this would measure psycopg's pure Python pq; install psycopg[binary]")
     names = ["labkit", *(["before"] if before else []), *(name for name in _OTHERS if not only or name in only)]
-    out = out or paths.data() / "bench"
+    out = out or paths.data_folder() / "bench"
     out.mkdir(parents=True, exist_ok=True)
     provider = providers.get_provider("embedded")
     cluster = provider.up(ClusterSpec(name="bench", replicas=0))

@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit._internal import paths
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.experiments.managed_failover.findings import outcomes
+from labkit.experiments.managed_failover.findings import classify_recovery_actions
 
 _FASTEST = {
     ("patroni", "fastest"): "Patroni",
@@ -35,10 +35,10 @@ Column = Callable[[pd.DataFrame], str]
 
 def trials() -> pd.DataFrame:
     """The published trials, each with the name of its row and its outcome."""
-    every = pd.read_csv(paths.reference() / "managed_failover_trials.csv")
+    every = pd.read_csv(paths.reference_data_folder() / "managed_failover_trials.csv")
     names = _FASTEST | _DEFAULT
     who = [names[arm] for arm in zip(every["manager"], every["preset"], strict=True)]
-    return every.assign(who=pd.Categorical(who, list(names.values())), outcome=outcomes(every))
+    return every.assign(who=pd.Categorical(who, list(names.values())), outcome=classify_recovery_actions(every))
 
 
 def tables() -> dict[str, str]:

@@ -26,7 +26,7 @@ USERS, SECOND = 1000, 1_000_000_000
 def record(folder: Path, requests: int) -> dict[str, Any]:
     """Write a run of that many requests, as 1,000 users at 40,000 requests per second would make them."""
     from labkit.experiments.read_scaling.parameters import ReadScaling
-    from labkit.loadgen.generator.records import DTYPE, RequestRecorder
+    from labkit.loadgen.generator.records import REQUEST_RECORD_DTYPE, RequestRecorder
     from labkit.results import layout
     from labkit.results.schema import LoadBlock
     from labkit.results.store import RunStore
@@ -41,7 +41,7 @@ def record(folder: Path, requests: int) -> dict[str, Any]:
         with run.writer("ops", number) as writer:
             recorder = RequestRecorder(writer, number, ["pg1", "pg2", "pg3"])
             recorder.window = (now, now + length)
-            view = np.frombuffer(recorder.buffer, dtype=DTYPE)
+            view = np.frombuffer(recorder.buffer, dtype=REQUEST_RECORD_DTYPE)
             for first in range(0, each, len(view)):
                 n = min(len(view), each - first)
                 chunk = view[:n]

@@ -70,7 +70,13 @@ def plan(runs: int, kills: int, seed: int) -> list[Job]:
 
 def run(job: Job, out: Path) -> bool:
     """Whether it was killed as planned, or ended well."""
-    words = [sys.executable, "-m", "papermill", str(paths.notebooks() / f"{job.notebook}.ipynb"), f"{job.name}.ipynb"]
+    words = [
+        sys.executable,
+        "-m",
+        "papermill",
+        str(paths.notebooks_folder() / f"{job.notebook}.ipynb"),
+        f"{job.name}.ipynb",
+    ]
     words += [word for name, value in job.parameters.items() for word in ("-p", name, str(value))]
     with (
         (out / f"{job.name}.log").open("wb") as log,
@@ -93,7 +99,7 @@ def run(job: Job, out: Path) -> bool:
 
 def _has_cluster(papermill: int) -> bool:
     with contextlib.suppress(OSError, ValueError, psutil.Error):
-        holder = (paths.clusters() / f".{CLUSTER}.experiment.lock").read_text(encoding="utf-8")
+        holder = (paths.clusters_folder() / f".{CLUSTER}.experiment.lock").read_text(encoding="utf-8")
         return psutil.Process(int(holder)).ppid() == papermill
     return False
 

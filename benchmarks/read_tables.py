@@ -22,21 +22,23 @@ from labkit._internal.names import (
 from labkit.analysis.formatting import (
     format_integer,
     format_interval,
+    format_measurement,
+    format_percent_interval,
+    format_percent_one_decimal,
     format_small_percent,
-    number,
-    percent,
-    percent_interval,
 )
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.statistics import intervals
-from labkit.experiments.read_consistency import waiting
+from labkit.experiments.read_consistency import wait_for_lsn_results
 
 _OWN_WRITES = [f"own-writes-{name}" for name in ("on", "remote-write", "async", "off", "on-later", "off-later")]
 KEPT = {
     "read_consistency_blocks.csv": [*_OWN_WRITES, "opposite-orders", "what-users-see"],
     "search_blocks.csv": ["searches", "searches-hits"],
     "service_processes_blocks.csv": ["service-processes", "service-hits"],
-    waiting.FILE: [f"wait-for-lsn-{name}" for name in ("quiet-few", "behind-few", "quiet", "behind", "far-behind")],
+    wait_for_lsn_results.RECORDED_BLOCKS_FILE: [
+        f"wait-for-lsn-{name}" for name in ("quiet-few", "behind-few", "quiet", "behind", "far-behind")
+    ],
     "wait_for_lsn_checks.csv": ["wait-for-lsn-no-pause", "wait-for-lsn-others"],
 }
 """File of data/reference -> the steps of benchmarks/evidence.py whose rounds it holds."""
@@ -46,7 +48,7 @@ _MISSES, _HITS = f"{SEARCH_USERS}, no hits", f"{SEARCH_USERS}, all hits"
 def rounds(step: str, **where: str) -> pd.DataFrame:
     """The blocks of a step that have these values."""
     (name,) = (name for name, steps in KEPT.items() if step in steps)
-    return filter_rows(pd.read_csv(paths.reference() / name), step=step, **where)
+    return filter_rows(pd.read_csv(paths.reference_data_folder() / name), step=step, **where)
 
 
 def ratio(blocks: pd.DataFrame, arm: str, against: str) -> list[float]:
@@ -57,12 +59,12 @@ def ratio(blocks: pd.DataFrame, arm: str, against: str) -> list[float]:
 
 def _times(blocks: pd.DataFrame, arm: str) -> str:
     middle, low, high = ratio(blocks, arm, PRIMARY_ONLY)
-    return f"{number(middle)} × ({format_interval(low, high)})"
+    return f"{format_measurement(middle)} × ({format_interval(low, high)})"
 
 
 def _change(blocks: pd.DataFrame, arm: str = REPLICAS, against: str = PRIMARY_ONLY) -> str:
     middle, low, high = (each - 1 for each in ratio(blocks, arm, against))
-    return f"{percent(middle)} ({percent_interval(low, high)})"
+    return f"{format_percent_one_decimal(middle)} ({format_percent_interval(low, high)})"
 
 
 def _alone(blocks: pd.DataFrame) -> str:
@@ -145,17 +147,18 @@ _STATES = {0: "keeps up", 0.01: "10 ms behind", 0.2: "200 ms behind"}
 
 
 def _limits(middle: float, low: float, high: float) -> str:
-    shown = format_integer if middle >= 100 else number
+    shown = format_integer if middle >= 100 else format_measurement
     return shown(middle) if pd.isna(low) else f"{shown(middle)} ({shown(low)} … {shown(high)})"
 
 
 def _waits(sessions: int, measures: dict[str, str], *, on_primary: bool = False) -> str:
     rows = []
     for delay_s, state in _STATES.items():
-        blocks = waiting.load_recorded_blocks(sessions, delay_s)
+        blocks = wait_for_lsn_results.load_recorded_blocks(sessions, delay_s)
         for i, (policy, its) in enumerate(blocks.groupby("policy", sort=False)):
             figures = [
-                _limits(*waiting.estimate_with_interval(blocks, str(policy), measure)) for measure in measures.values()
+                _limits(*wait_for_lsn_results.estimate_with_interval(blocks, str(policy), measure))
+                for measure in measures.values()
             ]
             figures += [format_small_percent(its["on_primary"].mean())] * on_primary
             rows.append(("" if i else state, f"`{policy}`", *figures, _share(its, "first_missed", "first_reads")))
@@ -165,12 +168,12 @@ def _waits(sessions: int, measures: dict[str, str], *, on_primary: bool = False)
 
 def waits_of_few() -> str:
     measures = {"commit p50, ms": "commit_p50_ms", "write and read back p50, ms": "write_read_p50_ms"}
-    return _waits(waiting.FEW_SESSIONS, measures | {"its p99, ms": "write_read_p99_ms"})
+    return _waits(wait_for_lsn_results.FEW_SESSIONS, measures | {"its p99, ms": "write_read_p99_ms"})
 
 
 def waits_of_many() -> str:
     measures = {"reads/s": "reads_per_s", "read p50, ms": "read_p50_ms", "read p99, ms": "read_p99_ms"}
-    return _waits(waiting.MANY_SESSIONS, measures | {"commit p50, ms": "commit_p50_ms"}, on_primary=True)
+    return _waits(wait_for_lsn_results.MANY_SESSIONS, measures | {"commit p50, ms": "commit_p50_ms"}, on_primary=True)
 
 
 def waits_in_pairs() -> str:
@@ -182,10 +185,10 @@ def waits_in_pairs() -> str:
         "which of them waits": ("wait-for-lsn", "remote-apply"),
     }
     columns = [
-        (f"{name}, {_STATES[delay_s]}", waiting.load_recorded_blocks(sessions, delay_s), measure)
+        (f"{name}, {_STATES[delay_s]}", wait_for_lsn_results.load_recorded_blocks(sessions, delay_s), measure)
         for name, sessions, measure in (
-            ("write and read back", waiting.FEW_SESSIONS, "write_read_p50_ms"),
-            ("reads/s", waiting.MANY_SESSIONS, "reads_per_s"),
+            ("write and read back", wait_for_lsn_results.FEW_SESSIONS, "write_read_p50_ms"),
+            ("reads/s", wait_for_lsn_results.MANY_SESSIONS, "reads_per_s"),
         )
         for delay_s in (0, 0.01)
     ]
@@ -193,7 +196,7 @@ def waits_in_pairs() -> str:
         (
             what,
             "`{}` ÷ `{}`".format(*pair),
-            *(_limits(*waiting.ratio_with_interval(blocks, *pair, of)) for _, blocks, of in columns),
+            *(_limits(*wait_for_lsn_results.ratio_with_interval(blocks, *pair, of)) for _, blocks, of in columns),
         )
         for what, pair in pairs.items()
     )
@@ -215,7 +218,7 @@ TABLES = (searches, processes, own_writes, policies, orders, *_WAITS)
 
 def _keep() -> None:
     """Replace each file whose steps are all recorded. Raises ClickException if there is none."""
-    files = {step: paths.data() / "evidence" / f"{step}-blocks.csv" for steps in KEPT.values() for step in steps}
+    files = {step: paths.data_folder() / "evidence" / f"{step}-blocks.csv" for steps in KEPT.values() for step in steps}
     recorded = {name: steps for name, steps in KEPT.items() if all(files[step].exists() for step in steps)}
     if not recorded:
         missing = " ".join(step for step, file in files.items() if not file.exists())
@@ -223,7 +226,7 @@ def _keep() -> None:
     for name, steps in recorded.items():
         click.echo(f"{name} is replaced", err=True)
         every = pd.concat(pd.read_csv(files[step]).assign(step=step) for step in steps)
-        every.to_csv(paths.reference() / name, index=False)
+        every.to_csv(paths.reference_data_folder() / name, index=False)
 
 
 @click.command()

@@ -18,7 +18,7 @@ from pathlib import Path
 import click
 
 from labkit._internal import paths
-from labkit._internal.units import MIB
+from labkit._internal.number_formatting import MIB
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.experiments.parameters import read_yaml
 from labkit.results import layout
@@ -27,7 +27,7 @@ from labkit.results.store import Run, RunStore, open_run
 LARGEST_BYTES = 2 * MIB
 ALL_BYTES = 10 * MIB
 """Of data/sample and data/reference together: whoever clones the project or installs labkit gets them."""
-PRESETS = paths.configs() / "experiments" / "sample"
+PRESETS = paths.configs_folder() / "experiments" / "sample"
 NOT_DRAWN: Mapping[str, tuple[str, ...]] = {
     "failover": ("ops",),
     "quorum-commit": ("ops", "writes"),
@@ -99,7 +99,7 @@ def _labkit(*words: str, data: Path) -> None:
 )
 def main(name: str, recorded: str | None, outdated: tuple[str, ...]) -> None:
     """Record the sample NAME."""
-    experiment, samples = experiment_of(name), paths.sample_runs()
+    experiment, samples = experiment_of(name), paths.sample_runs_folder()
     replaced = [RunStore(samples).open(each, experiment).path for each in outdated]
     with tempfile.TemporaryDirectory(prefix="labkit-sample-") as folder:
         data = Path(folder)

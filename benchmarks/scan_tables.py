@@ -48,12 +48,12 @@ CAUSES: dict[str, Differences] = {
 
 
 def recorded() -> Path:
-    return paths.data() / "evidence" / _FILE
+    return paths.data_folder() / "evidence" / _FILE
 
 
 def cases(file: Path | None = None) -> pd.DataFrame:
     """A row for each case: its typical times in ms, and their `ratio` from `low` to `high`."""
-    found = pd.read_csv(file or paths.reference() / _FILE, dtype={"version": str})
+    found = pd.read_csv(file or paths.reference_data_folder() / _FILE, dtype={"version": str})
     figures = []
     for sides in found[["primary_ms", "other_ms"]].to_numpy():
         first, second = (np.array(side.split(), dtype=float) for side in sides)
@@ -121,10 +121,10 @@ def main(keep: bool) -> None:
     if keep and not recorded().exists():
         raise click.ClickException("record them first: python -m benchmarks.evidence scans")
     if keep:
-        shutil.copyfile(recorded(), paths.reference() / _FILE)
+        shutil.copyfile(recorded(), paths.reference_data_folder() / _FILE)
     every = cases()
     with style_context():
-        picture(every).savefig(paths.docs() / f"{PICTURE}.png", dpi=200)
+        picture(every).savefig(paths.docs_folder() / f"{PICTURE}.png", dpi=200)
     click.echo("\n\n".join(tables(every)))
 
 

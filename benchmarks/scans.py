@@ -244,7 +244,9 @@ def _rounds(
 def measure(folder: Path, rounds: int) -> Iterator[list[ScanRounds]]:
     """With the programs of one version, one cache after the other. Raises ClickException, LabkitError."""
     # Each process reads its pages itself, as before 18: else its time and its bytes would be those of others.
-    itself = {"io_method": "sync"} if int(binaries.version(folder).split(".")[0]) >= _IO_WORKERS_SINCE else {}
+    itself = (
+        {"io_method": "sync"} if int(binaries.read_postgres_version(folder).split(".")[0]) >= _IO_WORKERS_SINCE else {}
+    )
     with (
         mock.patch.dict(os.environ, LABKIT_PG_BIN=str(folder)),
         labkit.cluster(replicas=1, settings=_SETTINGS | itself) as made,
@@ -295,8 +297,10 @@ def _record(found: Sequence[ScanRounds], file: Path) -> None:
 
 
 def _usual_folders() -> list[Path]:
-    fetched = subprocess.run([paths.home() / ".ci" / "postgres-19"], check=True, stdout=subprocess.PIPE, text=True)
-    return [DEBIAN_15, binaries.find().folder, Path(fetched.stdout.strip())]
+    fetched = subprocess.run(
+        [paths.project_folder() / ".ci" / "postgres-19"], check=True, stdout=subprocess.PIPE, text=True
+    )
+    return [DEBIAN_15, binaries.find_binaries().folder, Path(fetched.stdout.strip())]
 
 
 @click.command()

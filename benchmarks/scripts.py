@@ -27,10 +27,10 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.attach.node import AttachedNode
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.loadgen.dataset import pgbench as pgbench_tables
-from labkit.loadgen.workloads.script.builtin_scripts import BUILTINS
+from labkit.loadgen.workloads.script.builtin_scripts import PGBENCH_BUILTIN_SCRIPTS
 
 SCRIPTS = {
-    **BUILTINS,
+    **PGBENCH_BUILTIN_SCRIPTS,
     "join": r"""\set aid random(1, 100000 * :scale - 19)
 SELECT a.aid, a.abalance, a.filler, b.bid, b.bbalance FROM pgbench_accounts AS a JOIN pgbench_branches AS b USING (bid)
 WHERE a.aid >= :aid ORDER BY a.aid LIMIT 20;
@@ -123,17 +123,19 @@ def main(
     before: str,
 ) -> None:
     """Compare labkit and pgbench on scripts, on one server: an embedded one, or yours."""
-    out, names = out or paths.data() / "bench", ["labkit", *(["before"] if before else []), "pgbench"]
+    out, names = out or paths.data_folder() / "bench", ["labkit", *(["before"] if before else []), "pgbench"]
     out.mkdir(parents=True, exist_ok=True)
     columns = [*names, *(f"{name} / pgbench" for name in names[:-1])]
     table, kept = [f"| script | | {' | '.join(columns)} |", "|---|---|" + "---:|" * len(columns)], {}
     given = contextlib.nullcontext((AttachedNode("pg1", server), programs)) if server else _embedded(scale)
     with given as (node, binaries), versions("labkit_script", before) as own:
-        if not (scale := pgbench_tables.read_scale(node) or 0):
+        if not (scale := pgbench_tables.read_scale_factor(node) or 0):
             raise click.ClickException("the server has no tables of pgbench; make them with pgbench -i")
         with node.session() as connection:
             version, tls = connection.info.parameter_status("server_version"), connection.pgconn.ssl_in_use
-        for script in scripts or (["join"] if server else BUILTINS):  # nothing writes to yours unless it is named
+        for script in scripts or (
+            ["join"] if server else PGBENCH_BUILTIN_SCRIPTS
+        ):  # nothing writes to yours unless it is named
             job = Job(node.conninfo("app"), SCRIPTS[script], scale, 1, connections, connections, seconds, rate=rate)
 
             def run(name: str, job: Job = job) -> Found:

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 import psutil
 
-from labkit._internal.units import MIB
+from labkit._internal.number_formatting import MIB
 from labkit.clusters import providers
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.loadgen import dataset

@@ -15,7 +15,7 @@ from random import Random
 
 import psycopg
 
-from labkit.clusters.system import account, binaries, local_ports
+from labkit.clusters.system import binaries, local_ports, server_account
 from labkit.clusters.waiting import wait_until
 
 TABLES = """
@@ -195,7 +195,7 @@ class Shop:
             encoding="utf-8",
         )
         words = [shutil.which("pgbouncer") or "/usr/sbin/pgbouncer", "-q", "pgbouncer.ini"]
-        options = account.choose_server_account().process_options
+        options = server_account.choose_server_account().process_options
         with subprocess.Popen(words, cwd=self.folder, stdin=subprocess.DEVNULL, **options) as pooler:
             try:
                 ping = self.uri("app", port=port).encode()
@@ -208,9 +208,9 @@ class Shop:
 @contextlib.contextmanager
 def open_shop(programs: Path | None = None) -> Iterator[Shop]:
     """With the PostgreSQL in that folder, or with labkit's own."""
-    owner = account.choose_server_account()
-    programs = programs or account.ensure_accessible_binaries(binaries.find(), owner).folder
-    version = binaries.version(programs)
+    owner = server_account.choose_server_account()
+    programs = programs or server_account.ensure_accessible_binaries(binaries.find_binaries(), owner).folder
+    version = binaries.read_postgres_version(programs)
     formats = "stderr,csvlog" + ",jsonlog" * (int(version.split(".")[0]) >= 15)
     with tempfile.TemporaryDirectory(dir="/var/tmp") as made, owner.user_name_environment() as variables:
         folder, (port,) = Path(made), local_ports.find_free_ports(1, 0, ["shop"])
@@ -235,7 +235,7 @@ def open_shop(programs: Path | None = None) -> Iterator[Shop]:
 
 def pgbench(workload: Path, uri: str, transactions: int, *options: str) -> None:
     """Run a captured workload, as its summary says. Raises RuntimeError with pgbench's words."""
-    program = binaries.find().folder / "pgbench"
+    program = binaries.find_binaries().folder / "pgbench"
     scripts = (workload / "weights.txt").read_text(encoding="utf-8").split()
     words = [str(program), "-n", "-t", str(transactions), *options, *scripts, uri]
     environment = os.environ | {"PGCLIENTENCODING": "UTF8"}

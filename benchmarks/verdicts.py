@@ -56,7 +56,7 @@ def _times(between_rounds: float, stalling: float = 0.0) -> Times:
 def _percentile(percent: float, noise: str, times: Times) -> Simulated:
     def measure(rng: Rng, rounds: int) -> Estimate:
         found = times(rng, rounds)
-        return estimates.percentile(
+        return estimates.estimate_percentile(
             percent,
             percentiles(found, percent)[:, 0].tolist(),
             [REQUESTS] * rounds,
@@ -71,7 +71,7 @@ def _percentile(percent: float, noise: str, times: Times) -> Simulated:
 def _errors(noise: str, share: float, burst: int) -> Simulated:
     def measure(rng: Rng, rounds: int) -> Estimate:
         failed = burst * rng.poisson(share * 10 * REQUESTS / burst, rounds)
-        return estimates.proportion(failed.tolist(), [10 * REQUESTS] * rounds)
+        return estimates.estimate_proportion(failed.tolist(), [10 * REQUESTS] * rounds)
 
     return Simulated(f"errors at {100 * share:g} %", noise, share, measure)
 
@@ -80,8 +80,8 @@ def _runs(noise: str, between_runs: float, runs: int) -> Simulated:
     def measure(rng: Rng, rounds: int) -> Estimate:
         a, b = rng.lognormal(0, between_runs, (2, runs, 1)) * rng.lognormal(0, 0.05, (2, runs, rounds))
         if runs == 1:
-            return estimates.change_with_few_runs(a.tolist(), b.tolist())
-        return estimates.unpaired_change(a.mean(axis=1).tolist(), b.mean(axis=1).tolist(), "runs")
+            return estimates.estimate_change_from_few_runs(a.tolist(), b.tolist())
+        return estimates.estimate_unpaired_change(a.mean(axis=1).tolist(), b.mean(axis=1).tolist(), "runs")
 
     return Simulated(f"change, {runs} against {runs}", noise, 0.0, measure, less_is_better=False)
 
@@ -90,14 +90,14 @@ def cases() -> Iterator[Simulated]:
     usual, stalls = "rounds scatter by 10 %", "one round in five stalls"
 
     def rate(rng: Rng, rounds: int) -> Estimate:
-        return estimates.rate((REQUESTS * rng.lognormal(0, 0.1, rounds)).tolist(), [1.0] * rounds)
+        return estimates.estimate_throughput((REQUESTS * rng.lognormal(0, 0.1, rounds)).tolist(), [1.0] * rounds)
 
     def mean(rng: Rng, rounds: int) -> Estimate:
         found = _times(0.1)(rng, rounds)
-        return estimates.mean(float(found.mean()), found.mean(axis=1).tolist())
+        return estimates.estimate_mean(float(found.mean()), found.mean(axis=1).tolist())
 
     def arms(rng: Rng, rounds: int) -> Estimate:
-        return estimates.paired_change(*rng.lognormal(0, 0.1, (2, rounds)).tolist())
+        return estimates.estimate_paired_change(*rng.lognormal(0, 0.1, (2, rounds)).tolist())
 
     yield Simulated("requests/s", usual, REQUESTS * math.exp(0.1**2 / 2), rate, less_is_better=False)
     yield Simulated("mean", usual, math.exp((0.5**2 + 0.1**2) / 2), mean)

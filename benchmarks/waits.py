@@ -84,7 +84,7 @@ def _turn(tree: Path, folder: Path) -> Iterator[Turn]:
 def _unpacked(commit: str, folder: Path) -> Path:
     """Raises ClickException if git does not know it."""
     words = ["git", "archive", "--end-of-options", commit]
-    archive = subprocess.run(words, cwd=paths.home(), capture_output=True, check=False)
+    archive = subprocess.run(words, cwd=paths.project_folder(), capture_output=True, check=False)
     if archive.returncode:
         raise click.ClickException(f"--against {commit}: {archive.stderr.decode(errors='replace').strip()}")
     folder.mkdir()
@@ -93,7 +93,7 @@ def _unpacked(commit: str, folder: Path) -> Path:
 
 
 def _largest_sample(experiment: str) -> Run:
-    samples = (paths.sample_runs() / experiment).glob("2*")
+    samples = (paths.sample_runs_folder() / experiment).glob("2*")
     return read_run(max(samples, key=lambda path: sum(file.stat().st_size for file in path.rglob("*.parquet"))))
 
 
@@ -118,7 +118,7 @@ def main(against: str, rounds: int, reads: str | None) -> None:
     with tempfile.TemporaryDirectory(prefix="labkit-waits-") as name:
         folder = Path(name)
         folder.chmod(0o711)  # root's servers run as another user
-        trees = {against: _unpacked(against, folder / "other"), HERE: paths.home()}
+        trees = {against: _unpacked(against, folder / "other"), HERE: paths.project_folder()}
         for tree in trees.values():
             subprocess.run([sys.executable, "-m", "compileall", "-q", "labkit"], cwd=tree, check=True)
 

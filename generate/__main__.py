@@ -12,7 +12,7 @@ from generate import code, declared, lessons, pages
 from generate.marks import filled
 from labkit._internal import paths
 
-HOME = paths.home()
+HOME = paths.project_folder()
 
 
 def texts() -> Iterator[tuple[Path, str]]:
@@ -20,15 +20,15 @@ def texts() -> Iterator[tuple[Path, str]]:
     for name in code.FILES:
         yield HOME / name, filled((HOME / name).read_text(encoding="utf-8"), code.TEXTS)
     yield HOME / "labkit" / "__init__.pyi", code.public_names(HOME / "labkit" / "__init__.pyi")
-    for page in (HOME / "README.md", HOME / "data" / "README.md", *sorted(paths.docs().glob("*.md"))):
+    for page in (HOME / "README.md", HOME / "data" / "README.md", *sorted(paths.docs_folder().glob("*.md"))):
         yield page, pages.written(page)
     for lesson in declared.lessons():
-        yield paths.notebooks() / lesson, lessons.written(lesson)
+        yield paths.notebooks_folder() / lesson, lessons.written(lesson)
 
 
 def links() -> dict[Path, Path | None]:
     """Where users find the presets, and the file in an experiment's folder that each leads to; None: it is gone."""
-    presets = paths.configs() / "experiments"
+    presets = paths.configs_folder() / "experiments"
     found: dict[Path, Path | None] = {link: None for link in presets.glob("*/*.yaml") if link.is_symlink()}
     for experiment in declared.experiments():
         for kind in ("quick", "sample"):

@@ -9,14 +9,14 @@ from pathlib import Path
 import click
 
 from labkit._internal import paths
-from labkit.experiments.spec import Experiment
+from labkit.experiments.experiment_declaration import Experiment
 
-_FOLDERS = paths.home() / "labkit" / "experiments"
+_FOLDERS = paths.project_folder() / "labkit" / "experiments"
 
 
 def lessons() -> list[str]:
     """The numbered notebooks, in the order of the course: 05a_… comes between 05_… and 06_…."""
-    return sorted(path.name for path in paths.notebooks().glob("[0-9]*.ipynb"))
+    return sorted(path.name for path in paths.notebooks_folder().glob("[0-9]*.ipynb"))
 
 
 @functools.cache

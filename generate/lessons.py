@@ -31,7 +31,7 @@ PARTS: Mapping[str, str] = {
 
 def written(lesson: str) -> str:
     """The notebook as it must be, in the JSON that Jupyter writes."""
-    document: dict[str, Any] = json.loads((paths.notebooks() / lesson).read_text(encoding="utf-8"))
+    document: dict[str, Any] = json.loads((paths.notebooks_folder() / lesson).read_text(encoding="utf-8"))
     experiment = next((each for each in experiments() if each.notebook == lesson), None)
     for number, cell in enumerate(document["cells"]):
         source, tags = "".join(cell["source"]), cell["metadata"].get("tags", [])
@@ -63,4 +63,4 @@ def _map() -> str:
 
 def _link(lesson: str) -> str:
     question = next((each.question for each in experiments() if each.notebook == lesson), None)
-    return f"[{question or outline.lesson_question(lesson)}]({lesson})"
+    return f"[{question or outline.read_lesson_question(lesson)}]({lesson})"

@@ -43,7 +43,7 @@ _A_BLOCK_IS = {
     schema.LoadBlock: "a load",
     schema.RouteBlock: "a load on one route",
     schema.TrialBlock: "a trial",
-    schema.ManagedBlock: "a trial of a managed cluster",
+    schema.ManagedFailoverBlock: "a trial of a managed cluster",
     schema.ConsistencyBlock: "sessions under one read policy in one scenario",
     schema.QuorumCommitBlock: "the cost of one mode and level",
     schema.StreamingReplicationBlock: "the commits of one level; what was seen of them stands in the events",

@@ -6,6 +6,7 @@ from .analysis import plots as plots
 from .analysis.charts.arm_charts import changes_chart as changes_chart
 from .analysis.charts.arm_charts import throughput_chart as throughput_chart
 from .analysis.charts.over_time import over_time as over_time
+from .analysis.failover_playback import replay as replay
 from .analysis.frames import ecdf as ecdf
 from .analysis.frames import littles_law as littles_law
 from .analysis.frames import per_second as per_second
@@ -13,7 +14,6 @@ from .analysis.frames import reference as reference
 from .analysis.frames import resources as resources
 from .analysis.frames import rounds as rounds
 from .analysis.frames import utilisation as utilisation
-from .analysis.replay import replay as replay
 from .analysis.report import sentences as sentences
 from .analysis.report import tables as tables
 from .analysis.statistics.bottleneck import bottleneck as bottleneck
@@ -42,12 +42,12 @@ from .experiments.failover.drill import FailoverDrill as FailoverDrill
 from .experiments.failover.parameters import Failover as Failover
 from .experiments.failover.runner import run_failover as run_failover
 from .experiments.imported.dataframe_import import from_requests as from_requests
-from .experiments.kit.load_tests import BackgroundLoad as BackgroundLoad
-from .experiments.kit.load_tests import background_load as background_load
-from .experiments.kit.load_tests import load_test as load_test
-from .experiments.kit.row_audit import RowAudit as RowAudit
-from .experiments.kit.row_audit import audit as audit
-from .experiments.kit.seeding import seed as seed
+from .experiments.load_test.load_tests import BackgroundLoad as BackgroundLoad
+from .experiments.load_test.load_tests import background_load as background_load
+from .experiments.load_test.load_tests import load_test as load_test
+from .experiments.load_test.row_audit import RowAudit as RowAudit
+from .experiments.load_test.row_audit import audit as audit
+from .experiments.load_test.seeding import seed as seed
 from .experiments.managed_failover.parameters import ManagedFailover as ManagedFailover
 from .experiments.managed_failover.runner import managed_failover as managed_failover
 from .experiments.max_throughput.parameters import MaxThroughput as MaxThroughput

@@ -11,7 +11,7 @@ from labkit.results import analysis_hook
 def register_layer_hooks() -> None:
     """Register the loaders. `labkit/__init__.py` calls this once."""
     analysis_hook.register_loader(_load_run_api)
-    deprecation.register(_load_aliases)
+    deprecation.register_alias_loader(_load_aliases)
 
 
 def _load_run_api() -> analysis_hook.RunAnalysisApi:

@@ -33,7 +33,7 @@ from labkit._internal.remedies import Remedy
 _PACKAGE_FOLDER = Path(__file__).parent
 
 
-class LabkitError(deprecation.Members, Exception):
+class LabkitError(deprecation.LegacyAttributeSupport, Exception):
     """The base class of labkit's errors: what happened, where, and what to do next.
 
     Attributes:
@@ -46,7 +46,7 @@ class LabkitError(deprecation.Members, Exception):
 
     exit_code = 2
 
-    @deprecation.arguments(message="reason")
+    @deprecation.accept_legacy_arguments(message="reason")
     def __init__(
         self,
         reason: str,
@@ -77,7 +77,7 @@ class LabkitError(deprecation.Members, Exception):
 
     def _render_traceback_(self) -> list[str]:
         """Return the lines that a notebook shows: the user's call and the error, without labkit's own frames."""
-        return [*caller_line(self), f"{type(self).__name__}: {self}", *self.notes]
+        return [*format_caller_line(self), f"{type(self).__name__}: {self}", *self.notes]
 
     def as_dict(self) -> dict[str, Any]:
         """Return the fields and notes as plain values for `from_dict`."""
@@ -101,7 +101,7 @@ class LabkitError(deprecation.Members, Exception):
         return error
 
 
-def caller_line(error: BaseException) -> list[str]:
+def format_caller_line(error: BaseException) -> list[str]:
     """Return the line of the user's code that called labkit, as a one-item list; empty if it is unknown."""
     frames = traceback.extract_tb(error.__traceback__)
     outside = list(itertools.takewhile(lambda frame: not Path(frame.filename).is_relative_to(_PACKAGE_FOLDER), frames))
@@ -167,4 +167,4 @@ class RunDamaged(RunUnreadable):
     exit_code = 1
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

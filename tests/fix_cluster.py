@@ -31,13 +31,13 @@ from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import local_ports, processes, server_account_files
-from labkit.clusters.system.account import ServerAccount
 from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.course.exercises.on_servers.exercise import frozen_server
 
 MakeCluster = Callable[..., Cluster]
-_CREATE, _INITDB, _PUT_LOGIN = EmbeddedProvider._create, creation.initdb, sql.ensure_login_role
+_CREATE, _INITDB, _PUT_LOGIN = EmbeddedProvider._create, creation.run_initdb, sql.ensure_login_role
 MEMORY_BYTES = 8 * 2**30
 REPLICAS = 2
 SMALL_REPLICAS = 3
@@ -110,7 +110,7 @@ def shared_cluster() -> Iterator[Cluster]:
 @pytest.fixture(scope="session")
 def cluster(lab_data: Path) -> Iterator[Cluster]:
     """Yield a shared primary and two replicas, for tests that leave them unchanged."""
-    assert paths.clusters().is_relative_to(lab_data)
+    assert paths.clusters_folder().is_relative_to(lab_data)
     with shared_cluster() as made:
         yield made
 
@@ -135,7 +135,13 @@ def _cached_initdb(cache: Path) -> Callable[..., None]:
     kept: dict[tuple[Path, ServerAccount, str], Path] = {}
 
     def initdb(
-        node: NodeState, binaries: PostgresBinaries, user: ServerAccount, admin: str, password: str, *, sync: bool = True
+        node: NodeState,
+        binaries: PostgresBinaries,
+        user: ServerAccount,
+        admin: str,
+        password: str,
+        *,
+        sync: bool = True,
     ) -> None:
         key = binaries.folder, user, admin
         if key not in kept:
@@ -151,7 +157,7 @@ def _cached_initdb(cache: Path) -> Callable[..., None]:
             **user.subprocess_arguments([*single_user, "postgres"]),
             input=SQL("ALTER ROLE {} PASSWORD {}\n").format(Identifier(admin), password).as_string().encode(),
             cwd=node.folder,
-            env=processes.server_environment(),
+            env=processes.build_server_environment(),
             capture_output=True,
             check=True,
         )
@@ -169,7 +175,7 @@ def prepare(
     """
     made = EmbeddedProvider().up(ClusterSpec(name, replicas, settings=settings or {}))
     with made.primary().session() as connection:
-        for role, password in state.read_passwords(paths.clusters(), name).items():
+        for role, password in state.read_passwords(paths.clusters_folder(), name).items():
             _put_cheap_login(connection, role, password)
         if small:
             connection.execute("ALTER DATABASE template0 IS_TEMPLATE false")
@@ -198,10 +204,10 @@ def _copying(template: ClusterTemplate) -> Callable[[EmbeddedProvider, ClusterSp
 
     def create(provider: EmbeddedProvider, spec: ClusterSpec) -> Cluster:
         is_plain = not (provider.extension or spec.base_port or spec.settings)
-        if not is_plain or (state.folder(paths.clusters(), spec.name) / "servers").exists():
+        if not is_plain or (state.get_cluster_folder(paths.clusters_folder(), spec.name) / "servers").exists():
             return _CREATE(provider, spec)
-        template.copy(paths.clusters(), spec.name, min(spec.replicas, template.replicas))
-        recorded = state.read(paths.clusters(), spec.name)
+        template.copy(paths.clusters_folder(), spec.name, min(spec.replicas, template.replicas))
+        recorded = state.read_cluster_state(paths.clusters_folder(), spec.name)
         assert recorded is not None
         return provider._resume(recorded, spec)
 
@@ -220,7 +226,7 @@ def prepared() -> Iterator[ClusterTemplate]:
             made = prepare("prepared", REPLICAS)
 
         patch.setattr(EmbeddedProvider, "_create", _copying(made))
-        patch.setattr(creation, "initdb", _cached_initdb(folder))
+        patch.setattr(creation, "run_initdb", _cached_initdb(folder))
         patch.setattr(sql, "ensure_login_role", _put_cheap_login)
         yield made
 
@@ -249,7 +255,7 @@ def from_scratch() -> Iterator[None]:
     """Create new clusters as `labkit up` does, with initdb and base backups."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(EmbeddedProvider, "_create", _CREATE)
-        patch.setattr(creation, "initdb", _INITDB)
+        patch.setattr(creation, "run_initdb", _INITDB)
         patch.setattr(sql, "ensure_login_role", _PUT_LOGIN)
         yield
 
@@ -257,13 +263,13 @@ def from_scratch() -> Iterator[None]:
 @pytest.fixture
 def provider(lab_data: Path) -> Iterator[EmbeddedProvider]:
     """Yield the embedded provider, and afterwards purge every cluster except the shared one."""
-    assert paths.clusters().is_relative_to(lab_data)
+    assert paths.clusters_folder().is_relative_to(lab_data)
     made = EmbeddedProvider()
     yield made
     for name in made.names():
         if name != "shared":
             made.down(name, purge=True)
-    for note in [*paths.clusters().glob(".*.own"), *paths.clusters().glob(".*.unfinished")]:
+    for note in [*paths.clusters_folder().glob(".*.own"), *paths.clusters_folder().glob(".*.unfinished")]:
         note.unlink()
 
 

@@ -56,7 +56,7 @@ def interrupted(
     The command leads its own process group. `begin_s` is the deadline for `so_far`, and `end_s` for the exit. `send`
     replaces the SIGINT.
     """
-    store = RunStore(paths.runs())
+    store = RunStore(paths.runs_folder())
     process = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True)
 
     def begun() -> Run | None:

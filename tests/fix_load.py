@@ -65,7 +65,7 @@ class SteadyGenerator:
 
     def never_skip_turns(self) -> None:
         run = functools.partial(steady_generator.run_all_turns, self.hold_turns)
-        self._patch.setattr("labkit.experiments.interleaved_turns.run_interleaved", run)
+        self._patch.setattr("labkit.experiments.interleaved_time_slices.run_interleaved_loads", run)
 
     def lend(self, processes: int = 1, executor: Any = None) -> contextlib.AbstractContextManager[GeneratorPool]:
         """Return the shared generator in the place of a single local one, and else new ones."""
@@ -86,7 +86,9 @@ def steady(shared_generator: GeneratorPool, tmp_path: Path, monkeypatch: pytest.
     made.set_terms()
     monkeypatch.setattr("labkit.experiments.read_load.GeneratorPool", made.lend)
     monkeypatch.setattr("labkit.loadgen.generator.generator_pool.borrow_generators", made.lend)
-    monkeypatch.setattr("labkit.loadgen.generator.blocks.merge_shard_results", steady_generator.merge_despite_delay)
+    monkeypatch.setattr(
+        "labkit.loadgen.generator.block_runner.merge_shard_results", steady_generator.merge_despite_delay
+    )
     return made
 
 

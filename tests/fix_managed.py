@@ -11,11 +11,11 @@ from fix_records import COUNTS, a_host, a_host_cpu, a_server
 
 from labkit.results.schema import (
     AcknowledgementSpan,
+    AuditRowCounts,
     FaultKind,
-    ManagedBlock,
+    ManagedFailoverBlock,
     ManagerPreset,
     PrimaryClaim,
-    RowCounts,
     SkippedCase,
     SplitBrain,
 )
@@ -33,7 +33,7 @@ FAULTS = [
 ]
 
 
-def a_managed(rto_s: float | None = 20.0, **facts: Any) -> ManagedBlock:
+def a_managed(rto_s: float | None = 20.0, **facts: Any) -> ManagedFailoverBlock:
     """One trial in which the primary was lost, and rows were acknowledged again after `rto_s`; None: never."""
     ends = None if rto_s is None else FAULT + int(rto_s * SECOND)
     whole: dict[str, Any] = {"block": 0, "manager": "patroni", "preset": "fastest", "timings": {"ttl": 20}}
@@ -42,13 +42,13 @@ def a_managed(rto_s: float | None = 20.0, **facts: Any) -> ManagedBlock:
     whole |= {"transactions": {"ok": 3}, "rate_per_s": 900.0, "commit_p50_ms": 1.0, "commit_p99_ms": 3.0}
     whole |= {"last_before_ns": FAULT, "first_after_ns": ends, "rto_ms": None if rto_s is None else rto_s * 1e3}
     whole |= {"read_ns": 90 * SECOND, "views": ["promoted"], "verdict": "true", "reason": "all 3 are there"}
-    whole |= {"counts": RowCounts(**COUNTS), "false_failover": False, "host_cpu": a_host_cpu(), "disturbed": False}
-    return ManagedBlock(**whole | facts)
+    whole |= {"counts": AuditRowCounts(**COUNTS), "false_failover": False, "host_cpu": a_host_cpu(), "disturbed": False}
+    return ManagedFailoverBlock(**whole | facts)
 
 
 def lost(rows: int) -> dict[str, Any]:
     """Return the fields of a trial that lost acknowledged rows."""
-    return {"verdict": "false", "reason": f"{rows} lost", "counts": RowCounts(**COUNTS | {"lost": rows})}
+    return {"verdict": "false", "reason": f"{rows} lost", "counts": AuditRowCounts(**COUNTS | {"lost": rows})}
 
 
 def two_primaries(old: int, new: int, **survived: int) -> dict[str, Any]:
@@ -91,7 +91,7 @@ def managed_run(tmp_path: Path) -> Callable[..., Run]:
     """`managed_run(blocks, managers, left_out)`: a complete run of these trials, numbered in their order."""
 
     def make(
-        blocks: Sequence[ManagedBlock], managers: Sequence[ManagerPreset] = (), out: Sequence[SkippedCase] = ()
+        blocks: Sequence[ManagedFailoverBlock], managers: Sequence[ManagerPreset] = (), out: Sequence[SkippedCase] = ()
     ) -> Run:
         nodes = [a_server("pg1", "primary"), a_server("pg2"), a_server("pg3")]
         run = RunStore(tmp_path / "runs").create("managed-failover", {}, host=a_host(), nodes=nodes, faults=FAULTS)

@@ -75,7 +75,7 @@ def asking_for_passwords(port: int) -> Iterator[list[bytes]]:
 
 def folder_of(name: str) -> Path:
     """Return the folder that holds all servers of a cluster."""
-    known = state.read(paths.clusters(), name)
+    known = state.read_cluster_state(paths.clusters_folder(), name)
     assert known is not None
     return known.servers
 
@@ -92,7 +92,7 @@ def working_in(folder: Path) -> list[str]:
 
 def left_of(servers: Path) -> list[str]:
     """Return the processes and files that a purged cluster has left behind."""
-    home = paths.clusters() / servers.parent.name
+    home = paths.clusters_folder() / servers.parent.name
     return working_in(servers) + [str(path) for path in (servers, home) if path.exists()]
 
 

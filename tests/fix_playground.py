@@ -69,7 +69,7 @@ class Served:
         return [*found, *(each for each in psutil.process_iter(["cwd"]) if own in (each.info["cwd"] or ""))]
 
     def files(self) -> list[Path]:
-        return list(paths.clusters().glob(f"*-{self.process.pid}-*"))
+        return list(paths.clusters_folder().glob(f"*-{self.process.pid}-*"))
 
 
 def story(frame: Mapping[str, Any]) -> str:

@@ -16,7 +16,7 @@ import pytest
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis.report import pdf
-from labkit.clusters.providers.docker.provider import DEFAULT_IMAGE, IMAGE
+from labkit.clusters.providers.docker.provider import DEFAULT_IMAGE, IMAGE_VARIABLE
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.ha import managers
 from labkit.loadgen.generator import k6_executable
@@ -40,14 +40,14 @@ def docker() -> str:
     from labkit.clusters.providers.docker import compose_cli
     from labkit.clusters.providers.docker.engine import Engine
 
-    compose_cli.find_command()
-    image = os.environ.get(IMAGE) or DEFAULT_IMAGE
+    compose_cli.find_compose_command()
+    image = os.environ.get(IMAGE_VARIABLE) or DEFAULT_IMAGE
     Engine().ensure_image(image)
     return image
 
 
 def k6() -> None:
-    if k6_executable.find_path() is None:
+    if k6_executable.find_k6_executable() is None:
         raise ProviderUnavailable("there is no k6 on PATH", remedy=k6_executable.INSTALL_ADVICE)
 
 

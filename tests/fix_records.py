@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from labkit.results.schema import Host, HostCpu, LoadBlock, RowCounts, SamplerOverhead, Server, TrialBlock
+from labkit.results.schema import AuditRowCounts, Host, HostCpu, LoadBlock, SamplerOverhead, Server, TrialBlock
 
 COUNTS = {"kept": 3, "lost": 0, "recovered": 0, "gone": 0}
 COUNTS |= {"contradicted": 0, "refused": 0, "duplicated": 0, "unexpected": 0}
@@ -25,7 +25,7 @@ def a_trial(**facts: Any) -> TrialBlock:
     whole |= {"fault_ns": 100, "promoted_ns": 200, "from_ns": 0, "to_ns": 300, "cut_off": 0, "sqlstates": {}}
     whole |= {"problems": {}, "read_ns": 400, "views": ["promoted"], "verdict": "true", "reason": "all 3 are there"}
     whole |= {"transactions": {"ok": 3}, "last_before_ns": 90, "first_after_ns": 210, "rto_ms": 0.00012}
-    whole |= {"rate_per_s": 3e7, "commit_p50_ms": 1e-6, "commit_p99_ms": 1e-6, "counts": RowCounts(**COUNTS)}
+    whole |= {"rate_per_s": 3e7, "commit_p50_ms": 1e-6, "commit_p99_ms": 1e-6, "counts": AuditRowCounts(**COUNTS)}
     return TrialBlock(**whole | facts)
 
 

@@ -16,7 +16,7 @@ from fix_records import a_host, a_load, a_sampling, a_server
 
 from labkit._internal import paths
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.loadgen.generator.records import WRONG_ANSWER
+from labkit.loadgen.generator.records import SQLSTATE_WRONG_RESPONSE
 from labkit.results.schema import (
     OUTCOMES,
     HostCpu,
@@ -157,7 +157,7 @@ def as_if_asked(run: Run, experiment: str, **parameters: Any) -> Run:
 
 def sample_of(experiment: str) -> Run:
     """Read the first bundled sample of an experiment, without caching."""
-    return read_run(min((paths.sample_runs() / experiment).iterdir()))
+    return read_run(min((paths.sample_runs_folder() / experiment).iterdir()))
 
 
 _read_once = functools.cache(read_run)
@@ -165,7 +165,7 @@ _read_once = functools.cache(read_run)
 
 def shared_run(path: Path) -> Run:
     """Read a run; return one Run object per sample, so that all tests share its analysis. Do not modify a sample."""
-    return _read_once(path) if path.is_relative_to(paths.sample_runs()) else read_run(path)
+    return _read_once(path) if path.is_relative_to(paths.sample_runs_folder()) else read_run(path)
 
 
 @pytest.fixture
@@ -253,7 +253,7 @@ def _requests(recipe: Recipe, block: LoadBlock, rng: np.random.Generator) -> dic
         "wait_ns": (latency * recipe.wait_share).astype(np.int64),
         "latency_ns": latency,
         "outcome": (outcome, OUTCOMES),
-        "sqlstate": (sqlstate, ["", recipe.sqlstate, WRONG_ANSWER]),
+        "sqlstate": (sqlstate, ["", recipe.sqlstate, SQLSTATE_WRONG_RESPONSE]),
         "rows": np.ones(len(done), np.int32),
     }
 

@@ -12,9 +12,9 @@ from fix_runs import SECOND
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct_arm_name, multiprocess_arm_name, pool_size_arm_name
 from labkit.experiments.service.parameters import ThroughAService
-from labkit.results.checkers.comparisons import ROUND_ROBIN
-from labkit.results.schema import OUTCOMES, LoadBlock, PlanPosition
-from labkit.results.schema.events import PickCost
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
+from labkit.results.schema import OUTCOMES, BlockSchedulePosition, LoadBlock
+from labkit.results.schema.events import NodeSelectionTiming
 from labkit.results.store import Run, RunStore
 
 PARTS = {"wait": 0.0, "way_in": 0.5, "handler": 0.05, "pool": 0.15, "query": 0.2, "way_out": 0.1}
@@ -48,24 +48,28 @@ def build(root: Path, recipe: Served) -> Run:
     rng = np.random.default_rng(recipe.seed)
     parameters = ThroughAService(workloads=",".join(recipe.workloads), vus=recipe.vus, hit_ratio=recipe.hit_ratio)
     run = RunStore(root).create("service", parameters.as_dict(), host=a_host(), provider="embedded")
-    cells: list[tuple[PlanPosition, float]] = []
+    cells: list[tuple[BlockSchedulePosition, float]] = []
     for workload in recipe.workloads:
         for turn in range(recipe.rounds):
             for arm, pools in POOLS.items():
-                cell = PlanPosition(workload=workload, arm=arm, round=turn, pools=pools, policy=ROUND_ROBIN)
+                cell = BlockSchedulePosition(workload=workload, arm=arm, round=turn, pools=pools, policy=ROUND_ROBIN)
                 cells.append((cell, recipe.through))
                 if recipe.several:
                     cells.append((cell.changed(arm=multiprocess_arm_name(arm)), recipe.several))
-                cells.append((PlanPosition(workload=workload, arm=direct_arm_name(arm), round=turn), recipe.past))
+                cells.append(
+                    (BlockSchedulePosition(workload=workload, arm=direct_arm_name(arm), round=turn), recipe.past)
+                )
     behind = {"workload": recipe.workloads[0], "policy": ROUND_ROBIN}
     for turn in range(recipe.rounds):
         for size in recipe.pools:
             both = dict.fromkeys(POOLS[REPLICAS], size)
-            cell = PlanPosition(arm=pool_size_arm_name(size), round=turn, phase="pool size", pools=both, **behind)
+            cell = BlockSchedulePosition(
+                arm=pool_size_arm_name(size), round=turn, phase="pool size", pools=both, **behind
+            )
             cells.append((cell, recipe.through * min(1.0, size / 4)))
         for policy in recipe.policies:
             facts = behind | {"policy": policy, "pools": POOLS[REPLICAS]}
-            cells.append((PlanPosition(arm=policy, round=turn, phase="policy", **facts), recipe.through))
+            cells.append((BlockSchedulePosition(arm=policy, round=turn, phase="policy", **facts), recipe.through))
     now, samples, blocks = SECOND, _Samples(recipe.parts), []
     for cell, rate in cells:
         rate = recipe.rates.get(cell.arm, rate) * rng.normal(1, 0.005)
@@ -77,12 +81,12 @@ def build(root: Path, recipe: Served) -> Run:
     samples.write(run)
     run.update(blocks=blocks)
     for policy, pick_ns in ((ROUND_ROBIN, 40.0), ("round-robin-locked", 120.0)):
-        run.note(PickCost(policy=policy, nodes=2, threads=1, pick_ns=(pick_ns + np.arange(9.0)).tolist()))
+        run.note(NodeSelectionTiming(policy=policy, nodes=2, threads=1, pick_ns=(pick_ns + np.arange(9.0)).tolist()))
     run.mark("complete")
     return run
 
 
-def _block(recipe: Served, number: int, cell: PlanPosition, now: int, rate: float) -> LoadBlock:
+def _block(recipe: Served, number: int, cell: BlockSchedulePosition, now: int, rate: float) -> LoadBlock:
     nodes = cell.pools or POOLS.get(cell.arm.removesuffix("-direct"), POOLS[REPLICAS])
     cores = {name: us * rate / 1e6 for name, us in CPU_US.items()}
     service = cores["service"] if cell.pools else 0.001

@@ -6,16 +6,16 @@ from dataclasses import replace
 
 from labkit.analysis.animation import (
     ActionButton,
-    AuditListing,
     EventMark,
     Frame,
     LeaderLease,
+    LostOrDivergedRows,
+    OptionSelector,
     PotentialLoss,
     Quest,
     ReaderStats,
+    SelectorOption,
     ServerView,
-    Switch,
-    SwitchOption,
     WriterStats,
     bold_span,
     failure_span,
@@ -30,8 +30,8 @@ _QUESTS = ("Lose an order", "Kill the primary and lose nothing, across a contine
 _MORAL = "The primary confirmed orders that no copy had yet. The copy that took over had never heard of them."
 
 
-def _switch(name: str, words: str, *notches: str) -> Switch:
-    return Switch(name, words, tuple(SwitchOption(each, each) for each in notches), notches[0])
+def _switch(name: str, words: str, *notches: str) -> OptionSelector:
+    return OptionSelector(name, words, tuple(SelectorOption(each, each) for each in notches), notches[0])
 
 
 def _quests(done: int) -> tuple[Quest, ...]:
@@ -106,7 +106,7 @@ def taken_over(time_s: float) -> Frame:
         writers=WriterStats(3705, 170, ("pg2",), 6.0),
         readers=ReaderStats(("pg3",), 0.0),
         quests=_quests(1),
-        audit=(AuditListing("Confirmed, and gone", 26, ORDERS),),
+        audit=(LostOrDivergedRows("Confirmed, and gone", 26, ORDERS),),
         marks=(EventMark(14.0, "crown", "pg2 takes over"),),
     )
 
@@ -120,7 +120,7 @@ def split(time_s: float) -> Frame:
         story=(failure_span("Two primaries take orders."), " Neither knows what the other one sells."),
         servers=(replace(second, name="pg1", alone=212, offers=(*HARMS, REJOIN)), replace(second, alone=95), third),
         writers=WriterStats(3705, 170, ("pg1", "pg2"), 6.0),
-        audit=(AuditListing("Only on pg1", 212, ORDERS), AuditListing("Only on pg2", 95, ORDERS)),
+        audit=(LostOrDivergedRows("Only on pg1", 212, ORDERS), LostOrDivergedRows("Only on pg2", 95, ORDERS)),
     )
 
 

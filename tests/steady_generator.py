@@ -91,7 +91,9 @@ def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> Interleaved
     """Run the turns that an idle machine would, however slow the warm-up was. None counts while `hold` exists."""
     engine = interleaving._PausableEngine
     warm_up, take_turn, elapsed_s = engine.warm_up, engine.take_turn, 0.0
-    longest_s = min(interleaving.MAX_TURN_S, spec.duration_s / interleaving.BATCHES) / interleaving._REQUESTS_PER_TURN
+    longest_s = (
+        min(interleaving.MAX_TIME_SLICE_S, spec.duration_s / interleaving.BATCHES) / interleaving._REQUESTS_PER_TURN
+    )
 
     def counted_turn(self: Any, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:
         nonlocal elapsed_s
@@ -107,7 +109,7 @@ def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> Interleaved
         mock.patch.multiple(engine, warm_up=capped, take_turn=counted_turn),
         mock.patch.object(interleaving, "time", clock),
     ):
-        return interleaving.run_interleaved(spec)
+        return interleaving.run_interleaved_loads(spec)
 
 
 def merge_despite_delay(shards: Sequence[LoadStats]) -> LoadStats:

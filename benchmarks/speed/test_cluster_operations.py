@@ -44,7 +44,7 @@ def test_killed_server_acknowledges_no_later_commit_in_either_signal_order(
     processes were signalled last.
     """
     monkeypatch.setattr(
-        processes, "balanced_signal_order", partial(sorted, key=processes.is_wal_sender, reverse=senders_first)
+        processes, "order_for_unbiased_kill", partial(sorted, key=processes.is_wal_sender, reverse=senders_first)
     )
     made = make_cluster(replicas=1)
     old, workload = made.primary(), AppendRows()
@@ -54,7 +54,7 @@ def test_killed_server_acknowledges_no_later_commit_in_either_signal_order(
         for kill in range(5):
             old.control.start()
             old.wait_ready(30)
-            write_load.create_table(made, workload)
+            write_load.recreate_append_table(made, workload)
             load = write_load.start_writers(made, run, generators, workload, writers=8, timeout_s=5, block=kill)
             load.wait_acknowledged(deadline_s=40)
             killed = faults.inject(old, "kill")

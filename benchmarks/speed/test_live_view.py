@@ -10,7 +10,7 @@ from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.live_stats import LiveStatsWriter
 from labkit.loadgen.generator.records import OK, RequestRecorder
 from labkit.results.parquet import PartWriter
-from labkit.results.schema import PlanPosition
+from labkit.results.schema import BlockSchedulePosition
 
 
 def test_the_live_view_costs_less_than_two_percent_of_a_core(tmp_path: Path) -> None:
@@ -23,7 +23,7 @@ def test_the_live_view_costs_less_than_two_percent_of_a_core(tmp_path: Path) -> 
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = RequestRecorder(writer, 0, ["pg1"], keep_fresh=True)
         writes = LiveStatsWriter(path, recorder)
-        view.begin(PlanPosition(workload="get-user", arm="primary-only", round=0), ClosedLoop(1000), [path])
+        view.begin(BlockSchedulePosition(workload="get-user", arm="primary-only", round=0), ClosedLoop(1000), [path])
         for second in range(1, 121):
             for latency in rng.gamma(20, 1e6, 400).astype(int).tolist() * 10:
                 recorder.add(second * 10**9, 0, latency, 1, "", 0, OK)

@@ -24,7 +24,7 @@ def test_twenty_users_on_four_connections_obey_littles_law(load):
 def test_slow_request_times_out_soon_after_its_deadline(load):
     slow_seventh = Ask("SELECT pg_sleep(CASE WHEN $1::int4 % 7 = 3 THEN 30 ELSE 0.001 END)")
     _, ops = drive(replace(load, workload=slow_seventh, duration_s=1, timeout_s=0.3))
-    assert 0.3e9 <= ops.loc[ops["sqlstate"] == records.DEADLINE, "latency_ns"].max() <= 0.6e9
+    assert 0.3e9 <= ops.loc[ops["sqlstate"] == records.DEADLINE_EXCEEDED, "latency_ns"].max() <= 0.6e9
 
 
 def test_requests_at_a_low_rate_are_sent_on_schedule(load):

@@ -22,7 +22,7 @@ REQUESTS = 4_000_000  # ten million take 30 MB more
 def test_four_million_requests_are_recorded_and_rendered_within_memory_and_cpu_limits() -> None:
     words = [sys.executable, "-m", "benchmarks.memory", "--requests", str(REQUESTS)]
     before = slowness()
-    done = subprocess.run(words, cwd=paths.home(), stdout=subprocess.PIPE, check=True, timeout=600)
+    done = subprocess.run(words, cwd=paths.project_folder(), stdout=subprocess.PIPE, check=True, timeout=600)
     found = json.loads(done.stdout)
     assert found["record"]["requests"] == pytest.approx(REQUESTS, rel=1e-3)
     assert found["record"]["peak_rss_mb"] <= 200

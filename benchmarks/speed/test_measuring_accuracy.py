@@ -29,7 +29,7 @@ from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.experiments.measuring_honestly.runner import measuring_honestly
 from labkit.loadgen.generator import k6
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
-from labkit.loadgen.generator.blocks import BlockRunner, PlannedBlock
+from labkit.loadgen.generator.block_runner import BlockRunner, ScheduledBlock
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec, merge_shard_results
@@ -37,7 +37,7 @@ from labkit.loadgen.routing import ServiceEndpoint
 from labkit.loadgen.service import Service
 from labkit.loadgen.workloads.get_user import GetUser, GetUserByNumber
 from labkit.results.parquet import Tables
-from labkit.results.schema import PlanPosition
+from labkit.results.schema import BlockSchedulePosition
 from labkit.results.store import RunStore
 
 
@@ -184,8 +184,8 @@ def test_k6_keeps_every_user_busy(service: Service, tmp_path: Path) -> None:
     with k6.create_generator_pool() as generators, Progress("measuring", 1, "s") as bar:
         driver = BlockRunner(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
         driver.run_block(
-            PlannedBlock(
-                PlanPosition(workload=workload.name, arm="k6", round=0), workload, through, ClosedLoop(10), 0.7
+            ScheduledBlock(
+                BlockSchedulePosition(workload=workload.name, arm="k6", round=0), workload, through, ClosedLoop(10), 0.7
             )
         )
     run.mark("complete")

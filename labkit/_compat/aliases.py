@@ -17,7 +17,7 @@ import labkit
 from labkit._compat.legacy_attributes import MEMBERS
 from labkit._compat.moved_names import MODULES, NAMES, PUBLIC
 from labkit._internal import frozen_time
-from labkit._internal.deprecation import also_a_function
+from labkit._internal.deprecation import make_module_callable
 
 
 def find_legacy_module_spec(name: str) -> ModuleSpec | None:
@@ -47,7 +47,7 @@ class _Loader(Loader):
         # Python is about to bind the module to its name, which today may be that of a function: `labkit.cluster`.
         name = module.__name__.removeprefix("labkit.")
         if name in vars(labkit)["__all__"] and inspect.isfunction(function := getattr(labkit, name)):
-            also_a_function(module.__name__, function.__module__)
+            make_module_callable(module.__name__, function.__module__)
 
 
 @functools.cache

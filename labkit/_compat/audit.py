@@ -5,5 +5,5 @@ import sys
 from labkit._internal import deprecation
 
 sys.modules["labkit.audit"] = sys.modules[__name__]
-deprecation.names("labkit.audit")
-deprecation.also_a_function(__name__, "labkit.experiments.kit.row_audit")
+deprecation.support_legacy_names("labkit.audit")
+deprecation.make_module_callable(__name__, "labkit.experiments.load_test.row_audit")

@@ -32,4 +32,4 @@ def __getattr__(name: str) -> Any:
 
 
 sys.modules["labkit.compare"] = sys.modules[__name__]
-deprecation.also_a_function(__name__, "labkit.experiments.run_comparison")
+deprecation.make_module_callable(__name__, "labkit.experiments.run_comparison")

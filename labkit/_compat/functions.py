@@ -6,7 +6,7 @@ from typing import get_args
 
 import pandas as pd
 
-from labkit._internal.replication import ASYNC, Replication
+from labkit._internal.sync_replication_setting import ASYNC, Replication
 from labkit.analysis import frames
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, scalability_law
@@ -25,7 +25,7 @@ parse_names = Replication.from_setting
 INSTEAD = {
     "conditions": "labkit.tables.conditions_of([a], [b])",
     "more_nodes": "labkit.experiments.concurrency_sweep.findings.extrapolate_to_more_nodes",
-    "parse_names": "labkit._internal.replication.Replication.from_setting",
+    "parse_names": "labkit._internal.sync_replication_setting.Replication.from_setting",
     "scalability": "labkit.experiments.concurrency_sweep.findings.scalability",
     "upper_bound": "labkit.analysis.statistics.intervals.proportion_upper_bound(0, trials)",
 }

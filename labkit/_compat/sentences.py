@@ -8,13 +8,20 @@ from typing import Any
 import pandas as pd
 
 from labkit.analysis import frames
-from labkit.analysis.formatting import Sentences, arm_with_article, capitalize_first, count, percent, percent_interval
+from labkit.analysis.formatting import (
+    Sentences,
+    arm_with_article,
+    capitalize_first,
+    format_percent_interval,
+    format_percent_one_decimal,
+    format_quantity,
+)
 from labkit.analysis.frames import block_stats
 from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS
-from labkit.results.checkers.comparisons import CONNECTIONS
+from labkit.results.checkers.arm_comparisons import CONNECTIONS
 from labkit.results.store import Run
 
 _FEW = 4  # with more comparisons than this, a summary gives only their number
@@ -77,20 +84,26 @@ def what_of(row: Any) -> str:
 
 def no_interval(n: int, unit: str = "round") -> str:
     """Explain why n rounds give no confidence interval."""
-    if n >= compare.FEWEST:
+    if n >= compare.MIN_SAMPLES_FOR_INTERVAL:
         return f"in some {unit} there was nothing to compare, or every {unit} gave the same"
     gives = "gives" if n == 1 else "give"
-    return f"{count(n, unit)} {gives} no interval, so nothing can be concluded: at least {compare.FEWEST} are needed"
+    return (
+        f"{format_quantity(n, unit)} {gives} no interval, so nothing can be concluded: at "
+        f"least {compare.MIN_SAMPLES_FOR_INTERVAL} are needed"
+    )
 
 
 def _describe_difference(row: Any, other: str, against: str, what: str, unit: str) -> str:
     if math.isnan(row.relative_low):
         return capitalize_first(f"{what}, {other} against {against}: {no_interval(row.n, unit)}.")
-    n = f"{count(row.n, unit)}{' a side' * (unit == 'run')}"
-    limits = f"95 % interval {percent_interval(row.relative_low, row.relative_high)}, {n}"
+    n = f"{format_quantity(row.n, unit)}{' a side' * (unit == 'run')}"
+    limits = f"95 % interval {format_percent_interval(row.relative_low, row.relative_high)}, {n}"
     if row.relative_low <= 0 <= row.relative_high:
-        return f"In {what}, {other} and {against} cannot be told apart ({percent(row.relative)}, {limits})."
-    size = percent(abs(row.relative), signed=False)
+        return (
+            f"In {what}, {other} and {against} cannot be told apart "
+            f"({format_percent_one_decimal(row.relative)}, {limits})."
+        )
+    size = format_percent_one_decimal(abs(row.relative), signed=False)
     if row.metric == "requests_per_s":
         more = "more" if row.relative > 0 else "fewer"
         return capitalize_first(f"{other} answered {size} {more} {what} than {against} ({limits}).")
@@ -122,7 +135,7 @@ def piled_up(run: Run) -> list[str]:
 
 def generator_busy(run: Run) -> list[str]:
     """Warn about blocks in which the load generator nearly filled its core, so that it may have been the bottleneck."""
-    where = block_stats.generator_busy(run)
+    where = block_stats.list_loads_with_busy_generator(run)
     if not where:
         return []
     named = f"{', '.join(where[:4])} and {len(where) - 4} more" if len(where) > 4 else ", ".join(where)

@@ -20,7 +20,7 @@ _load_aliases: Callable[[], Any]
 """Returns the module with the aliases. That module depends on all of labkit, so it cannot be imported from here."""
 
 
-def register(loader: Callable[[], types.ModuleType]) -> None:
+def register_alias_loader(loader: Callable[[], types.ModuleType]) -> None:
     """Set the function that imports the aliases, and start resolving the module names of earlier releases."""
     global _load_aliases
     _load_aliases = loader
@@ -37,7 +37,7 @@ class _LegacyModuleFinder:
         return spec
 
 
-def names(module: str) -> Callable[[str], Any]:
+def support_legacy_names(module: str) -> Callable[[str], Any]:
     """Install a `__getattr__` that resolves a module's former names. Type checkers still flag those names."""
 
     def __getattr__(name: str) -> Any:
@@ -72,7 +72,7 @@ class _CallableModule(types.ModuleType):
     __doc__ = property(lambda self: self.__wrapped__.__doc__)
 
 
-def also_a_function(module: str, home: str) -> None:
+def make_module_callable(module: str, home: str) -> None:
     """Make `module` callable as the function of the same name in the module `home`.
 
     Use this when a package has a submodule and a function with the same name. Importing the submodule sets that name in
@@ -83,7 +83,7 @@ def also_a_function(module: str, home: str) -> None:
     vars(sys.modules[module])["_home"] = home
 
 
-class Members:
+class LegacyAttributeSupport:
     """A base for classes whose attributes were renamed: the old names still work."""
 
     if not TYPE_CHECKING:  # so that type checkers flag the old names
@@ -94,12 +94,12 @@ class Members:
             return _load_aliases().resolve_legacy_member(self, name)
 
 
-def member(name: str) -> property:
+def make_legacy_property(name: str) -> property:
     """Return a property that resolves an attribute's old name, where that name must exist on the class itself."""
     return property(lambda owner: _load_aliases().resolve_legacy_member(owner, name))
 
 
-def arguments(**renamed: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
+def accept_legacy_arguments(**renamed: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Return a decorator that accepts old names of keyword arguments, given as `old="new"`."""
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:

@@ -14,7 +14,7 @@ SLIM_NAME = "postgres-labkit-slim"
 _LEGACY_NAME = "labkit"  # the former name, still found in a checkout that was pulled but not reinstalled
 
 
-def find_installed() -> Distribution | None:
+def find_installed_distribution() -> Distribution | None:
     """Return the distribution that installed labkit, or None if labkit is only on `sys.path`."""
     from importlib.metadata import distributions
 

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from labkit._internal.remedies import DEFAULT_PROVIDER, VERBS, Argument, Remedy
+from labkit._internal.remedies import DEFAULT_PROVIDER, REMEDY_TEMPLATES, Remedy, RemedyArgument
 
 RemedyFormatter = Callable[[Remedy], str]
 """A function that formats a remedy's verb and arguments."""
@@ -67,7 +67,7 @@ def format_remedies(remedies: Sequence[Remedy], format_remedy: RemedyFormatter =
 
 
 def _format_remedy(remedy: Remedy, *, python: bool) -> str:
-    template = VERBS[remedy.verb]
+    template = REMEDY_TEMPLATES[remedy.verb]
     arguments = {
         name: value for name, value in remedy.arguments.items() if (name, value) != ("provider", DEFAULT_PROVIDER)
     }
@@ -98,7 +98,7 @@ def _format_remedy(remedy: Remedy, *, python: bool) -> str:
     return f"{_format_remedy(purge, python=python)}, then {text}"
 
 
-def _format_call_arguments(arguments: Mapping[str, Argument]) -> str:
+def _format_call_arguments(arguments: Mapping[str, RemedyArgument]) -> str:
     """Format the arguments of a Python call, with the cluster's name first."""
     first = [_format_python_literal(value) for name, value in arguments.items() if name == "name"]
     return ", ".join(
@@ -106,7 +106,7 @@ def _format_call_arguments(arguments: Mapping[str, Argument]) -> str:
     )
 
 
-def _format_options(arguments: Mapping[str, Argument]) -> str:
+def _format_options(arguments: Mapping[str, RemedyArgument]) -> str:
     """Format the options of a command, with those that identify the cluster last."""
     options = []
     for name in [name for name in arguments if name not in _CLUSTER_ARGUMENTS] + [
@@ -118,11 +118,11 @@ def _format_options(arguments: Mapping[str, Argument]) -> str:
     return " ".join(options)
 
 
-def _format_python_literal(value: Argument) -> str:
+def _format_python_literal(value: RemedyArgument) -> str:
     return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
 
 
-def _build_install_command(arguments: Mapping[str, Argument]) -> str:
+def _build_install_command(arguments: Mapping[str, RemedyArgument]) -> str:
     """Return the install command. Without apt, Debian packages are mapped to Homebrew or conda if possible."""
     if kernel := arguments.get("kernel"):
         return shlex.join([sys.executable, "-m", "ipykernel", "install", "--sys-prefix", "--name", str(kernel)])

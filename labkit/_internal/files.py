@@ -42,7 +42,7 @@ def write_atomically(file: Path, content: str | bytes, *, mode: int = 0o666, dur
 
 
 @contextlib.contextmanager
-def create_atomically(folder: Path, description: str) -> Iterator[Path]:
+def create_folder_atomically(folder: Path, description: str) -> Iterator[Path]:
     """Yield a temporary folder to fill, and rename it to `folder` on success, so that no partial folder appears.
 
     `description` names the content in error messages. Raises BadInput if `folder` exists or cannot be created.
@@ -100,7 +100,7 @@ def hold_lock(file: Path, refusal: Callable[[str], LabkitError], deadline_s: flo
             time.sleep(_RETRY_INTERVAL_S)
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
-        with drop_on_fork(descriptor):
+        with drop_descriptor_on_fork(descriptor):
             yield
     finally:
         os.close(descriptor)
@@ -131,7 +131,7 @@ def _try_flock(descriptor: int, *, shared: bool = False) -> bool:
 
 
 @contextlib.contextmanager
-def drop_on_fork(descriptor: int) -> Iterator[None]:
+def drop_descriptor_on_fork(descriptor: int) -> Iterator[None]:
     """Replace this descriptor with the null device in any child that is forked inside the with-block."""
     _NOT_INHERITED.add(descriptor)
     try:

@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from labkit._internal.units import MIB
+from labkit._internal.number_formatting import MIB
 from labkit.errors import BadInput
 
 # UTF-32 comes first: its byte-order mark begins with that of UTF-16.

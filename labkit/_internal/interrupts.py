@@ -97,7 +97,7 @@ def describe_interrupt(error: BaseException) -> str:
     return f"interrupted by {'SIGTERM' if find_interrupt_signal(error) is signal.SIGTERM else 'Ctrl-C'}"
 
 
-def exit_code(error: BaseException) -> int:
+def interrupt_exit_code(error: BaseException) -> int:
     """Return the shell's conventional exit code for an interrupt: 130 for Ctrl-C, 143 for SIGTERM."""
     return 128 + find_interrupt_signal(error)
 

@@ -44,12 +44,14 @@ def _build_install_hint(package: str) -> str:
 
     if package in sys.stdlib_module_names or (package == "uvloop" and sys.platform == "win32"):
         return "servers and load tests need Linux or macOS; on this system labkit only reads and analyses runs"
-    if (installed := distribution.find_installed()) and installed.name == distribution.SLIM_NAME:
+    if (installed := distribution.find_installed_distribution()) and installed.name == distribution.SLIM_NAME:
         alternatives = (
             f"install its extra `cluster` to start servers in tests, or {distribution.FULL_NAME} to run experiments"
         )
-        return f"{distribution.SLIM_NAME} only analyses runs; {alternatives}. See {paths.docs() / 'installing.md'}"
-    home = paths.home()
+        return (
+            f"{distribution.SLIM_NAME} only analyses runs; {alternatives}. See {paths.docs_folder() / 'installing.md'}"
+        )
+    home = paths.project_folder()
     if not (home / "pyproject.toml").exists():
         return "reinstall labkit's wheel to get all its dependencies"
     venv_in_checkout = home in Path(sys.prefix).parents

@@ -10,8 +10,8 @@ from typing import Final, Literal
 PRIMARY_ONLY: Final = "primary-only"
 REPLICAS: Final = "replicas-round-robin"
 ALL_NODES: Final = "all-nodes-round-robin"
-PRIMARY_ONLY_MORE: Final = "primary-only-more-connections"
-REPLICAS_MORE: Final = "replicas-round-robin-more-connections"
+PRIMARY_ONLY_MORE_CONNECTIONS: Final = "primary-only-more-connections"
+REPLICAS_MORE_CONNECTIONS: Final = "replicas-round-robin-more-connections"
 
 GET_USER: Final = "get-user"
 GET_USER_BY_NUMBER: Final = "get-user-by-number"

@@ -23,28 +23,32 @@ _WORKING_FOLDER_MARKERS = (
 _data_override: ContextVar[Path | None] = ContextVar("data", default=None)
 
 
-def home() -> Path:
+def project_folder() -> Path:
     """Return the project folder, which holds configs/, notebooks/ and data/."""
     checkout = PACKAGE.parent
     return checkout if (checkout / "pyproject.toml").exists() else PACKAGE / "_project"
 
 
-def configs() -> Path:
-    return home() / "configs"
+def configs_folder() -> Path:
+    return project_folder() / "configs"
 
 
-def notebooks() -> Path:
+def notebooks_folder() -> Path:
     """Return the folder of the notebooks that ship with labkit, which batch runs and reports execute."""
-    return home() / "notebooks"
+    return project_folder() / "notebooks"
 
 
-def docs() -> Path:
-    return home() / "docs"
+def docs_folder() -> Path:
+    return project_folder() / "docs"
 
 
 def resolve_in_project(path: Path) -> Path:
     """Resolve `path` against the project folder if it exists only there. Otherwise return it unchanged."""
-    return home() / path if not (is_accessible(path) and path.exists()) and (home() / path).exists() else path
+    return (
+        project_folder() / path
+        if not (is_accessible(path) and path.exists()) and (project_folder() / path).exists()
+        else path
+    )
 
 
 def is_accessible(path: Path) -> bool:
@@ -57,23 +61,23 @@ def working_folder() -> Path:
 
     A notebook runs in the folder that contains it, so from a user's copy this returns the parent of `my_notebooks`.
     """
-    if home() == PACKAGE.parent:
-        return home()
+    if project_folder() == PACKAGE.parent:
+        return project_folder()
     folder = Path.cwd().parent if Path.cwd().name == LABS else Path.cwd()
     return folder.parent if folder.name == USER_NOTEBOOKS else Path.cwd()
 
 
-def reference() -> Path:
+def reference_data_folder() -> Path:
     """Return the folder with the reference report's figures and the project's recorded results."""
-    return home() / "data" / "reference"
+    return project_folder() / "data" / "reference"
 
 
-def sample_runs() -> Path:
+def sample_runs_folder() -> Path:
     """Return the folder of the small sample runs that ship with labkit."""
-    return home() / "data" / "sample"
+    return project_folder() / "data" / "sample"
 
 
-def data() -> Path:
+def data_folder() -> Path:
     """Return the folder that holds runs/ and clusters/.
 
     In order of preference: $LABKIT_DATA; data/ in the checkout, in a folder set up by `labkit lab`, or in a folder that
@@ -82,7 +86,7 @@ def data() -> Path:
     if chosen := _data_override.get() or os.environ.get("LABKIT_DATA"):
         return Path(chosen).expanduser().resolve()
     folder = working_folder()
-    if folder == home() or (
+    if folder == project_folder() or (
         os.access(folder, os.X_OK) and any(next(folder.glob(marker), None) for marker in _WORKING_FOLDER_MARKERS)
     ):
         return folder / "data"
@@ -110,9 +114,9 @@ def user_data_folder() -> Path | None:
     return (base / "labkit").resolve()
 
 
-def runs() -> Path:
-    return data() / "runs"
+def runs_folder() -> Path:
+    return data_folder() / "runs"
 
 
-def clusters() -> Path:
-    return data() / "clusters"
+def clusters_folder() -> Path:
+    return data_folder() / "clusters"

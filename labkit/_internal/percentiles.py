@@ -11,11 +11,11 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-Values = npt.NDArray[np.float64]
-Indices = npt.NDArray[np.int64]
+FloatArray = npt.NDArray[np.float64]
+IndexArray = npt.NDArray[np.int64]
 
 
-def find_neighbour_indices(count: int, percents: Sequence[float]) -> tuple[Indices, Values]:
+def find_neighbour_indices(count: int, percents: Sequence[float]) -> tuple[IndexArray, FloatArray]:
     """Locate percentiles (0 to 100) among `count` sorted values; `count` is at least 1.
 
     Returns the indices of the lower neighbours followed by those of the upper ones, and the interpolation fractions.
@@ -25,13 +25,13 @@ def find_neighbour_indices(count: int, percents: Sequence[float]) -> tuple[Indic
     return np.concatenate([below, np.minimum(below + 1, count - 1)]), at - below
 
 
-def interpolate_percentiles(neighbour_values: npt.NDArray[np.floating], fractions: Values) -> Values:
+def interpolate_percentiles(neighbour_values: npt.NDArray[np.floating], fractions: FloatArray) -> FloatArray:
     """Interpolate percentiles along the last axis, from the values and fractions of `find_neighbour_indices`."""
     low, high = np.split(neighbour_values.astype(np.float64), 2, axis=-1)
     return np.asarray(low + (high - low) * fractions)
 
 
-def percentiles(values: npt.ArrayLike, *percents: float) -> Values:
+def percentiles(values: npt.ArrayLike, *percents: float) -> FloatArray:
     """Return the given percentiles (0 to 100) along the last axis; NaN if there are no values."""
     array = np.asarray(values)
     if not array.shape[-1]:

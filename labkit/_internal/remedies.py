@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-Verb = str
+RemedyVerb = str
 """A key of `VERBS`."""
-Argument = str | int | float | bool
+RemedyArgument = str | int | float | bool
 DEFAULT_PROVIDER = "embedded"
 """The provider of a cluster that does not name one."""
 
@@ -31,7 +31,7 @@ class RemedyTemplate(NamedTuple):
     words: str = ""
 
 
-VERBS: Mapping[Verb, RemedyTemplate] = {
+REMEDY_TEMPLATES: Mapping[RemedyVerb, RemedyTemplate] = {
     "up": RemedyTemplate("up", call="labkit.up({arguments})"),
     "down": RemedyTemplate("down", call="labkit.down({arguments})"),
     "recreate": RemedyTemplate("up", call="labkit.up({arguments})"),  # The remedy first shows `down` with `purge`.
@@ -70,11 +70,11 @@ class Remedy:
         arguments: the verb's arguments, by name.
     """
 
-    verb: Verb
+    verb: RemedyVerb
     effect: str = ""
-    arguments: Mapping[str, Argument] = field(default_factory=dict)
+    arguments: Mapping[str, RemedyArgument] = field(default_factory=dict)
 
-    def __init__(self, verb: Verb, effect: str = "", /, **arguments: Argument) -> None:
+    def __init__(self, verb: RemedyVerb, effect: str = "", /, **arguments: RemedyArgument) -> None:
         object.__setattr__(self, "verb", verb)
         object.__setattr__(self, "effect", effect)
         object.__setattr__(self, "arguments", arguments)

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any
 
 from labkit._internal import paths
-from labkit.errors import caller_line
+from labkit.errors import format_caller_line
 
 
 def install_exception_handler() -> None:
@@ -33,7 +33,7 @@ def _show_exception(
     shell: Any, kind: type[BaseException], error: Any, trace: TracebackType, tb_offset: Any = None
 ) -> None:
     if message := _format_short_message(error):
-        error._render_traceback_ = lambda: [*caller_line(error), f"{kind.__name__}: {message}"]
+        error._render_traceback_ = lambda: [*format_caller_line(error), f"{kind.__name__}: {message}"]
     shell.showtraceback((kind, error, trace), tb_offset=tb_offset)
 
 
@@ -50,7 +50,7 @@ def _format_short_message(error: BaseException) -> str:
 
 def read_notebook_code_cells() -> list[list[str]]:
     """Return the source of the code cells of each lesson notebook that ships with labkit."""
-    notebooks = (json.loads(path.read_text(encoding="utf-8")) for path in paths.notebooks().glob("[0-9]*.ipynb"))
+    notebooks = (json.loads(path.read_text(encoding="utf-8")) for path in paths.notebooks_folder().glob("[0-9]*.ipynb"))
     return [["".join(cell["source"]) for cell in each["cells"] if cell["cell_type"] == "code"] for each in notebooks]
 
 

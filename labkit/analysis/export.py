@@ -21,8 +21,8 @@ import pandas as pd
 from labkit._internal import deprecation, files
 from labkit.analysis.frames import failover_trials, managed_trials, routing_trials
 from labkit.analysis.frames.block_stats import blocks
-from labkit.analysis.frames.measured_blocks import MeasuredBlock, groups, read_measured_blocks
-from labkit.analysis.frames.request_stats import figures
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, read_measured_blocks
+from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.errors import BadInput
 from labkit.results.schema import ConsistencyBlock, LoadBlock
 from labkit.results.store import Run
@@ -117,7 +117,7 @@ def write_k6_summary(run: Run, file: TextIO) -> None:
     """
     blocks = read_measured_blocks(run)
     metrics = _build_k6_metrics(blocks, "")
-    for workload, arm, arm_blocks in groups(run):
+    for workload, arm, arm_blocks in group_blocks_by_workload_and_arm(run):
         metrics |= _build_k6_metrics(arm_blocks, f"{{workload:{workload},arm:{arm}}}")
     duration_ms = 1e3 * sum(block.measured_s for block in blocks)
     content = {
@@ -131,7 +131,7 @@ def write_k6_summary(run: Run, file: TextIO) -> None:
 
 
 def _build_k6_metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
-    stats = figures(blocks)
+    stats = compute_request_stats(blocks)
     completed, errors, seconds = stats["requests"] - stats["dropped"], stats["errors"], stats["measured_s"]
     succeeded = completed if np.isnan(errors) else completed - (errors - stats["dropped"])
     values = {
@@ -237,7 +237,7 @@ FORMATS: dict[str, tuple[str, Callable[[Run, TextIO], None]]] = {
 }
 
 
-def table_formats(run: Run) -> list[str]:
+def list_csv_formats(run: Run) -> list[str]:
     """Return the CSV formats that are available for this run: `trials`, `blocks`, both or neither."""
     return ["trials"] * (run.experiment in _TRIAL_TABLES) + ["blocks"] * (
         run.experiment in _BLOCK_TABLES or _has_only_load_blocks(run)
@@ -258,7 +258,7 @@ def export_run(run: Run, name: str, path: Path | None = None) -> Path:
         raise BadInput(
             f"format: {run.id} is a run of {run.experiment}; experiments with trials: {', '.join(_TRIAL_TABLES)}"
         )
-    if name not in table_formats(run) and not _has_only_load_blocks(run):
+    if name not in list_csv_formats(run) and not _has_only_load_blocks(run):
         raise BadInput(f"format: {run.id} is a run of {run.experiment}, which has no arms with latencies to export")
     write(run, text := io.StringIO())
     if path is None:
@@ -271,4 +271,4 @@ def export_run(run: Run, name: str, path: Path | None = None) -> Path:
     return path
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -11,10 +11,10 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import names
-from labkit._internal.units import UNKNOWN as UNKNOWN
-from labkit._internal.units import count as count
-from labkit._internal.units import format_amount as format_amount
-from labkit._internal.units import number as number
+from labkit._internal.number_formatting import UNKNOWN as UNKNOWN
+from labkit._internal.number_formatting import format_amount as format_amount
+from labkit._internal.number_formatting import format_measurement as format_measurement
+from labkit._internal.number_formatting import format_quantity as format_quantity
 
 NOT_VALID_PREFIX = "Not valid: "
 OMITTED_CSS_CLASS = "omitted"
@@ -62,7 +62,7 @@ def _format_row_name(row: object) -> str:
     return ", ".join(map(str, row)) if isinstance(row, tuple) else str(row)
 
 
-def placeholder_table(what: str, why: str) -> TextTable:
+def build_placeholder_table(what: str, why: str) -> TextTable:
     """Return a placeholder for an empty table: `what` names the missing content, and `why` gives the reason."""
     return TextTable({"": [why]}, index=[what])
 
@@ -72,12 +72,12 @@ def format_integer(value: float | None) -> str:
     return UNKNOWN if value is None or math.isnan(value) else f"{value:,.0f}"
 
 
-def cores(value: float | None) -> str:
+def format_cores(value: float | None) -> str:
     """Format CPU usage in cores with two decimals; a dash if it is unknown."""
     return UNKNOWN if value is None or math.isnan(value) else f"{value:.2f}"
 
 
-def percent(share: float, *, signed: bool = True) -> str:
+def format_percent_one_decimal(share: float, *, signed: bool = True) -> str:
     """Format a fraction as a percentage with one decimal and thousands separators: 0.031 becomes `+3.1 %`."""
     if math.isnan(share):
         return UNKNOWN
@@ -96,12 +96,16 @@ def format_small_percent(share: float) -> str:
 
 def format_interval(low: float, high: float) -> str:
     """Format a confidence interval of absolute values as `1.20 … 1.35`; a dash if there is none."""
-    return UNKNOWN if math.isnan(low) else f"{number(low)} … {number(high)}"
+    return UNKNOWN if math.isnan(low) else f"{format_measurement(low)} … {format_measurement(high)}"
 
 
-def percent_interval(low: float, high: float) -> str:
+def format_percent_interval(low: float, high: float) -> str:
     """Format a confidence interval of a relative change as `−5.0 … −1.2 %`; a dash if there is none."""
-    return UNKNOWN if math.isnan(low) else f"{percent(low).removesuffix(' %')} … {percent(high)}"
+    return (
+        UNKNOWN
+        if math.isnan(low)
+        else f"{format_percent_one_decimal(low).removesuffix(' %')} … {format_percent_one_decimal(high)}"
+    )
 
 
 def capitalize_first(sentence: str) -> str:
@@ -131,8 +135,8 @@ _ARM_LABELS = {
     names.PRIMARY_ONLY: "primary alone",
     names.REPLICAS: "replicas",
     names.ALL_NODES: "all nodes",
-    names.PRIMARY_ONLY_MORE: "primary alone with more connections",
-    names.REPLICAS_MORE: "replicas with more connections",
+    names.PRIMARY_ONLY_MORE_CONNECTIONS: "primary alone with more connections",
+    names.REPLICAS_MORE_CONNECTIONS: "replicas with more connections",
     names.replica_count_arm_name(1): "one replica",
     names.direct_arm_name(names.PRIMARY_ONLY): "primary alone, direct",
     names.direct_arm_name(names.REPLICAS): "replicas, direct",

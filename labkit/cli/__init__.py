@@ -26,7 +26,7 @@ from labkit.errors import LabkitError
 
 # A full disk or missing permissions get a short message; any other OSError is a bug and keeps its traceback.
 _ENVIRONMENT_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM, errno.EROFS}
-_MODULES = {name: module for group in help_text.GROUPS.values() for name, (module, _) in group.items()}
+_MODULES = {name: module for group in help_text.COMMAND_GROUPS.values() for name, (module, _) in group.items()}
 
 
 class _LazyCommands(UserDict[str, click.Command]):
@@ -57,7 +57,7 @@ class _RootGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         del ctx
-        help_text.write_commands(formatter)
+        help_text.write_command_list(formatter)
 
     def invoke(self, ctx: click.Context) -> Any:
         if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.startswith("cp"):
@@ -80,7 +80,7 @@ class _RootGroup(click.Group):
             ctx.exit(2)
         except KeyboardInterrupt as error:
             click.echo(f"{interrupts.describe_interrupt(error)}; `labkit status` shows what is running", err=True)
-            ctx.exit(interrupts.exit_code(error))
+            ctx.exit(interrupts.interrupt_exit_code(error))
 
 
 @click.group(

@@ -8,15 +8,15 @@ from collections.abc import Mapping, Sequence
 import click
 import numpy as np
 
-from labkit._internal.units import count as counted
+from labkit._internal.number_formatting import format_quantity as counted
 from labkit.analysis.formatting import describe_validity_problems, format_integer
 from labkit.cli import error_text
 from labkit.cli.options import as_json_option, print_result
 from labkit.errors import BadInput, RunUnreadable
 from labkit.experiments.failover.findings import AUDIT_CLASS_LABELS
-from labkit.results import ledger
+from labkit.results import client_write_log
 from labkit.results.checkers import audit, completeness, consistency
-from labkit.results.schema import VERDICT_WORDS, ConsistencyBlock, ManagedBlock, TrialBlock, Verdict
+from labkit.results.schema import VERDICT_DESCRIPTIONS, ConsistencyBlock, ManagedFailoverBlock, TrialBlock, Verdict
 from labkit.results.store import Run, open_run
 
 _MAX_RANGES = 10
@@ -45,12 +45,12 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     run = open_run(run_name)
     if run.blocks and isinstance(run.blocks[0], ConsistencyBlock):
         context.exit(_audit_read_consistency(run, block, as_json))
-    trials = [b for b in run.blocks if isinstance(b, TrialBlock | ManagedBlock)]
+    trials = [b for b in run.blocks if isinstance(b, TrialBlock | ManagedFailoverBlock)]
     selected = {b.block: b for b in trials if block is None or b.block == block}
     if block is not None and not selected:
         raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_range([b.block for b in trials])}")
     damaged = run.damaged()
-    if not ledger.has_writes(run):
+    if not client_write_log.has_writes(run):
         if damaged:
             raise damaged[0]
         _print_recorded_verdicts(run, list(selected.values()), as_json)
@@ -153,19 +153,19 @@ def _audit_trial(run: Run, number: int | None = None) -> audit.Audit:
 def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | None]) -> str:
     """Describe a verdict. Lost rows come first, because they matter most to the reader."""
     if verdict != "false" or not (lost := counts.get("lost")):
-        return f"audit {VERDICT_WORDS[verdict]}, {reason}"
+        return f"audit {VERDICT_DESCRIPTIONS[verdict]}, {reason}"
     others = [f"{counts[name]:,} {name}" for name in audit.DEFECT_CLASSES if name != "lost" and counts.get(name)]
     return ", ".join([f"{counted(lost, 'acknowledged row is', 'acknowledged rows are')} lost", *others])
 
 
-def _format_combination_suffix(run: Run, trial: TrialBlock | ManagedBlock | None) -> str:
+def _format_combination_suffix(run: Run, trial: TrialBlock | ManagedFailoverBlock | None) -> str:
     """Return a space and the name of the trial's combination of settings; "" if the experiment has only one."""
     if run.experiment not in ("durability-matrix", "managed-failover") or trial is None:
         return ""
     return f" {trial.cell}"
 
 
-def _print_recorded_verdicts(run: Run, trials: Sequence[TrialBlock | ManagedBlock], as_json: bool) -> None:
+def _print_recorded_verdicts(run: Run, trials: Sequence[TrialBlock | ManagedFailoverBlock], as_json: bool) -> None:
     """Print the verdicts that were stored in run.json when the run was recorded."""
     rows = [b.model_dump(include={"block", "verdict", "reason", "counts"}) | {"recorded": True} for b in trials]
     lines = ["verdicts from when it was recorded (run.json), not checked again:"] if trials else []

@@ -47,7 +47,7 @@ def balancer_command(
     The command prints a connection string for reads, and one for writes if the balancer can route to the primary.
     docs/routing.md compares the balancers.
     """
-    cluster, folder = require_cluster(name, provider_name), paths.data() / "balancers" / name
+    cluster, folder = require_cluster(name, provider_name), paths.data_folder() / "balancers" / name
     started = balancer(which).start(
         cluster, folder, mode, max_lag_bytes=max_lag_bytes, connections=connections, base_port=port
     )

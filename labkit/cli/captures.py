@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from labkit._internal.units import count, join_and
+from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit.cli.options import as_json_option, print_result
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def capture_command(
         statements = [f"-- {why}\n{sql};\n" for why, sql in request.server_queries.items()]
         content = {"servers": [*servers], "statements": [*request.server_queries.values()]}
         print_result(
-            as_json, content, f"-- Nothing was sent or written. {join_and(servers)} would receive:\n", *statements
+            as_json, content, f"-- Nothing was sent or written. {join_with_and(servers)} would receive:\n", *statements
         )
         return
     workload = workload_builder.capture_workload(request, servers)
@@ -89,9 +89,9 @@ def _format_capture_summary(workload: CapturedWorkload) -> Iterator[str]:
 
     kept = sum(script.calls for script in workload.scripts)
     reads = sum(script.calls for script in workload.scripts if not script.writes)
-    yield f"From {workload.source}: {count(workload.calls, 'call')}."
-    scripts = count(len(workload.scripts), "script")
-    captured = f"{count(kept, 'call')} ({_format_percentage(kept, workload.calls)})"
+    yield f"From {workload.source}: {format_quantity(workload.calls, 'call')}."
+    scripts = format_quantity(len(workload.scripts), "script")
+    captured = f"{format_quantity(kept, 'call')} ({_format_percentage(kept, workload.calls)})"
     yield f"Kept {captured} in {scripts}; {_format_percentage(reads, kept)} of them are read-only."
     yield from [summarize_entry_counts(workload.log_entries)] if workload.log_entries else ()
     yield f"\n{'calls':>8} {'time':>8}"
@@ -102,14 +102,14 @@ def _format_capture_summary(workload: CapturedWorkload) -> Iterator[str]:
         yield line if len(line) <= _LINE_WIDTH else f"{line[: _LINE_WIDTH - 1]}…"
     if rest := workload.scripts[_MAX_SCRIPTS_SHOWN:]:
         calls, time_ms = sum(each.calls for each in rest), sum(each.time_ms for each in rest)
-        yield f"{format_shares(calls, time_ms)}  {count(len(rest), 'more script')}"
+        yield f"{format_shares(calls, time_ms)}  {format_quantity(len(rest), 'more script')}"
     if workload.left_out:
         yield "\nLeft out:"
     for each in workload.left_out:
         yield f"{format_shares(each.calls, each.time_ms)}  {each.why}"
     notes = [*workload.notes]
     if guessed := sum(bool(script.guesses) for script in workload.scripts):
-        notes.append(f"{count(guessed, 'script has', 'scripts have')} guessed values: look for `-- Guessed`.")
+        notes.append(f"{format_quantity(guessed, 'script has', 'scripts have')} guessed values: look for `-- Guessed`.")
     yield from ["", *notes] if notes else ()
 
 

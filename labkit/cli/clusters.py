@@ -14,8 +14,8 @@ import click
 
 from labkit._internal import names
 from labkit._internal.lsn import format_lsn
-from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, Verb, make_text_remedy
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, RemedyVerb, make_text_remedy
 from labkit.cli import doctor, error_text, manager_status
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
 from labkit.clusters import sql, stall_diagnosis
@@ -24,12 +24,12 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderDeclaration
-from labkit.clusters.reservation import find_abandoning_run, hand_over_to_user, read_marker, reserve_cluster
+from labkit.clusters.reservation import find_killed_run_of_cluster, mark_as_user_owned, read_marker, reserve_cluster
 from labkit.course.exercises.on_servers.exercise import build_start_exercise_remedy, read_current_exercise
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.parameters import parse_assignments
 from labkit.ha import up_down
-from labkit.ha.failover import journal, offline_state, split_brain
+from labkit.ha.failover import offline_state, progress_journal, split_brain
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.managed_cluster import ManagedCluster
 
@@ -66,7 +66,7 @@ def reserve_existing_cluster(name: str, provider_name: str) -> Iterator[Cluster]
     """
     cluster = require_cluster(name, provider_name)
     with reserve_cluster(cluster.provider, name):
-        hand_over_to_user(cluster.provider, name)
+        mark_as_user_owned(cluster.provider, name)
         yield cluster
 
 
@@ -85,7 +85,7 @@ def reserve_existing_cluster(name: str, provider_name: str) -> Iterator[Cluster]
 @click.option("--stores", type=int, help="Number of DCS members, such as 3 for etcd.")
 @provider_option
 @as_json_option
-def up(
+def up_command(
     name: str,
     replicas: int | None,
     base_port: int,
@@ -135,7 +135,7 @@ def up(
 @click.option("--name", default=None, help="Show only this cluster.")
 @provider_option
 @as_json_option
-def status(name: str | None, provider_name: str, as_json: bool) -> None:
+def status_command(name: str | None, provider_name: str, as_json: bool) -> None:
     """Show each cluster's nodes: role, port, process, LSN, lag and directory."""
     source = get_provider(provider_name)
     names = source.names()
@@ -163,7 +163,7 @@ def status(name: str | None, provider_name: str, as_json: bool) -> None:
 @click.option("--purge", is_flag=True, help="Delete the servers' data too.")
 @provider_option
 @as_json_option
-def down(
+def down_command(
     name: str | None,
     every: bool,
     of_runs: bool,
@@ -202,7 +202,9 @@ def down(
         reasons = "".join(
             f"\n  - {cluster_id}: {error_text.format_error(error)}" for cluster_id, error in failures.items()
         )
-        raise ClusterError(f"{count(len(failures), 'cluster')} of {len(existing)} could not be stopped:{reasons}")
+        raise ClusterError(
+            f"{format_quantity(len(failures), 'cluster')} of {len(existing)} could not be stopped:{reasons}"
+        )
 
 
 def _matches_down_filters(name: str, declared: ProviderDeclaration, of_runs: bool, age: dt.timedelta | None) -> bool:
@@ -219,7 +221,7 @@ def _matches_down_filters(name: str, declared: ProviderDeclaration, of_runs: boo
 
 @click.command("doctor")
 @as_json_option
-def examine(as_json: bool) -> None:
+def doctor_command(as_json: bool) -> None:
     """Check whether this machine can run labkit, and show how to install anything that is missing."""
     checks = doctor.run_checks()
     rows, lines = [], []
@@ -238,7 +240,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
     problems: list[LabkitError] = []
     slots: list[sql.InactiveSlot] = []
     primaries: list[split_brain.CompetingPrimary] = []
-    interrupted_failover = journal.describe_unfinished_operation(cluster)
+    interrupted_failover = progress_journal.describe_unfinished_operation(cluster)
     if not any(node.control.running() for node in cluster.nodes):
         problems.append(cluster.stopped)
     else:
@@ -248,7 +250,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
             primary = next(node for node in cluster.nodes if node.name not in lags)
             problems += _check_for_blocked_commits(cluster, primary)
             with primary.session() as connection:
-                slots = sql.inactive_slots(connection)
+                slots = sql.list_inactive_slots(connection)
         except ClusterError as error:
             with contextlib.suppress(ClusterError):  # a primary may have failed in the meantime
                 primaries = (
@@ -257,7 +259,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
                     else []
                 )
             problems.append(split_brain.build_split_brain_error(cluster, primaries) if primaries else error)
-    if (run := find_abandoning_run(cluster.provider, cluster.name)) and any(
+    if (run := find_killed_run_of_cluster(cluster.provider, cluster.name)) and any(
         node.control.running() for node in cluster.nodes
     ):
         remedies = [cluster.remedy("down", "stops them"), cluster.remedy("up", "keeps them")]
@@ -341,7 +343,7 @@ def _describe_incomplete_cluster(name: str, provider_name: str) -> dict[str, Any
     return {"name": name, "provider": provider_name, **unknown, "problem": problem, **empty}
 
 
-_INCOMPLETE_REMEDIES: Sequence[tuple[Verb, str]] = (("up", "completes it"), ("down", "removes it"))
+_INCOMPLETE_REMEDIES: Sequence[tuple[RemedyVerb, str]] = (("up", "completes it"), ("down", "removes it"))
 
 
 def _format_problems(problems: Sequence[LabkitError]) -> str | None:
@@ -360,7 +362,7 @@ def _format_cluster_status(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
         if cluster["nodes"]:
             yield from _format_node_table(cluster["nodes"], manager_status.format_member_states(cluster["manager"]))
         for slot in cluster["inactive_slots"]:
-            retains = f"retains {count(slot['retained_wal_bytes'] or 0, 'byte')} of WAL on the primary"
+            retains = f"retains {format_quantity(slot['retained_wal_bytes'] or 0, 'byte')} of WAL on the primary"
             state = "has lost the WAL that it needs" if slot["wal_status"] == "lost" else retains
             yield f"  the inactive {slot['type']} slot {slot['name']} {state}"
 

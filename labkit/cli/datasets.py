@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
 from labkit.cli.options import as_json_option, print_result
 
@@ -19,7 +19,7 @@ def dataset_group() -> None:
 @click.option("--locale", default="en_US", show_default=True, help="Locale of the generated names.")
 @add_cluster_options
 @as_json_option
-def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) -> None:
+def seed_dataset_command(users: int, locale: str, name: str, provider_name: str, as_json: bool) -> None:
     """Create the users table.
 
     Experiments do this themselves. If the table already holds the same users, nothing changes; otherwise it is
@@ -30,14 +30,14 @@ def seed(users: int, locale: str, name: str, provider_name: str, as_json: bool) 
     spec = dataset.DatasetSpec(users, locale)
     with reserve_existing_cluster(name, provider_name) as cluster:
         seeding = dataset.seed(cluster, spec)
-    message = f"{count(users, 'user')} {'already existed' if seeding.already_there else 'seeded'}"
+    message = f"{format_quantity(users, 'user')} {'already existed' if seeding.already_there else 'seeded'}"
     print_result(as_json, seeding.model_dump(mode="json"), message)
 
 
 @dataset_group.command("remove")
 @add_cluster_options
 @as_json_option
-def remove(name: str, provider_name: str, as_json: bool) -> None:
+def remove_dataset_command(name: str, provider_name: str, as_json: bool) -> None:
     """Drop the tables that seeding created.
 
     Use this to clean up servers that you attached. labkit marks its tables with a comment, and never drops a table

@@ -17,11 +17,11 @@ import psutil
 import psycopg
 
 from labkit._internal import distribution, paths
+from labkit._internal.number_formatting import GIB, format_gib, format_quantity
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
-from labkit._internal.units import GIB, count, format_gib
 from labkit.clusters import resource_limits
-from labkit.clusters.providers import checks
-from labkit.clusters.system import account, binaries, local_ports
+from labkit.clusters.providers import startup_checks
+from labkit.clusters.system import binaries, local_ports, server_account
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.ha import managers
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
@@ -93,10 +93,10 @@ def _check_docker() -> DoctorCheckResult:
     try:
         engine = Engine()
         capacity = engine.capacity()
-        compose = compose_cli.version(compose_cli.find_command())
+        compose = compose_cli.read_compose_version(compose_cli.find_compose_command())
     except ProviderUnavailable as error:
         return DoctorCheckResult("docker", "warn", f"provider docker is unavailable: {error.reason}", error.remedies)
-    resources = f"{count(capacity.cpus, 'CPU')}, {format_gib(capacity.memory_bytes)}"
+    resources = f"{format_quantity(capacity.cpus, 'CPU')}, {format_gib(capacity.memory_bytes)}"
     return DoctorCheckResult("docker", "ok", f"{engine.described}, Compose {compose}, {resources}")
 
 
@@ -115,7 +115,7 @@ def _check_python() -> DoctorCheckResult:
 
 
 def _check_packages() -> DoctorCheckResult:
-    missing, installed = [], distribution.find_installed()
+    missing, installed = [], distribution.find_installed_distribution()
     for requirement in (installed and installed.requires) or []:
         specifier, _, marker = requirement.partition(";")
         name = re.split(r"[\s\[<>=!~]", specifier.strip(), maxsplit=1)[0]
@@ -136,11 +136,11 @@ def _check_psycopg() -> DoctorCheckResult:
     if psycopg.pq.__impl__ in ("c", "binary"):
         return DoctorCheckResult("psycopg", "ok", found)
     return DoctorCheckResult(
-        "psycopg", "warn", f"{found}: the load generator would be the bottleneck", [INSTALL_BINARY_PSYCOPG]
+        "psycopg", "warn", f"{found}: the load generator would be the bottleneck", [INSTALL_BINARY_PSYCOPG_REMEDY]
     )
 
 
-INSTALL_BINARY_PSYCOPG = Remedy("install", packages="psycopg[binary]")
+INSTALL_BINARY_PSYCOPG_REMEDY = Remedy("install", packages="psycopg[binary]")
 
 
 def _check_kernel() -> DoctorCheckResult:
@@ -156,7 +156,7 @@ def _check_kernel() -> DoctorCheckResult:
 
 
 def _check_binaries() -> DoctorCheckResult:
-    found = binaries.find()
+    found = binaries.find_binaries()
     supported = f"{binaries.SUPPORTED_MAJORS[0]} to {binaries.SUPPORTED_MAJORS[-1]} are supported"
     description = f"PostgreSQL {found.version} in {found.folder} ({found.source}); {supported}"
     if not found.missing_programs:
@@ -169,17 +169,17 @@ def _check_binaries() -> DoctorCheckResult:
 
 
 def _check_account() -> DoctorCheckResult:
-    user = account.choose_server_account()
+    user = server_account.choose_server_account()
     if not user.switch:
         with user.user_name_environment() as wrapper_environment:
             remark = "; nss_wrapper provides a user name for initdb" if wrapper_environment else ""
         return DoctorCheckResult("account", "ok", f"servers run as {user.name}, the same user as labkit{remark}")
     found = f"labkit runs as root, servers run as {user.name}"
-    nearest = paths.clusters()
+    nearest = paths.clusters_folder()
     while not nearest.exists():
         nearest = nearest.parent
     if not user.can_access(nearest):
-        found += f", who cannot reach {nearest}: the servers' files are stored below {account.FALLBACK_ROOT}"
+        found += f", who cannot reach {nearest}: the servers' files are stored below {server_account.FALLBACK_ROOT}"
     return DoctorCheckResult("account", "ok", found)
 
 
@@ -189,20 +189,20 @@ def _check_ports() -> DoctorCheckResult:
 
 
 def _check_disk() -> DoctorCheckResult:
-    folder = paths.data()
+    folder = paths.data_folder()
     while not folder.exists():
         folder = folder.parent
     free = psutil.disk_usage(str(folder)).free
-    found = f"{format_gib(free)} free for {paths.data()}"
+    found = f"{format_gib(free)} free for {paths.data_folder()}"
     if not os.access(folder, os.W_OK):
         return DoctorCheckResult(
             "disk", "fail", f"{folder} is not writable", [make_env_variable_remedy("LABKIT_DATA", "a writable folder")]
         )
-    if free < 3 * checks.NODE_BYTES:
-        return DoctorCheckResult("disk", "fail", found, checks.DISK_FULL_REMEDIES)
+    if free < 3 * startup_checks.DISK_BYTES_PER_NODE:
+        return DoctorCheckResult("disk", "fail", found, startup_checks.DISK_FULL_REMEDIES)
     if free < MIN_DISK_BYTES:
         found += f"; a million users on three nodes take {MIN_DISK_BYTES // GIB} GiB"
-        return DoctorCheckResult("disk", "warn", found, checks.DISK_FULL_REMEDIES)
+        return DoctorCheckResult("disk", "warn", found, startup_checks.DISK_FULL_REMEDIES)
     return DoctorCheckResult("disk", "ok", found)
 
 

@@ -18,7 +18,7 @@ from labkit.clusters.reservation import cancel_teardown, reserve_cluster
 from labkit.course import outline
 from labkit.course.exercises.on_servers.exercise import (
     REPLICAS,
-    Exercise,
+    LiveClusterExercise,
     build_start_exercise_remedy,
     mark_solved,
     read_current_exercise,
@@ -42,7 +42,7 @@ _cluster_option = click.option(
 @_cluster_option
 @click.option("--discard", is_flag=True, help="Delete the servers of an earlier exercise even if it is not solved.")
 @click.option("--hint", is_flag=True, help="Only print a hint; do not change any server.")
-def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
+def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
     """Begin EXERCISE, or list all exercises and your progress.
 
     An exercise gives you a task on three new servers, or asks you to run an experiment. If a solved exercise has left
@@ -60,12 +60,12 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
     if hint:
         click.echo(textwrap.fill(task.guide.hint, 100))
         return
-    if isinstance(task, Exercise):
+    if isinstance(task, LiveClusterExercise):
         _set_up_cluster(task, name, discard)
     click.echo(f"{registry.format_title(task)} ({task.guide.tag})")
     click.echo(textwrap.fill(task.task, 100))
     where = f" --name {name}"
-    if isinstance(task, Exercise):
+    if isinstance(task, LiveClusterExercise):
         click.echo(f"\nLook around:  labkit status{where}    labkit psql pg2{where}    labkit logs pg2{where}")
     else:
         from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
@@ -74,12 +74,12 @@ def exercise(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
         notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == outline.LESSONS[-1] else task.lesson
         arguments = "".join(f" -p {each}" for each in task.parameters)
         click.echo(f"\nMake a run:   labkit run {task.experiment}{arguments}, or its notebook, {notebook}")
-    name_option = where if isinstance(task, Exercise) and name != DEFAULT_CLUSTER else ""
+    name_option = where if isinstance(task, LiveClusterExercise) and name != DEFAULT_CLUSTER else ""
     click.echo(f"If stuck:     labkit exercise {task.name} --hint")
     click.echo(f"When done:    {_format_check_command(task)}{name_option}")
 
 
-def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
+def _set_up_cluster(task: LiveClusterExercise, name: str, discard: bool) -> None:
     existing = up_down.find(name)
     if existing is not None and not read_current_exercise(existing):
         remedies = [Remedy("down", "deletes it", name=name, purge=True), make_text_remedy("choose another name")]
@@ -107,7 +107,9 @@ def _set_up_cluster(task: Exercise, name: str, discard: bool) -> None:
 )
 @click.option("--again", is_flag=True, help="Repeat the last check: the same answer, cluster and run.")
 @as_json_option
-def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None, again: bool, as_json: bool) -> None:
+def check_command(
+    chosen: str, answer: tuple[str, ...], name: str, run_name: str | None, again: bool, as_json: bool
+) -> None:
     """Check your solution of EXERCISE against the servers or the recorded run. Each failed check prints a hint.
 
     Exit code: 0 solved, 1 not yet, 2 the solution could not be checked.
@@ -115,13 +117,13 @@ def check(chosen: str, answer: tuple[str, ...], name: str, run_name: str | None,
     with _report_check_errors(chosen, as_json):
         task = registry.get_exercise(chosen)
         submission = Submission(answer, name, run_name)
-        submission = _last_submission(task, submission) if again else submission
+        submission = _load_last_submission(task, submission) if again else submission
         subject, points = _check_submission(task, submission)
     solved = all(point.right for point in points)
     lines = [*_format_rubric_feedback(points), f"{'Solved' if solved else 'Not yet'}, says {subject}."]
     if solved and not as_json:
         lines += _format_model_solution(task)
-    if solved and isinstance(task, Exercise):
+    if solved and isinstance(task, LiveClusterExercise):
         lines.append(f"The servers are still running; `labkit down --name {submission.cluster} --purge` removes them.")
     rows = [{"what": each.what, "right": each.right, "hint": None if each.right else each.hint} for each in points]
     print_result(as_json, {"exercise": task.name, "asked": subject, "solved": solved, "points": rows}, *lines)
@@ -149,12 +151,12 @@ def _report_check_errors(name: str, as_json: bool) -> Iterator[None]:
         raise
 
 
-def _check_submission(task: registry.Task, submission: Submission) -> tuple[str, list[RubricPoint]]:
+def _check_submission(task: registry.AnyExercise, submission: Submission) -> tuple[str, list[RubricPoint]]:
     """Check a submission. Return the name of the cluster or run that was checked, and the result of each point."""
     answer, name, run_name = submission.answer, submission.cluster or DEFAULT_CLUSTER, submission.run
     if len(answer) != len(task.answer):
         raise BadInput(f"{task.name} is checked with `{_format_check_command(task)}`")
-    if isinstance(task, Exercise):
+    if isinstance(task, LiveClusterExercise):
         cluster = up_down.find(name)
         if cluster is None:
             remedy = build_start_exercise_remedy(task.name, name)
@@ -174,7 +176,7 @@ def _check_submission(task: registry.Task, submission: Submission) -> tuple[str,
             run = open_run(run_name, task.experiment)
             points = task.check(run, answer)
         else:
-            run, points = task.grade_own_runs(RunStore(paths.runs()), answer)
+            run, points = task.grade_own_runs(RunStore(paths.runs_folder()), answer)
     except RunNotFound as error:
         error.add_note("After `labkit lab DIR` runs are in DIR/data: set LABKIT_DATA=DIR/data in other terminals.")
         error.add_note("If you cannot make a run, --run latest checks the sample that comes with labkit.")
@@ -183,9 +185,9 @@ def _check_submission(task: registry.Task, submission: Submission) -> tuple[str,
     return f"run {run.id}", points
 
 
-def _save_submission(task: registry.Task, submission: Submission, points: Sequence[RubricPoint]) -> None:
+def _save_submission(task: registry.AnyExercise, submission: Submission, points: Sequence[RubricPoint]) -> None:
     """Save a submission for --again. Skipped without a data folder, as when only a sample run is checked."""
-    if not paths.data().is_dir():
+    if not paths.data_folder().is_dir():
         return
     try:
         submissions.append_submission(task.name, submission, solved=all(point.right for point in points))
@@ -194,7 +196,7 @@ def _save_submission(task: registry.Task, submission: Submission, points: Sequen
         click.echo(f"this answer could not be saved for --again: {error}", err=True)
 
 
-def _last_submission(task: registry.Task, current: Submission) -> Submission:
+def _load_last_submission(task: registry.AnyExercise, current: Submission) -> Submission:
     """Return the last checked submission, or `current` if there is none and the task takes no answer.
 
     Raises BadInput.
@@ -215,7 +217,7 @@ def _format_rubric_feedback(points: Sequence[RubricPoint]) -> Iterator[str]:
             yield textwrap.indent(textwrap.fill(f"Hint: {point.hint}", 92), " " * 9)
 
 
-def _format_model_solution(task: registry.Task) -> Iterator[str]:
+def _format_model_solution(task: registry.AnyExercise) -> Iterator[str]:
     """Yield the text shown after a solved exercise: explanation, model solution and the next exercise."""
     yield f"\n{textwrap.fill(task.guide.explanation, 100)}"
     if task.caution:
@@ -228,6 +230,6 @@ def _format_model_solution(task: registry.Task) -> Iterator[str]:
     yield f"{registry.format_progress(solved)} solved.{then}"
 
 
-def _format_check_command(task: registry.Task) -> str:
+def _format_check_command(task: registry.AnyExercise) -> str:
     words = (f"'{word}'" if word in _QUOTED_ANSWERS else word for word in task.answer)
     return " ".join(["labkit check", task.name, *words])

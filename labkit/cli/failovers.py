@@ -9,8 +9,8 @@ from pathlib import Path
 
 import click
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, make_text_remedy
-from labkit._internal.units import count
 from labkit.cli import error_text, manager_status
 from labkit.cli.clusters import add_cluster_options, cluster_name_option, reserve_existing_cluster
 from labkit.cli.options import as_json_option, print_result
@@ -19,7 +19,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.course.exercises.on_servers.exercise import refuse_during_exercise
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.failover import FailoverSteps, Policy, journal, logical_slots, rejoining
+from labkit.ha.failover import FailoverSteps, Policy, logical_slots, progress_journal, rejoining
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.results.event_types import build_event
 
@@ -36,7 +36,7 @@ from labkit.results.event_types import build_event
 )
 @click.option("--accept-data-loss", is_flag=True, help="Promote even if committed rows may be lost.")
 @as_json_option
-def failover(
+def failover_command(
     name: str, provider_name: str, old: str | None, max_lag_bytes: int, accept_data_loss: bool, as_json: bool
 ) -> None:
     """Promote the best replica of a cluster whose primary is unresponsive, and point the other replicas at it.
@@ -88,7 +88,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
     left_behind = {
         node: f"{e.reason}; {error_text.format_remedies(e.remedies)}" for node, e in steps.left_behind.items()
     }
-    lost_slots = logical_slots.warn_if_lost(logical_slots.read_slot_names(old_primary), old_primary, new)
+    lost_slots = logical_slots.warn_about_lost_slots(logical_slots.read_slot_names(old_primary), old_primary, new)
     if as_json:
         content = {"primary": new.name, "given_up": False, "old": old_primary.name, "took_ms": elapsed_ms}
         content |= {"decision": [standing.as_json() for standing in decision.table()], "choices": decision.choices}
@@ -135,7 +135,7 @@ def _format_rejoin_hint(cluster: Cluster, node: str) -> str:
 )
 @cluster_name_option
 @as_json_option
-def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
+def switchover_command(to: str, deadline_s: float, name: str, as_json: bool) -> None:
     """Have a cluster's manager make another node the primary. All nodes must be running."""
     with reserve_existing_cluster(name, DEFAULT_PROVIDER) as reserved_cluster:
         cluster = manager_status.require_managed_cluster(reserved_cluster, name)
@@ -157,7 +157,7 @@ def switchover(to: str, deadline_s: float, name: str, as_json: bool) -> None:
 )
 @add_cluster_options
 @as_json_option
-def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json: bool) -> None:
+def rejoin_command(node: str, keep: Path | None, name: str, provider_name: str, as_json: bool) -> None:
     """Make NODE, an old primary, a replica of the new one.
 
     This uses pg_rewind, or a base backup if that fails. Commits that only NODE has are discarded; the command prints
@@ -175,7 +175,7 @@ def rejoin(node: str, keep: Path | None, name: str, provider_name: str, as_json:
         roles = cluster.roles()
         if roles[node] == "primary" and list(roles.values()).count("primary") == 1:
             raise BadInput(f"{node} is the primary", remedy=make_text_remedy("specify the former primary"))
-        with journal.hold_failover_lock(cluster):
+        with progress_journal.hold_failover_lock(cluster):
             _rejoin_without_manager(cluster, old, rejoining.find_source_primary(cluster, old), keep, as_json)
 
 
@@ -204,7 +204,7 @@ def _is_following_new_primary(old: Node, new: Node, source: sql.Connection) -> b
 
 def confirm_discarding_commits(old: Node, new: Node, commits: int | None, keep: Path | None = None) -> None:
     """Warn about the commits that will be discarded, and ask for confirmation on a terminal. Raises click.Abort."""
-    effect = "may discard commits" if commits is None else f"discards {count(commits, 'commit')}"
+    effect = "may discard commits" if commits is None else f"discards {format_quantity(commits, 'commit')}"
     kept = f"; a copy of its data stays in {keep}" if keep else ""
     click.echo(f"{old.name}: this {effect} that {new.name} never had{kept}", err=True)
     if keep is None and sys.stdin.isatty():
@@ -214,8 +214,10 @@ def confirm_discarding_commits(old: Node, new: Node, commits: int | None, keep: 
 def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path | None, as_json: bool) -> None:
     node = old.name
     with new.session() as connection:
-        before = sync_replication.read_setting(connection)
-        if not journal.read_rejoin_state(cluster, node).begun and _is_following_new_primary(old, new, connection):
+        before = sync_replication.read_sync_setting(connection)
+        if not progress_journal.read_rejoin_state(cluster, node).begun and _is_following_new_primary(
+            old, new, connection
+        ):
             remedy = cluster.remedy("rebuild", "copies its data again anyway", node=node)
             raise BadInput(f"{node} follows {new.name} already", remedy=remedy)
     sync_setting = rejoining.read_sync_setting_before_failover(cluster, old, new)
@@ -224,7 +226,7 @@ def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path |
         confirm_discarding_commits(old, new, discarded, keep)
     how = rejoining.rejoin(cluster, old, new, sync_setting, keep=keep)
     with new.session() as connection:
-        now = sync_replication.read_setting(connection)
+        now = sync_replication.read_sync_setting(connection)
     content = {"node": node, "primary": new.name, "how": how, "mode": str(now), "level": now.level}
     restored = f" as before the failover (it was {before}, {before.level})" if before != now else ""
     message = f"{node} is a replica of {new.name} ({how}); replication is {now}, {now.level}{restored}"

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
+COMMAND_GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Get started": {
         "playground": ("playgrounds", "Crash and fail over three real servers in the browser."),
         "doctor": ("clusters", "Check that this machine can run labkit."),
@@ -55,17 +55,17 @@ A module is imported only when one of its commands is called, so that no command
 """
 
 
-def write_commands(formatter: click.HelpFormatter) -> None:
+def write_command_list(formatter: click.HelpFormatter) -> None:
     """Write every command under the heading of its group."""
-    widest = max(len(name) for group in GROUPS.values() for name in group)
-    for heading, group in GROUPS.items():
+    widest = max(len(name) for group in COMMAND_GROUPS.values() for name in group)
+    for heading, group in COMMAND_GROUPS.items():
         with formatter.section(heading):
             formatter.write_dl([(name.ljust(widest), description) for name, (_, description) in group.items()])
     formatter.write_paragraph()
     formatter.write_text("Try `labkit run failover` first. `labkit COMMAND --help` describes a command.")
 
 
-def write_experiments(formatter: click.HelpFormatter, arguments: Sequence[str]) -> None:
+def write_experiment_help(formatter: click.HelpFormatter, arguments: Sequence[str]) -> None:
     """Write the parameters of the experiment named in `arguments`, or list all experiments if none is named."""
     from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
 

@@ -10,7 +10,7 @@ import re
 import bleach
 from bleach.css_sanitizer import ALLOWED_CSS_PROPERTIES, CSSSanitizer
 
-from labkit.analysis.charts.markup import strip_style_sheet, style_sheet
+from labkit.analysis.charts.markup import read_style_sheet, strip_style_sheet
 
 _TAGS = {
     *("a", "b", "blockquote", "br", "code", "del", "details", "div", "em", "figcaption", "figure", "hr", "i", "img"),
@@ -43,7 +43,7 @@ def clean_html(element: object) -> str:
         css_sanitizer=CSSSanitizer(allowed_css_properties=_CSS_PROPERTIES),
         strip=True,
     )
-    return cleaned if strip_style_sheet(html) == html else f"<style>{style_sheet()}</style>{cleaned}"
+    return cleaned if strip_style_sheet(html) == html else f"<style>{read_style_sheet()}</style>{cleaned}"
 
 
 def _is_safe_link_attribute(_tag: str, name: str, value: str) -> bool:

@@ -10,13 +10,13 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from labkit._internal import paths, text_files
+from labkit._internal import paths, text_decoding
 from labkit._internal.error_text import escape_controls
 from labkit._internal.names import GET_USER
 from labkit.analysis.report import k6_comparison
 from labkit.analysis.report.run_summary import to_json_records
 from labkit.cli import summary_output, threshold_options
-from labkit.cli.options import add_label_options, as_json_option, full_option, no_report_option
+from labkit.cli.options import add_label_options, as_json_option, full_summary_option, no_report_option
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.experiments.imported import findings, log_import, run_writer
@@ -52,7 +52,7 @@ _SUMMARY_OPTIONS = ("workload", "run_names")
 @add_label_options
 @threshold_options.add_threshold_options
 @no_report_option
-@full_option
+@full_summary_option
 @as_json_option
 def import_command(
     tool: str,
@@ -90,7 +90,7 @@ def import_command(
         _print_k6_summaries(files, workload, run_names, as_json=as_json)
         return
     _reject_inapplicable_options(lambda name: name in _SUMMARY_OPTIONS, "applies to a k6 summary, not to request logs")
-    if problems := [*expectations.problems, *labels.find_problems(label, note)]:
+    if problems := [*expectations.problems, *labels.validate_label_and_note(label, note)]:
         raise BadInput(problems, subject="command")
     with labels.label_new_runs(label, note):
         run = log_import.import_logs(tool, files, by=by, warmup_s=warmup_s, encoding=encoding)
@@ -99,7 +99,7 @@ def import_command(
     except BadInput:
         run_writer.discard_run(run)  # otherwise a retry with the same label would count these requests twice
         raise
-    for remark in dict.fromkeys(remark for block in findings.imported_blocks(run) for remark in block.remarks):
+    for remark in dict.fromkeys(remark for block in findings.list_imported_blocks(run) for remark in block.remarks):
         click.echo(remark, err=True)
     verdicts = expectations.evaluate([run])
     page = None if no_report else catalogue.report(run, verdicts)
@@ -111,11 +111,11 @@ def _is_k6_log(argument: str) -> bool:
 
     A pipe can be read only once, so it is not inspected: it counts as a summary unless it is given as SIDE=FILE.
     """
-    group, name = log_import.split_label_and_files(argument)
+    group, name = log_import.split_variant_name_and_files(argument)
     file = paths.resolve_in_project(Path(name))
     with contextlib.suppress(BadInput, OSError):
         if group is None and file.is_file():
-            with text_files.open_text(file) as opened:
+            with text_decoding.open_text(file) as opened:
                 head = opened.stream.read(4096).lstrip()
             if is_json_log(head):
                 return True
@@ -133,11 +133,14 @@ def _reject_inapplicable_options(misplaced: Callable[[str], bool], why: str) -> 
 
 
 def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
-    tests = {escape_controls(str(Path(file))): k6_summary.read(paths.resolve_in_project(Path(file))) for file in files}
-    runs = [*map(open_run, run_names)] or list(filter(None, [k6_comparison.newest_comparable_run(workload)]))
+    tests = {
+        escape_controls(str(Path(file))): k6_summary.read_k6_summary(paths.resolve_in_project(Path(file)))
+        for file in files
+    }
+    runs = [*map(open_run, run_names)] or list(filter(None, [k6_comparison.find_newest_comparable_run(workload)]))
     if error := next(filter(None, map(completeness.make_no_results_error, runs)), None):
         raise error
-    figures = k6_comparison.collect_results(tests, workload, runs)
+    figures = k6_comparison.collect_k6_and_run_results(tests, workload, runs)
     click.echo(
         json.dumps(to_json_records(figures), ensure_ascii=False, indent=1)
         if as_json

@@ -20,7 +20,7 @@ _FIRST_LAB = f"{paths.LABS}/{outline.LABS[0]}"
 @click.command("lab", context_settings={"ignore_unknown_options": True})
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[DIR] [JUPYTER OPTIONS]")
 @click.option("--copy-only", is_flag=True, help="Only copy the notebooks; do not start JupyterLab.")
-def lab(arguments: tuple[str, ...], copy_only: bool) -> None:
+def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     """Start JupyterLab on lab 1, and print its address. It listens on this machine only.
 
     DIR is the folder to work in: by default the checkout, or else the current folder. It is created if needed. In it,
@@ -36,20 +36,21 @@ def lab(arguments: tuple[str, ...], copy_only: bool) -> None:
     if chosen is not None and chosen.exists() and not chosen.is_dir():
         raise BadInput(f"{chosen} is a file; give a folder to work in")
     work_folder = chosen or paths.working_folder()
-    data_before = paths.data()
+    data_before = paths.data_folder()
     copied = populate_work_folder(work_folder)
     notebooks_folder = work_folder / paths.USER_NOTEBOOKS
     click.echo(f"Your notebooks: {notebooks_folder} ({copied} copied now; your changes are kept)")
     click.echo(f"Begin with {_FIRST_LAB}. The lessons begin with {outline.LESSONS[0]}.")
-    if data_before != paths.data() and any((data_before / "runs").glob("*/*/run.json")):
+    if data_before != paths.data_folder() and any((data_before / "runs").glob("*/*/run.json")):
         click.echo(
-            f"New runs go to {paths.data()}. For your earlier runs, set LABKIT_DATA={shlex.quote(str(data_before))}"
+            f"New runs go to {paths.data_folder()}. For your earlier runs, set "
+            f"LABKIT_DATA={shlex.quote(str(data_before))}"
         )
     if copy_only:
         return
     # A kernel runs in its notebook's folder. Without LABKIT_DATA, an installed labkit would write its data there.
     os.environ["LABKIT_DATA"] = str(
-        work_folder / "data" if chosen and "LABKIT_DATA" not in os.environ else paths.data()
+        work_folder / "data" if chosen and "LABKIT_DATA" not in os.environ else paths.data_folder()
     )
     # Extend PATH, so that `labkit` is a command in JupyterLab's terminals and cells.
     os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
@@ -75,11 +76,11 @@ def populate_work_folder(work_folder: Path) -> int:
     """
     # Under root, the servers run as another user, who must be able to traverse this folder.
     (work_folder / "data").mkdir(mode=0o700 if os.geteuid() else 0o711, parents=True, exist_ok=True)
-    _copy_missing_files(paths.docs().iterdir(), work_folder / "docs")
-    _copy_missing_files(paths.reference().iterdir(), work_folder / "data" / "reference")
+    _copy_missing_files(paths.docs_folder().iterdir(), work_folder / "docs")
+    _copy_missing_files(paths.reference_data_folder().iterdir(), work_folder / "data" / "reference")
     notebooks_folder = work_folder / paths.USER_NOTEBOOKS
-    return _copy_missing_files(outline.notebooks(), notebooks_folder) + _copy_missing_files(
-        outline.labs(), notebooks_folder / paths.LABS
+    return _copy_missing_files(outline.list_lesson_notebooks(), notebooks_folder) + _copy_missing_files(
+        outline.list_lab_notebooks(), notebooks_folder / paths.LABS
     )
 
 

@@ -17,10 +17,10 @@ import click
 import labkit
 from labkit._internal import files, paths
 from labkit._internal.error_text import escape_controls
+from labkit._internal.number_formatting import UNKNOWN, format_quantity
 from labkit._internal.progress import Progress
 from labkit._internal.remedies import Remedy
-from labkit._internal.units import UNKNOWN, count
-from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH, truncate
+from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH, truncate
 from labkit.cli import error_text, short_run_names
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
 from labkit.clusters import private_folders
@@ -28,7 +28,7 @@ from labkit.results import cleanup, layout, run_names
 
 _SHORT_EXPERIMENT_WIDTH = 17  # experiment names are truncated to this if the results need the space
 _MAX_NAME_WIDTH = 22  # a longer run name overflows its column, so that it can still be copied
-Row = dict[str, Any]
+RunListRow = dict[str, Any]
 """A run's entry in the list, as JSON values. Always includes `state`."""
 
 
@@ -40,11 +40,11 @@ class _RunListCache:
     labkit's source has changed. Nothing is written into a run's directory.
     """
 
-    def __init__(self, read: Callable[[str, Path], Row]) -> None:
+    def __init__(self, read: Callable[[str, Path], RunListRow]) -> None:
         self._read = read
-        self._file = paths.data() / "cache" / "answers.json"
+        self._file = paths.data_folder() / "cache" / "answers.json"
         self._source_hash = _hash_labkit_source()
-        self._rows: dict[tuple[str, str], tuple[str, Row]] = {}
+        self._rows: dict[tuple[str, str], tuple[str, RunListRow]] = {}
         self._changed = False
 
     def __enter__(self) -> Self:
@@ -53,7 +53,7 @@ class _RunListCache:
             self._rows = {(form, path): (stamp, row) for form, path, stamp, row in kept}
         return self
 
-    def get(self, form: str, path: Path) -> Row:
+    def get(self, form: str, path: Path) -> RunListRow:
         """Return the row of the run at `path` in the given form, from the cache if it is up to date."""
         key, stamp = (form, str(path)), f"{self._source_hash} {_compute_folder_fingerprint(path)}"
         if key in self._rows and self._rows[key][0] == stamp:
@@ -69,7 +69,7 @@ class _RunListCache:
             return
         kept = [(form, path, *known) for (form, path), known in self._rows.items() if Path(path).is_dir()]
         with contextlib.suppress(OSError):  # a read-only data folder only makes the listing slower
-            private_folders.make_private(self._file.parent)
+            private_folders.create_private_folder(self._file.parent)
             (self._file.parent / ".gitignore").write_text("*\n", encoding="utf-8")
             files.write_atomically(self._file, json.dumps(kept), durable=False)
 
@@ -110,14 +110,14 @@ def runs_command(last: int, as_json: bool) -> None:
     Your own runs come first, then the samples that come with labkit. The first column is a name that `labkit report`
     accepts; a label works too. --json lists only your own runs, oldest first.
     """
-    own = layout.list_runs(paths.runs())
+    own = layout.list_runs(paths.runs_folder())
     if as_json:
         with _RunListCache(_read_run_row) as cache:
             rows = [cache.get("json", path) for path in own[-last:]]
         click.echo(json.dumps(rows, ensure_ascii=False, indent=1))
         return
-    all_runs = [*reversed(own), *reversed(layout.list_runs(paths.sample_runs()))]
-    name = short_run_names.make_run_namer()
+    all_runs = [*reversed(own), *reversed(layout.list_runs(paths.sample_runs_folder()))]
+    name = short_run_names.make_short_run_name_finder()
     chosen, listed = all_runs[: last or None], []
     with _RunListCache(_read_run_row) as cache, Progress("reading", len(chosen), "runs") as bar:
         for path in chosen:
@@ -128,20 +128,20 @@ def runs_command(last: int, as_json: bool) -> None:
         if len(listed) > len(own):
             lines[1 + len(own) : 1 + len(own)] = [""] * bool(own) + ["Samples that come with labkit:"]
         rest = f"   All: labkit runs -n {len(all_runs)}" * (len(listed) < len(all_runs))
-        total = f"{len(listed)} of {count(len(all_runs), 'run')}, newest first.{rest}"
+        total = f"{len(listed)} of {format_quantity(len(all_runs), 'run')}, newest first.{rest}"
         click.echo("\n".join([*lines, "", f"{total}   One: labkit report {listed[0].name}"]))
     if not own:
         remedy = Remedy("run", "makes one", experiment=run_names.SUGGESTED_EXPERIMENT)
         click.echo(f"You have no runs yet; {error_text.format_remedies([remedy])}.")
 
 
-def _read_run_row(form: str, path: Path) -> Row:
+def _read_run_row(form: str, path: Path) -> RunListRow:
     from labkit.cli import run_list_rows  # imported late: cached rows need no pydantic, numpy or pyarrow
 
     return run_list_rows.build_json_row(path) if form == "json" else run_list_rows.build_table_row(path)
 
 
-def _build_run_table_line(path: Path, name: str, row: Row) -> _RunTableLine:
+def _build_run_table_line(path: Path, name: str, row: RunListRow) -> _RunTableLine:
     when = None
     with contextlib.suppress(ValueError):
         when = dt.datetime.fromisoformat(row["when"]).astimezone()
@@ -199,10 +199,10 @@ def clean_command(age: dt.timedelta, dry_run: bool, as_json: bool) -> None:
     for path in cleanup.find_runs_older_than(age):
         run_id, size = escape_controls(f"{path.parent.name}/{path.name}"), cleanup.measure_run_bytes(path)
         if not dry_run:
-            cleanup.delete(path)
+            cleanup.delete_run(path)
         rows.append({"id": run_id, "bytes": size, "deleted": not dry_run})
         total_bytes += size
         if not as_json:
             click.echo(run_id)
-    total = f"{count(len(rows), 'run')}, {total_bytes / 1e6:,.1f} MB"
+    total = f"{format_quantity(len(rows), 'run')}, {total_bytes / 1e6:,.1f} MB"
     print_result(as_json, rows, f"Would delete {total}." if dry_run else f"Deleted {total}.")

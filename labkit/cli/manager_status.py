@@ -8,8 +8,8 @@ from typing import Any
 
 import psutil
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
-from labkit._internal.units import count
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.ha.managers import manager_record
@@ -77,7 +77,7 @@ def format_manager_line(status: Mapping[str, Any]) -> str:
     """Format one line with the manager's name, its settings and, if it lists any members, its primary."""
     declared = MANAGER_DECLARATIONS[status["name"]]
     changed = [f"{name}={value}" for name, value in status["timings"].items()]
-    stores = [f"{count(status['stores'], 'member')} of {declared.store}"] if status["stores"] > 1 else []
+    stores = [f"{format_quantity(status['stores'], 'member')} of {declared.store}"] if status["stores"] > 1 else []
     settings = ", ".join([f"preset {status['preset']}", *changed, *stores])
     primary_text = f" says: {status['primary'] or 'no node'} is primary" if status["members"] else ""
     return f"manager {declared.title} ({settings}){primary_text}"

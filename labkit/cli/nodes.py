@@ -17,7 +17,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM
 from labkit.clusters.providers import get_provider
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
-from labkit.clusters.reservation import hand_over_to_user
+from labkit.clusters.reservation import mark_as_user_owned
 from labkit.clusters.system import binaries
 from labkit.course.exercises.on_servers.exercise import refuse_during_exercise
 from labkit.errors import BadInput, ClusterError
@@ -26,14 +26,14 @@ from labkit.ha.managers.managed_cluster import ManagedCluster
 
 
 @click.group("replicas")
-def replicas() -> None:
+def replicas_group() -> None:
     """Rebuild replicas, stop them, or remove them."""
 
 
-@replicas.command("rebuild")
+@replicas_group.command("rebuild")
 @click.argument("node", required=False)
 @add_cluster_options
-def rebuild(node: str | None, name: str, provider_name: str) -> None:
+def rebuild_replicas_command(node: str | None, name: str, provider_name: str) -> None:
     """Rebuild NODE, or all replicas.
 
     Each gets a fresh copy of the primary's data and a new slot. Use this for a replica that lost its slot, or for an
@@ -55,9 +55,9 @@ def rebuild(node: str | None, name: str, provider_name: str) -> None:
             click.echo(f"{replica_name} is a new replica of {primary.name}")
 
 
-@replicas.command("stop")
+@replicas_group.command("stop")
 @add_cluster_options
-def stop(name: str, provider_name: str) -> None:
+def stop_replicas_command(name: str, provider_name: str) -> None:
     """Stop every node but the primary.
 
     The primary keeps the WAL they will need. `labkit up` starts them again.
@@ -71,10 +71,10 @@ def stop(name: str, provider_name: str) -> None:
                 click.echo(f"{node.name} is stopped")
 
 
-@replicas.command("clean")
+@replicas_group.command("clean")
 @click.option("--purge", is_flag=True, help="Confirm that their data is to be deleted.")
 @add_cluster_options
-def clean(purge: bool, name: str, provider_name: str) -> None:
+def remove_replicas_command(purge: bool, name: str, provider_name: str) -> None:
     """Remove every node but the primary.
 
     Their data and their slots are deleted. `labkit up` makes new replicas.
@@ -98,7 +98,7 @@ def clean(purge: bool, name: str, provider_name: str) -> None:
 @click.argument("node")
 @click.option("-n", "--lines", default=50, show_default=True, type=click.IntRange(1, 100_000), help="Number of lines.")
 @add_cluster_options
-def logs(node: str, lines: int, name: str, provider_name: str) -> None:
+def logs_command(node: str, lines: int, name: str, provider_name: str) -> None:
     """Show the end of NODE's log, even if NODE is stopped."""
     text = require_cluster(name, provider_name).node(node).control.log_tail(lines)
     if not text:
@@ -111,7 +111,7 @@ def logs(node: str, lines: int, name: str, provider_name: str) -> None:
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @add_cluster_options
 @click.pass_context
-def psql(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
+def psql_command(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
     """Open psql on NODE as its administrator; ARGUMENTS go to psql, such as -c 'SELECT 1'."""
     cluster = require_cluster(name, provider_name)
     # Another process could take a dead server's port and request a cleartext password. psql before 16 cannot refuse.
@@ -119,7 +119,7 @@ def psql(context: click.Context, node: str, arguments: tuple[str, ...], name: st
     program = binaries.find_psql_at_least(16) if owns_servers else binaries.find_psql()
     keywords = conninfo_to_dict(cluster.node(node).conninfo("admin", application_name="psql"))
     if cluster.node(node).control.running():
-        hand_over_to_user(cluster.provider, name)
+        mark_as_user_owned(cluster.provider, name)
     elif owns_servers:
         raise ClusterError("the server is not running", node=node)
     # Pass the password in the environment: every user can read a command line.

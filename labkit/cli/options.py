@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 as_json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
-full_option = click.option("--full", is_flag=True, help="Print the full summary and the table of all figures.")
+full_summary_option = click.option("--full", is_flag=True, help="Print the full summary and the table of all figures.")
 _AGE_UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
 

@@ -40,7 +40,7 @@ def _add_playground_switch_options(command: Callable[..., None]) -> Callable[...
     help=f"Show this quest; may be repeated. One of {', '.join(QUESTS)}.  [default: {', '.join(DEFAULT_QUESTS)}]",
 )
 @_add_playground_switch_options
-def playground(
+def playground_command(
     port: int | None, no_browser: bool, manager: str | None, quests: tuple[str, ...], **switches: str | None
 ) -> None:
     """Start three servers that process shop orders, and open a web page on which you inject faults.
@@ -53,6 +53,8 @@ def playground(
     """
     given = {name: value for name, value in switches.items() if value is not None}
     options = PlaygroundOptions(given, ",".join(quests) or None, manager, port)
-    from labkit.course.playground.ui.web_server import serve  # imported late, because it loads psycopg and uvicorn
+    from labkit.course.playground.ui.web_server import (
+        serve_playground,
+    )  # imported late, because it loads psycopg and uvicorn
 
-    serve(options, browser=not no_browser, say=click.echo)
+    serve_playground(options, browser=not no_browser, say=click.echo)

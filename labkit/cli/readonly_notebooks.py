@@ -34,13 +34,13 @@ class ReadOnlyOriginalsManager(AsyncLargeFileManager):  # type: ignore[misc]
         if (
             model["type"] == "directory"
             and model["content"]
-            and self._resolve_path(path) == paths.notebooks().resolve()
+            and self._resolve_path(path) == paths.notebooks_folder().resolve()
         ):
             model["content"] = [entry for entry in model["content"] if entry["name"] in (*outline.LESSONS, paths.LABS)]
         return model
 
     def _is_original_notebook(self, path: str) -> bool:
-        return paths.notebooks().resolve() in self._resolve_path(path).parents
+        return paths.notebooks_folder().resolve() in self._resolve_path(path).parents
 
     def _resolve_path(self, path: str) -> Path:
         return Path(self.root_dir, path.strip("/")).resolve()

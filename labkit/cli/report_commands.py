@@ -8,14 +8,14 @@ from typing import Any
 
 import click
 
-from labkit.analysis.answers import run_comparison
 from labkit.analysis.report import pdf, tables
 from labkit.analysis.report.run_summary import to_json_records
 from labkit.analysis.statistics import compare
+from labkit.analysis.summaries import run_comparison
 from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.cli import summary_output, threshold_options
-from labkit.cli.options import as_json_option, full_option, make_output_option, no_report_option, print_result
-from labkit.cli.short_run_names import format_shortest_path, make_run_namer
+from labkit.cli.options import as_json_option, full_summary_option, make_output_option, no_report_option, print_result
+from labkit.cli.short_run_names import format_shortest_path, make_short_run_name_finder
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.results.checkers import completeness
@@ -35,7 +35,7 @@ def _import_renderer() -> Any:
 @click.option("--pdf", "as_pdf", is_flag=True, help="Write the report as PDF; needs Chromium or Chrome.")
 @threshold_options.add_threshold_options
 @no_report_option
-@full_option
+@full_summary_option
 @as_json_option
 def report_command(
     run_name: str,
@@ -80,12 +80,14 @@ def _require_measurements(recorded: Run) -> Run:
     return recorded
 
 
-@click.command("compare", epilog=f"Runs of these experiments can be compared: {', '.join(compare.COMPARABLE)}.")
+@click.command(
+    "compare", epilog=f"Runs of these experiments can be compared: {', '.join(compare.COMPARABLE_EXPERIMENTS)}."
+)
 @click.argument("runs_a", metavar="A")
 @click.argument("runs_b", metavar="B")
 @threshold_options.add_threshold_options
 @no_report_option
-@full_option
+@full_summary_option
 @as_json_option
 def compare_command(
     runs_a: str,
@@ -104,12 +106,20 @@ def compare_command(
     With --expect, the exit code is 1 if B violates a threshold or a run is not valid. --expect also works for
     failover runs.
     """
-    a, b = compare.named(runs_a, runs_b, expectations.open_run)
+    a, b = compare.open_baseline_and_candidate(runs_a, runs_b, expectations.open_run)
     if a and b:
         expectations.validate(b, a)
-    if any(run.experiment not in compare.COMPARABLE or run.experiment != [*a, *b][0].experiment for run in (*a, *b)):
+    if any(
+        run.experiment not in compare.COMPARABLE_EXPERIMENTS or run.experiment != [*a, *b][0].experiment
+        for run in (*a, *b)
+    ):
         _print_each_run_result(a, b)
-    if a and b and b[0].experiment not in compare.COMPARABLE and (verdicts := expectations.evaluate(b, a)) is not None:
+    if (
+        a
+        and b
+        and b[0].experiment not in compare.COMPARABLE_EXPERIMENTS
+        and (verdicts := expectations.evaluate(b, a)) is not None
+    ):
         print_result(as_json, {"thresholds": verdicts.as_json()}, str(verdicts))
     else:
         compare.comparable(a, b)  # check first, so that a rejected comparison writes no JUnit file
@@ -124,7 +134,7 @@ def _print_comparison(
 ) -> None:
     for each_run in (*a, *b):
         _require_measurements(each_run)
-    answer = run_comparison.build_answer(a, b)
+    answer = run_comparison.summarize_comparison(a, b)
     if verdicts is not None:
         answer = run_comparison.apply_threshold_verdict(verdicts.applied_to(answer), verdicts, a, b)
     page = None if no_report else _import_renderer().write_comparison(a, b, answer, verdicts)
@@ -137,12 +147,14 @@ def _print_comparison(
         content |= {} if verdicts is None else {"thresholds": verdicts.as_json()}
         click.echo(json.dumps(content | {"answer": answer.model_dump(mode="json")}, ensure_ascii=False, indent=1))
     elif full:
-        footer = {name: ", ".join(run.id for run in group) for name, group in compare.called(a, b)}
+        footer = {
+            name: ", ".join(run.id for run in group) for name, group in compare.pair_display_names_with_runs(a, b)
+        }
         summary_output.print_full_summary(
             answer, [tables.parameters(a, b), tables.two_runs(a, b)], footer | report, verdicts
         )
     else:
-        name = make_run_namer()
+        name = make_short_run_name_finder()
         one, other = (",".join(name(run.path) for run in group) for group in (a, b))
         first, second = answer.sides
         footer = {"runs": f"{first} is {one}, {second} is {other}", "more": f"labkit compare {one} {other} --full"}
@@ -151,8 +163,8 @@ def _print_comparison(
 
 def _print_each_run_result(a: list[Run], b: list[Run]) -> None:
     """Print the result of each run when the runs cannot be compared. Uses stderr, like the error that follows."""
-    name = make_run_namer()
-    for key, group in compare.called(a, b):
+    name = make_short_run_name_finder()
+    for key, group in compare.pair_display_names_with_runs(a, b):
         for run in group:
             try:
                 result = run.answer.short + " (not valid)" * bool(run.answer.problems)

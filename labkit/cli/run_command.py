@@ -14,7 +14,7 @@ import psutil
 
 from labkit._internal import interrupts, paths
 from labkit.cli import help_text, threshold_options
-from labkit.cli.options import add_label_options, as_json_option, full_option, no_report_option
+from labkit.cli.options import add_label_options, as_json_option, full_summary_option, no_report_option
 from labkit.errors import BadInput, LabkitError, RunError
 from labkit.experiments import quick_preset
 from labkit.experiments.parameters import Parameters, parse_assignments, read_yaml
@@ -22,7 +22,7 @@ from labkit.results import labels
 
 if TYPE_CHECKING:
     from labkit.analysis.thresholds.results import ThresholdReport
-    from labkit.experiments.spec import Experiment
+    from labkit.experiments.experiment_declaration import Experiment
     from labkit.results.store import Run
 
 
@@ -37,7 +37,7 @@ class _RunCommand(click.Command):
         return super().parse_args(ctx, args)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        help_text.write_experiments(formatter, ctx.meta.get(__name__, ()))
+        help_text.write_experiment_help(formatter, ctx.meta.get(__name__, ()))
 
 
 @click.command("run", cls=_RunCommand)
@@ -58,9 +58,9 @@ class _RunCommand(click.Command):
 @add_label_options
 @threshold_options.add_threshold_options
 @no_report_option
-@full_option
+@full_summary_option
 @as_json_option
-def run(
+def run_experiment_command(
     experiment: str,
     pairs: tuple[str, ...],
     file: Path | None,
@@ -101,7 +101,7 @@ def run(
     except KeyboardInterrupt as error:
         kept = "any measurements so far are kept: `labkit runs` lists the run"
         click.echo(f"{interrupts.describe_interrupt(error)}; {kept}", err=True)
-        click.get_current_context().exit(interrupts.exit_code(error))
+        click.get_current_context().exit(interrupts.interrupt_exit_code(error))
     summary_output.print_run_result(recorded, page, as_json=as_json, full=full, judged=verdicts)
     # Raise an error if other programs disturbed the run and the parameter `fail_if` asks for that.
     catalogue.verdicts(recorded, parameters.fail_if)
@@ -170,7 +170,7 @@ def _validate_arguments(
     """Return the experiment and its validated parameters. Raises BadInput listing every problem."""
     from labkit.experiments import catalogue
 
-    problems = labels.find_problems(label, note)
+    problems = labels.validate_label_and_note(label, note)
     values: dict[str, Any] = {}
     with _collect_input_problems(problems):
         values |= read_yaml(paths.resolve_in_project(file)) if file else {}

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from labkit._internal.error_text import escape_controls
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.cli import error_text
 from labkit.errors import LabkitError
 from labkit.results.checkers import completeness
@@ -24,7 +24,7 @@ def build_table_row(path: Path) -> dict[str, Any]:
         run = read_run(path)
         when, state, label = run.record.epoch.utc, run.state, run.label
         if state == "running":
-            result, note = f"{count(len(run.blocks), 'block')} finished so far", "running"
+            result, note = f"{format_quantity(len(run.blocks), 'block')} finished so far", "running"
         elif state != "complete":
             result, note = completeness.explain_incomplete(run), state
         elif answer := _load_or_compute_answer(run):

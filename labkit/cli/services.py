@@ -8,8 +8,8 @@ from urllib.parse import urlencode
 import click
 
 from labkit._internal import names
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
-from labkit._internal.units import count
 from labkit.cli.clusters import add_cluster_options, require_cluster
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -44,7 +44,7 @@ _SEED_USERS = 10_000
     type=click.IntRange(1),
     help="Send no reads to a node that lags more than this.  [default: no limit]",
 )
-def service(
+def service_command(
     name: str,
     provider_name: str,
     host: str,
@@ -69,7 +69,9 @@ def service(
         raise ClusterError(f"cluster {name} is stopped", remedy=cluster.remedy("up", "starts it"))
     nodes = resolve_arm(_ARMS[arm], cluster, connections).by_node
     if connections < len(nodes):
-        raise BadInput(f"connections: {connections}, but {arm} has {count(len(nodes), 'node')}, which need one each")
+        raise BadInput(
+            f"connections: {connections}, but {arm} has {format_quantity(len(nodes), 'node')}, which need one each"
+        )
     for node, share in nodes:
         allowed = int(node.settings(["max_connections"])["max_connections"])
         if share + SPARE_CONNECTIONS > allowed:
@@ -83,7 +85,7 @@ def service(
     spec = ServiceSpec(served, policy, host, port, max_lag_bytes=max_lag_bytes)
     try:
         with run_service(spec) as started:
-            pools = ", ".join(f"{node.name} ({count(share, 'connection')})" for node, share in nodes)
+            pools = ", ".join(f"{node.name} ({format_quantity(share, 'connection')})" for node, share in nodes)
             click.echo(NO_AUTH_WARNING, err=True)
             click.echo(f"{started.url} serves cluster {name} from {pools}; Ctrl-C stops it. Try")
             click.echo(f"  curl {started.url}/user/get/{user}")
@@ -102,7 +104,7 @@ def _prepare_example_requests(cluster: Cluster, node: Node) -> tuple[str, str]:
         from labkit.loadgen import dataset  # imported late, because it loads numpy
 
         dataset.seed(cluster, dataset.DatasetSpec(_SEED_USERS))
-        click.echo(f"cluster {cluster.name} had no users table; seeded {count(_SEED_USERS, 'user')}")
+        click.echo(f"cluster {cluster.name} had no users table; seeded {format_quantity(_SEED_USERS, 'user')}")
     with node.session() as connection:
         query = "SELECT id::text, left(first_name, 2), left(second_name, 2) FROM users LIMIT 1"
         row = connection.execute(query).fetchone()

@@ -16,9 +16,9 @@ def format_shortest_path(path: Path) -> str:
     return min(str(path), os.path.relpath(path), key=len)
 
 
-def make_run_namer() -> Callable[[Path], str]:
+def make_short_run_name_finder() -> Callable[[Path], str]:
     """Return a function that maps a run's directory to the shortest name that `labkit report` resolves uniquely."""
-    all_runs = [*layout.list_runs(paths.runs()), *layout.list_runs(paths.sample_runs())]
+    all_runs = [*layout.list_runs(paths.runs_folder()), *layout.list_runs(paths.sample_runs_folder())]
     known = [(f"{path.parent.name}/{path.name}", path.resolve()) for path in all_runs]
 
     def find_shortest_run_name(path: Path) -> str:

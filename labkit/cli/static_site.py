@@ -8,7 +8,7 @@ import click
 
 from labkit._internal.error_text import escape_controls
 from labkit.cli import nbformat_import_speedup
-from labkit.course.site.collect import LOCAL_MACHINE, collect
+from labkit.course.site.run_collection import LOCAL_MACHINE, collect_runs
 
 
 @click.command("site")
@@ -17,7 +17,7 @@ from labkit.course.site.collect import LOCAL_MACHINE, collect
 @click.option(
     "--own", default=LOCAL_MACHINE, show_default=True, metavar="MACHINE", help="The machine whose runs are highlighted."
 )
-def site(runs: tuple[str, ...], output: Path, own: str) -> None:
+def site_command(runs: tuple[str, ...], output: Path, own: str) -> None:
     """Write the lessons, the manual and a gallery of runs as static pages, which open without a server.
 
     RUN is a run, as for `labkit report`, or a folder of runs. For a class, give a folder that holds one folder per
@@ -25,13 +25,13 @@ def site(runs: tuple[str, ...], output: Path, own: str) -> None:
     """
     # Imported late: Sphinx and nbconvert take seconds to load.
     nbformat_import_speedup.defer_grammar_import()
-    from labkit.course.site.build import build
+    from labkit.course.site.build import build_site
 
-    collected = collect(runs)
+    collected = collect_runs(runs)
     machines = sorted({each.machine for each in collected})
     if own not in (LOCAL_MACHINE, *machines):
         click.echo(f"--own {own}: no run is highlighted; the machines are {', '.join(machines)}", err=True)
-    page, warnings = build(collected, output, own)
+    page, warnings = build_site(collected, output, own)
     for warning in warnings:
         click.echo(escape_controls(warning), err=True)
     click.echo(f"site  {page}")

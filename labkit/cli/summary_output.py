@@ -10,15 +10,15 @@ from pathlib import Path
 import click
 import pandas as pd
 
-from labkit.analysis.answers import plain_text, wide_tables
-from labkit.analysis.answers.line_wrapping import TERMINAL_WIDTH
+from labkit.analysis.summaries import plain_text, wide_tables
+from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH
 from labkit.analysis.thresholds.results import ThresholdReport
-from labkit.cli.short_run_names import format_shortest_path, make_run_namer
+from labkit.cli.short_run_names import format_shortest_path, make_short_run_name_finder
 from labkit.experiments import catalogue
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
 
-MAX_LINES = 15
+MAX_SUMMARY_LINES = 15
 """The summary printed after a run must fit in this many lines of `TERMINAL_WIDTH` columns."""
 
 
@@ -43,7 +43,9 @@ def print_run_result(
         if full:
             print_full_summary(answer, [findings.table(run)], footer, judged)
         else:
-            print_summary(answer, {"more": f"labkit report {make_run_namer()(run.path)} --full"} | footer, judged)
+            print_summary(
+                answer, {"more": f"labkit report {make_short_run_name_finder()(run.path)} --full"} | footer, judged
+            )
         valid = not answer.problems
     if not (valid if judged is None else judged.passed):
         click.get_current_context().exit(1)
@@ -52,7 +54,7 @@ def print_run_result(
 def print_summary(answer: Answer, footer: Mapping[str, str], judged: ThresholdReport | None = None) -> None:
     """Print the short summary and its footer. Paths are never truncated: a long one shortens the summary instead."""
     below = _format_footer(footer)
-    room = MAX_LINES - sum(math.ceil(len(line) / TERMINAL_WIDTH) for line in below)
+    room = MAX_SUMMARY_LINES - sum(math.ceil(len(line) / TERMINAL_WIDTH) for line in below)
     above = plain_text.render_summary(answer, most=room - 1, bold=_make_bold)
     if judged is not None:
         above += f"\n\n{judged}\n"
@@ -69,7 +71,9 @@ def print_full_summary(
         judged is not None
     )
     click.echo(
-        "\n\n".join([plain_text.render_full(answer, bold=_make_bold), *parts, "\n".join(_format_footer(footer))])
+        "\n\n".join(
+            [plain_text.render_full_summary(answer, bold=_make_bold), *parts, "\n".join(_format_footer(footer))]
+        )
     )
 
 

@@ -12,8 +12,8 @@ from typing import Any
 from labkit._internal import deprecation
 from labkit._internal.lsn import format_lsn
 from labkit._internal.progress import log
-from labkit._internal.remedies import Argument, Remedy, Verb, make_text_remedy
-from labkit._internal.replication import Level, Mode, Replication
+from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
+from labkit._internal.sync_replication_setting import Replication, StandbySelectionMode, SyncCommitLevel
 from labkit.clusters import (
     connection_reuse,
     pending_sync_config,
@@ -25,7 +25,7 @@ from labkit.clusters import (
 from labkit.clusters.capabilities import Network
 from labkit.clusters.node import (
     Node,
-    explain_why_detached,
+    explain_why_not_following_primary,
     find_streaming_failures,
     is_node_replay_paused,
     query_role_or_none,
@@ -53,7 +53,7 @@ class ReplicaLag:
     sync_state: str | None
 
 
-class Cluster(deprecation.Members):
+class Cluster(deprecation.LegacyAttributeSupport):
     """A primary and its replicas, from `labkit.up()`. Roles are queried from the servers on every call.
 
     Operations take a node or its name. They return once the change is in effect, and raise ClusterError if it cannot be
@@ -81,14 +81,14 @@ class Cluster(deprecation.Members):
         self.binaries, self.version, self.network = binaries, version, network
         self.lost_commits: int | None = 0
 
-    when_stopped = deprecation.member("when_stopped")
+    when_stopped = deprecation.make_legacy_property("when_stopped")
 
     @property
     def stopped(self) -> ClusterError:
         """The error to report when no server is running. It is returned, not raised."""
         return ClusterError("stopped", remedy=self.remedy("up", "starts it"))
 
-    def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
+    def remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         """Return a Remedy that suggests running the labkit command `verb` on this cluster."""
         return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
 
@@ -195,7 +195,13 @@ class Cluster(deprecation.Members):
 
     @connection_reuse.reuse_connections()
     def synchronous(
-        self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 15.0, *, wait: bool = True
+        self,
+        mode: StandbySelectionMode | str = "ANY",
+        k: int = 1,
+        level: SyncCommitLevel = "on",
+        deadline_s: float = 15.0,
+        *,
+        wait: bool = True,
     ) -> dict[str, str]:
         """Make commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`); `level` is synchronous_commit.
 
@@ -214,7 +220,7 @@ class Cluster(deprecation.Members):
         with self._operation(f"synchronous {wanted}"):
             if not wait:
                 pending_sync_config.record_pending_setting(
-                    self, wanted, told=sync_replication.apply_without_waiting(self.nodes, wanted)
+                    self, wanted, told=sync_replication.apply_sync_setting_without_waiting(self.nodes, wanted)
                 )
                 return {}
             primary = self.primary()
@@ -251,7 +257,7 @@ class Cluster(deprecation.Members):
                     if node.control.running() and is_node_replay_paused(node):
                         with node.session() as replica:
                             low_settings = replay_blockers.find_settings_too_low(node.control, replica)
-                        error.reason += f": {replay_blockers.describe_pause(low_settings)}"
+                        error.reason += f": {replay_blockers.describe_replay_pause(low_settings)}"
                         error.remedies = (
                             replay_blockers.make_resume_remedy(low_settings, "lets it follow"),
                             *error.remedies,
@@ -269,7 +275,7 @@ class Cluster(deprecation.Members):
             return {}
         primary = next(node for node in self.nodes if roles[node.name] == "primary")
         others = [node for node in self.nodes if node is not primary]
-        reasons = {node.name: explain_why_detached(node, others) for node in others}
+        reasons = {node.name: explain_why_not_following_primary(node, others) for node in others}
         configured = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
         with contextlib.suppress(ClusterError):  # the primary has failed meanwhile
             reasons |= find_streaming_failures(primary, configured)
@@ -404,7 +410,7 @@ class Cluster(deprecation.Members):
         With `fence=False` the old primary is left as it is: once it responds there are two primaries, until one
         rejoins. `on_promoted` is called with the new primary as soon as it accepts writes, before replicas follow it.
         """
-        from labkit.ha.failover import Policy, operations, switchover
+        from labkit.ha.failover import Policy, cluster_operations, switchover
 
         self.check_owned("failed over")
         successor, failed = self._resolve_node_name(to), self._resolve_node_name(old)
@@ -414,7 +420,7 @@ class Cluster(deprecation.Members):
             fences=fence,
         )
         with self._operation("failover"):
-            return operations.fail_over(self, successor, failed, policy, on_promoted)
+            return cluster_operations.fail_over(self, successor, failed, policy, on_promoted)
 
     def switchover(self, to: Node | str | None = None) -> Node:
         """Make `to`, or any replica, the primary without losing a commit, and return it. The old primary follows it.
@@ -424,11 +430,11 @@ class Cluster(deprecation.Members):
         Connections to the old primary end. Commits stay synchronous throughout. Raises ClusterError, with nothing
         changed, if a node is frozen or partitioned, or if fewer replicas stream than commits wait for.
         """
-        from labkit.ha.failover import operations
+        from labkit.ha.failover import cluster_operations
 
         self.check_owned("switched over")
         with self._operation("switchover"):
-            return operations.switch_over(self, self._resolve_node_name(to))
+            return cluster_operations.switch_over(self, self._resolve_node_name(to))
 
     def rejoin(self, node: Node | str) -> str:
         """Make `node` a replica of the primary again, whatever fault it suffered, and wait until it streams.
@@ -438,12 +444,12 @@ class Cluster(deprecation.Members):
         The node is healed, resumed, started or rewound as needed. Commits that only it has are discarded. Returns a
         description of the steps taken, with the number of discarded commits.
         """
-        from labkit.ha.failover import operations
+        from labkit.ha.failover import cluster_operations
 
         self.check_owned("changed")
         target = self.node(node)
         with self._operation(f"rejoin {target.name}"):
-            return operations.rejoin(self, target)
+            return cluster_operations.rejoin(self, target)
 
     def _resolve_node_name(self, node: Node | str | None) -> str:
         return "" if node is None or node == "" else self.node(node).name

@@ -33,7 +33,9 @@ def read_git_commit() -> Git | None:
     """Return the checkout's commit and whether it has uncommitted changes; None outside a git checkout."""
 
     def run_git(*arguments: str) -> str:
-        return external_commands.run_and_capture("git", "-C", paths.home(), *arguments, deadline_s=10).stdout.strip()
+        return external_commands.run_and_capture(
+            "git", "-C", paths.project_folder(), *arguments, deadline_s=10
+        ).stdout.strip()
 
     try:
         return Git(commit=run_git("rev-parse", "HEAD"), dirty=bool(run_git("status", "--porcelain")))

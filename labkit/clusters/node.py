@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 User = Literal["app", "admin", "replication"]
 
 
-USERS: Mapping[User, str] = {"app": "labkit_app", "admin": "labkit_admin", "replication": "labkit_replication"}
+ROLE_NAMES: Mapping[User, str] = {"app": "labkit_app", "admin": "labkit_admin", "replication": "labkit_replication"}
 
 
 DATABASE = "labkit"
@@ -208,8 +208,8 @@ class Node:
             "host": self.host,
             "port": self.port,
             "dbname": DATABASE,
-            "user": USERS[user],
-            "password": self._passwords[USERS[user]],
+            "user": ROLE_NAMES[user],
+            "password": self._passwords[ROLE_NAMES[user]],
             "application_name": "labkit",
             "connect_timeout": _CONNECT_TIMEOUT_S,
         }
@@ -257,7 +257,7 @@ class Node:
     def role(self) -> Role:
         """Return the node's role, from pg_is_in_recovery(). Raises ClusterError if the server is unreachable."""
         with self.session() as connection:
-            return sql.role(connection)
+            return sql.read_role(connection)
 
     def lsn(self) -> WalPosition:
         """Return the server's WAL position. Raises ClusterError if the server is unreachable."""
@@ -267,7 +267,7 @@ class Node:
     def settings(self, names: Iterable[str]) -> dict[str, str]:
         """Return the current values of settings, as SHOW formats them. Raises ClusterError for an unknown name."""
         with self.session() as connection:
-            return sql.settings(connection, names)
+            return sql.read_settings(connection, names)
 
     def configure(self, settings: Mapping[str, str | float | None], *, restart: bool = False) -> None:
         """Change `settings` with ALTER SYSTEM, and reload; None resets one.
@@ -350,7 +350,9 @@ class Node:
                 raise ClusterError("; ".join(problems), node=self.name)
             if required := replay_blockers.find_settings_too_low_for_pending_wal(self.control, connection):
                 remedy = replay_blockers.make_resume_remedy(required, "lets it be promoted")
-                raise ClusterError(replay_blockers.describe_pause(required, yet=False), node=self.name, remedy=remedy)
+                raise ClusterError(
+                    replay_blockers.describe_replay_pause(required, yet=False), node=self.name, remedy=remedy
+                )
             with announce_operation(self, f"promote {self.name}"):
                 promotion.promote(self, connection, deadline_s)
 
@@ -361,7 +363,7 @@ class Node:
         node is not a replica, and WaitTimeout.
         """
         with announce_operation(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
-            if sql.role(connection) == "primary":
+            if sql.read_role(connection) == "primary":
                 remedy = make_text_remedy("rewind it or rebuild it as a replica first")
                 raise ClusterError("a primary cannot be repointed", remedy=remedy)
             self.follow(to, connection, source)
@@ -422,11 +424,11 @@ class Node:
 def is_node_replay_paused(node: Node) -> bool:
     """Return whether `node` is a reachable replica whose WAL replay is paused."""
     with contextlib.suppress(ClusterError), node.session() as connection:
-        return sql.role(connection) == "replica" and sql.is_replay_paused(connection)
+        return sql.read_role(connection) == "replica" and sql.is_replay_paused(connection)
     return False
 
 
-def explain_why_detached(node: Node, others: Iterable[Node]) -> str | None:
+def explain_why_not_following_primary(node: Node, others: Iterable[Node]) -> str | None:
     """Return why `node` does not follow the primary, or would not once started; None if no problem is found.
 
     `others` are the nodes that are not the primary. A running node is queried; for a stopped one, its files are read.
@@ -437,9 +439,9 @@ def explain_why_detached(node: Node, others: Iterable[Node]) -> str | None:
     with contextlib.suppress(ClusterError):
         if running:
             with node.session() as connection:
-                if sql.role(connection) == "replica":
+                if sql.read_role(connection) == "replica":
                     # PostgreSQL hides primary_conninfo from unprivileged users.
-                    conninfo = sql.settings(connection, ["primary_conninfo"]).get("primary_conninfo")
+                    conninfo = sql.read_settings(connection, ["primary_conninfo"]).get("primary_conninfo")
         elif isinstance(control := node.control, SupportsOfflineFileAccess):
             if "standby.signal" not in control.list_files("."):
                 return "it is stopped, and would start as a second primary"
@@ -473,6 +475,6 @@ def query_role_or_none(node: Node) -> Role | None:
     """Return the role that the server reports; None if it accepts no connection within two seconds."""
     try:
         with node.session(connect_timeout=2) as connection:  # a hung server uses up the whole timeout
-            return sql.role(connection)
+            return sql.read_role(connection)
     except ClusterError:
         return None

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from labkit._internal import files
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 
 if TYPE_CHECKING:

@@ -14,13 +14,13 @@ from labkit._internal.progress import print_notice
 _LABKIT_ENTRIES = ("runs", "clusters", "docker", "attach", "balancers", "cache", "site", "checks.jsonl")
 
 
-def make_private(folder: Path) -> None:
+def create_private_folder(folder: Path) -> None:
     """Create `folder` in the data folder if needed, and deny other users access to all of labkit's files there.
 
     The data folder itself is restricted only if it holds nothing but labkit's files, because it may be a checkout or a
     home folder. Errors are ignored: the next write to the folder reports them.
     """
-    data = paths.data()
+    data = paths.data_folder()
     with contextlib.suppress(OSError):
         is_new = not data.exists()
         folder.mkdir(parents=True, exist_ok=True)
@@ -33,8 +33,8 @@ def make_private(folder: Path) -> None:
         own_entries = [path for path in entries if path.name in _LABKIT_ENTRIES]
         for path in [*own_entries, data] if own_entries == entries else own_entries:
             # Under root, servers run as another user, who must be able to traverse these folders but not list them.
-            _restrict_mode(path, 0o711 if os.geteuid() == 0 and path in (data, paths.clusters()) else 0o700)
-        for lock in paths.clusters().glob(".*.lock"):
+            _restrict_mode(path, 0o711 if os.geteuid() == 0 and path in (data, paths.clusters_folder()) else 0o700)
+        for lock in paths.clusters_folder().glob(".*.lock"):
             _restrict_mode(lock, 0o600)
 
 

@@ -47,7 +47,7 @@ def find_preflight_problems(connection: sql.Connection) -> list[str]:
 
     The check runs a shell script on the server's host, through COPY TO PROGRAM. Every provider's hosts have a shell.
     """
-    if sql.role(connection) == "primary":
+    if sql.read_role(connection) == "primary":
         return ["the node is a primary already, so there is nothing to promote"]
     problems = [_REPLAY_PAUSED] if sql.is_replay_paused(connection) else []
     return problems + _standby_signal_problems(connection)
@@ -63,7 +63,7 @@ def _standby_signal_problems(connection: sql.Connection) -> list[str]:
     return []
 
 
-def skip_timelines(connection: sql.Connection, newest: int) -> None:
+def skip_used_timeline_ids(connection: sql.Connection, newest: int) -> None:
     """Make this replica choose a timeline ID above `newest` when promoted, even if it missed the latest timelines.
 
     PostgreSQL takes the next ID for which it has no history file. Two timelines with the same ID cannot be
@@ -88,7 +88,7 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
             if sql.is_replay_paused(connection):
                 required = replay_blockers.find_settings_too_low(node.control, connection)
                 remedy = replay_blockers.make_resume_remedy(required, "lets it be promoted")
-                raise ClusterError(replay_blockers.describe_pause(required), node=node.name, remedy=remedy)
+                raise ClusterError(replay_blockers.describe_replay_pause(required), node=node.name, remedy=remedy)
             sql.begin_promotion(connection)
         _wait_for_end_of_recovery(node, connection, deadline_s)
     except psycopg.OperationalError as error:
@@ -113,7 +113,7 @@ def _wait_for_end_of_recovery(node: NodeWithLog, connection: sql.Connection, dea
             if conflict := replay_blockers.find_recovery_conflict(connection, node.name):
                 log.warning("the promotion is waiting: %s", conflict)
                 check_at += deadline_s
-        return sql.role(connection) == "primary"
+        return sql.read_role(connection) == "primary"
 
     try:
         wait_until(is_primary, deadline_s, "the end of recovery, which may still complete", node, interval_s=0.001)

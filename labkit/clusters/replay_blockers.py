@@ -10,8 +10,8 @@ import re
 from collections.abc import Mapping
 
 from labkit._internal.error_text import escape_controls
+from labkit._internal.number_formatting import join_with_and
 from labkit._internal.remedies import Remedy
-from labkit._internal.units import join_and
 from labkit.clusters import sql, wal
 from labkit.clusters.capabilities import NodeControl, SupportsOfflineFileAccess
 from labkit.errors import ClusterError
@@ -99,7 +99,7 @@ def _find_settings_below_required(needed: Mapping[str, int], connection: sql.Con
     return {name: value for name, value in needed.items() if int(current[name]) < value}
 
 
-def describe_pause(required: Mapping[str, int], *, yet: bool = True) -> str:
+def describe_replay_pause(required: Mapping[str, int], *, yet: bool = True) -> str:
     """Return a clause that explains why replay is paused, or why it would pause if `yet` is false.
 
     `required` is the result of `find_settings_too_low`.
@@ -127,7 +127,7 @@ def find_recovery_conflict(connection: sql.Connection, node: str) -> ClusterErro
     sessions = connection.execute(_BLOCKING_SESSIONS_QUERY).fetchall()
     if not sessions:
         return None
-    listing = join_and(
+    listing = join_with_and(
         escape_controls(f"session {pid} ({', '.join(filter(None, details))})", "") for pid, *details in sessions
     )
     statement = "SELECT " + ", ".join(f"pg_terminate_backend({pid})" for pid, *_ in sessions)

@@ -50,7 +50,7 @@ def reserve_cluster(
         yield
         return
     lock = _lock_or_marker_path(provider, cluster, "experiment.lock")
-    private_folders.make_private(lock.parent)
+    private_folders.create_private_folder(lock.parent)
 
     def make_busy_error(process: str) -> ClusterError:
         still = f", after {wait_s:g} s of waiting" if wait_s else ""
@@ -90,7 +90,7 @@ def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, 
     with subprocess.Popen(
         ["/bin/sh", "-c", _GUARD_SCRIPT, "labkit-guard", *teardown],
         cwd=paths.PACKAGE.parent,
-        env=os.environ | {"LABKIT_DATA": str(paths.data())},
+        env=os.environ | {"LABKIT_DATA": str(paths.data_folder())},
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -100,7 +100,7 @@ def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, 
             for cluster in clusters:
                 write_marker(provider, cluster, "run", run)
             assert guard.stdin is not None
-            with files.drop_on_fork(guard.stdin.fileno()):
+            with files.drop_descriptor_on_fork(guard.stdin.fileno()):
                 yield
         finally:
             for cluster in clusters:
@@ -108,7 +108,7 @@ def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, 
             guard.communicate(b"\n")
 
 
-def find_abandoning_run(provider: ProviderName, cluster: str) -> str:
+def find_killed_run_of_cluster(provider: ProviderName, cluster: str) -> str:
     """Return the run that was killed before it could take the cluster down; empty if there is none."""
     run = read_marker(provider, cluster, "run")
     return "" if run and files.is_locked(_lock_or_marker_path(provider, cluster, "experiment.lock")) else run
@@ -116,26 +116,26 @@ def find_abandoning_run(provider: ProviderName, cluster: str) -> str:
 
 def cancel_teardown(provider: ProviderName, cluster: str) -> None:
     """Cancel the teardown of a cluster that a killed run left behind, because it is being reused or is gone."""
-    if find_abandoning_run(provider, cluster):
+    if find_killed_run_of_cluster(provider, cluster):
         with _hold_guard_lock(provider, cluster):
             remove_markers(provider, cluster, "run")
 
 
-def hand_over_to_user(provider: ProviderName, cluster: str) -> None:
+def mark_as_user_owned(provider: ProviderName, cluster: str) -> None:
     """Mark a cluster as belonging to the user, so that labkit never recreates it."""
     remove_markers(provider, cluster, "own", "unfinished")
 
 
-Marker = Literal["run", "unfinished", "own"]
+MarkerKind = Literal["run", "unfinished", "own"]
 
 
-def write_marker(provider: ProviderName, cluster: str, marker: Marker, run: str) -> None:
+def write_marker(provider: ProviderName, cluster: str, marker: MarkerKind, run: str) -> None:
     if PROVIDER_DECLARATIONS[provider].owns_servers:
-        private_folders.make_private(PROVIDER_DECLARATIONS[provider].root())
+        private_folders.create_private_folder(PROVIDER_DECLARATIONS[provider].root())
         files.write_atomically(_lock_or_marker_path(provider, cluster, marker), run, durable=False)
 
 
-def read_marker(provider: ProviderName, cluster: str, marker: Marker) -> str:
+def read_marker(provider: ProviderName, cluster: str, marker: MarkerKind) -> str:
     """Return the run that a marker file names; empty if the marker does not exist."""
     try:
         return _lock_or_marker_path(provider, cluster, marker).read_text(encoding="utf-8")
@@ -143,7 +143,7 @@ def read_marker(provider: ProviderName, cluster: str, marker: Marker) -> str:
         return ""
 
 
-def remove_markers(provider: ProviderName, cluster: str, *markers: Marker) -> None:
+def remove_markers(provider: ProviderName, cluster: str, *markers: MarkerKind) -> None:
     for marker in markers:
         _lock_or_marker_path(provider, cluster, marker).unlink(missing_ok=True)
 
@@ -158,7 +158,7 @@ def take_down_abandoned_clusters(provider: ProviderName) -> None:
     """Delete temporary clusters whose guard was killed together with their run, as when a container stops."""
     for file in PROVIDER_DECLARATIONS[provider].root().glob(f".{TEMPORARY_PREFIX}*.run"):
         cluster = file.stem.removeprefix(".")
-        if find_abandoning_run(provider, cluster) == cluster:
+        if find_killed_run_of_cluster(provider, cluster) == cluster:
             _tear_down_clusters(provider, cluster, "purge", cluster)
 
 
@@ -182,7 +182,7 @@ def _tear_down_clusters(provider_name: str, run: str, action: str, *clusters: st
     name = provider.declared.name
     for cluster in clusters:
         with contextlib.suppress(ClusterError), _hold_guard_lock(name, cluster):
-            if find_abandoning_run(name, cluster) == run:
+            if find_killed_run_of_cluster(name, cluster) == run:
                 provider.down(cluster, purge=action == "purge")
                 remove_markers(name, cluster, "run")
                 if action == "purge":

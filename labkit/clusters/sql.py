@@ -98,14 +98,14 @@ def _fetch_row(connection: Connection, query: str, parameters: object = None) ->
     return tuple(row)
 
 
-def role(connection: Connection) -> Role:
+def read_role(connection: Connection) -> Role:
     """Return the server's current role, from pg_is_in_recovery()."""
     return "replica" if _fetch_row(connection, "SELECT pg_is_in_recovery()")[0] else "primary"
 
 
 def read_wal_position(connection: Connection) -> WalPosition:
     """Return the server's WAL position; which LSNs are set depends on its role."""
-    if role(connection) == "primary":
+    if read_role(connection) == "primary":
         written, flushed = _fetch_row(connection, "SELECT pg_current_wal_lsn()::text, pg_current_wal_flush_lsn()::text")
         return WalPosition("primary", written=parse_lsn(written), flushed=parse_lsn(flushed))
     received, replayed = _fetch_row(
@@ -130,7 +130,7 @@ def flush_wal(connection: Connection) -> int:
     return parse_lsn(_fetch_row(connection, "SELECT pg_current_wal_flush_lsn()::text")[0])
 
 
-def settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
+def read_settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
     """Return current settings as SHOW formats them (`256MB`, `off`). Raises ClusterError for an unknown name."""
     wanted = list(names)
     rows = connection.execute(
@@ -238,7 +238,7 @@ class InactiveSlot:
     retained_wal_bytes: int | None
 
 
-def inactive_slots(connection: Connection) -> list[InactiveSlot]:
+def list_inactive_slots(connection: Connection) -> list[InactiveSlot]:
     """Return a primary's inactive slots, from pg_replication_slots."""
     query = """
         SELECT slot_name::text AS name, slot_type AS type, wal_status,
@@ -311,7 +311,7 @@ def read_upstream_address(connection: Connection) -> tuple[str, int] | None:
     return (str(row[0]), int(row[1])) if row else None
 
 
-def system_identifier(connection: Connection) -> str:
+def read_system_identifier(connection: Connection) -> str:
     """Return the system identifier from pg_control_system(), which a primary shares with all of its replicas."""
     return str(_fetch_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.replication import ASYNC
-from labkit._internal.units import count
+from labkit._internal.sync_replication_setting import ASYNC
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
@@ -24,7 +24,7 @@ SELECT pg_is_wal_replay_paused(),
 def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> None:
     """Raise ClusterError if commits would hang, because too few synchronous replicas connect by the deadline."""
     with primary.session() as connection:
-        needed = sync_replication.read_setting(connection).guaranteed_replicas
+        needed = sync_replication.read_sync_setting(connection).guaranteed_replicas
 
         def count_standbys() -> int:  # a replica whose sync_state is hidden from this user counts too
             return sum(row["sync_state"] != ASYNC for row in sql.read_pg_stat_replication(connection))
@@ -32,9 +32,10 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
         with contextlib.suppress(WaitTimeout):
             wait_until(lambda: not needed or count_standbys() >= needed, deadline_s, "synchronous replicas")
             return
-        (names,) = sql.settings(connection, ["synchronous_standby_names"]).values()
+        (names,) = sql.read_settings(connection, ["synchronous_standby_names"]).values()
         raise ClusterError(
-            f"commits block: each waits for {count(needed, 'replica')} (synchronous_standby_names = '{names}'), "
+            f"commits block: each waits for {format_quantity(needed, 'replica')} "
+            f"(synchronous_standby_names = '{names}'), "
             f"and the primary has {count_standbys() or 'none'} of them, so commits hang until enough replicas "
             "follow it",
             remedy=[

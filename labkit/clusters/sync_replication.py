@@ -8,9 +8,9 @@ import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from labkit._internal.lsn import parse_lsn
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
-from labkit._internal.replication import REMOTE_LEVELS, Replication
-from labkit._internal.units import count
+from labkit._internal.sync_replication_setting import REMOTE_LEVELS, Replication
 from labkit.clusters import sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
@@ -48,7 +48,7 @@ def apply_sync_setting(
     def configure_node(node: Node, setting: Replication) -> None:
         node.configure(build_node_settings(setting, [name for name in listed if name != node.name]))
 
-    with primary.session() as connection, restore_on_timeout(running) as previous:
+    with primary.session() as connection, restore_sync_settings_on_timeout(running) as previous:
         before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
         since = sql.read_wal_position(connection).flushed or 0
         # A failover reads a replica's setting to learn how many replicas have every acknowledged commit. That setting
@@ -65,7 +65,7 @@ def apply_sync_setting(
             following = sql.list_streaming_replicas(connection, since) & expected.keys()
             rows = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
             states = {name: state for name, state in rows.items() if name in following}
-            return states == expected and sql.settings(connection, ["synchronous_commit"]) == {
+            return states == expected and sql.read_settings(connection, ["synchronous_commit"]) == {
                 "synchronous_commit": wanted.level
             }
 
@@ -103,13 +103,13 @@ def _warn_if_statements_keep_old_level(primary: Node, connection: sql.Connection
     try:
         wait_until(lambda: not count_older_statements(), _SHORT_STATEMENT_S, "running statements to end")
     except WaitTimeout:
-        older = count(count_older_statements(), "statement")
+        older = format_quantity(count_older_statements(), "statement")
         log.warning(
             "%s: %s began before synchronous_commit was raised, and will wait for no replica", primary.name, older
         )
 
 
-def apply_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str]:
+def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str]:
     """Apply `wanted` to every reachable primary, even if it lacks the replicas; return the nodes that were set.
 
     A replica's setting is only ever lowered here. A failover relies on that setting to rule out data loss, and this
@@ -119,7 +119,10 @@ def apply_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str
     roles, configured = {node: query_role_or_none(node) for node in nodes}, set()
     for node in sorted((node for node in nodes if roles[node]), key=lambda node: roles[node] == "primary"):
         with node.session() as connection:
-            if roles[node] == "primary" or read_setting(connection).guaranteed_replicas >= wanted.guaranteed_replicas:
+            if (
+                roles[node] == "primary"
+                or read_sync_setting(connection).guaranteed_replicas >= wanted.guaranteed_replicas
+            ):
                 sql.configure(
                     connection, build_node_settings(wanted, [other.name for other in nodes if other is not node])
                 )
@@ -138,7 +141,7 @@ def wait_until_enforced(primary: Node, connection: sql.Connection, setting: Repl
 
     def is_enforced() -> bool:
         synchronous = sum(row["sync_state"] in _SYNCHRONOUS_STATES for row in sql.read_pg_stat_replication(connection))
-        return synchronous >= setting.k and read_setting(connection) == setting
+        return synchronous >= setting.k and read_sync_setting(connection) == setting
 
     wait_until(is_enforced, deadline_s, f"commits to wait for {setting}", primary)
     flushed_lsn = sql.flush_wal(connection)
@@ -149,7 +152,7 @@ def wait_until_enforced(primary: Node, connection: sql.Connection, setting: Repl
         ]
         return sum(lsn >= flushed_lsn for lsn in flushed) >= setting.k
 
-    what = f"earlier commits to reach {count(setting.k, 'replica')}"
+    what = f"earlier commits to reach {format_quantity(setting.k, 'replica')}"
     wait_until(has_replicated, max(0.0, deadline - time.monotonic()), what, primary)
 
 
@@ -159,7 +162,7 @@ def _is_sync_candidate(row: Mapping[str, object]) -> bool:
 
 
 @contextlib.contextmanager
-def restore_on_timeout(nodes: Sequence[Node]) -> Iterator[dict[str, Replication]]:
+def restore_sync_settings_on_timeout(nodes: Sequence[Node]) -> Iterator[dict[str, Replication]]:
     """Yield each node's current setting, and restore it on WaitTimeout, so that commits do not hang forever."""
     before = {node.name: node.settings(_SETTINGS) for node in nodes}
     try:
@@ -185,9 +188,9 @@ def read_logged_sync_standbys(node: Node) -> list[str]:
     return [match[1] for match in SYNC_STANDBY_LOG_LINE.finditer(node.control.log_tail(2000))]
 
 
-def read_setting(connection: sql.Connection) -> Replication:
+def read_sync_setting(connection: sql.Connection) -> Replication:
     """Return a server's synchronous replication setting. Raises BadInput for a value that PostgreSQL would reject."""
-    return _parse_settings(sql.settings(connection, _SETTINGS))
+    return _parse_settings(sql.read_settings(connection, _SETTINGS))
 
 
 def _parse_settings(values: Mapping[str, str]) -> Replication:

@@ -50,20 +50,20 @@ _RELOCK_INTERVAL_S = 0.5
 _JOIN_TIMEOUT_S = 0.5
 
 
-def mark_table(connection: Connection, table: str, description: str) -> None:
+def mark_as_created_by_labkit(connection: Connection, table: str, description: str) -> None:
     """Set the comment that marks `table` as created by labkit, followed by a description of its content."""
     comment = Literal(f"{_OWNERSHIP_COMMENT}: {description}")
     connection.execute(SQL("COMMENT ON TABLE {} IS {}").format(Identifier(table), comment))
 
 
-def is_marked_sql(table: str) -> Composable:
+def build_created_by_labkit_sql(table: str) -> Composable:
     """Return an SQL expression for whether labkit created `table`; it is NULL if the table does not exist."""
     return _IS_MARKED.format(mark=_OWNERSHIP_COMMENT, unmarked=_UNMARKED_TABLE_COLUMNS.get(table), table=table)
 
 
-def is_marked(connection: Connection, table: str) -> bool | None:
+def is_created_by_labkit(connection: Connection, table: str) -> bool | None:
     """Return whether labkit created `table`; None if the table does not exist."""
-    row = connection.execute(SQL("SELECT {}").format(is_marked_sql(table))).fetchone()
+    row = connection.execute(SQL("SELECT {}").format(build_created_by_labkit_sql(table))).fetchone()
     assert row is not None
     marked: bool | None = row[0]
     return marked
@@ -71,7 +71,7 @@ def is_marked(connection: Connection, table: str) -> bool | None:
 
 def check_replaceable(connection: Connection, table: str) -> None:
     """Raise Declined if `table` exists and was not created by labkit or by a `setup` script on labkit's servers."""
-    if is_marked(connection, table) is False and not _is_created_by_setup(connection, table):
+    if is_created_by_labkit(connection, table) is False and not _is_created_by_setup(connection, table):
         remedies = [
             make_text_remedy("rename it"),
             make_text_remedy("use another cluster, or a database for labkit alone"),

@@ -101,7 +101,7 @@ def read_from_server(connection: sql.Connection) -> TimelineHistory:
 
 def read_from_files(names: Iterable[str], read: FileReader) -> TimelineHistory | None:
     """Read the timeline history from pg_wal, whose file names are `names`. Return None if there is no WAL."""
-    first_segments = {int(name[:8], 16): name for name in sorted(filter(wal.is_segment, names), reverse=True)}
+    first_segments = {int(name[:8], 16): name for name in sorted(filter(wal.is_segment_file_name, names), reverse=True)}
     if not first_segments:
         return None
     newest = max(first_segments)

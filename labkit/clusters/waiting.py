@@ -10,7 +10,7 @@ from labkit.clusters.capabilities import NodeControl
 from labkit.errors import WaitTimeout
 
 T = TypeVar("T")
-POLL_S = 0.01
+POLL_INTERVAL_S = 0.01
 
 
 class NodeWithLog(Protocol):
@@ -28,7 +28,7 @@ def wait_until(
     deadline_s: float,
     what: str,
     node: NodeWithLog | None = None,
-    interval_s: float = POLL_S,
+    interval_s: float = POLL_INTERVAL_S,
 ) -> T:
     """Poll until `condition` returns a true value, and return that value.
 
@@ -49,5 +49,5 @@ def wait_until(
                 node=node.name if node else None,
                 log_tail=node.control.log_tail() if node else "",
             )
-        pause_s = interval_s if interval_s < POLL_S else max(interval_s, waited_s / 10)
+        pause_s = interval_s if interval_s < POLL_INTERVAL_S else max(interval_s, waited_s / 10)
         time.sleep(min(pause_s, max(0.0, deadline_s - waited_s)))

@@ -7,12 +7,12 @@ import re
 from labkit._internal.lsn import format_lsn
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 
-PAGE_BYTES, HEADER_BYTES, LONG_HEADER_BYTES = 8192, 24, 40
+PAGE_BYTES, SHORT_HEADER_BYTES, LONG_HEADER_BYTES = 8192, 24, 40
 
 
 def page_header_size(page: int, segment_bytes: int) -> int:
     """Return the header size of the WAL page that begins at LSN `page`."""
-    return HEADER_BYTES if page % segment_bytes else LONG_HEADER_BYTES
+    return SHORT_HEADER_BYTES if page % segment_bytes else LONG_HEADER_BYTES
 
 
 def find_last_record_end(insert_lsn: int) -> int:
@@ -26,10 +26,10 @@ def find_last_record_end(insert_lsn: int) -> int:
     page, and the replay LSN passes the page boundary only once the whole record is replayed.
     """
     offset = insert_lsn % PAGE_BYTES
-    return insert_lsn - offset if offset in (HEADER_BYTES, LONG_HEADER_BYTES) else insert_lsn
+    return insert_lsn - offset if offset in (SHORT_HEADER_BYTES, LONG_HEADER_BYTES) else insert_lsn
 
 
-def is_segment(name: str) -> bool:
+def is_segment_file_name(name: str) -> bool:
     return re.fullmatch("[0-9A-F]{24}", name) is not None
 
 

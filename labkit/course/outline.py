@@ -35,17 +35,17 @@ LESSONS = (
 LABS = ("1_read_replicas.ipynb", "2_quorum_and_failover.ipynb", "3_your_own_experiment.ipynb")
 
 
-def notebooks() -> list[Path]:
+def list_lesson_notebooks() -> list[Path]:
     """Return the paths of the shipped lesson notebooks, without the aliases kept for earlier releases."""
-    return [paths.notebooks() / lesson for lesson in LESSONS]
+    return [paths.notebooks_folder() / lesson for lesson in LESSONS]
 
 
-def labs() -> list[Path]:
+def list_lab_notebooks() -> list[Path]:
     """Return the paths of the shipped lab notebooks, which use only labkit's API, pandas and matplotlib."""
-    return [paths.notebooks() / paths.LABS / lab for lab in LABS]
+    return [paths.notebooks_folder() / paths.LABS / lab for lab in LABS]
 
 
-def lesson_question(notebook: str) -> str:
+def read_lesson_question(notebook: str) -> str:
     """Return the question that a lesson investigates, which is the first heading of its notebook."""
     return _read_markdown_cells(notebook)[0].splitlines()[0].removeprefix("# ")
 
@@ -61,15 +61,15 @@ def extra_sections_template(notebook: str) -> Path:
     The template is the experiment's report, unless the lesson has its own shorter template in `lessons/`.
     """
     # Imported here because they load pandas, which listing the lessons does not need.
-    from labkit.analysis.report.template import COMPARISON
+    from labkit.analysis.report.template import COMPARISON_TEMPLATE
     from labkit.experiments.catalogue import EXPERIMENTS
 
     templates = {lesson_name(each.notebook): each.report_template for each in EXPERIMENTS.values()}
-    templates["compare_runs"] = COMPARISON
+    templates["compare_runs"] = COMPARISON_TEMPLATE
     return templates.get(lesson_name(notebook)) or Path(__file__).with_name("lessons") / f"{lesson_name(notebook)}.md"
 
 
-def parameter_defaults(notebook: Path) -> dict[str, Any]:
+def read_parameter_defaults(notebook: Path) -> dict[str, Any]:
     """Return the parameters that a notebook lists for papermill, with their defaults for a batch run."""
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
     source = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
@@ -80,5 +80,5 @@ def parameter_defaults(notebook: Path) -> dict[str, Any]:
 
 def _read_markdown_cells(notebook: str) -> list[str]:
     """Return the source of each Markdown cell. Parse the file as JSON, since nbformat takes a second to import."""
-    document: dict[str, Any] = json.loads((paths.notebooks() / notebook).read_text(encoding="utf-8"))
+    document: dict[str, Any] = json.loads((paths.notebooks_folder() / notebook).read_text(encoding="utf-8"))
     return ["".join(cell["source"]) for cell in document["cells"] if cell["cell_type"] == "markdown"]

@@ -19,7 +19,7 @@ from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.run_sampling import record_host_cpu
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
-from labkit.loadgen.generator.blocks import PlannedBlock
+from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.routing import ServingNodes
 from labkit.results.checkers import offered_load
@@ -35,7 +35,7 @@ MIN_SECONDS_PER_ARM = 9.0
 _WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38  # fractions of a round; the rest is connecting and startup
 
 
-def run_interventions(reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]], p: InterventionParameters) -> None:
+def run_interventions(reads: ReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]], p: InterventionParameters) -> None:
     """Rerun the planned loads in short rounds, changing one factor per round, for about `interventions_s` in total.
 
     Start with the first arm, and continue with the others as time permits. For a sweep, use the highest user count.
@@ -52,10 +52,10 @@ def run_interventions(reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]
 
 
 def _select_loads_to_examine(
-    reads: ReadLoad, plan: Sequence[PlannedBlock[ServingNodes]]
-) -> list[PlannedBlock[ServingNodes]]:
+    reads: ReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]]
+) -> list[ScheduledBlock[ServingNodes]]:
     """Return one planned block for each workload and arm whose bottleneck is still unknown, ordered by arm."""
-    with_most_users: dict[tuple[str, str], PlannedBlock[ServingNodes]] = {}
+    with_most_users: dict[tuple[str, str], ScheduledBlock[ServingNodes]] = {}
     for planned in plan:
         key = planned.cell.workload, planned.cell.arm
         if key not in with_most_users or _count_users(planned.when) > _count_users(with_most_users[key].when):
@@ -80,7 +80,7 @@ def _count_users(when: Arrivals) -> int:
     return when.users if isinstance(when, ClosedLoop) else 0
 
 
-def _find_measured_blocks(reads: ReadLoad, planned: PlannedBlock[ServingNodes]) -> list[LoadBlock]:
+def _find_measured_blocks(reads: ReadLoad, planned: ScheduledBlock[ServingNodes]) -> list[LoadBlock]:
     """Return the measured blocks with the workload and arm of `planned`, preferring those with its user count."""
     cell, users = planned.cell, _count_users(planned.when)
     blocks = [block for block in reads.run.blocks_of(LoadBlock) if block.counts]
@@ -90,7 +90,7 @@ def _find_measured_blocks(reads: ReadLoad, planned: PlannedBlock[ServingNodes]) 
 
 def _run_intervention_rounds(
     reads: ReadLoad,
-    planned: PlannedBlock[ServingNodes],
+    planned: ScheduledBlock[ServingNodes],
     p: InterventionParameters,
     seconds: float,
     larger_pool: GeneratorPool | None,
@@ -117,10 +117,10 @@ def _run_intervention_rounds(
 
 
 def _plan_applicable_interventions(
-    reads: ReadLoad, planned: PlannedBlock[ServingNodes], larger_pool: GeneratorPool | None, provider: ProviderName
-) -> dict[Intervention, PlannedBlock[ServingNodes]]:
+    reads: ReadLoad, planned: ScheduledBlock[ServingNodes], larger_pool: GeneratorPool | None, provider: ProviderName
+) -> dict[Intervention, ScheduledBlock[ServingNodes]]:
     """Return the planned block for each applicable intervention, starting with the unchanged control."""
-    changes: dict[Intervention, PlannedBlock[ServingNodes]] = {"nothing": planned}
+    changes: dict[Intervention, ScheduledBlock[ServingNodes]] = {"nothing": planned}
     doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
     if all(count <= query_connection_limit(node, provider) for node, count in doubled.by_node):
         changes["connections doubled"] = dataclasses.replace(planned, serving=doubled)
@@ -135,7 +135,7 @@ def _plan_applicable_interventions(
     return changes
 
 
-def _can_be_sharded(planned: PlannedBlock[ServingNodes], generators: int) -> bool:
+def _can_be_sharded(planned: ScheduledBlock[ServingNodes], generators: int) -> bool:
     users, serving = _count_users(planned.when), planned.serving
     return (users == 0 or users >= generators) and serving.connections >= len(serving.nodes) * generators
 
@@ -153,7 +153,7 @@ def _open_pool_with_extra_generator(reads: ReadLoad) -> Iterator[GeneratorPool |
 
 
 @contextlib.contextmanager
-def _double_cpu_limits_temporarily(planned: PlannedBlock[ServingNodes]) -> Iterator[PlannedBlock[ServingNodes]]:
+def _double_cpu_limits_temporarily(planned: ScheduledBlock[ServingNodes]) -> Iterator[ScheduledBlock[ServingNodes]]:
     """Yield a block that doubles the CPU limit of each node in its arm, and restore the limits afterwards."""
 
     def apply_doubled_limits() -> None:

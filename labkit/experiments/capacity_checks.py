@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from labkit._internal.units import MIB
+from labkit._internal.number_formatting import MIB
 from labkit.clusters import resource_limits
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -60,7 +60,7 @@ def check_resource_limits(p: ServerParameters) -> None:
         raise BadInput(problems)
 
 
-def resolve_arms(p: ReadLoadParameters, cluster: Cluster) -> Mapping[Arm, ServingNodes]:
+def resolve_nodes_per_arm(p: ReadLoadParameters, cluster: Cluster) -> Mapping[Arm, ServingNodes]:
     """Return the nodes and connections of each measured arm. Raises BadInput, also if the connections do not fit."""
     arms = {arm: resolve_arm(arm, cluster, p.connections, p.picked_by) for arm in p.measured}
     check_connections(p, arms)
@@ -106,7 +106,7 @@ def query_connection_limit(node: Node, provider: ProviderName) -> int:
     return server_limits.count_free_connections(node)[0] // 2
 
 
-def check_sessions(p: ScriptParameters, cluster: Cluster) -> None:
+def check_session_connection_limit(p: ScriptParameters, cluster: Cluster) -> None:
     """Raise BadInput if the client sessions together need more connections to a node than the node's limit."""
     sessions, connections, provider = p.asking, p.to_each_node, p.provider
     node_limits = {node.name: query_connection_limit(node, provider) for node in cluster.nodes}

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args
 from weakref import WeakKeyDictionary
 
 from labkit._internal import deprecation
-from labkit.analysis.answers import html, plain_text
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
 from labkit.analysis.formatting import Sentences
 from labkit.analysis.report import run_summary as summaries
+from labkit.analysis.summaries import html, plain_text
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
 from labkit.experiments import notebook_results, sensitive_parameters
+from labkit.experiments.experiment_declaration import RUN_KINDS, Experiment, RunKind
 from labkit.experiments.parameters import FailIf
-from labkit.experiments.spec import RUN_KINDS, Experiment, RunKind
 from labkit.results.checkers import completeness
 from labkit.results.schema import Scalar, Summary
 from labkit.results.schema.answer import Answer
@@ -77,12 +77,12 @@ def build_answer(run: Run) -> Answer:
     if nothing := completeness.make_no_results_error(run):
         raise nothing
     kind = get_run_kind(run)
-    return summaries.add_run_warnings(run, kind.findings, _build_with_cache(run, kind.answers.answer))
+    return summaries.add_run_warnings(run, kind.findings, _build_with_cache(run, kind.answers.summarize_run))
 
 
 def build_answer_chart(run: Run) -> Chart | None:
     """Return the main chart of a run's summary, or None if there is nothing to plot."""
-    return _build_with_cache(run, get_run_kind(run).answers.picture)
+    return _build_with_cache(run, get_run_kind(run).answers.build_summary_chart)
 
 
 def _build_with_cache(run: Run, build: Callable[[Run], T]) -> T:
@@ -210,9 +210,11 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
     try:
         if nothing := completeness.make_no_results_error(run):
             raise nothing
-        executed = pages.execute(notebook, {"run_id": run}, run.notebook)
+        executed = pages.execute_notebook(notebook, {"run_id": run}, run.notebook)
         return notebook_results.LinkedPath(
-            pages.publish(executed, run, build_summary(run), build_answer_chart(run), build_rerun_command(run), judged)
+            pages.save_summary_and_report(
+                executed, run, build_summary(run), build_answer_chart(run), build_rerun_command(run), judged
+            )
         )
     except LabkitError as error:
         if missing := completeness.find_problems(run):
@@ -237,9 +239,9 @@ def render_report_to(run: Run, html: Path) -> Path:
     if html.is_dir():
         raise BadInput(f"path: {html} is a directory; specify a file, such as {html / 'report.html'}")
     with tempfile.TemporaryDirectory() as folder:
-        executed = pages.execute(build_report_notebook(run), {"run_id": run}, Path(folder) / "report.ipynb")
+        executed = pages.execute_notebook(build_report_notebook(run), {"run_id": run}, Path(folder) / "report.ipynb")
         try:
-            page = pages.export_run(
+            page = pages.write_run_report(
                 executed.path, html, run, build_summary(run), build_answer_chart(run), build_rerun_command(run)
             )
         except OSError as error:
@@ -247,4 +249,4 @@ def render_report_to(run: Run, html: Path) -> Path:
     return notebook_results.LinkedPath(page)
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -9,11 +9,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, connection_strings
+from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, read_connection_strings
 from labkit.clusters.providers.attach.node import AttachedNode
 from labkit.errors import BadInput, ClusterError
 from labkit.loadgen import explain as explains
@@ -26,11 +26,11 @@ from labkit.results.schema.events import ExplainSkipped, ServerLoadStats, Server
 from labkit.results.store import Run
 
 if TYPE_CHECKING:
-    from labkit.analysis.answers.explain_diagnosis import Explanation
+    from labkit.analysis.summaries.explain_diagnosis import Explanation
 
 EXPLAIN_BUDGET_S = 4.0
 """The time budget for explaining all statements of a run."""
-EXPLAIN_OVERTIME_S = 30.0
+EXPLAIN_EXTRA_BUDGET_S = 30.0
 """Extra time in total, for statements that are too slow to give a confidence interval within the budget."""
 MAX_STATEMENTS = 4
 """The maximum number of statements that are explained per run."""
@@ -54,7 +54,7 @@ def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, tim
 
     Raises BadInput, also if a server rejects the statement, and ClusterError.
     """
-    from labkit.analysis.answers.explain_diagnosis import diagnose
+    from labkit.analysis.summaries.explain_diagnosis import diagnose_replica_slowdown
 
     problems = [] if statement.strip() and "\0" not in statement else ["statement: is empty or contains a NUL byte"]
     times = {"seconds": seconds, "timeout_s": timeout_s}
@@ -62,7 +62,7 @@ def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, tim
         f"{name}: {s!r} is not between 0.001 and 86,400" for name, s in times.items() if not 1e-3 <= s <= 86400
     ]
     if isinstance(cluster, str):
-        strings = connection_strings({ATTACH_VARIABLE: cluster}, pools=True)
+        strings = read_connection_strings({ATTACH_VARIABLE: cluster}, pools=True)
         attached: list[Node] = [AttachedNode(name, dsn) for name, dsn in strings.items()]
         replicas = [node for node in attached if node.role() == "replica"]
         primaries = [node for node in attached if node not in replicas]
@@ -76,7 +76,9 @@ def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, tim
     nodes = primaries[0] if isinstance(cluster, str) else cluster.primary(), replicas[0]
     timeout_s = server_limits.choose_statement_timeout_ms(nodes, timeout_s) / 1000
     sent = explains.BoundStatement(statement)
-    return diagnose(explains.compare_executions(*nodes, sent, "the statement", seconds, timeout_s))
+    return diagnose_replica_slowdown(
+        explains.explain_on_primary_and_replica(*nodes, sent, "the statement", seconds, timeout_s)
+    )
 
 
 def read_buffer_counts(nodes: Iterable[Node]) -> BufferCounts:
@@ -160,11 +162,11 @@ def record_explain_results(
         run.note(ExplainSkipped(why="no script is read-only, or its statements follow one that changes a setting"))
     for name, statement, share in statements[:MAX_STATEMENTS]:
         seconds, overtime_s = (
-            budget_s / min(len(statements), MAX_STATEMENTS) for budget_s in (EXPLAIN_BUDGET_S, EXPLAIN_OVERTIME_S)
+            budget_s / min(len(statements), MAX_STATEMENTS) for budget_s in (EXPLAIN_BUDGET_S, EXPLAIN_EXTRA_BUDGET_S)
         )
         try:
             run.note(
-                explains.compare_executions(
+                explains.explain_on_primary_and_replica(
                     primary, replica, statement, name, seconds, timeout_s, share * per_s, overtime_s
                 )
             )
@@ -173,7 +175,9 @@ def record_explain_results(
             run.note(ExplainSkipped(statement=name, why=error.reason, is_conflict=is_conflict))
     if others := len(statements[MAX_STATEMENTS:]):
         run.note(
-            ExplainSkipped(statement=count(others, "more statement"), why=f"only the first {MAX_STATEMENTS} are tried")
+            ExplainSkipped(
+                statement=format_quantity(others, "more statement"), why=f"only the first {MAX_STATEMENTS} are tried"
+            )
         )
 
 

@@ -12,8 +12,8 @@ from pydantic import Field
 
 from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.units import count
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
 from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
@@ -28,15 +28,15 @@ from labkit.loadgen.workloads.script.script_files import (
     read_script_mix,
     read_setup,
 )
-from labkit.results.checkers import comparisons
+from labkit.results.checkers import arm_comparisons
 
 ReadArm = Annotated[Arm, one_of(PRIMARY_ONLY, REPLICAS, ALL_NODES, PRIMARY_ONLY_MORE, REPLICAS_MORE)]
 ReadWorkload = Annotated[str, one_of(*READ_WORKLOADS)]
-ServedWorkload = Annotated[str, one_of(*SERVICE_ENDPOINTS)]
+HttpServiceWorkload = Annotated[str, one_of(*SERVICE_ENDPOINTS)]
 UserCount = Annotated[int, Field(ge=1)]
 
 SCRIPTS_HELP = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
-UNLIMITED_PACE = "up to as much as the servers can serve"
+UNLIMITED_RATE_DESCRIPTION = "up to as much as the servers can serve"
 SPARE_CONNECTIONS = 10  # connections reserved for the sampler, replication and a reader
 OBSERVER_CONNECTIONS = 2
 """The maximum number of observer connections to a node, in addition to those of the sessions."""
@@ -68,7 +68,7 @@ class ScriptParameters(ClusterParameters):
     @property
     def pace(self) -> str:
         """A description of the offered load, for messages."""
-        return UNLIMITED_PACE
+        return UNLIMITED_RATE_DESCRIPTION
 
     @property
     def tables_from(self) -> str:
@@ -157,11 +157,11 @@ class ReadLoadParameters(ClusterParameters):
             arm: ["primary"] * arm.primary + ["replica"] * (arm.nodes(self.replicas) - arm.primary)
             for arm in self.measured
         }
-        sides: comparisons.SettingsByArm = {
+        sides: arm_comparisons.SettingsByArm = {
             str(arm): {
                 0: {
-                    comparisons.NODES: ", ".join(names[arm]),
-                    comparisons.CONNECTIONS: arm.connections(self.connections, self.replicas),
+                    arm_comparisons.NODES: ", ".join(names[arm]),
+                    arm_comparisons.CONNECTIONS: arm.connections(self.connections, self.replicas),
                 }
             }
             for arm in self.measured
@@ -170,7 +170,7 @@ class ReadLoadParameters(ClusterParameters):
             f"arms: {comparison.arm} differs from {comparison.against} in {len(comparison.differs)} things "
             f"({comparison.in_words}), so a difference could not be attributed to one of them; "
             "add an intermediate arm"
-            for comparison in comparisons.compare_read_arms(sides)
+            for comparison in arm_comparisons.compare_read_arms(sides)
             if len(comparison.differs) > 1
         ]
 
@@ -193,7 +193,7 @@ class ReadLoadParameters(ClusterParameters):
             problems.append(
                 f"connections: {self.connections} means {per_node[arm]} per node in {arm}; these and "
                 f"{SPARE_CONNECTIONS} spare connections need max_connections of at least {needed}; "
-                f"{paths.configs() / 'postgresql'} sets {allowed}, in both primary/ and replica/"
+                f"{paths.configs_folder() / 'postgresql'} sets {allowed}, in both primary/ and replica/"
             )
         return problems
 
@@ -296,7 +296,7 @@ def find_replica_count_problems(replicas: int, arms: Iterable[Arm]) -> list[str]
     return [
         f"replicas: 0 leaves the arm {arm} without a server; choose another arm or add replicas"
         if not replicas and not arm.primary
-        else f"arms: {arm} needs {count(arm.min_replicas, 'replica')}, replicas is {replicas}"
+        else f"arms: {arm} needs {format_quantity(arm.min_replicas, 'replica')}, replicas is {replicas}"
         for arm in arms
         if arm.min_replicas > replicas
     ]
@@ -330,7 +330,7 @@ def find_process_count_problems(processes: int, **shared: int) -> list[str]:
 
 def read_configured_max_connections() -> int:
     """Return `max_connections` from labkit's postgresql.conf. Raises BadInput if the file does not set it."""
-    file = paths.configs() / "postgresql" / "primary" / "postgresql.conf"
+    file = paths.configs_folder() / "postgresql" / "primary" / "postgresql.conf"
     match = re.search(r"^max_connections\s*=\s*(\d+)", file.read_text(encoding="utf-8"), re.MULTILINE)
     if not match:
         remedy = make_text_remedy("set `max_connections = 300` in that file and in the replicas' configuration")

@@ -10,11 +10,11 @@ from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.run_sampling import record_host_cpu
 from labkit.loadgen.generator.arrivals import Arrivals
-from labkit.loadgen.generator.blocks import PlannedBlock, TargetProvider
+from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
 from labkit.loadgen.routing import ServingNodes
-from labkit.results.schema import LoadBlock, PlanPosition
+from labkit.results.schema import BlockSchedulePosition, LoadBlock
 
-BlockVariant = Callable[[PlannedBlock[ServingNodes]], PlannedBlock[ServingNodes]]
+BlockVariant = Callable[[ScheduledBlock[ServingNodes]], ScheduledBlock[ServingNodes]]
 
 
 def plan_rounds(
@@ -23,15 +23,19 @@ def plan_rounds(
     when: Arrivals,
     duration_s: float,
     variants: Sequence[BlockVariant] = (lambda same: same,),
-) -> list[PlannedBlock[ServingNodes]]:
+) -> list[ScheduledBlock[ServingNodes]]:
     """Plan a block for each workload, round, variant and arm. Every other round runs in reverse order.
 
     A variant changes a block, for example its number of users or its CPU quota.
     """
     return [
         variant(
-            PlannedBlock(
-                PlanPosition(workload=name, arm=str(arm), round=number), load, reads.serving[arm], when, duration_s
+            ScheduledBlock(
+                BlockSchedulePosition(workload=name, arm=str(arm), round=number),
+                load,
+                reads.serving[arm],
+                when,
+                duration_s,
             )
         )
         for name, load in reads.loads.items()
@@ -41,7 +45,7 @@ def plan_rounds(
     ]
 
 
-def measure_rounds(reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], repeats: int) -> None:
+def measure_rounds(reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], repeats: int) -> None:
     """Run the planned blocks, then repeat up to `repeats` rounds that other programs disturbed.
 
     A round consists of one block per arm, all with the same load. A disturbed round is repeated on all arms under a new
@@ -51,11 +55,11 @@ def measure_rounds(reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]]
 
 
 def measure_rounds_incrementally(
-    reads: ReadLoad, parts: Iterable[Sequence[PlannedBlock[TargetProvider]]], repeats: int
+    reads: ReadLoad, parts: Iterable[Sequence[ScheduledBlock[TargetProvider]]], repeats: int
 ) -> None:
     """Run blocks like `measure_rounds`, but take each list from `parts` only after the previous list has run."""
-    already_planned, plan = reads.run.record.planned or {}, list[PlannedBlock[TargetProvider]]()
-    rounds: dict[tuple[str, int, Arrivals], list[tuple[PlannedBlock[TargetProvider], int]]] = {}
+    already_planned, plan = reads.run.record.planned or {}, list[ScheduledBlock[TargetProvider]]()
+    rounds: dict[tuple[str, int, Arrivals], list[tuple[ScheduledBlock[TargetProvider], int]]] = {}
     for part in parts:
         plan += part
         reads.run.update(planned={**already_planned, **Counter(planned.cell.name for planned in plan)})
@@ -84,7 +88,7 @@ def measure_rounds_incrementally(
             reads.run.note_block(block.changed(replaced=True))
 
 
-def run_block(reads: ReadLoad, planned: PlannedBlock[TargetProvider]) -> LoadBlock:
+def run_block(reads: ReadLoad, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
     """Run one block, then sample the metrics before the next one starts. Raises LoadError and LoadInterrupted."""
     block = reads.run_block(planned)
     reads.sampler.sample_between_loads()

@@ -97,8 +97,8 @@ def _read_notebook(path: Path) -> dict[str, Any]:
     """Return a notebook's last stored figures plus a `problem`, or papermill's parameters if it has no figures."""
     empty: dict[str, Any] = {"valid": None, "disturbed": None, "parameters": {}, "changed": []}
     try:
-        document = notebook_json.read(path)
-        outputs, papermill = list(notebook_json.all_outputs(document)), document["metadata"].get("papermill", {})
+        document = notebook_json.read_notebook(path)
+        outputs, papermill = list(notebook_json.iter_cell_outputs(document)), document["metadata"].get("papermill", {})
     except (OSError, ValueError, KeyError, TypeError) as error:  # e.g. the job was killed while saving
         why = "it is not JSON" if isinstance(error, json.JSONDecodeError) else f"{type(error).__name__}: {error}"
         return empty | {"problem": f"the notebook cannot be read: {why}"}

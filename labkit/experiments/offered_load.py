@@ -6,10 +6,14 @@ import math
 from collections.abc import Iterator
 from typing import Annotated
 
-from labkit.experiments.load_parameters import UNLIMITED_PACE, MultiProcessParameters, find_process_count_problems
+from labkit.experiments.load_parameters import (
+    UNLIMITED_RATE_DESCRIPTION,
+    MultiProcessParameters,
+    find_process_count_problems,
+)
 from labkit.experiments.paired_rounds import InterleavingParameters
-from labkit.experiments.parameter_types import CommaSeparatedTuple, Parsed, TextForm, join_list
-from labkit.experiments.parameters import Adjustment, param
+from labkit.experiments.parameter_types import CommaSeparatedTuple, Parsed, TextConversion, join_list
+from labkit.experiments.parameters import DefaultAdjustment, param
 from labkit.loadgen.generator.arrivals import ArrivalKind, Arrivals, ClosedLoop, OpenLoop, Stage, parse_stages
 
 
@@ -31,7 +35,7 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
         10_000, "maximum requests in flight if rate is set; further requests count as dropped", low=1, high=1e6
     )
     stages: Parsed[
-        Annotated[tuple[Stage, ...], TextForm(lambda text: CommaSeparatedTuple(parse_stages(text)), join_list)]
+        Annotated[tuple[Stage, ...], TextConversion(lambda text: CommaSeparatedTuple(parse_stages(text)), join_list)]
     ] = param(
         "",
         "ramps users or rate in each block; 100:10,500:30 goes to 100 in 10 s, then to 500 in 30 s; 0 s is a jump",
@@ -45,7 +49,7 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
     def can_be_interleaved(self) -> bool:
         return super().can_be_interleaved and not (self.rate or self.think_s or self.stages)
 
-    def fitting(self) -> Iterator[Adjustment]:
+    def fitting(self) -> Iterator[DefaultAdjustment]:
         yield from super().fitting()
         if self.rate:
             yield "vus", 0, "because a rate is set"
@@ -74,7 +78,11 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
     @property
     def pace(self) -> str:
         peak_rate = max([self.rate, *(stage.value for stage in self.stages)])
-        return f"{'up to ' * bool(self.stages)}{peak_rate:g} requests per second" if self.rate else UNLIMITED_PACE
+        return (
+            f"{'up to ' * bool(self.stages)}{peak_rate:g} requests per second"
+            if self.rate
+            else UNLIMITED_RATE_DESCRIPTION
+        )
 
     @property
     def least_s(self) -> float:
@@ -86,7 +94,7 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
         return sum(stage.seconds for stage in self.stages) - self.warmup_s
 
 
-def arrivals_of(p: OfferedLoadParameters) -> Arrivals:
+def build_arrival_process(p: OfferedLoadParameters) -> Arrivals:
     """Return the arrival process: users who wait for their responses, or requests at a rate."""
     if p.rate:
         return OpenLoop(p.rate, p.arrival, p.max_in_flight, p.stages)

@@ -6,9 +6,9 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.load_parameters import RepeatDisturbedParameters
-from labkit.experiments.parameters import Adjustment, param
+from labkit.experiments.parameters import DefaultAdjustment, param
 
 MIN_ROUND_S = 0.5
 _MIN_ROUNDS = 3  # a confidence interval needs at least this many rounds
@@ -37,7 +37,7 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
         """The minimum length of a round, in seconds."""
         return MIN_ROUND_S
 
-    def fitting(self) -> Iterator[Adjustment]:
+    def fitting(self) -> Iterator[DefaultAdjustment]:
         """Lengthen rounds that are too short.
 
         First lower `rounds`, but not below 3. If that is not enough, raise `duration_s`. If the user has set
@@ -56,7 +56,8 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
         problems = super().conflicts()
         if self.block_s < MIN_ROUND_S:
             problems.append(
-                f"rounds: {count(self.rounds, 'round')} of {self.block_s:.2g} s: too short to measure; at least "
+                f"rounds: {format_quantity(self.rounds, 'round')} of {self.block_s:.2g} "
+                "s: too short to measure; at least "
                 f"{MIN_ROUND_S:g} s per round, so raise duration_s to {self.rounds * MIN_ROUND_S:g} or lower rounds"
             )
         return problems
@@ -100,7 +101,7 @@ class InterleavingParameters(PairedRoundsParameters):
             vars(self)["comparison"] = "rounds"  # the user set `rounds` explicitly, to its default value
         super().model_post_init(context)
 
-    def fitting(self) -> Iterator[Adjustment]:
+    def fitting(self) -> Iterator[DefaultAdjustment]:
         """Keep interleaving the arms even if the default of `rounds` is lowered to fit a short duration."""
         interleaves = self.interleaves
         yield from super().fitting()

@@ -38,7 +38,7 @@ else:
 
 
 @dataclass(frozen=True)
-class TextForm:
+class TextConversion:
     """A pydantic annotation that converts a value from and to text.
 
     `parse` may raise BadInput. `choices` lists all valid texts, if there is a fixed set.
@@ -61,7 +61,7 @@ class TextForm:
         return core_schema.no_info_plain_validator_function(parse_value, serialization=writing)
 
 
-def one_of(*values: object) -> TextForm:
+def one_of(*values: object) -> TextConversion:
     """Return a `TextForm` that accepts exactly these values, each written as its `str`."""
     known = {str(value): value for value in values}
 
@@ -72,7 +72,7 @@ def one_of(*values: object) -> TextForm:
             raise BadInput(f"{text!r} is not among {', '.join(known)}")
         return known[word]
 
-    return TextForm(parse_choice, choices=tuple(known))
+    return TextConversion(parse_choice, choices=tuple(known))
 
 
 class CommaSeparatedTuple(tuple[T, ...]):

@@ -29,17 +29,17 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
 from labkit._internal import input_files
-from labkit._internal.masking import mask_secrets
+from labkit._internal.secret_masking import mask_secrets
 from labkit.errors import BadInput, RunError
 from labkit.experiments import notebook_parameters, sensitive_parameters
-from labkit.experiments.parameter_types import TextForm, join_list
+from labkit.experiments.parameter_types import TextConversion, join_list
 
 _TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a string"}
 FailIf = Literal["never", "invalid", "disturbed"]
 _RUN_REFERENCES = ("run_id", "resume")
 _NEUTRAL_PARAMETERS = ("cluster", "keep_cluster", "by_hand")
 """Parameters that do not affect the results, so a batch may pass them to every job, even with `run_id`."""
-Adjustment = tuple[str, object, str]
+DefaultAdjustment = tuple[str, object, str]
 """A parameter name, its adjusted value, and a reason such as "because a rate is set". No reason means no notice."""
 
 _NOTEBOOK_PARAMETERS: ContextVar[Parameters | None] = ContextVar("checked", default=None)
@@ -143,7 +143,7 @@ class Parameters(BaseModel):
             if why
         ]
 
-    def fitting(self) -> Iterator[Adjustment]:
+    def fitting(self) -> Iterator[DefaultAdjustment]:
         """Yield a compatible value, and a reason, for each parameter that conflicts with the others.
 
         Only a parameter at its default value is overridden, even if a notebook set that value explicitly. Each
@@ -377,7 +377,7 @@ def _list_field_choices(field: FieldInfo) -> tuple[str, ...]:
     item = _get_element_field(field)
     if get_origin(item.annotation) is Literal:
         return get_args(item.annotation)
-    return next((each.choices for each in item.metadata if isinstance(each, TextForm)), ())
+    return next((each.choices for each in item.metadata if isinstance(each, TextConversion)), ())
 
 
 def _get_field_bounds(field: FieldInfo) -> tuple[Any, Any]:

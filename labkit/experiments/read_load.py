@@ -12,11 +12,11 @@ from labkit.clusters import config_snapshot
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments import user_scripts
-from labkit.experiments.capacity_checks import resolve_arms
+from labkit.experiments.capacity_checks import resolve_nodes_per_arm
 from labkit.experiments.load_parameters import ReadLoadParameters, SearchParameters
 from labkit.experiments.run_sampling import ExtraSampling, sample_all_metrics
 from labkit.loadgen import dataset
-from labkit.loadgen.generator.blocks import BlockRunner
+from labkit.loadgen.generator.block_runner import BlockRunner
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.live_view import create_live_view
 from labkit.loadgen.routing import ServingNodes
@@ -25,7 +25,7 @@ from labkit.loadgen.workloads import create_workload
 from labkit.loadgen.workloads.base import Workload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.metrics.sampler import Sampler
-from labkit.results.checkers.comparisons import list_comparisons
+from labkit.results.checkers.arm_comparisons import list_comparisons
 from labkit.results.store import Run
 
 CATCHUP_TIMEOUT_S = 60.0
@@ -73,7 +73,7 @@ def prepare_read_load(
     BadInput, before any load, if the servers do not allow the requested number of connections.
     """
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
-    scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_arms(p, cluster))
+    scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_nodes_per_arm(p, cluster))
     hit_ratio = p.hit_ratio if isinstance(p, SearchParameters) else 0.0
     loads = {name: scripts or create_workload(name, data, hit_ratio=hit_ratio) for name in p.asked}
     if scripts is None and not PROVIDER_DECLARATIONS[p.provider].owns_servers:

@@ -16,7 +16,11 @@ def open_recorded_run(p: ServerParameters) -> Run:
     """
     run = open_run(p.run_id, p.experiment)
     if run.experiment != p.experiment:
-        available = [name for root in (paths.sample_runs(), paths.runs()) for name in RunStore(root).ids(p.experiment)]
+        available = [
+            name
+            for root in (paths.sample_runs_folder(), paths.runs_folder())
+            for name in RunStore(root).ids(p.experiment)
+        ]
         remedy = make_text_remedy(f"runs of that experiment: {', '.join(available[-5:])}")
         message = f"run_id: {run.id} is a run of {run.experiment}, not of {p.experiment}"
         raise BadInput(message, remedy=remedy if available else ())

@@ -11,17 +11,17 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import paths
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.frames import block_timeline, request_table
-from labkit.analysis.frames.request_stats import sweep_steps
+from labkit.analysis.frames.request_stats import tabulate_sweep_steps
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
 from labkit.experiments import catalogue
 from labkit.results import layout
 from labkit.results.checkers import completeness
-from labkit.results.schema import LoadBlock, ManagedBlock, TrialBlock
+from labkit.results.schema import LoadBlock, ManagedFailoverBlock, TrialBlock
 from labkit.results.schema.answer import Answer
-from labkit.results.schema.base import VerdictText
+from labkit.results.schema.base import TruthyVerdictString
 from labkit.results.store import Run
 
 _HEADLINE_COLUMNS = ["workload", "arm", "requests_per_s", "p99_ms"]
@@ -56,12 +56,12 @@ def problem(run: Run) -> str | None:
 
 def describe_lost_rows(run: Run) -> list[str]:
     """Return a list with one phrase that counts the lost acknowledged rows, or an empty list if none were lost."""
-    trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedBlock)]
+    trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedFailoverBlock)]
     lost = [trial.counts.lost for trial in trials if trial.counts is not None and trial.counts.lost]
     if not lost:
         return []
     where = f"in {len(lost)} of {len(trials)} trials" if len(trials) > 1 else f"({trials[0].cell})"
-    return [f"{count(sum(lost), 'acknowledged row is', 'acknowledged rows are')} lost {where}"]
+    return [f"{format_quantity(sum(lost), 'acknowledged row is', 'acknowledged rows are')} lost {where}"]
 
 
 def text(run: Run) -> str:
@@ -83,14 +83,14 @@ def report(run: Run, path: str | Path | None) -> Path:
     derived = run.path / layout.DERIVED
     installed = run.path.resolve().is_relative_to(paths.PACKAGE)
     if installed or not os.access(derived if derived.exists() else run.path, os.W_OK):
-        return catalogue.render_report_to(run, paths.data() / "reports" / f"{run.id}{layout.PAGE_SUFFIX}")
+        return catalogue.render_report_to(run, paths.data_folder() / "reports" / f"{run.id}{layout.PAGE_SUFFIX}")
     return catalogue.report(run)
 
 
 def table(run: Run) -> pd.DataFrame:
     """Return the report's figures, one row per workload and arm (and per step of a sweep). Warn if there are none."""
     frame = (
-        _compute_figures_or_block_medians(run, sweep_steps)
+        _compute_figures_or_block_medians(run, tabulate_sweep_steps)
         if block_timeline.is_sweep(run)
         else _build_experiment_headline(run)
     )
@@ -100,7 +100,9 @@ def table(run: Run) -> pd.DataFrame:
         users = block_timeline.tabulate_block_times(run).groupby(["workload", "arm"])["vus"].first().to_dict()
         frame["vus"] = [users.get(key, float("nan")) for key in zip(frame["workload"], frame["arm"], strict=True)]
     if "verdict" in frame:  # with pandas' string dtype, the verdict "false" would be truthy
-        frame["verdict"] = pd.Series([VerdictText(word) for word in frame["verdict"]], frame.index, dtype=object)
+        frame["verdict"] = pd.Series(
+            [TruthyVerdictString(word) for word in frame["verdict"]], frame.index, dtype=object
+        )
     return frame.assign(passed=_build_passed_column(run, frame))
 
 
@@ -125,7 +127,7 @@ def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.D
         raise
     except RunUnreadable as error:
         warnings.warn(f"{error.reason}; only the figures in its run.json are known", stacklevel=2)
-        keys = ["workload", "arm", *["vus"] * (figures_of is sweep_steps)]
+        keys = ["workload", "arm", *["vus"] * (figures_of is tabulate_sweep_steps)]
         frame = (
             block_timeline.tabulate_block_times(run)
             .groupby(keys, sort=False)[block_timeline.METRIC_COLUMNS]
@@ -147,7 +149,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 def requests(run: Run) -> pd.DataFrame:
     """Return one row per measured request. Warn if there are none."""
-    frame = request_table.requests(run)
+    frame = request_table.tabulate_requests(run)
     _warn_if_empty(run, frame)
     return frame
 

@@ -53,14 +53,14 @@ def run(
     problems += threshold_checks.find_problems_with_parameters(thresholds, checked) if thresholds else []
     if problems := [
         *problems,
-        *labels.find_problems(label, note),
+        *labels.validate_label_and_note(label, note),
         *labels.find_ignored_labels(checked.as_dict(), label, note),
     ]:
         raise BadInput(problems)
     with labels.label_new_runs(label, note):
         result = open_recorded_run(checked) if checked.run_id else _execute_experiment(checked, executor)
     if thresholds:
-        threshold_checks.require_thresholds(thresholds, result)
+        threshold_checks.raise_unless_thresholds_pass(thresholds, result)
     if "fail_if" in values:  # a notebook's own fail_if applies later, after it has shown its results
         catalogue.verdicts(result, checked.fail_if)
     return result

@@ -13,11 +13,11 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames import block_timeline, disturbed_blocks
-from labkit.analysis.frames.measured_blocks import groups
-from labkit.analysis.frames.request_stats import figures
+from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
+from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
-from labkit.analysis.statistics.compare import METRICS, one_run
+from labkit.analysis.statistics.compare import METRICS, explain_duplicate_run
 from labkit.errors import BadInput
 from labkit.experiments.run_api import describe_lost_rows
 from labkit.results.checkers import completeness
@@ -27,14 +27,14 @@ from labkit.results.store import Run
 
 if TYPE_CHECKING:
 
-    class ByMetric(pd.DataFrame):
+    class MetricIndexedFrame(pd.DataFrame):
         """A DataFrame whose `.loc[metric, column]` is typed as Any: it is a Series, but pandas' stubs say scalar."""
 
         @property
         def loc(self) -> Any: ...
 
 else:
-    ByMetric = pd.DataFrame
+    MetricIndexedFrame = pd.DataFrame
 
 RowKey = tuple[str, str, float]
 """Workload, arm, and the number of users in a sweep's step (0 outside a sweep)."""
@@ -43,7 +43,9 @@ _METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto
 """Pairs of a metric and another column name that some experiments use for it. The first match in a table wins."""
 
 
-def compare(before: RunReference | Sequence[RunReference], after: RunReference | Sequence[RunReference]) -> ByMetric:
+def compare(
+    before: RunReference | Sequence[RunReference], after: RunReference | Sequence[RunReference]
+) -> MetricIndexedFrame:
     """Compare `run.table()` of a baseline and a candidate. Each is a run, its name, several runs, or their label.
 
         assert labkit.compare(before, after).loc["p99_ms", "relative_high"].max() < 0.1
@@ -95,7 +97,7 @@ def compare(before: RunReference | Sequence[RunReference], after: RunReference |
         | {"unit": "run" if by_run else "round"}
         for metric, keys in itertools.product(metrics, pairs)
     ]
-    return ByMetric(rows).set_index("metric")
+    return MetricIndexedFrame(rows).set_index("metric")
 
 
 def _find_caller_stacklevel() -> int:
@@ -111,7 +113,7 @@ def _check_comparable(before: Sequence[Run], after: Sequence[Run]) -> None:
         problems.append(f"these are runs of {' and '.join(kinds)}; only runs of the same experiment can be compared")
     problems += dict.fromkeys(why for run in all_runs if (why := _explain_why_not_comparable(run)))
     if len(all_runs) > 2:  # a run that counts twice would narrow the interval
-        problems += [twice for pair in itertools.combinations(all_runs, 2) if (twice := one_run(*pair))]
+        problems += [twice for pair in itertools.combinations(all_runs, 2) if (twice := explain_duplicate_run(*pair))]
     if problems:
         raise BadInput(problems, subject="comparison")
 
@@ -173,8 +175,8 @@ def _build_per_round_table(run: Run) -> pd.DataFrame:
         return blocks[blocks["phase"].isin(blocks["phase"].head(1))]  # the table covers only the first scenario
     in_steps = block_timeline.is_sweep(run)
     rows = [
-        {"workload": workload, "arm": arm, "step": step} | figures(round_blocks)
-        for workload, arm, blocks in groups(run)
+        {"workload": workload, "arm": arm, "step": step} | compute_request_stats(round_blocks)
+        for workload, arm, blocks in group_blocks_by_workload_and_arm(run)
         for (step, _), round_blocks in group_by(
             blocks, lambda b: (b.facts.vus if in_steps else 0.0, b.facts.round)
         ).items()
@@ -211,7 +213,11 @@ def _compute_change_columns(
     with np.errstate(divide="ignore", invalid="ignore"):
         relative = 0.0 if before == after else float(np.divide(after, before)) - 1
     n = min(map(len, units))
-    limits = intervals.widen(intervals.unpaired_ratio(*units), factor) if n >= intervals.MIN_ROUNDS else (np.nan,) * 3
+    limits = (
+        intervals.widen_interval(intervals.unpaired_ratio(*units), factor)
+        if n >= intervals.MIN_ROUNDS
+        else (np.nan,) * 3
+    )
     _, low, high = map(float, limits)
     # Use -1 and inf, not NaN: `max` skips NaN, so an arm without an interval would pass any assertion.
     known = trusted and not np.isnan([low, high, relative]).any()

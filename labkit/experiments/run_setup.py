@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from labkit._internal import background_tasks, interrupts, paths
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice, show_waiting
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.units import count
 from labkit.clusters import connection_reuse, host_info, private_folders, providers, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
@@ -54,8 +54,8 @@ _RECORDED_SETTINGS = (
 def _create_run(p: ServerParameters) -> Run:
     for message in p.adapted():
         print_notice(message)
-    private_folders.make_private(paths.runs())
-    return RunStore(paths.runs()).create(p.experiment, p.as_dict(), **host_info.collect_run_environment())
+    private_folders.create_private_folder(paths.runs_folder())
+    return RunStore(paths.runs_folder()).create(p.experiment, p.as_dict(), **host_info.collect_run_environment())
 
 
 @contextlib.contextmanager
@@ -99,7 +99,7 @@ def _discard_run(run: Run) -> None:
     with contextlib.suppress(OSError):  # another run took over the link, or symlinks are unsupported
         if not link.exists():
             link.unlink()
-            for earlier in RunStore(paths.runs()).ids(run.experiment)[-1:]:
+            for earlier in RunStore(paths.runs_folder()).ids(run.experiment)[-1:]:
                 link.symlink_to(Path(earlier).name)
 
 
@@ -110,12 +110,12 @@ def run_on_cluster(p: ClusterParameters) -> Iterator[tuple[Run, Cluster]]:
     The run is marked complete, or failed with the reason, and the server logs are saved in it. On SIGTERM, the run
     is closed before this process exits.
     """
-    with interrupts.raise_on_sigterm(), hold_run_on_cluster(p) as run_and_cluster:
+    with interrupts.raise_on_sigterm(), run_on_cluster_without_sigterm_handler(p) as run_and_cluster:
         yield run_and_cluster
 
 
 @contextlib.contextmanager
-def hold_run_on_cluster(
+def run_on_cluster_without_sigterm_handler(
     p: ClusterParameters, *, by_hand: bool = False, beside: Callable[[], object] = lambda: None
 ) -> Iterator[tuple[Run, Cluster]]:
     """Yield a run and its cluster like `run_on_cluster`, but leave SIGTERM to the caller.
@@ -166,7 +166,7 @@ def _show_startup_progress(p: ServerParameters, servers: int | None = None) -> c
     if not providers.get_provider(p.provider).declared.owns_servers:
         return show_waiting("connecting to your servers", about_s=2)
     # "Starting" covers both new servers and servers that an earlier run has left.
-    doing = f"starting {count(servers, 'server')}" if servers else "creating new servers"
+    doing = f"starting {format_quantity(servers, 'server')}" if servers else "creating new servers"
     return show_waiting(doing, about_s=5 if p.provider == EMBEDDED.name else 15)
 
 
@@ -279,7 +279,7 @@ def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> 
 def preserve_sync_replication(cluster: Cluster) -> Iterator[None]:
     """Restore the synchronous replication settings on exit, unless an error was raised or a node is down."""
     with cluster.primary().session() as connection:
-        before = sync_replication.read_setting(connection)
+        before = sync_replication.read_sync_setting(connection)
     yield
     if all(node.control.running() for node in cluster.nodes):
         cluster.synchronous(before.mode, before.k, before.level)

@@ -26,7 +26,11 @@ def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], l
         for pair in _iter_same_experiment_pairs() if names == ["previous", "latest"] else ():
             with contextlib.suppress(BadInput, RunError):
                 (older,), (newer,) = sides = compare.sides(*pair)
-                origin = "samples that come with labkit" if newer.path.is_relative_to(paths.sample_runs()) else "yours"
+                origin = (
+                    "samples that come with labkit"
+                    if newer.path.is_relative_to(paths.sample_runs_folder())
+                    else "yours"
+                )
                 print(f"The newest runs that can be compared are {origin}: A is {older.id}, B is {newer.id}.")
                 return sides
         raise
@@ -34,7 +38,7 @@ def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], l
 
 def _iter_same_experiment_pairs() -> Iterator[tuple[str, str]]:
     """Yield every (older, newer) pair of runs of the same experiment, newest first, the user's runs before samples."""
-    for root in (paths.runs(), paths.sample_runs()):
-        runs = [path for path in RunStore(root).paths() if path.parent.name in compare.COMPARABLE][::-1]
+    for root in (paths.runs_folder(), paths.sample_runs_folder()):
+        runs = [path for path in RunStore(root).paths() if path.parent.name in compare.COMPARABLE_EXPERIMENTS][::-1]
         for position, newer in enumerate(runs, start=1):
             yield from ((str(older), str(newer)) for older in runs[position:] if older.parent == newer.parent)

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self
 
-from labkit._internal.replication import ASYNC, Replication
+from labkit._internal.sync_replication_setting import ASYNC, Replication
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import (
     ATTACH,

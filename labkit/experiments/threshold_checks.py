@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from labkit._internal.names import PRIMARY_ONLY
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
-from labkit.analysis.thresholds import evaluation, parser, subjects
+from labkit.analysis.thresholds import evaluation, parser, targets
 from labkit.analysis.thresholds.parser import Threshold
 from labkit.analysis.thresholds.results import ThresholdReport
-from labkit.analysis.thresholds.subjects import ThresholdSubject
+from labkit.analysis.thresholds.targets import ThresholdTarget
 from labkit.errors import BadInput, RunError
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
@@ -65,8 +65,8 @@ def find_problems_with_runs(
     if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
         return [f"these are runs of {' and '.join(kinds)}; only runs of the same experiment can be compared"]
     # A run that is compared with itself would always pass.
-    duplicates = [why for pair in itertools.combinations(all_runs, 2) if (why := compare.one_run(*pair))]
-    return duplicates + evaluation.find_inapplicable(thresholds, runs, against)
+    duplicates = [why for pair in itertools.combinations(all_runs, 2) if (why := compare.explain_duplicate_run(*pair))]
+    return duplicates + evaluation.list_unmatched_threshold_errors(thresholds, runs, against)
 
 
 def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerParameters) -> list[str]:
@@ -75,14 +75,14 @@ def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerPara
         open_exact_run(p.run_id, p.experiment)
         return find_problems_with_runs(thresholds, [open_recorded_run(p)])
     if getattr(p, "resume", ""):
-        return subjects.find_inapplicable(thresholds, p.experiment, None, None)
+        return targets.list_unmatched_threshold_errors(thresholds, p.experiment, None, None)
     planned, compared = _list_planned_subjects(p), None
-    if subjects.has_trials(p.experiment):
+    if targets.has_failover_trials(p.experiment):
         compared = []
     elif planned is not None:
         arms = [each.names[1] for each in planned]
         compared = [each for each in planned if each.names[1] != (PRIMARY_ONLY if PRIMARY_ONLY in arms else arms[0])]
-    problems = subjects.find_inapplicable(thresholds, p.experiment, planned, compared)
+    problems = targets.list_unmatched_threshold_errors(thresholds, p.experiment, planned, compared)
     name = next((name for name in ("rounds", "kills", "trials") if hasattr(p, name)), "")
     if not problems and (repeated := getattr(p, name, 1)) < MIN_ROUNDS and (name or isinstance(p, Failover)):
         remedy = (
@@ -96,25 +96,25 @@ def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerPara
     return problems
 
 
-def _list_planned_subjects(p: ServerParameters) -> list[ThresholdSubject] | None:
+def _list_planned_subjects(p: ServerParameters) -> list[ThresholdTarget] | None:
     """Return the workloads, arms or trials that the run will measure, or None if that is known only at run time."""
     if isinstance(p, ConcurrencySweep):
         return [
-            ThresholdSubject.for_load(name, str(arm), vus) for name in p.asked for arm in p.measured for vus in p.levels
+            ThresholdTarget.for_load(name, str(arm), vus) for name in p.asked for arm in p.measured for vus in p.levels
         ]
     if type(p) is ReadScaling:
-        return [ThresholdSubject.for_load(name, str(arm)) for name in p.asked for arm in p.measured]
+        return [ThresholdTarget.for_load(name, str(arm)) for name in p.asked for arm in p.measured]
     if isinstance(p, DurabilityMatrix):
-        return [ThresholdSubject((str(mode), mode.level, str(fault))) for mode, fault in p.cells]
+        return [ThresholdTarget((str(mode), mode.level, str(fault))) for mode, fault in p.cells]
     if isinstance(p, Failover):
-        return [ThresholdSubject((str(p.mode), p.level, str(p.fault)))]
+        return [ThresholdTarget((str(p.mode), p.level, str(p.fault)))]
     if isinstance(p, ManagedFailover) and "external" not in p.manager:
         tried = itertools.product(p.manager, p.presets, p.modes, [p.level], p.faults)
-        return [ThresholdSubject(tuple(map(str, names))) for names in tried]
+        return [ThresholdTarget(tuple(map(str, names))) for names in tried]
     return None
 
 
-def require_thresholds(thresholds: Sequence[Threshold], run: Run) -> None:
+def raise_unless_thresholds_pass(thresholds: Sequence[Threshold], run: Run) -> None:
     """Raise RunError, with the verdicts, unless the run passes the thresholds."""
     if not (decisions := evaluation.evaluate_thresholds(thresholds, [run])):
         error = RunError(f"run {run.id}\n{decisions}")

@@ -14,7 +14,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput, ClusterError
-from labkit.experiments.capacity_checks import check_connections, check_sessions, resolve_arms
+from labkit.experiments.capacity_checks import check_connections, check_session_connection_limit, resolve_nodes_per_arm
 from labkit.experiments.load_parameters import ReadLoadParameters, ScriptParameters, WorkloadOrScriptParameters
 from labkit.ha import up_down
 from labkit.loadgen.dataset import DatasetSpec, pgbench
@@ -24,7 +24,7 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads.script import validation
-from labkit.loadgen.workloads.script.builtin_scripts import BUILTINS
+from labkit.loadgen.workloads.script.builtin_scripts import PGBENCH_BUILTIN_SCRIPTS
 from labkit.loadgen.workloads.script.script_files import parse_variable_definitions, read_setup
 from labkit.loadgen.workloads.script.setup_runner import mark_pages_all_visible, run_setup
 from labkit.loadgen.workloads.script.steps import Script, ValuesFromQuery
@@ -62,7 +62,7 @@ def prepare_workload(
         _announce_load(p, cluster)
         if p.own is not None:
             _save_scripts_and_create_tables(p, run, cluster)
-            load, serving = validate_for_arms(p, cluster, serving)
+            load, serving = validate_and_route_scripts(p, cluster, serving)
             _announce_writes(p, load, cluster)
             return load, serving
     return None, serving if PROVIDER_DECLARATIONS[p.provider].owns_servers else _add_safety_settings(
@@ -104,14 +104,14 @@ def _announce_writes(p: ScriptParameters, load: ScriptWorkload, cluster: Cluster
         print_notice(f"writes on {cluster.primary().name}: {', '.join(writing)}")
 
 
-def prepare_for_sessions(p: ScriptParameters, run: Run, cluster: Cluster) -> ScriptWorkload:
+def prepare_session_scripts(p: ScriptParameters, run: Run, cluster: Cluster) -> ScriptWorkload:
     """Prepare the scripts for client sessions, whose read policy picks the node for each read-only script.
 
     Raises BadInput listing every statement that a server rejects, or if all scripts write.
     """
     _announce_load(p, cluster)
     _save_scripts_and_create_tables(p, run, cluster)
-    load = validate_for_sessions(p, cluster)
+    load = validate_session_scripts(p, cluster)
     _announce_writes(p, load, cluster)
     return load
 
@@ -133,18 +133,18 @@ def _choose_table_source(p: ScriptParameters, cluster: Cluster) -> str:
 
     On labkit's own servers, pgbench's built-in scripts get the default scale if their tables do not exist yet.
     """
-    is_built_in = p.own is not None and any(script.name in BUILTINS for script in p.own.scripts)
+    is_built_in = p.own is not None and any(script.name in PGBENCH_BUILTIN_SCRIPTS for script in p.own.scripts)
     if (
         p.setup
         or not is_built_in
         or not PROVIDER_DECLARATIONS[p.provider].owns_servers
-        or pgbench.read_scale(cluster.primary()) is not None
+        or pgbench.read_scale_factor(cluster.primary()) is not None
     ):
         return p.tables_from
     return str(_DEFAULT_PGBENCH_SCALE)
 
 
-def validate_for_arms(
+def validate_and_route_scripts(
     p: WorkloadOrScriptParameters, cluster: Cluster, serving: Mapping[Arm, ServingNodes]
 ) -> tuple[ScriptWorkload, Mapping[Arm, ServingNodes]]:
     """Validate the scripts without writing, and route writing scripts to the primary. The tables must exist.
@@ -167,7 +167,7 @@ def validate_for_arms(
     return load, serving
 
 
-def validate_for_sessions(p: ScriptParameters, cluster: Cluster) -> ScriptWorkload:
+def validate_session_scripts(p: ScriptParameters, cluster: Cluster) -> ScriptWorkload:
     """Validate the scripts for client sessions, without writing. Raises BadInput and ClusterError."""
     load, write_messages = _validate_scripts(p, cluster.primary(), cluster.replicas())
     if all(load.writing):
@@ -184,7 +184,7 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
     assert mix is not None
     variables = {"random_seed": p.seed, "default_seed": p.seed, **parse_variable_definitions(p.define)}
     if "scale" not in variables and any("scale" in script.uses for script in mix.scripts):
-        variables["scale"] = pgbench.read_scale(primary) or 1
+        variables["scale"] = pgbench.read_scale_factor(primary) or 1
     timeout_s = server_limits.choose_statement_timeout_ms([primary, *replicas], p.timeout_s) / 1000
     try:
         validated = validation.validate_scripts(mix.scripts, [primary, *replicas], variables, timeout_s)
@@ -206,7 +206,7 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
         mix.weights,
         tuple(variables.items()),
         writing=validated.writes,
-        first=build_safety_statements(primary, timeout_s, writes=owned or bool(write_messages)),
+        first=build_connection_setup_statements(primary, timeout_s, writes=owned or bool(write_messages)),
     )
     return load, write_messages
 
@@ -229,7 +229,7 @@ def _split_reads_and_writes(serving: ServingNodes, primary: Node) -> ServingNode
     return ReadWriteSplit(nodes, serving.connections, serving.policy, readers=names, writer=primary.name)
 
 
-def build_safety_statements(node: Node, timeout_s: float, *, writes: bool) -> tuple[str, ...]:
+def build_connection_setup_statements(node: Node, timeout_s: float, *, writes: bool) -> tuple[str, ...]:
     """Return the statements that each load connection runs first: a timeout, and read-only mode unless `writes`."""
     with node.connect("app") as connection:
         return validation.build_session_settings(connection, timeout_s, writes=writes)
@@ -248,9 +248,9 @@ def dry_run(p: ScriptParameters) -> str:
     cluster = _require_running_cluster(p)
     serving: Mapping[Arm, ServingNodes] = {}
     if isinstance(p, WorkloadOrScriptParameters):
-        serving = resolve_arms(p, cluster)
+        serving = resolve_nodes_per_arm(p, cluster)
     else:
-        check_sessions(p, cluster)
+        check_session_connection_limit(p, cluster)
     if setup := _choose_table_source(p, cluster):
         lines = [f"Before the load, setup {setup} creates tables on {cluster.primary().name}."]
         scripts = [*([] if setup.isdigit() else [read_setup(setup)]), *p.own.scripts]
@@ -258,9 +258,9 @@ def dry_run(p: ScriptParameters) -> str:
         last = "Nothing was sent: the statements are validated once these tables exist."
         return "\n".join([*lines, *_describe_load(p, serving, cluster), last])
     if isinstance(p, WorkloadOrScriptParameters):
-        load, serving = validate_for_arms(p, cluster, serving)
+        load, serving = validate_and_route_scripts(p, cluster, serving)
     else:
-        load = validate_for_sessions(p, cluster)
+        load = validate_session_scripts(p, cluster)
     lines = []
     for script, writes in zip(load.scripts, load.writing, strict=True):
         lines += [f"{script.name} {'writes' if writes else 'only reads'}:", *_describe_statements(script)]

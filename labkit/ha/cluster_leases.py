@@ -12,9 +12,9 @@ from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import providers, reservation
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.checks import TooManyReplicas
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import ProviderName
+from labkit.clusters.providers.startup_checks import TooManyReplicas
 from labkit.clusters.reservation import (
     ensure_teardown_if_killed,
     read_marker,
@@ -25,7 +25,7 @@ from labkit.clusters.reservation import (
 )
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.ha import up_down
-from labkit.ha.failover.journal import describe_unfinished_operation
+from labkit.ha.failover.progress_journal import describe_unfinished_operation
 from labkit.ha.managers.managed_cluster import ManagedCluster
 
 _USE_ANOTHER_CLUSTER = "choose another cluster with the parameter `cluster`"
@@ -150,7 +150,7 @@ def make_temporary_cluster_name() -> str:
 @contextlib.contextmanager
 def reserve_temporary_cluster(provider: ProviderName, name: str) -> Iterator[None]:
     """Reserve the name of a temporary cluster. Afterwards, remove the cluster, its locks and its marker files."""
-    data, cleanup = paths.data(), contextlib.ExitStack()
+    data, cleanup = paths.data_folder(), contextlib.ExitStack()
     reservation.take_down_abandoned_clusters(provider)
     try:
         cleanup.callback(reservation.remove_locks_and_markers, provider, name)

@@ -11,12 +11,18 @@ from labkit._internal import names, paths
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import private_folders, providers
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers import checks
+from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.state import ClusterState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED, ProviderName
-from labkit.clusters.reservation import cancel_teardown, hand_over_to_user, read_marker, remove_markers, reserve_cluster
+from labkit.clusters.reservation import (
+    cancel_teardown,
+    mark_as_user_owned,
+    read_marker,
+    remove_markers,
+    reserve_cluster,
+)
 from labkit.clusters.system import background_agents
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import managers
@@ -61,8 +67,8 @@ def up(
     """
     source, manager_record = providers.get_provider(provider), None
     if source.declared.owns_servers:
-        checks.check_spec(ClusterSpec(name, replicas, base_port, settings or {}))
-        private_folders.make_private(source.declared.root())
+        startup_checks.check_spec(ClusterSpec(name, replicas, base_port, settings or {}))
+        private_folders.create_private_folder(source.declared.root())
         cancel_teardown(source.declared.name, name)
     if provider == EMBEDDED.name:
         manager_record = record.read(name)
@@ -75,7 +81,7 @@ def up(
         ]:
             raise BadInput(problems, remedy=make_text_remedy("specify one with `manager`"))
         cluster = source.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
-        hand_over_to_user(cluster.provider, name)
+        mark_as_user_owned(cluster.provider, name)
         return cluster
     if provider != EMBEDDED.name:
         raise BadInput(f"manager: {manager} can manage only clusters of provider {EMBEDDED.name}, not of {provider}")
@@ -94,7 +100,7 @@ def up(
         from labkit.ha.managers import external_cluster
 
         return external_cluster.ExternalCluster(external_cluster.attach_cluster(name))
-    servers = state.read(paths.clusters(), name)
+    servers = state.read_cluster_state(paths.clusters_folder(), name)
     spec = _build_current_cluster_spec(name, manager_record, servers)
     if preset is not None:
         spec = replace(spec, preset=preset, timings={})
@@ -109,7 +115,7 @@ def up(
         agent.resume()
     # Installing a manager restarts the servers, so no experiment may be using them. An existing manager needs no lock.
     with contextlib.nullcontext() if manager_record else reserve_cluster(EMBEDDED.name, name):
-        hand_over_to_user(EMBEDDED.name, name)
+        mark_as_user_owned(EMBEDDED.name, name)
         return managers.get_manager(manager_record.manager if manager_record else str(manager)).up(
             replace(spec, replicas=replicas)
         )
@@ -153,11 +159,11 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
     kind = source.declared.name
     with reserve_cluster(kind, name):
         if not purge and read_marker(kind, name, "own") and was_started_by_user(name, kind):
-            hand_over_to_user(kind, name)
+            mark_as_user_owned(kind, name)
         source.down(name, purge=purge)
         remove_markers(kind, name, "run")
         if purge:
-            hand_over_to_user(kind, name)
+            mark_as_user_owned(kind, name)
 
 
 def was_started_by_user(name: str, provider: ProviderName) -> bool:
@@ -179,7 +185,7 @@ def read_last_use_time(name: str, provider: ProviderName) -> float:
     """
     source = providers.get_provider(provider)
     written = [source.declared.root() / f".{name}.lock"]
-    if provider == EMBEDDED.name and (servers := state.read(paths.clusters(), name)):
+    if provider == EMBEDDED.name and (servers := state.read_cluster_state(paths.clusters_folder(), name)):
         for node in (node for node in servers.nodes if node.has_data):
             written += [node.data / "global" / "pg_control", *(node.data / "pg_wal").iterdir()]
     existing = source.find(name)

@@ -23,9 +23,9 @@ from psycopg import pq
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
-from labkit.results.schema.events import CONTROL_ROWS, MIN_TURNS, StatementExplained, StatementTimings
+from labkit.results.schema.events import CONTROL_ROWS, MIN_EXPLAIN_EXECUTIONS, StatementExplained, StatementTimings
 
-MAX_TURNS = 60
+MAX_EXECUTIONS_PER_SERVER = 60
 _CONTROL_QUERY = (
     f"SELECT (SELECT count(*) FROM generate_series(1, {CONTROL_ROWS} + 0 * n)) FROM generate_series(1, {{}}) n"
 )
@@ -74,7 +74,7 @@ class BoundStatement:
     types: Sequence[int] | None = None
 
 
-def compare_executions(
+def explain_on_primary_and_replica(
     primary: Node,
     replica: Node,
     statement: BoundStatement,
@@ -100,8 +100,8 @@ def compare_executions(
         # Start on the replica, which rejects all writes. On the primary, EXPLAIN ANALYZE can create a table even in a
         # read-only transaction.
         sessions, is_warm, due = [on_replica, on_primary], False, 0.0
-        while on_replica.turns < MAX_TURNS:
-            end = deadline + overtime_s * (0 < on_replica.turns < MIN_TURNS)
+        while on_replica.turns < MAX_EXECUTIONS_PER_SERVER:
+            end = deadline + overtime_s * (0 < on_replica.turns < MIN_EXPLAIN_EXECUTIONS)
             is_late = max(due, time.monotonic()) > end
             if is_late and on_replica.turns:
                 break

@@ -14,7 +14,17 @@ import psutil
 
 from labkit.clusters.system import procfs
 from labkit.metrics.probe import Probe, Reading
-from labkit.results.checkers.host_cpu import BUSY, HOST, IDLE, KERNEL, LAB, PROCESSES, SPEED_CPU, SPEED_UNITS, STOLEN
+from labkit.results.checkers.host_cpu import (
+    BUSY,
+    HOST,
+    IDLE,
+    KERNEL,
+    LAB,
+    PROCESS_CPU_SECONDS,
+    SPEED_CPU,
+    SPEED_UNITS,
+    STOLEN,
+)
 
 NO_CPU_ACCOUNTING = (
     "this system has no CPU accounting: the CPU time of other programs and the hypervisor's steal time are unknown"
@@ -139,7 +149,7 @@ class ProcessProbe(Probe):
         if gone is not None and not memory_bytes:
             raise gone
         return [
-            (self.node, PROCESSES, sum(self._cpu_s.values())),
+            (self.node, PROCESS_CPU_SECONDS, sum(self._cpu_s.values())),
             (self.node, "memory_bytes", float(sum(memory_bytes))),
         ]
 
@@ -173,16 +183,16 @@ class LabkitCpuProbe(Probe):
         self._ticks = now
         own_s = 0.0 if os.getpid() in others else time.process_time()
         ticks = self._ended_ticks + sum(now.values())
-        return [(self.node, PROCESSES, own_s + ticks / procfs.TICKS_PER_S)]
+        return [(self.node, PROCESS_CPU_SECONDS, own_s + ticks / procfs.TICKS_PER_S)]
 
     def _collect_cpu_ticks(self, pids: Sequence[int], others: set[int], now: dict[int, int]) -> None:
         for pid in pids:
             try:
-                command, fields = procfs.stat(pid)
+                command, fields = procfs.read_stat(pid)
                 if pid in others or command == "postgres":
                     continue
                 now[pid] = procfs.sum_own_cpu_ticks(fields)
-                self._collect_cpu_ticks(procfs.children(pid), others, now)
+                self._collect_cpu_ticks(procfs.list_children(pid), others, now)
             except (OSError, psutil.NoSuchProcess):  # the process has exited meanwhile
                 continue
 
@@ -207,22 +217,22 @@ class KernelThreadProbe(Probe):
     def is_available(cls) -> bool:
         """Return whether kernel threads are visible. They are not in a container, or without /proc."""
         try:
-            return procfs.AVAILABLE and procfs.stat(cls._KTHREADD_PID)[0] == "kthreadd"
+            return procfs.AVAILABLE and procfs.read_stat(cls._KTHREADD_PID)[0] == "kthreadd"
         except OSError:
             return False
 
     async def read(self) -> list[Reading]:
         if (begun_s := time.monotonic()) >= self._due_s:
             now: dict[int, int] = {}
-            for pid in [self._KTHREADD_PID, *procfs.children(self._KTHREADD_PID)]:
+            for pid in [self._KTHREADD_PID, *procfs.list_children(self._KTHREADD_PID)]:
                 with contextlib.suppress(OSError):  # the thread has exited meanwhile
-                    now[pid] = procfs.sum_own_cpu_ticks(procfs.stat(pid)[1])
+                    now[pid] = procfs.sum_own_cpu_ticks(procfs.read_stat(pid)[1])
             if self._due_s:
                 self._total += sum(max(ticks - self._ticks.get(pid, 0), 0) for pid, ticks in now.items())
             self._ticks = now
             ended_s = time.monotonic()
             self._due_s = ended_s + (ended_s - begun_s) / self._MAX_CPU_SHARE
-        return [(self.node, PROCESSES, self._total / procfs.TICKS_PER_S)]
+        return [(self.node, PROCESS_CPU_SECONDS, self._total / procfs.TICKS_PER_S)]
 
 
 DOCKER_PROXY = "docker-proxy"

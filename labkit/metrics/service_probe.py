@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from labkit.errors import ClusterError
 from labkit.metrics.probe import Probe, Reading
 
-METRICS = {
+SAMPLE_NAME_BY_PROMETHEUS_METRIC = {
     "labkit_pool_size": "pool_size",
     "labkit_pool_in_use": "pool_in_use",
     "labkit_pool_idle": "pool_idle",
@@ -65,10 +65,10 @@ class ServiceProbe(Probe):
     def _read_pool_metrics(self) -> Iterator[Reading]:
         text = self._fetch_metrics()
         # Skip the histogram buckets, which make up most of the text and are not sampled.
-        lines = [line for line in text.splitlines() if line.partition("{")[0] in METRICS]
+        lines = [line for line in text.splitlines() if line.partition("{")[0] in SAMPLE_NAME_BY_PROMETHEUS_METRIC]
         for family in text_string_to_metric_families("\n".join([*lines, ""])):
             for sample in family.samples:
-                yield sample.labels["node"], METRICS[sample.name], sample.value
+                yield sample.labels["node"], SAMPLE_NAME_BY_PROMETHEUS_METRIC[sample.name], sample.value
 
     def _fetch_metrics(self) -> str:
         connection = self._connection or http.client.HTTPConnection(self._address, timeout=_TIMEOUT_S)

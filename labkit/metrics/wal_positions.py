@@ -17,7 +17,7 @@ from typing import NamedTuple, Self
 import psycopg
 from psycopg import pq
 
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError

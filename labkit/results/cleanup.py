@@ -23,11 +23,11 @@ def find_runs_older_than(age: dt.timedelta) -> list[Path]:
     cutoff = f"{dt.datetime.now(dt.UTC) - age:%Y%m%dT%H%M%SZ}"
     old_runs = [
         path
-        for path in paths.runs().resolve().glob("*/*/")
+        for path in paths.runs_folder().resolve().glob("*/*/")
         if _RUN_NAME.fullmatch(path.name)
         and path.name < cutoff
         and path.resolve() == path
-        and not path.is_relative_to(paths.sample_runs().resolve())
+        and not path.is_relative_to(paths.sample_runs_folder().resolve())
         and not files.is_locked(path / layout.LOCK_FILE)
         and _read_experiment(path) == path.parent.name
     ]
@@ -48,7 +48,7 @@ def measure_run_bytes(run: Path) -> int:
     return sum(file.lstat().st_size for file in run.rglob("*"))
 
 
-def delete(run: Path) -> None:
+def delete_run(run: Path) -> None:
     """Delete a run, and the `latest` symlink if it points there. Write nothing, because the disk may be full."""
     shutil.rmtree(run)
     if (latest := run.parent / layout.LATEST).is_symlink() and not latest.exists():

@@ -42,9 +42,9 @@ class StepDefinition:
         return self.name
 
 
-def event_time_ns(event: Event) -> int:
+def get_event_time_ns(event: Event) -> int:
     """Return an event's time on the run's clock: the injection time for a fault, else the time of recording."""
-    return event.at_ns if isinstance(event, events.Fault) else event.t_ns
+    return event.at_ns if isinstance(event, events.FaultInjected) else event.t_ns
 
 
 # --- the table ----------------------------------------------------------------------------------------------------
@@ -55,7 +55,7 @@ WRITE = StepDefinition(
 LOSE_PRIMARY = StepDefinition(
     "lose_primary",
     "Hold replicas back if the fault requires it, inject the fault, and detect the primary's loss.",
-    (events.ReplicasHeldBack, events.Fault, events.FailureDetected),
+    (events.ReplicasHeldBack, events.FaultInjected, events.FailureDetected),
 )
 SURVEY = StepDefinition(
     "survey", "Query each surviving replica's LSNs, once it can receive no more WAL.", (events.WalPositionsRead,)
@@ -66,19 +66,19 @@ DECIDE = StepDefinition(
 PREFLIGHT = StepDefinition(
     "preflight",
     "Check for problems that would make the promotion crash or fail. Raises Refused if there are any.",
-    (events.Preflight,),
+    (events.PreflightChecked,),
     needs=(SURVEY, DECIDE),
 )
 FENCE = StepDefinition(
     "fence",
     "Make sure that the old primary cannot come back as a second primary.",
-    (events.Fence,),
+    (events.OldPrimaryFenced,),
     needs=(SURVEY, DECIDE),
 )
 PROMOTE = StepDefinition(
     "promote",
     "Promote the candidate to primary.",
-    (events.PromoteCalled, events.Promote),
+    (events.PromoteCalled, events.CandidatePromoted),
     needs=(SURVEY, DECIDE, PREFLIGHT, FENCE),
 )
 REPAIR = StepDefinition(
@@ -96,14 +96,14 @@ ROUTE = StepDefinition(
 REPOINT = StepDefinition(
     "repoint",
     "Have the other replicas follow the new primary, and wait for a row that it acknowledges.",
-    (events.FirstWrite, events.Repoint, events.WritesResumed),
+    (events.FirstWrite, events.ReplicasRepointed, events.WritesResumed),
     needs=(PROMOTE,),
 )
 STOP_WRITING = StepDefinition("stop_writing", "Wait for `after_s`, and stop the writers.", (events.WritersStopped,))
 READ_BACK = StepDefinition(
     "read_back",
     "Read the rows of the new primary, and audit every row that was written.",
-    (events.ReadBack, events.Audited),
+    (events.RowsReadBack, events.WritesAudited),
 )
 REJOIN = StepDefinition(
     "rejoin",

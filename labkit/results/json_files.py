@@ -17,7 +17,7 @@ from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import RunDamaged, RunError, RunUnreadable
 from labkit.results import digests, sanitize
 from labkit.results.event_types import get_event_class
-from labkit.results.schema import SCHEMA_VERSION, Event, LinesDigest, RunRecord, Summary, record_class
+from labkit.results.schema import SCHEMA_VERSION, Event, LinesDigest, RunRecord, Summary, get_run_record_class
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -36,7 +36,7 @@ def read_record(file: Path) -> RunRecord[Any]:
     if isinstance(schema, int) and schema > SCHEMA_VERSION:
         reason = f"{file} has schema {schema}, this labkit reads up to {SCHEMA_VERSION}"
         raise RunUnreadable(reason, remedy=make_text_remedy("update labkit"))
-    record_type = record_class(experiment if isinstance(experiment, str) else "")
+    record_type = get_run_record_class(experiment if isinstance(experiment, str) else "")
     try:
         parsed = record_type.model_validate_json(sanitize.escape_json(content, file), strict=True)
     except ValidationError as error:

@@ -32,7 +32,7 @@ class IterationSummary(GeneratorSummary):
     """The summary of a test without HTTP, with iterations as requests. It has no latency: iterations include sleep."""
 
 
-def read(file: Path, tags: str = "", measured_s: float | None = None) -> GeneratorSummary:
+def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None) -> GeneratorSummary:
     """Read the request statistics from a k6 summary, or the iteration statistics if the test sent no HTTP requests.
 
     Args:

@@ -23,7 +23,7 @@ PREVIOUS = "previous"
 _CURRENT: ContextVar[tuple[str, str]] = ContextVar("labels", default=("", ""))
 
 
-def find_problems(label: object, note: object = "") -> list[str]:
+def validate_label_and_note(label: object, note: object = "") -> list[str]:
     """Return one sentence for each problem with a label and a note. Both may be empty."""
     messages = []
     for name, text, max_length, keep in (
@@ -47,7 +47,7 @@ def _is_existing_run_name(label: str) -> bool:
     if label == PREVIOUS or last == layout.LATEST:
         return True
     return bool(label) and any(
-        last == run.name or label == run.name.rpartition("-")[2] for run in layout.list_runs(paths.runs())
+        last == run.name or label == run.name.rpartition("-")[2] for run in layout.list_runs(paths.runs_folder())
     )
 
 
@@ -63,7 +63,7 @@ def find_ignored_labels(parameters: Mapping[str, object], label: str, note: str)
 @contextlib.contextmanager
 def label_new_runs(label: str = "", note: str = "") -> Iterator[None]:
     """Give this label and note to the runs that this thread creates inside the with-block. Raises BadInput."""
-    if wrong := find_problems(label, note):
+    if wrong := validate_label_and_note(label, note):
         raise BadInput(wrong)
     outer_label, outer_note = _CURRENT.get()  # `labkit run` may have labelled the run that a notebook creates
     token = _CURRENT.set((label.strip() or outer_label, note.strip() or outer_note))
@@ -73,7 +73,7 @@ def label_new_runs(label: str = "", note: str = "") -> Iterator[None]:
         _CURRENT.reset(token)
 
 
-def current_label_and_note() -> UpdatableRunFields:
+def get_current_label_and_note() -> UpdatableRunFields:
     """Return the label and note set by `label_new_runs`, as fields for run.json."""
     label, note = _CURRENT.get()
     fields: UpdatableRunFields = {"label": label} if label else {}
@@ -91,7 +91,7 @@ def _read_start_time_if_labelled(path: Path, label: str) -> str:
     return ""
 
 
-def find_runs(root: Path, label: str, experiment: str | None = None) -> list[Path]:
+def find_runs_with_label(root: Path, label: str, experiment: str | None = None) -> list[Path]:
     """Return the runs under `root` that have the label, oldest first, optionally of one experiment only."""
     folders = [path for path in layout.list_runs(root) if experiment in (None, path.parent.name)] if label else []
     started = {path: when for path in folders if (when := _read_start_time_if_labelled(path, label))}

@@ -22,7 +22,7 @@ View = Literal["promoted", "other", "old"]
 RECORD, EVENTS = "run.json", "events.jsonl"
 LOGS, LEDGERS, DERIVED = "logs", "ledger", "derived"
 NOTEBOOK, PAGE, SUMMARY = "notebook.ipynb", "report.html", "summary.json"
-RESERVE = ".reserve"  # reserves space for run.json, so that a run that filled the disk can be marked failed
+DISK_RESERVE_FILE = ".reserve"  # reserves space for run.json, so that a run that filled the disk can be marked failed
 LOCK_FILE = ".driven"  # locked by the process that executes the run
 LATEST = "latest"
 
@@ -114,7 +114,7 @@ def live_stats_path(folder: Path, block: int) -> Path:
     return folder / f".live-{block:04d}.jsonl"
 
 
-def new_stop_path(folder: Path) -> Path:
+def make_stop_file_path(folder: Path) -> Path:
     """Return an unused path for a stop file. A load generator stops when that file is created."""
     path = folder / f".stop-{time.monotonic_ns():x}"
     path.unlink(missing_ok=True)

@@ -21,18 +21,20 @@ def list_ids(root: Path, experiment: str | None = None) -> list[str]:
     return [f"{p.parent.name}/{p.name}" for p in layout.list_runs(root) if experiment in (None, p.parent.name)]
 
 
-def find(root: Path, name: str | Path, experiment: str | None = None, *, parts: bool = True) -> Path | None:
+def find_run_directory(
+    root: Path, name: str | Path, experiment: str | None = None, *, parts: bool = True
+) -> Path | None:
     """Return a named run's directory, or None. With `parts=False`, a substring of a run id does not match."""
     text = str(name)
     for path in filter(paths.is_accessible, (Path(text).expanduser(), root / text)):
         if (path / layout.RECORD).exists():
             return path.resolve()
-    if text != layout.LATEST and (labelled := labels.find_runs(root, text, experiment)):
+    if text != layout.LATEST and (labelled := labels.find_runs_with_label(root, text, experiment)):
         return labelled[-1].resolve()
     for path in filter(paths.is_accessible, (Path(text).expanduser(), root / text)):
         if path.is_dir() and text not in ("", "."):
             raise RunUnreadable(f"{path} is a directory without run.json, so it is not a run")
-    if (from_project := paths.home() / text / layout.RECORD).exists():
+    if (from_project := paths.project_folder() / text / layout.RECORD).exists():
         return from_project.parent
     if text == layout.LATEST or text.endswith(f"/{layout.LATEST}"):
         run_ids = list_ids(root, experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))

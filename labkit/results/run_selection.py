@@ -33,7 +33,7 @@ def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -
     if isinstance(name, Run):
         return name
     prefix, _, last = str(name).rpartition("/")
-    own = RunStore(paths.runs())
+    own = RunStore(paths.runs_folder())
     newest_first = own.ids(prefix or experiment)[::-1] if last == layout.LATEST else []
     for run_id in newest_first:
         with contextlib.suppress(RunUnreadable):
@@ -54,8 +54,8 @@ def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
     if isinstance(name, Run):
         return name
     is_latest = str(name).rpartition("/")[2] == layout.LATEST
-    for root in (paths.runs(), *[paths.sample_runs()] * (not is_latest)):
-        if (path := run_names.find(root, name, experiment, parts=False)) is not None:
+    for root in (paths.runs_folder(), *[paths.sample_runs_folder()] * (not is_latest)):
+        if (path := run_names.find_run_directory(root, name, experiment, parts=False)) is not None:
             return read_run(path)
     accepted = (
         "to check thresholds, identify the run by its label, its name in the list of runs, its full id or its directory"
@@ -63,7 +63,7 @@ def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
     remedy = make_text_remedy("thresholds do not fall back to a sample run" if is_latest else accepted)
     of = f" of {experiment}" if experiment else ""
     raise RunNotFound(
-        f"there is no run {str(name)!r}{of} in {paths.runs()}",
+        f"there is no run {str(name)!r}{of} in {paths.runs_folder()}",
         remedy=[*run_names.suggest_numeric_id_remedies(str(name)), remedy],
     )
 
@@ -83,6 +83,6 @@ def open_labelled_runs(label: str) -> list[Run]:
     Of the runs with the label, these are the newest and the earlier complete runs of the same experiment. The newest is
     included even if it failed, so that older runs cannot pass in its place. Raises RunUnreadable.
     """
-    folders = labels.find_runs(paths.runs(), label)
+    folders = labels.find_runs_with_label(paths.runs_folder(), label)
     candidates = [read_run(path.resolve()) for path in folders if path.parent == folders[-1].parent]
     return [run for run in candidates[:-1] if run.state == "complete"] + candidates[-1:]

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 from labkit._internal import paths
 from labkit._internal.error_text import escape_controls
+from labkit._internal.number_formatting import GIB, MIB
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.units import GIB, MIB
 from labkit.errors import RunUnreadable
 from labkit.results import layout
 
@@ -113,8 +113,8 @@ def anonymize_paths(text: str) -> str:
     Paths become relative to the project folder, $LABKIT_DATA, $VIRTUAL_ENV or ~.
     """
     prefixes = {
-        str(paths.data()): "$LABKIT_DATA/",
-        str(paths.home()): "",
+        str(paths.data_folder()): "$LABKIT_DATA/",
+        str(paths.project_folder()): "",
         sys.prefix: "$VIRTUAL_ENV/" if sys.prefix != sys.base_prefix else None,
         os.path.expanduser("~"): "~/",  # noqa: PTH111  (Path.home raises for a user without a name)
     }

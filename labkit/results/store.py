@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 import numpy as np
 
 from labkit._internal import deprecation, files, paths
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit._internal.units import count
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
 from labkit.results import digests, json_files, labels, layout, run_names, sanitize
 from labkit.results.analysis_methods import RUN_MIME as RUN_MIME
@@ -43,7 +43,7 @@ from labkit.results.schema import (
     Status,
     Summary,
     UpdatableRunFields,
-    record_class,
+    get_run_record_class,
 )
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ B = TypeVar("B", bound=Block)
 E = TypeVar("E", bound=Event)
 
 
-class Run(AnalysisMixin, deprecation.Members):
+class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     """One run of any experiment. Start with `answer`, `passed`, `table()`, `requests()`, `per_second()`, `report()`.
 
     `record` is the content of run.json; `update`, `note_block` and `mark` change it, in the file too. `tables` reads
@@ -158,7 +158,7 @@ class Run(AnalysisMixin, deprecation.Members):
         if status not in STATUSES:
             raise ValueError(f"{status!r} is not a valid status: {STATUSES}")
         if status in ("complete", "failed"):
-            (self.path / layout.RESERVE).unlink(missing_ok=True)
+            (self.path / layout.DISK_RESERVE_FILE).unlink(missing_ok=True)
         self._update_digests()
         self.record.status, self.record.problem = status, problem and sanitize.anonymize_paths(problem)
         self._write_record()
@@ -224,12 +224,12 @@ class Run(AnalysisMixin, deprecation.Members):
         """Return a writer for a new part of `table`, named after a block and view, a given name, or the next number."""
         return PartWriter(self.tables.new(table, part, view), table)
 
-    @deprecation.arguments(prefix="block")
+    @deprecation.accept_legacy_arguments(prefix="block")
     def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
         """Return whether a table, or one block or view of it, has data on disk or listed in run.json."""
         return self.tables.has(table, block, view)
 
-    @deprecation.arguments(prefix="block")
+    @deprecation.accept_legacy_arguments(prefix="block")
     def table(
         self,
         table: Table | None = None,
@@ -249,7 +249,7 @@ class Run(AnalysisMixin, deprecation.Members):
             return self._figures()[list(columns)] if columns else self._figures()
         return self.tables.table(table, columns, block, view)
 
-    @deprecation.arguments(prefix="block")
+    @deprecation.accept_legacy_arguments(prefix="block")
     def batches(self, table: Table, columns: Sequence[str], block: int | None = None) -> Iterator[pd.DataFrame]:
         """Read a raw table, or one block of it, one row group at a time, to limit memory use."""
         return self.tables.batches(table, columns, block)
@@ -319,9 +319,9 @@ class RunStore:
         path = folder / f"{wall:%Y%m%dT%H%M%SZ}-{secrets.choice('abcdef')}{secrets.token_hex(3)[1:]}"
         folder.mkdir(parents=True, exist_ok=True)
         path.mkdir(mode=0o700)  # parameters, logs and rows are private to the owner
-        (path / layout.RESERVE).write_bytes(bytes(_RESERVE_BYTES))
+        (path / layout.DISK_RESERVE_FILE).write_bytes(bytes(_RESERVE_BYTES))
         epoch = Epoch(utc=wall.isoformat(timespec="milliseconds"), monotonic_ns=time.monotonic_ns())
-        record = record_class(experiment)(
+        record = get_run_record_class(experiment)(
             schema=SCHEMA_VERSION,
             experiment=experiment,
             status="started",
@@ -332,7 +332,7 @@ class RunStore:
             digests={},
         )
         run = Run(path, record)
-        run.update(**(labels.current_label_and_note() | facts))
+        run.update(**(labels.get_current_label_and_note() | facts))
         log.info("%s: started, and recorded in %s", experiment, path)
         link, new_link = folder / layout.LATEST, folder / f".latest-{path.name}"
         with contextlib.suppress(OSError):  # On a file system without symlinks, skip the `latest` link.
@@ -373,7 +373,7 @@ class RunStore:
 
         Raises RunNotFound if the name matches several runs, and RunUnreadable if it is a directory but not a run.
         """
-        return run_names.find(self.root, name, experiment)
+        return run_names.find_run_directory(self.root, name, experiment)
 
 
 def read_run(path: Path) -> Run:
@@ -388,7 +388,7 @@ def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
     Searches the user's runs first, then the samples that ship with labkit. With `experiment`, `latest` is that
     experiment's newest run, and the error for an unknown name lists its runs. Raises RunNotFound, RunUnreadable.
     """
-    own, samples = RunStore(paths.runs()), RunStore(paths.sample_runs())
+    own, samples = RunStore(paths.runs_folder()), RunStore(paths.sample_runs_folder())
     for store in (own, samples):
         if (path := store.find(name, experiment)) is not None:
             return read_run(path)
@@ -398,7 +398,7 @@ def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
 
 def runs() -> list[Path]:
     """Return the directories of your own runs, oldest first, without the samples that ship with labkit."""
-    return list(RunStore(paths.runs()).paths())
+    return list(RunStore(paths.runs_folder()).paths())
 
 
 def save_script(run: Run, name: str, text: str) -> None:
@@ -429,7 +429,7 @@ def _log_setup_progress(record: RunRecord[Any], fields: UpdatableRunFields) -> N
     if nodes := fields.get("nodes"):
         log.info("%s: servers are up: %s", record.experiment, ", ".join(f"{n.name} ({n.role})" for n in nodes))
     if "dataset" in fields and record.dataset is not None:
-        log.info("%s: the table users has %s", record.experiment, count(record.dataset.rows, "row"))
+        log.info("%s: the table users has %s", record.experiment, format_quantity(record.dataset.rows, "row"))
 
 
 def _log_event(record: RunRecord[Any], event: Event) -> None:

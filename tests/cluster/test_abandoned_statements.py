@@ -18,7 +18,7 @@ from load_conditions import running_load
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.ha.managers.external_cluster import TABLE, create_scratch_table
+from labkit.ha.managers.external_cluster import SCRATCH_TABLE, create_scratch_table
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
@@ -165,8 +165,8 @@ def test_scratch_table_is_dropped_despite_locks_of_a_killed_generator(cluster: C
         with create_scratch_table(cluster):
             afterwards.enter_context(blocked_commits(primary))
             with contextlib.closing(psycopg.connect(primary.conninfo())) as killed:
-                killed.pgconn.send_query(f"INSERT INTO {TABLE} VALUES (1, '')".encode())
+                killed.pgconn.send_query(f"INSERT INTO {SCRATCH_TABLE} VALUES (1, '')".encode())
                 left = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
                 wait_until(lambda: connection.execute(left).fetchone() == (1,), 20, "the commit to wait")
         assert connection.execute(left).fetchone() == (0,)
-        assert connection.execute("SELECT to_regclass(%s)", [TABLE]).fetchone() == (None,)
+        assert connection.execute("SELECT to_regclass(%s)", [SCRATCH_TABLE]).fetchone() == (None,)

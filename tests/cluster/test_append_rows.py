@@ -18,7 +18,7 @@ from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import ClientSpec
 from labkit.loadgen.generator.write_load import WriteLoad
 from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.results import ledger
+from labkit.results import client_write_log
 from labkit.results.schema import WRITE_OUTCOMES
 from labkit.results.store import Run, RunStore
 
@@ -42,7 +42,7 @@ def begin(cluster: Cluster, run: Run, generators: GeneratorPool) -> Iterator[Beg
 
     def start(rows_per_tx: int = 1, **options: float) -> WriteLoad:
         workload = AppendRows(rows_per_tx)
-        write_load.create_table(cluster, workload)
+        write_load.recreate_append_table(cluster, workload)
         load = write_load.start_writers(cluster, run, generators, workload, **options)  # type: ignore[arg-type]
         load.wait_acknowledged(deadline_s=40)
         return load
@@ -105,7 +105,7 @@ def test_cancelled_sync_rep_wait_is_recorded_as_ok_with_warning(cluster: Cluster
 
 def _outcomes(load: WriteLoad) -> set[int]:
     assert load.spec.ledger is not None
-    return set(ledger.read(load.spec.ledger)[0]["outcome"][0].tolist())
+    return set(client_write_log.read_ledger_columns(load.spec.ledger)[0]["outcome"][0].tolist())
 
 
 def test_client_write_log_keeps_every_attempt_and_marks_in_flight_writes_after_sigkill(
@@ -114,18 +114,18 @@ def test_client_write_log_keeps_every_attempt_and_marks_in_flight_writes_after_s
     load = begin(writers=4, timeout_s=5)
     assert load.spec.ledger is not None
     path = load.spec.ledger
-    wait_until(lambda: len(ledger.read(path)[0]["key"]) > 200, 30, "200 transactions")
+    wait_until(lambda: len(client_write_log.read_ledger_columns(path)[0]["key"]) > 200, 30, "200 transactions")
     for pid in generators.pids:
         os.kill(pid, signal.SIGKILL)
     with pytest.raises(LoadError, match="ledger is kept"):
         load.stop()
     with cluster.primary().session() as connection:
         wait_until(lambda: _no_writer(connection), 30, "the last transaction to end")
-    columns, open_ended = ledger.read(path)
+    columns, open_ended = client_write_log.read_ledger_columns(path)
     assert set(_keys(cluster)) <= set(columns["key"].tolist()), "a row without an intent"
     assert 0 <= open_ended <= 4
     words = [columns["sqlstate"][1][code] for code in columns["sqlstate"][0]]
-    assert words.count(ledger.LAB_KILLED) == open_ended
+    assert words.count(client_write_log.LAB_KILLED) == open_ended
 
 
 def _no_writer(connection: sql.Connection) -> bool:
@@ -176,7 +176,7 @@ def test_an_insert_whose_commit_does_not_succeed_is_not_acknowledged(
     """
     cluster, workload = make_cluster(replicas=0), AppendRows()
     primary = cluster.primary()
-    write_load.create_table(cluster, workload)
+    write_load.recreate_append_table(cluster, workload)
     end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     with GeneratorPool() as generators, primary.session() as connection:
         connection.execute(_AT_COMMIT)

@@ -209,7 +209,7 @@ def test_no_primary_and_two_primaries_are_refused(
     two = refusal(monkeypatch, uri(owned, "pg1"), own_uri(stranger, "pg1"))
     assert "one primary: pg1, pg2" in str(two)
     unrelated = refusal(monkeypatch, own_uri(stranger, "pg1"), uri(owned, "pg2"))
-    assert re.search("pg2: .*another initdb", str(unrelated))
+    assert re.search("pg2: .*system identifier differs", str(unrelated))
 
 
 def test_same_server_under_two_host_names_is_refused(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,7 +247,7 @@ def test_dataset_remove_drops_only_tables_that_labkit_created(attached: Cluster,
         dataset.seed(attached, DatasetSpec(users=1000))
         connection.execute("DROP TABLE users")
         connection.execute("CREATE TABLE users (id int)")
-        with pytest.raises(ClusterError, match=r"`users`.*not replaced"):
+        with pytest.raises(ClusterError, match=r"`users`.*will not replace"):
             dataset.seed(attached, DatasetSpec(users=100))
         with pytest.raises(BadInput, match="table `users`"):
             AttachProvider().up(ClusterSpec())

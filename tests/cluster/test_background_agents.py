@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from labkit.clusters.system import account, background_agents
+from labkit.clusters.system import background_agents, server_account
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 
@@ -16,7 +16,7 @@ from labkit.clusters.waiting import wait_until
 def start_agent(folder: Path) -> tuple[BackgroundAgent, psutil.Process, psutil.Process]:
     """Start an agent that has a child process, as pg_autoctl and Patroni do."""
     agent = BackgroundAgent("agent", folder)
-    agent.start(["sh", "-c", "sleep 600 & wait"], account.get_current_account())
+    agent.start(["sh", "-c", "sleep 600 & wait"], server_account.get_current_account())
     process = agent.process()
     assert process is not None
     child = wait_until(process.children, 30, "its child")

@@ -55,8 +55,8 @@ CLIENTS = 20
 
 @pytest.fixture(scope="module")
 def fronted(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
-    assert paths.clusters().is_relative_to(lab_data)
-    prepared.copy(paths.clusters(), "fronted")
+    assert paths.clusters_folder().is_relative_to(lab_data)
+    prepared.copy(paths.clusters_folder(), "fronted")
     yield EmbeddedProvider().up(ClusterSpec("fronted"))
     EmbeddedProvider().down("fronted", purge=True)
 
@@ -327,7 +327,7 @@ def test_balancer_command_routes_reads_and_writes_until_ctrl_c(fronted: Cluster)
                 (port,) = connection.execute("SELECT current_setting('port')::int").fetchone() or (None,)
             assert (port != fronted.primary().port) == is_replica
         process.send_signal(signal.SIGINT)
-        assert "has ended" in process.stdout.read()
+        assert "has stopped" in process.stdout.read()
     assert process.returncode == 0
     assert not Path(str(conninfo_to_dict(shown[1])["passfile"])).exists(), "whoever takes its port gets no password"
     assert invoke("balancer", "pgbouncer", "--name", fronted.name, "--mode", "leastconn").exit_code == 2

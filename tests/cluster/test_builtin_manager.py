@@ -17,7 +17,7 @@ from labkit.clusters.system import background_agents
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import up_down
-from labkit.ha.failover.faults import stop_receiving
+from labkit.ha.failover.faults import stop_wal_receiver
 from labkit.ha.managers import find_managed_cluster, get_manager
 from labkit.ha.managers.builtin.cluster import BuiltinCluster
 from labkit.ha.managers.builtin.watcher import STATUS_FILE
@@ -91,7 +91,7 @@ def test_builtin_manager_restarts_the_old_primary_if_a_failover_could_lose_rows(
     primary, (replica, other), began_s = cluster.primary(), cluster.replicas(), time.time()
     assert isinstance(cluster, BuiltinCluster)
     cluster.watcher.pause()  # the watcher would reconnect the other replica
-    stop_receiving(other)
+    stop_wal_receiver(other)
     write_wal(primary, 1)  # the replica that is killed may be the only one that has it
     for node in (replica, primary):
         assert isinstance(node.control, EmbeddedServer)

@@ -38,7 +38,9 @@ CREATE TABLE users AS SELECT gen_random_uuid() AS id, 'Ann' || i AS first_name, 
 @pytest.fixture(scope="module")
 def passwords(tmp_path_factory: pytest.TempPathFactory) -> Path:
     file = tmp_path_factory.mktemp("secret") / "passwords"
-    subprocess.run(["sh", str(paths.configs() / "postgresql" / "passwords.sh"), str(file)], check=True, timeout=30)
+    subprocess.run(
+        ["sh", str(paths.configs_folder() / "postgresql" / "passwords.sh"), str(file)], check=True, timeout=30
+    )
     return file
 
 
@@ -89,7 +91,7 @@ def compose_in(environment: Mapping[str, str], *words: str) -> str:
     """Run docker compose on the project's file and return its output."""
     command = ["docker", "compose", *words]
     done = subprocess.run(
-        command, cwd=paths.home(), env=environment, capture_output=True, text=True, check=False, timeout=240
+        command, cwd=paths.project_folder(), env=environment, capture_output=True, text=True, check=False, timeout=240
     )
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
@@ -276,7 +278,7 @@ def test_compose_stop_shuts_postgresql_down_cleanly(compose: Compose) -> None:
 
 
 def test_passwords_script_keeps_existing_passwords(tmp_path: Path) -> None:
-    script = ["sh", str(paths.configs() / "postgresql" / "passwords.sh"), str(tmp_path / "passwords")]
+    script = ["sh", str(paths.configs_folder() / "postgresql" / "passwords.sh"), str(tmp_path / "passwords")]
     subprocess.run(script, check=True, timeout=30)
     before = (tmp_path / "passwords").read_text()
     subprocess.run(script, check=True, timeout=30)

@@ -57,7 +57,7 @@ def labkit(provider: EmbeddedProvider) -> Iterator[Labkit]:
 
 def interrupt_up(labkit: Labkit, moment: str, number: signal.Signals) -> subprocess.Popen[str]:
     """Run `labkit up` and send it a signal as soon as a file shows that it has come to `moment`."""
-    sign = paths.clusters() / "own" / MOMENTS[moment]
+    sign = paths.clusters_folder() / "own" / MOMENTS[moment]
     process = labkit("up", "--name", "own")
     give_up = time.monotonic() + 60
     while not sign.exists():
@@ -70,7 +70,7 @@ def interrupt_up(labkit: Labkit, moment: str, number: signal.Signals) -> subproc
 
 
 def programs() -> list[psutil.Process]:
-    return processes.find_in_folder(paths.clusters() / "own")
+    return processes.find_processes_in_folder(paths.clusters_folder() / "own")
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
@@ -98,7 +98,7 @@ def test_down_cleans_up_after_the_up_command_was_killed(
 ) -> None:
     interrupt_up(labkit, moment, signal.SIGKILL)
     provider.down("own")
-    assert not (paths.clusters() / "own").exists()
+    assert not (paths.clusters_folder() / "own").exists()
     assert programs() == []
 
 
@@ -112,7 +112,7 @@ def test_killing_the_processes_of_a_folder_also_kills_the_shell_that_initdb_star
         if psutil.Process(initdb.pid).name() != "initdb":
             shell.kill()
             pytest.skip("this system names a process after the target of its link")
-        assert processes.kill_in_folder(tmp_path)
+        assert processes.kill_processes_in_folder(tmp_path)
         processes.wait_for_exit([shell], 5, "initdb's shell")
 
 
@@ -121,7 +121,7 @@ def test_up_adds_the_replicas_that_a_killed_up_left_unfinished(
 ) -> None:
     made = make_cluster(replicas=1)
     process = labkit("up", "--name", "own", "--replicas", "3")
-    sign = paths.clusters() / "own" / "servers" / "pg3" / "data" / "PG_VERSION"
+    sign = paths.clusters_folder() / "own" / "servers" / "pg3" / "data" / "PG_VERSION"
     give_up = time.monotonic() + 60
     while not sign.exists():
         assert process.poll() is None, process.communicate()
@@ -149,7 +149,7 @@ def test_interrupt_during_creation_removes_the_cluster(
     assert process.returncode == code
     assert f"interrupted by {by}; " in error
     assert "Traceback" not in error
-    assert not (paths.clusters() / "own").exists()
+    assert not (paths.clusters_folder() / "own").exists()
     assert programs() == []
 
 

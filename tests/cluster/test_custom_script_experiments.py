@@ -14,7 +14,7 @@ import labkit
 from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput
 from labkit.experiments.routing import figures
-from labkit.experiments.routing.failure_stats import failure_summary
+from labkit.experiments.routing.failure_stats import summarize_failure_trials
 from labkit.results.schema import LoadBlock
 
 QUICK = {"rounds": 1, "duration_s": 1, "warmup_s": 0.1, "vus": 8, "connections": 8}
@@ -166,7 +166,7 @@ def test_routing_experiment_accepts_custom_read_scripts(make_cluster: MakeCluste
     }
     assert steady_blocks == {("select-only@3,now.sql@1, replicas alike", route) for route in ("round-robin", "libpq")}
     assert [ax.get_title() for ax in figures.plot_steady_state_throughput(run).axes] == ["select-only@3,now.sql@1"]
-    tried = failure_summary(run).set_index("route")
+    tried = summarize_failure_trials(run).set_index("route")
     assert tried.loc["libpq", "trials"] == 1
     with pytest.raises(BadInput, match="simple-update writes"):
         labkit.routing(labkit.Routing.build(asked | {"workload": "select-only,simple-update", "setup": "none"}))

@@ -197,12 +197,12 @@ def test_user_tables_are_kept_and_unmarked_labkit_tables_are_replaced(seeded):
         with pytest.raises(Declined, match="`users` was not"):
             dataset.seed(seeded, SPEC)
         with pytest.raises(Declined, match="`appended` was not"):
-            write_load.create_table(seeded, AppendRows())
+            write_load.recreate_append_table(seeded, AppendRows())
         connection.execute("DROP TABLE users, appended; ALTER TABLE aside RENAME TO users")
         connection.execute("COMMENT ON TABLE users IS NULL; COMMENT ON TABLE labkit_dataset IS NULL")
         connection.execute(";".join(AppendRows().schema))
     assert not dataset.seed(seeded, dataset.DatasetSpec(users=10)).already_there
-    write_load.create_table(seeded, AppendRows())
+    write_load.recreate_append_table(seeded, AppendRows())
 
 
 def test_users_table_in_use_by_another_job_can_be_read_but_not_reseeded_or_removed(seeded):

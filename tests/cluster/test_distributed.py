@@ -40,7 +40,7 @@ def test_shards_on_two_dask_workers_merge_into_one_run(
     dask_executor: Executor, load: LoadSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every request is recorded, and every virtual user takes part."""
-    monkeypatch.setattr("labkit.loadgen.generator.blocks.merge_shard_results", merge_despite_delay)
+    monkeypatch.setattr("labkit.loadgen.generator.block_runner.merge_shard_results", merge_despite_delay)
     uneven = replace(load, arrivals=ClosedLoop(7, think_s=0.1), targets=with_connections(load, 5))
     with GeneratorPool(2, dask_executor) as generators:
         submitted_ns = time.monotonic_ns() - load.epoch_ns

@@ -21,9 +21,9 @@ import sys
 
 sys.path.append({str(Path(steady_generator.__file__).parent)!r})
 import steady_generator
-from labkit.loadgen.generator import blocks
+from labkit.loadgen.generator import block_runner
 
-blocks.merge_shard_results = steady_generator.merge_despite_delay
+block_runner.merge_shard_results = steady_generator.merge_despite_delay
 """
 SERVERS = f"""
 import labkit
@@ -61,7 +61,9 @@ def on_host():
 @needs("ip")
 @pytest.mark.usefixtures("lab_data")
 def test_workers_on_other_hosts_load_attached_servers(on_host, tmp_path):
-    (example,) = re.findall(r"(?ms)^```python\n(.*?)^```", (paths.docs() / "more_load.md").read_text(encoding="utf-8"))
+    (example,) = re.findall(
+        r"(?ms)^```python\n(.*?)^```", (paths.docs_folder() / "more_load.md").read_text(encoding="utf-8")
+    )
     scheduler = f"tcp://{HOSTS['scheduler']}:8786"
     for old, new in {"tcp://scheduler:8786": scheduler, "1_000_000": "2000", "duration_s=30": SLOW}.items():
         assert old in example

@@ -10,7 +10,7 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, insert, rows, write_wal
 
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -101,7 +101,7 @@ def test_loss_is_reported_even_if_the_user_names_the_wrong_node_as_the_old_prima
 
 def test_commits_on_an_old_primary_after_a_timeline_fork_count_as_loss(own_cluster: Cluster) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
-    faults.stop_receiving(pg3)
+    faults.stop_wal_receiver(pg3)
     own_cluster.without("pg3").wait_for_catchup(20)
     pg2.promote()
     pg3.repoint(pg2)

@@ -19,8 +19,8 @@ from labkit._internal import paths
 from labkit.clusters import reservation
 from labkit.clusters.capabilities import CpuLimitable, Isolatable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.docker.container import DATA, ContainerServer
-from labkit.clusters.providers.docker.provider import IMAGE, ComposeProvider
+from labkit.clusters.providers.docker.container import DATA_DIRECTORY, ContainerServer
+from labkit.clusters.providers.docker.provider import IMAGE_VARIABLE, ComposeProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
@@ -100,11 +100,11 @@ def test_containers_bind_to_loopback_and_drop_all_capabilities(containers: Clust
 
 def test_password_does_not_appear_in_inspect_logs_or_auto_conf(containers: Cluster) -> None:
     assert containers.nodes
-    file = paths.data() / "docker" / NAME / "passwords"
+    file = paths.data_folder() / "docker" / NAME / "passwords"
     assert file.stat().st_mode & 0o077 == 0
     secret = file.read_text(encoding="utf-8").split(":")[4].splitlines()[0]
     seen = docker("inspect", f"{NAME}-pg1") + docker("logs", f"{NAME}-pg1")
-    seen += docker("exec", f"{NAME}-pg2", "cat", f"{DATA}/postgresql.auto.conf")
+    seen += docker("exec", f"{NAME}-pg2", "cat", f"{DATA_DIRECTORY}/postgresql.auto.conf")
     assert secret not in seen
 
 
@@ -121,26 +121,36 @@ def test_labkit_service_reads_from_containers_until_it_is_interrupted(containers
             assert user in found
         finally:
             service.send_signal(signal.SIGINT)
-        assert "has ended" in service.stdout.read()
+        assert "has stopped" in service.stdout.read()
     assert service.returncode == 0
 
 
 def test_health_check_fails_when_recovery_state_contradicts_standby_signal(containers: Cluster) -> None:
     command = ["sh", "/etc/labkit/node.sh", "healthy"]
     docker("exec", f"{NAME}-pg2", *command)
-    docker("exec", "--user", "postgres", f"{NAME}-pg2", "mv", f"{DATA}/standby.signal", f"{DATA}/aside")
+    docker(
+        "exec", "--user", "postgres", f"{NAME}-pg2", "mv", f"{DATA_DIRECTORY}/standby.signal", f"{DATA_DIRECTORY}/aside"
+    )
     try:
         # A server in recovery whose data says primary.
         with pytest.raises(subprocess.CalledProcessError):
             docker("exec", f"{NAME}-pg2", *command)
     finally:
-        docker("exec", "--user", "postgres", f"{NAME}-pg2", "mv", f"{DATA}/aside", f"{DATA}/standby.signal")
+        docker(
+            "exec",
+            "--user",
+            "postgres",
+            f"{NAME}-pg2",
+            "mv",
+            f"{DATA_DIRECTORY}/aside",
+            f"{DATA_DIRECTORY}/standby.signal",
+        )
     assert containers.node("pg2").role() == "replica"
 
 
 def test_container_file_reads_and_directory_listings_are_not_served_from_a_stale_cache(containers: Cluster) -> None:
     control = server(containers, "pg2")
-    shell = ("exec", "--user", "postgres", "--workdir", DATA, f"{NAME}-pg2", "sh", "-ec")
+    shell = ("exec", "--user", "postgres", "--workdir", DATA_DIRECTORY, f"{NAME}-pg2", "sh", "-ec")
     docker(*shell, "printf abcdef >sample; ln -s sample link")
     assert [control.read_file(name, 2, 3) for name in ("sample", "link", "missing")] == [b"cde", b"cde", b""]
     assert "link" in control.list_files(".")
@@ -180,7 +190,7 @@ def test_run_refuses_to_take_ownership_of_user_volumes_whose_containers_were_rem
 
 def test_data_of_another_major_version_is_refused_until_the_node_is_rebuilt(containers: Cluster) -> None:
     pg2 = f"{NAME}-pg2"
-    docker("exec", "--user", "postgres", pg2, "sh", "-c", f"echo 17 >{DATA}/PG_VERSION")
+    docker("exec", "--user", "postgres", pg2, "sh", "-c", f"echo 17 >{DATA_DIRECTORY}/PG_VERSION")
     server(containers, "pg2").stop()
     with pytest.raises(ClusterError, match=r"PostgreSQL 17.*PostgreSQL 18"):
         ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
@@ -222,7 +232,7 @@ def test_invalid_cpu_and_memory_limits_are_refused_before_anything_starts(
 
 
 def test_unavailable_image_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(IMAGE, "labkit/there-is-no-such-image:0")
+    monkeypatch.setenv(IMAGE_VARIABLE, "labkit/there-is-no-such-image:0")
     with pytest.raises(ProviderUnavailable, match=r"there-is-no-such-image.*LABKIT_PG_IMAGE"):
         ComposeProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
     assert f"{NAME}-none" not in ComposeProvider().names()
@@ -237,7 +247,7 @@ def test_unreachable_engine_error_suggests_the_embedded_provider(
 
 
 def test_lost_passwords_are_reported_and_nothing_is_deleted(containers: Cluster) -> None:
-    file = paths.data() / "docker" / NAME / "passwords"
+    file = paths.data_folder() / "docker" / NAME / "passwords"
     kept = file.rename(file.with_name("aside"))
     try:
         with pytest.raises(ClusterError, match=r"passwords of cluster .* are gone"):

@@ -15,7 +15,7 @@ from labkit.clusters.capabilities import ResourceUsage
 from labkit.clusters.node import Node
 from labkit.clusters.providers.docker.container import ContainerServer
 from labkit.clusters.providers.docker.provider import ComposeProvider
-from labkit.clusters.providers.docker.stats import STALE_S
+from labkit.clusters.providers.docker.stats import STALE_AFTER_S
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 
@@ -83,7 +83,7 @@ def busy(node: Node, control: ContainerServer) -> Iterator[None]:
 def test_cpu_time_grows_under_load_and_is_in_seconds(control: ContainerServer) -> None:
     began, before = time.monotonic(), control.usage().cpu_s
     wait_until(lambda: control.usage().cpu_s > before + 0.2, 60, "CPU time to be counted")
-    assert control.usage().cpu_s - before < (time.monotonic() - began + STALE_S) * os.cpu_count()
+    assert control.usage().cpu_s - before < (time.monotonic() - began + STALE_AFTER_S) * os.cpu_count()
 
 
 def test_on_demand_container_usage_is_newer_than_the_request_for_it(

@@ -27,7 +27,7 @@ from labkit.experiments.failover import findings
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.step_summary import StepSummary
 from labkit.ha.failover import Refused, faults
-from labkit.results import ledger
+from labkit.results import client_write_log
 from labkit.results.schema.trial_events import ReplicasHeldBack
 from labkit.results.store import RunStore
 
@@ -71,10 +71,12 @@ def test_manual_drill_enforces_step_order_and_summarizes_every_step(drill: Failo
     with pytest.raises(ClusterError, match=r"survey\(\) comes first"):
         drill.promote()
     with pytest.raises(RunUnreadable, match=r"decide\(\) comes first"):
-        findings.decision(drill.run)
+        findings.tabulate_promotion_candidates(drill.run)
     assert len(take_step(drill, "survey").lines) == 2
     take_step(drill, "decide")
-    assert list(findings.decision(drill.run).columns) == ["pg2", "pg3"], "the table is there before the run is over"
+    assert list(findings.tabulate_promotion_candidates(drill.run).columns) == ["pg2", "pg3"], (
+        "the table is there before the run is over"
+    )
     take_step(drill, "preflight")
     take_step(drill, "fence")
     promoted = take_step(drill, "promote")
@@ -82,7 +84,7 @@ def test_manual_drill_enforces_step_order_and_summarizes_every_step(drill: Failo
     assert str(drill.promote()) == str(promoted), "repeating a step only shows its summary"
     take_step(drill, "repair")
     take_step(drill, "route")
-    assert "first_write" not in set(findings.steps(drill.run)["step"])
+    assert "first_write" not in set(findings.load_step_times(drill.run)["step"])
     assert "has acknowledged" in str(take_step(drill, "repoint"))
     assert "ok" in str(take_step(drill, "stop_writing"))
     assert "audit passed" in str(take_step(drill, "read_back"))
@@ -121,7 +123,7 @@ def test_lagging_replica_is_refused_until_data_loss_is_accepted(provider: Embedd
         drill.take_all()
         assert drill.cluster is not None
         assert drill.cluster.roles() == {"pg1": "replica", right: "replica", wrong: "primary"}
-    lost = len(findings.audits(drill.run)["promoted"].lost)
+    lost = len(findings.audit_all_servers(drill.run)["promoted"].lost)
     _, better, other = (question.find(drill.run) for question in LESSON.questions)
     assert lost > 0
     assert not drill.run.answer.problems, "a loss that was accepted is a finding"
@@ -142,13 +144,13 @@ def test_second_failover_drill_aborts_the_first_and_can_override_a_quorum_refusa
     assert drill.cluster is not None
     drill.write()
     faults.inject(drill.cluster.node("pg3"), "kill")
-    faults.stop_receiving(drill.cluster.node("pg2"))
+    faults.stop_wal_receiver(drill.cluster.node("pg2"))
     write_wal(drill.cluster.node("pg1"), 1)
     drill.lose_primary()
     drill.survey()
     with pytest.raises(Refused, match="quorum cannot"):
         drill.decide()
-    assert findings.decision(drill.run).loc["answers"].to_dict() == {"pg2": "yes", "pg3": "no"}
+    assert findings.tabulate_promotion_candidates(drill.run).loc["answers"].to_dict() == {"pg2": "yes", "pg3": "no"}
     with pytest.raises(ClusterError, match=r"survey\(\) comes first"):
         drill.preflight()
     assert drill.cluster.node("pg2").role() == "replica"
@@ -202,7 +204,7 @@ def test_sigterm_during_a_drill_fails_the_run_and_stops_the_servers(
     assert run.status == "failed"
     assert all(part in run.problem for part in ("after route()", "SIGTERM", "not healthy")), run.problem
     assert running() == []
-    assert (ledger.read_writes(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
+    assert (client_write_log.read_writes(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
     with pytest.raises(ClusterError, match=r"is not healthy.*labkit\.down\(.*purge=True\)"):
         FailoverDrill(labkit.Failover.build(SMALL))
     labkit.down(NAME, purge=True)
@@ -226,7 +228,7 @@ def test_sigkill_during_a_drill_ends_the_writers_and_leaves_the_run_interrupted(
     assert psutil.wait_procs(workers, timeout=60)[1] == []
     assert run.state == "cut off"
     assert "was killed" in invoke("runs", "-n", "1").output
-    assert (ledger.read_writes(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
+    assert (client_write_log.read_writes(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
     wait_until(lambda: not running(), 60, "the end of the servers with their job")
     labkit.down(NAME, purge=True)
 
@@ -238,7 +240,7 @@ def test_drill_restores_the_sync_replication_setting_of_an_existing_cluster(prov
         with FailoverDrill(labkit.Failover.build(SMALL | {"by_hand": False, "mode": "ANY 1"})) as drill:
             drill.take_all()
         with cluster.primary().session() as connection:
-            found = sync_replication.read_setting(connection)
+            found = sync_replication.read_sync_setting(connection)
         assert (str(found), found.level) == ("FIRST 2", "remote_write")
         assert cluster.primary().name != "pg1"
     finally:

@@ -44,7 +44,7 @@ def test_interrupted_durability_matrix_resumes_after_the_last_finished_trial(
         patch.setattr(failover, "run_trial", one_only)
         with pytest.raises(KeyboardInterrupt):
             failover.durability_matrix(DurabilityMatrix.build(SMALL))
-    interrupted = RunStore(paths.runs()).latest("durability-matrix")
+    interrupted = RunStore(paths.runs_folder()).latest("durability-matrix")
     assert (interrupted.status, len(interrupted.blocks)) == ("failed", 1)
     assert "matrix-test" not in provider.names()
     half_written = interrupted.path / "ops" / "block-00001.partial"
@@ -60,7 +60,7 @@ def test_interrupted_durability_matrix_resumes_after_the_last_finished_trial(
         assert used.servers is not None
         assert used.servers["pg1"] > 0, "the CPU time of the killed primary is recorded"
         assert used.generator > 0
-    cells = durability.cells(run).set_index("mode")
+    cells = durability.summarize_by_mode_level_and_fault(run).set_index("mode")
     assert cells.loc["async", "lost_max"] > 0
     assert cells.loc["ANY 1", "lost_max"] == 0
     assert 0 <= run.blocks[0].lost_late <= run.blocks[0].counts.lost
@@ -74,11 +74,11 @@ def test_running_durability_matrix_blocks_the_resume_run_and_down_commands(
 ) -> None:
     assert provider.names() == ["shared"] or provider.names() == []
     refused: list[str] = []
-    before = len(RunStore(paths.runs()).ids("durability-matrix"))
+    before = len(RunStore(paths.runs_folder()).ids("durability-matrix"))
 
     def another(trial, *rest):  # type: ignore[no-untyped-def]
         del trial, rest
-        in_progress = RunStore(paths.runs()).latest("durability-matrix")
+        in_progress = RunStore(paths.runs_folder()).latest("durability-matrix")
         assert in_progress.state == "running"
         for asked in ({"resume": str(in_progress.path)}, SMALL):
             with pytest.raises(LabkitError) as error:
@@ -96,4 +96,4 @@ def test_running_durability_matrix_blocks_the_resume_run_and_down_commands(
         with pytest.raises(KeyboardInterrupt):
             failover.durability_matrix(DurabilityMatrix.build(SMALL))
     assert all("matrix-test now (process " in words for words in refused)
-    assert len(RunStore(paths.runs()).ids("durability-matrix")) == before + 1, "a refusal leaves no run"
+    assert len(RunStore(paths.runs_folder()).ids("durability-matrix")) == before + 1, "a refusal leaves no run"

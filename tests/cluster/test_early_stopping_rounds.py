@@ -10,10 +10,10 @@ import pytest
 import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
-from labkit.analysis.answers import paired_changes
 from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.summaries import paired_changes
 from labkit.clusters.cluster import Cluster
-from labkit.experiments.read_scaling.answer import answer
+from labkit.experiments.read_scaling.answer import summarize_run
 from labkit.results.checkers import completeness
 from labkit.results.schema.events import RoundsEnded
 from labkit.results.store import Run, open_run
@@ -44,10 +44,10 @@ def test_rounds_stop_at_the_target_precision_and_report_a_widened_interval(
     assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("within_percent", rounds)]
     middle, low, high = np.log(intervals.paired_ratio(*rates))
     valid = pytest.approx(np.expm1(middle + intervals.EARLY_STOP_WIDENING * (np.array([low, high]) - middle)))
-    row, table = answer(run).rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
+    row, table = summarize_run(run).rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
     assert [row.low, row.high] == valid
     assert [table["relative_low"], table["relative_high"]] == valid
-    assert f"after {rounds} rounds" in answer(run).notes[0]
+    assert f"after {rounds} rounds" in summarize_run(run).notes[0]
     progress = capfd.readouterr().err
     assert "±" in progress
     assert "get-user" not in progress, "progress shows the width of the interval, and no result"
@@ -58,4 +58,4 @@ def test_rounds_stop_at_the_time_limit_and_still_give_a_confidence_interval(clus
     run = recorded(within_percent=0, time_limit_s=1)
     assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("time_limit_s", 3)]
     assert not completeness.find_problems(run)
-    assert answer(run).rows[0].low is not None
+    assert summarize_run(run).rows[0].low is not None

@@ -17,7 +17,7 @@ from fix_cluster import MakeCluster, server
 from labkit._internal import paths
 from labkit.clusters.capabilities import SupportsUsageMetrics
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers import checks
+from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.system import local_ports, processes, procfs
@@ -41,7 +41,7 @@ def test_new_cluster_has_a_unique_identifier_and_passwords_and_is_fsynced(
         with node.session() as connection:
             identifiers.append(connection.execute("SELECT system_identifier FROM pg_control_system()").fetchone())
     assert identifiers[0] == identifiers[1] != identifiers[2]
-    ours, theirs = (set(state.read_passwords(paths.clusters(), each.name).values()) for each in (made, other))
+    ours, theirs = (set(state.read_passwords(paths.clusters_folder(), each.name).values()) for each in (made, other))
     assert not ours & theirs
     for node in made.nodes:
         assert node.settings(["fsync", "wal_keep_size", "wal_recycle"]) == {
@@ -55,7 +55,7 @@ def test_new_cluster_has_a_unique_identifier_and_passwords_and_is_fsynced(
 
 
 def test_primary_and_replica_config_files_have_the_same_settings() -> None:
-    folder = paths.configs() / "postgresql"
+    folder = paths.configs_folder() / "postgresql"
     read = {
         role: dict(re.findall(r"^(\w+) = (.*)$", (folder / role / "postgresql.conf").read_text("utf-8"), re.MULTILINE))
         for role in ("primary", "replica")
@@ -89,10 +89,10 @@ def test_app_role_can_use_rows_but_not_run_ddl_or_admin_commands(cluster: Cluste
 
 
 def test_passwords_do_not_appear_in_state_logs_or_command_lines(cluster: Cluster) -> None:
-    passwords = state.read_passwords(paths.clusters(), "shared")
-    file = paths.clusters() / "shared" / "passwords.json"
+    passwords = state.read_passwords(paths.clusters_folder(), "shared")
+    file = paths.clusters_folder() / "shared" / "passwords.json"
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
-    seen = [(paths.clusters() / "shared" / "cluster.json").read_text(encoding="utf-8")]
+    seen = [(paths.clusters_folder() / "shared" / "cluster.json").read_text(encoding="utf-8")]
     for node in cluster.nodes:
         control = server(cluster, node.name)
         seen.append(control.state.log.read_text(encoding="utf-8"))
@@ -140,7 +140,7 @@ def test_invalid_settings_leave_the_cluster_unchanged(make_cluster: MakeCluster)
     ):
         with pytest.raises(ClusterError, match=re.escape(words)):
             make_cluster(replicas=1, settings=settings)
-    with pytest.raises(BadInput, match="port is given"):
+    with pytest.raises(BadInput, match="port is chosen"):
         make_cluster(replicas=1, settings={"port": "1"})
     assert pids(make_cluster(replicas=1, settings={"work_mem": "6MB"})) == before, "work_mem needs only a reload"
     wait_until(lambda: all(node.settings(["work_mem"]) == {"work_mem": "6MB"} for node in made.nodes), 30, "the reload")
@@ -149,7 +149,7 @@ def test_invalid_settings_leave_the_cluster_unchanged(make_cluster: MakeCluster)
 def test_new_cluster_with_invalid_settings_is_removed(make_cluster: MakeCluster) -> None:
     with pytest.raises(ClusterError, match="superuser_reserved_connections"):
         make_cluster(replicas=0, settings={"max_connections": "2"})
-    assert not (paths.clusters() / "own").exists()
+    assert not (paths.clusters_folder() / "own").exists()
 
 
 def test_base_port_assigns_consecutive_ports(make_cluster: MakeCluster) -> None:
@@ -181,7 +181,10 @@ def test_up_refuses_to_start_a_second_node_with_primary_data(own_cluster: Cluste
 
 def test_a_second_up_waits_for_the_first(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
     provider.lock_deadline_s = 0.2
-    with checks.lock_cluster(paths.clusters(), "own", 0), pytest.raises(WaitTimeout, match="cluster own"):
+    with (
+        startup_checks.lock_cluster(paths.clusters_folder(), "own", 0),
+        pytest.raises(WaitTimeout, match="cluster own"),
+    ):
         make_cluster()
     assert make_cluster(replicas=0).name == "own"
 
@@ -191,12 +194,12 @@ def test_damaged_cluster_json_is_an_error_but_purge_still_works(
 ) -> None:
     made = make_cluster(replicas=1)
     before = pids(made)
-    (paths.clusters() / "own" / "cluster.json").write_text("{", encoding="utf-8")
+    (paths.clusters_folder() / "own" / "cluster.json").write_text("{", encoding="utf-8")
     for attempt in (make_cluster, lambda: provider.find("own"), lambda: provider.down("own")):
         with pytest.raises(ClusterError, match=r"cluster\.json cannot"):
             attempt()
     provider.down("own", purge=True)
-    assert not (paths.clusters() / "own").exists()
+    assert not (paths.clusters_folder() / "own").exists()
     assert not any(psutil.pid_exists(pid) for pid in before if pid)
 
 
@@ -219,7 +222,7 @@ def shared_memory(pid: int) -> list[Path]:
 
 def test_purge_leaves_neither_files_nor_processes(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
     made = make_cluster(replicas=1)
-    servers = Path(json.loads((paths.clusters() / "own" / "cluster.json").read_text("utf-8"))["servers"])
+    servers = Path(json.loads((paths.clusters_folder() / "own" / "cluster.json").read_text("utf-8"))["servers"])
     before = pids(made)
     shared = {file for pid in before if pid for file in shared_memory(pid)}
     assert shared or not procfs.AVAILABLE
@@ -228,7 +231,7 @@ def test_purge_leaves_neither_files_nor_processes(make_cluster: MakeCluster, pro
     provider.down("own", purge=True)
     assert [file for file in shared if file.exists()] == []
     assert not servers.exists()
-    assert not (paths.clusters() / "own").exists()
+    assert not (paths.clusters_folder() / "own").exists()
     assert not any(psutil.pid_exists(pid) for pid in before if pid)
     assert provider.find("own") is None
 

@@ -21,7 +21,7 @@ from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.course.exercises.on_servers import EXERCISES
-from labkit.course.exercises.on_servers.exercise import read_unsolved_exercise, record_exercise
+from labkit.course.exercises.on_servers.exercise import read_unsolved_exercise, record_current_exercise
 from labkit.errors import BadInput
 
 NAME = "classroom"
@@ -31,19 +31,19 @@ NIGHT = "night"
 @pytest.fixture(scope="module")
 def servers(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
     """Yield the cluster shared by exercises that keep their servers, and by the last one, which does not."""
-    assert paths.clusters().is_relative_to(lab_data)
+    assert paths.clusters_folder().is_relative_to(lab_data)
     yield from new_servers(prepared, NAME)
 
 
 @pytest.fixture
 def night(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
     """Yield a separate cluster for an exercise that begins with the loss of the primary."""
-    assert paths.clusters().is_relative_to(lab_data)
+    assert paths.clusters_folder().is_relative_to(lab_data)
     yield from new_servers(prepared, NIGHT)
 
 
 def new_servers(prepared: ClusterTemplate, name: str) -> Iterator[Cluster]:
-    prepared.copy(paths.clusters(), name)
+    prepared.copy(paths.clusters_folder(), name)
     yield EmbeddedProvider().up(ClusterSpec(name))
     EmbeddedProvider().down(name, purge=True)
 
@@ -141,7 +141,7 @@ def test_exercises_on_finding_and_following_the_primary_accept_only_complete_sol
     assert run_checks("find-the-primary", replica.name, rows, name=NIGHT) == [False, True]
     assert run_checks("find-the-primary", primary.name, "1", name=NIGHT) == [True, False]
     assert run_checks("find-the-primary", primary.name, rows, name=NIGHT) == [True, True]
-    record_exercise(night, "follow-the-primary")  # which begins as this one does
+    record_current_exercise(night, "follow-the-primary")  # which begins as this one does
     every = "host=127.0.0.1,127.0.0.1,127.0.0.1 port=" + ",".join(str(node.port) for node in night.nodes)
     assert run_checks("follow-the-primary", f"{every} connect_timeout=2", name=NIGHT) == [False, True, True]
     alone = f"host=127.0.0.1 port={primary.port} target_session_attrs=read-write"
@@ -188,7 +188,7 @@ def test_exercise_on_making_a_replica_promotable_requires_standby_signal(servers
 
 def test_active_exercise_refuses_other_exercises_and_repair_commands(servers: Cluster) -> None:
     """One exercise's setup cannot solve another, and no labkit command solves any."""
-    record_exercise(servers, "make-it-promotable")
+    record_current_exercise(servers, "make-it-promotable")
     asked = invoke("check", "bring-a-replica-back", "--name", NAME)
     assert asked.exit_code == 2
     assert "make-it-promotable; `labkit exercise bring-a-replica-back --discard" in asked.output

@@ -16,7 +16,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 from labkit.experiments import explain_statements
 from labkit.experiments.read_scaling import findings
-from labkit.experiments.read_scaling.answer import answer
+from labkit.experiments.read_scaling.answer import summarize_run
 from labkit.loadgen.explain import ReplayConflict, time_concurrent_cpu_query
 
 SLOW = "SELECT count(*), pg_sleep(0.05) FROM towns"
@@ -66,7 +66,7 @@ def test_replay_conflicts_are_diagnosed_even_when_many_requests_fail(
         run = labkit.read_scaling(labkit.ReadScaling.build(asked))
         with pytest.raises(ReplayConflict, match="3 times"):
             labkit.explain(towns, "SELECT count(*), pg_sleep(20) FROM towns", seconds=0.001)
-    assert answer(run).next[0].answer.startswith("Replay conflicts cancelled")
+    assert summarize_run(run).next[0].answer.startswith("Replay conflicts cancelled")
     assert "replay conflicts" in set(findings.explain_results_table(run)["cause"])
 
 

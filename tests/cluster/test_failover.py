@@ -13,10 +13,10 @@ from fix_programs import needs
 from fix_providers import temporary_cluster
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import USERS
+from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers import get_provider
 from labkit.errors import BadInput
 from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, readback, rejoining, unreplicated_rows
@@ -92,7 +92,7 @@ def test_a_failover_reads_the_files_of_frozen_and_killed_containers(containers: 
     options = ("--name", cluster.name, "--provider", "docker")
     old, (requested, new) = cluster.primary(), cluster.replicas()
     for node in (requested, new):
-        faults.stop_receiving(node)
+        faults.stop_wal_receiver(node)
     write_wal(old, 1_000)
     faults.inject(old, "pause")
     refused = invoke("failover", "--max-lag-bytes", "100000", *options)
@@ -133,7 +133,7 @@ def check_failover_under_load(
     """Fail over under a write load, audit the acknowledged rows, and rejoin the old primary."""
     cluster.synchronous("ANY", 1, "on", deadline_s=15)
     workload = AppendRows()
-    write_load.create_table(cluster, workload, deadline_s=20)
+    write_load.recreate_append_table(cluster, workload, deadline_s=20)
     old = cluster.primary()
     load = write_load.start_writers(cluster, run, generators, workload, writers=4, think_s=think_s, timeout_s=10)
     with load:
@@ -173,7 +173,7 @@ def check_failover_under_load(
     assert set(other_keys.tolist()) <= set(keys.tolist())
 
     own = unreplicated_rows.read_old_primary_rows(old, deadline_s=30)
-    unreplicated = unreplicated_rows.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
+    unreplicated = unreplicated_rows.find_unreplicated_rows(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
     assert (unreplicated.commit_lsns > 0).all(), "every row that only the dead primary has is in a commit of its WAL"
     how = rejoining.rejoin(cluster, old, new, Replication("ANY", 1, "on"), deadline_s=60)
     assert how == "pg_rewind"
@@ -182,7 +182,7 @@ def check_failover_under_load(
     assert len(cluster.replicas()) == 2
     logs = "".join(node.control.log_tail(10_000) for node in cluster.nodes)
     assert 'parameter "primary_conninfo" changed' in logs
-    for user in USERS:
+    for user in ROLE_NAMES:
         assert str(conninfo_to_dict(new.conninfo(user))["password"]) not in logs
     kinds = list(run.events()["kind"])
     assert kinds == [
@@ -196,13 +196,13 @@ def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
     """Both replicas stop receiving, then the primary dies: the rows it acknowledged meanwhile are lost."""
     cluster = own_cluster
     cluster.synchronous("off", level="local", deadline_s=15)
-    write_load.create_table(cluster, AppendRows(3), deadline_s=20)
+    write_load.recreate_append_table(cluster, AppendRows(3), deadline_s=20)
     old = cluster.primary()
     load = write_load.start_writers(cluster, run, generators, AppendRows(3), writers=4, timeout_s=10)
     with load:
         load.wait_acknowledged(deadline_s=40)
         for node in cluster.replicas():
-            faults.stop_receiving(node)
+            faults.stop_wal_receiver(node)
         load.wait_acknowledged(100, deadline_s=30)  # rows that no replica receives
         faults.inject(old, "kill")
         with (
@@ -219,11 +219,11 @@ def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
     assert len(found.lost) > 0
     assert len(found.lost) % 3 == 0, "a transaction is lost as a whole"
     own = unreplicated_rows.read_old_primary_rows(old, deadline_s=30)
-    unreplicated = unreplicated_rows.find(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
+    unreplicated = unreplicated_rows.find_unreplicated_rows(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
     assert set(found.lost.tolist()) <= set(unreplicated.keys.tolist())
     assert (unreplicated.commit_lsns > failover.decision.chosen.has).all()  # type: ignore[union-attr]
-    unreplicated_rows.record(run, 0, unreplicated)
-    table = audit.lost_rows(run, found)
+    unreplicated_rows.record_unreplicated_rows(run, 0, unreplicated)
+    table = audit.tabulate_lost_rows(run, found)
     assert len(table) == len(found.lost)
     assert table["commit_utc"].notna().all()
 

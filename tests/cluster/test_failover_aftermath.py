@@ -21,7 +21,7 @@ from labkit.ha.failover import FailoverSteps, Policy, faults
 
 def replication(cluster: Cluster, node: str) -> str:
     with cluster.node(node).session() as connection:
-        return str(sync_replication.read_setting(connection))
+        return str(sync_replication.read_sync_setting(connection))
 
 
 def check_advice(remedy: str, *commands: str) -> None:
@@ -136,7 +136,7 @@ def test_replica_lag_is_read_from_the_wal_of_a_frozen_or_killed_primary(make_clu
     options = ("--name", cluster.name, "--provider", cluster.provider)
     pg1 = cluster.node("pg1")
     for node in cluster.replicas():
-        faults.stop_receiving(node)
+        faults.stop_wal_receiver(node)
     write_wal(cluster.primary(), 1_000)
     for fault in ("pause", "kill"):
         faults.inject(pg1, fault)
@@ -149,7 +149,7 @@ def test_replica_lag_is_read_from_the_wal_of_a_frozen_or_killed_primary(make_clu
             pg1.control.resume()
             cluster.wait_streaming(20)  # a refused failover leaves them following their primary
             for node in cluster.replicas():
-                faults.stop_receiving(node)
+                faults.stop_wal_receiver(node)
             write_wal(cluster.primary(), 1_000)
     done = invoke("failover", *options)
     assert done.exit_code == 0, done.output
@@ -182,7 +182,7 @@ def test_a_replica_with_more_wal_than_the_new_primary_does_not_hang_the_failover
     """Neither repointing nor the new primary's commits wait for that replica, and a rejoin is advised."""
     cluster = own_cluster
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.stop_receiving(cluster.node("pg2"))
+    faults.stop_wal_receiver(cluster.node("pg2"))
     write_wal(cluster.primary(), 300)
     with cluster.primary().session() as connection:
         written = connection.execute("SELECT pg_current_wal_flush_lsn()").fetchone()

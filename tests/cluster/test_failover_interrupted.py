@@ -19,7 +19,7 @@ from fix_cli import on_own
 from fix_cluster import MakeCluster, write_wal
 
 from labkit._internal import paths
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
@@ -27,7 +27,7 @@ from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import processes
-from labkit.ha.failover import FailoverSteps, Policy, faults, journal
+from labkit.ha.failover import FailoverSteps, Policy, faults, progress_journal
 from labkit.results.event_types import build_event
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -48,7 +48,7 @@ def problem() -> str:
 @pytest.fixture(scope="module")
 def interrupt_at(lab_data: Path) -> Iterator[InterruptAt]:
     """Yield a function that runs `labkit failover` or `rejoin` in a child process and signals it inside a step."""
-    assert paths.data() == lab_data
+    assert paths.data_folder() == lab_data
     command, folder = [sys.executable, "-c", SERVE], Path(failover_cut_off.__file__).parent
     with subprocess.Popen(command, cwd=folder, text=True, stdin=PIPE, stdout=PIPE, bufsize=1) as forking:
         assert forking.stdin is not None
@@ -82,7 +82,7 @@ def primaries(cluster: Cluster) -> list[str]:
 
 def is_free(cluster: Cluster) -> bool:
     """Return True if the failover lock can be taken, and raise otherwise."""
-    with journal.hold_failover_lock(cluster):
+    with progress_journal.hold_failover_lock(cluster):
         return True
 
 
@@ -116,7 +116,7 @@ def test_failover_interrupted_after_any_step_can_be_resumed(own_cluster: Cluster
     assert cluster.primary() is new
     assert advised_commands() == ["labkit rejoin pg1 --name own"]
     with new.session() as connection:
-        names = sql.settings(connection, ["synchronous_standby_names"])["synchronous_standby_names"]
+        names = sql.read_settings(connection, ["synchronous_standby_names"])["synchronous_standby_names"]
     assert names == "ANY 1 (pg3, pg1)"
     assert descriptions["decide"].startswith("pg2, promoted before")
     assert "primary already" in descriptions["preflight"]
@@ -161,7 +161,7 @@ def test_rejoin_killed_at_any_point_can_be_repeated_and_restores_sync_replicatio
     """Only the old primary's files record the synchronous replication setting, and a rejoin replaces them."""
     cluster = make_cluster(replicas=1)
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.stop_receiving(cluster.node("pg2"))
+    faults.stop_wal_receiver(cluster.node("pg2"))
     write_wal(cluster.node("pg1"), 1)  # without WAL of its own there is nothing to rewind
     faults.inject(cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
@@ -175,7 +175,7 @@ def test_rejoin_killed_at_any_point_can_be_repeated_and_restores_sync_replicatio
     assert problem() == "None"
     cluster.wait_streaming(20)
     with cluster.node("pg2").session() as connection:
-        assert str(sync_replication.read_setting(connection)) == "ANY 1"
+        assert str(sync_replication.read_sync_setting(connection)) == "ANY 1"
 
 
 @pytest.mark.parametrize("place", ["fence, not marked", "promote, asked"])
@@ -187,9 +187,9 @@ def test_purge_after_a_killed_failover_leaves_no_process_file_or_journal(
     interrupt_at(place, signal.SIGKILL)
     done = on_own("down", "--purge")
     assert "removed" in done.output
-    assert not (paths.clusters() / "own").exists()
-    assert processes.find_in_folder(paths.clusters() / "own") == []
-    assert journal.read_failover_progress(own_cluster) is None
+    assert not (paths.clusters_folder() / "own").exists()
+    assert processes.find_processes_in_folder(paths.clusters_folder() / "own") == []
+    assert progress_journal.read_failover_progress(own_cluster) is None
     assert is_free(own_cluster)
     EmbeddedProvider().up(ClusterSpec("own", replicas=0))
     assert problem() == "None"

@@ -130,7 +130,7 @@ def test_commits_acknowledged_by_a_standby_outside_the_cluster_are_reported_as_l
     pg1.sql("CREATE TABLE acknowledged (id serial)")
     own_cluster.synchronous("ANY 1")
     own_cluster.wait_for_catchup()
-    faults.stop_receiving(pg2)
+    faults.stop_wal_receiver(pg2)
     commit(pg1, 5)
     pg1.kill()
     pg3.kill()
@@ -293,7 +293,7 @@ def test_a_switchover_warns_of_a_candidate_that_crashed(own_cluster, caplog):
 def test_failover_after_a_candidate_crash_refuses_a_replica_that_would_lose_commits(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY 1")
-    faults.stop_receiving(pg3)
+    faults.stop_wal_receiver(pg3)
     insert(pg1, 3)
     break_promotion(pg2)
     pg1.stop()

@@ -52,7 +52,7 @@ def test_refusal_at_the_fence_step_leaves_the_killed_replica_a_standby(own_clust
     with contextlib.closing(FailoverSteps(own_cluster, pg1, Policy(max_lag_bytes=0))) as steps:
         steps.survey()
         steps.decide()
-        faults.stop_receiving(own_cluster.node("pg3"))
+        faults.stop_wal_receiver(own_cluster.node("pg3"))
         pg1.control.start()
         pg1.wait_ready(30)
         insert(pg1)

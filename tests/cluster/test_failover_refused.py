@@ -8,7 +8,7 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import write_wal
 
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
@@ -32,7 +32,7 @@ def test_unproven_quorum_is_refused_until_data_loss_is_accepted(own_cluster: Clu
     """With ANY 1 of two replicas, the one that died with the primary may have been the only one with a row."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.stop_receiving(cluster.node("pg2"))
+    faults.stop_wal_receiver(cluster.node("pg2"))
     write_wal(old, 1)
     faults.inject(cluster.node("pg3"), "kill")
     faults.inject(old, "kill")
@@ -66,7 +66,7 @@ def test_audit_finds_deleted_duplicated_and_unexpected_rows(cluster: Cluster) ->
     """The defects are planted with SQL on a real server."""
     import pandas as pd
 
-    write_load.create_table(cluster, AppendRows(), deadline_s=20)
+    write_load.recreate_append_table(cluster, AppendRows(), deadline_s=20)
     table = AppendRows.table
     with cluster.primary().session() as connection:
         connection.execute(f"INSERT INTO {table} SELECT i, 'x' FROM generate_series(0, 999) AS i")

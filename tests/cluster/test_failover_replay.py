@@ -10,8 +10,8 @@ from fix_cluster import server
 
 import labkit
 from labkit.analysis.animation import PotentialLoss
-from labkit.analysis.replay import replay, run_reader
-from labkit.analysis.replay.loss_bounds import LossEstimator
+from labkit.analysis.failover_playback import replay, run_reader
+from labkit.analysis.failover_playback.loss_bounds import LossEstimator
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.metrics.wal_positions import WalPositionRecorder

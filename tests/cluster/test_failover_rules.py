@@ -33,7 +33,7 @@ def test_missing_final_commit_record_counts_as_a_lost_commit(make_cluster: MakeC
             connection.execute("INSERT INTO kept VALUES (1)")
             connection.execute("SELECT pg_switch_wal()")
             cluster.wait_for_catchup(20)
-            faults.stop_receiving(pg2)
+            faults.stop_wal_receiver(pg2)
     faults.inject(pg1, "kill")
     done = on_own("failover", "--max-lag-bytes", "0")
     assert done.exit_code == 2, done.output
@@ -79,7 +79,7 @@ def test_outdated_sync_setting_on_one_replica_does_not_prove_a_quorum(make_clust
     insert(pg1)
     cluster.wait_for_catchup(20)
     for node in (pg3, pg4):
-        faults.stop_receiving(node)
+        faults.stop_wal_receiver(node)
     insert(pg1, 5)
     for node in (pg2, pg1):
         faults.inject(node, "kill")
@@ -98,7 +98,7 @@ def test_unreplayed_wal_on_disk_counts_when_choosing_the_candidate(own_cluster: 
     own_cluster.wait_for_catchup(20)
     pg3.configure({"recovery_min_apply_delay": "1h"})
     insert(pg1, 3)
-    faults.stop_receiving(pg2)
+    faults.stop_wal_receiver(pg2)
     insert(pg1, 5)
     faults.inject(pg1, "kill")
     restart(pg3)
@@ -134,7 +134,7 @@ def test_loss_is_counted_from_the_newest_wal_when_a_replica_is_mistaken_for_the_
     insert(pg1)
     own_cluster.wait_for_catchup(20)
     for node in (pg2, pg3):
-        faults.stop_receiving(node)
+        faults.stop_wal_receiver(node)
     insert(pg1, 5)
     faults.inject(pg1, "kill")
     pg3.control.stop("fast")
@@ -228,7 +228,7 @@ def test_lost_commits_are_printed_before_and_after_promotion(make_cluster: MakeC
     pg1, pg2 = cluster.nodes
     insert(pg1)
     cluster.wait_for_catchup(20)
-    faults.stop_receiving(pg2)
+    faults.stop_wal_receiver(pg2)
     insert(pg1, 200)
     faults.inject(pg1, "kill")
     done = on_own("failover")

@@ -60,7 +60,7 @@ def test_corrupt_wal_is_not_mistaken_for_the_end_of_wal(make_cluster: MakeCluste
         ((file, offset),) = connection.execute("SELECT * FROM pg_walfile_name_offset(pg_current_wal_insert_lsn())")
     write_wal(pg1, 50)
     cluster.wait_for_catchup(20)
-    faults.stop_receiving(pg2)
+    faults.stop_wal_receiver(pg2)
     insert(pg1, 20)
     faults.inject(pg1, "kill")
     for byte in (b"\xff", b"\0"):
@@ -77,7 +77,7 @@ def test_lost_asynchronous_commits_are_reported_despite_a_proven_quorum(make_clu
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     cluster.wait_for_catchup(20)
-    faults.stop_receiving(pg2)
+    faults.stop_wal_receiver(pg2)
     for _ in range(3):
         write_wal(pg1, 1)
     faults.inject(pg1, "kill")
@@ -89,7 +89,7 @@ def test_refusal_reports_lost_commits_if_only_an_ineligible_replica_has_them(own
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     insert(pg1)
     own_cluster.wait_for_catchup(20)
-    faults.stop_receiving(pg2)
+    faults.stop_wal_receiver(pg2)
     insert(pg1, 5)
     faults.inject(pg1, "kill")
     steps = FailoverSteps(own_cluster, pg1, Policy(priorities={"pg3": 0}))
@@ -114,7 +114,7 @@ def test_replica_whose_wal_was_recycled_does_not_block_the_failover(make_cluster
     pg1, pg2, pg3 = cluster.nodes
     cluster.synchronous("ANY", 1, "remote_apply", deadline_s=20)
     pg2.configure({"synchronous_commit": "remote_write"})
-    faults.stop_receiving(pg3)
+    faults.stop_wal_receiver(pg3)
     with pg1.session() as primary, pg2.session() as replica:
         for _ in range(2):
             primary.execute("SELECT pg_logical_emit_message(true, 'filler', 'x'), pg_switch_wal()")

@@ -8,10 +8,10 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, commits, insert, lose_disk, restart, rows
 
-from labkit._internal.replication import Level, Replication
+from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, explain_why_detached
+from labkit.clusters.node import Node, explain_why_not_following_primary
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("small_clusters")
 
 def sync_setting(node: Node) -> Replication:
     with node.session() as connection:
-        return sync_replication.read_setting(connection)
+        return sync_replication.read_sync_setting(connection)
 
 
 def test_sync_setting_is_read_from_the_files_of_a_dead_server(make_each: MakeCluster) -> None:
@@ -50,10 +50,10 @@ def test_stopped_replica_is_detached_unless_a_config_file_sets_primary_conninfo(
     pg1, pg2 = cluster.nodes
     pg2.configure({"primary_conninfo": None})
     pg2.control.stop("fast")
-    assert explain_why_detached(pg2, []) is not None
+    assert explain_why_not_following_primary(pg2, []) is not None
     assert isinstance(pg2.control, EmbeddedServer)
     pg2.control.put("../experiment.conf", f"primary_conninfo = 'host={pg1.host} port={pg1.port}'\n")
-    assert explain_why_detached(pg2, []) is None
+    assert explain_why_not_following_primary(pg2, []) is None
 
 
 def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(make_cluster: MakeCluster) -> None:
@@ -63,7 +63,7 @@ def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(
     insert(pg1)
     pg1.configure({"synchronous_commit": None})
     wait_until(lambda: sync_setting(pg1).level == "off", 20, "the reload", pg1)
-    faults.stop_receiving(pg2)
+    faults.stop_wal_receiver(pg2)
     with pg1.session() as connection:
         for n in range(20):
             connection.execute("INSERT INTO kept VALUES (%s)", [n])
@@ -76,7 +76,9 @@ def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(
 
 
 @pytest.mark.parametrize("level", ["local", "off"])
-def test_rejoin_restores_synchronous_standbys_at_levels_local_and_off(make_cluster: MakeCluster, level: Level) -> None:
+def test_rejoin_restores_synchronous_standbys_at_levels_local_and_off(
+    make_cluster: MakeCluster, level: SyncCommitLevel
+) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, level, deadline_s=20)

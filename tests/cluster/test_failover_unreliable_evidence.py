@@ -12,13 +12,13 @@ import pytest
 from fix_cli import invoke, on_own
 from fix_cluster import MakeCluster, paused, write_wal
 
-from labkit._internal.units import MIB
+from labkit._internal.number_formatting import MIB
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import FailoverSteps, Policy, faults, journal
+from labkit.ha.failover import FailoverSteps, Policy, faults, progress_journal
 from labkit.ha.failover.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -34,7 +34,7 @@ def test_replica_lag_is_read_from_the_wal_of_a_recently_promoted_primary(own_clu
     pg2, pg3 = own_cluster.node("pg2"), own_cluster.node("pg3")
     faults.inject(own_cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
-    faults.stop_receiving(pg3)
+    faults.stop_wal_receiver(pg3)
     write_wal(pg2, 40, record_bytes=MIB)
     faults.inject(pg2, "kill")
     done = on_own("failover", "--old", "pg2")
@@ -53,7 +53,7 @@ def test_async_failover_is_refused_when_a_lost_disk_leaves_the_lag_unknown(
     refused = on_own("failover")
     assert refused.exit_code == 2
     assert re.search("pg2 .*not known", refused.stderr)
-    assert journal.read_failover_progress(own_cluster) is None
+    assert progress_journal.read_failover_progress(own_cluster) is None
     done = on_own("failover", "--accept-data-loss")
     assert done.exit_code == 0, done.output
     assert "pg1 cannot be fenced" in done.output
@@ -67,8 +67,8 @@ def test_stale_sync_setting_on_a_surviving_replica_is_not_trusted(own_cluster: C
     pg2.control.start()
     pg2.wait_ready(30)
     with pg2.session() as connection:
-        assert str(sync_replication.read_setting(connection)) == "async", "it missed the change"
-    faults.stop_receiving(pg2)
+        assert str(sync_replication.read_sync_setting(connection)) == "async", "it missed the change"
+    faults.stop_wal_receiver(pg2)
     write_wal(pg1, 1)
     faults.inject(pg1, "kill")
     faults.inject(pg3, "kill")
@@ -83,7 +83,7 @@ def test_replica_that_hangs_after_the_primary_fails_is_reported_as_unresponsive(
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     with FailureDetector(pg1, [pg2, pg3]) as watch:
-        faults.stop_receiving(pg2)
+        faults.stop_wal_receiver(pg2)
         write_wal(pg1, 1)
         faults.inject(pg1, "kill")
         watch.wait_for_failure(20)
@@ -111,7 +111,7 @@ def test_hanging_replica_does_not_block_configuration_failover_or_rejoin(make_cl
         back = on_own("rejoin", "pg4")
         assert back.exit_code == 0, back.output
     with new.session() as connection:
-        assert str(sync_replication.read_setting(connection)) == "ANY 2"
+        assert str(sync_replication.read_sync_setting(connection)) == "ANY 2"
         assert {row["application_name"] for row in sql.read_pg_stat_replication(connection)} == {"pg1", pg3.name, "pg4"}
 
 
@@ -135,11 +135,11 @@ def test_failover_steps_refuse_to_fail_over_from_a_responsive_node(cluster: Clus
         ):
             steps.run()
     assert {node.name: node.control.describe()["pid"] for node in cluster.nodes} == pids
-    assert journal.read_failover_progress(cluster) is None
+    assert progress_journal.read_failover_progress(cluster) is None
 
 
 def test_a_second_rejoin_is_refused_while_one_runs(cluster: Cluster) -> None:
-    with journal.hold_failover_lock(cluster):
+    with progress_journal.hold_failover_lock(cluster):
         done = invoke("rejoin", "pg2", "--name", cluster.name)
     assert done.exit_code == 2
     assert "in progress" in done.stderr

@@ -22,18 +22,18 @@ from labkit._internal import paths
 from labkit.clusters import table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.system import account, local_ports
+from labkit.clusters.system import local_ports, server_account
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import rejoining
 from labkit.ha.failover.liveness import is_responding
 from labkit.ha.failover.steps import FailoverSteps
-from labkit.ha.managers.external_cluster import TABLE
+from labkit.ha.managers.external_cluster import SCRATCH_TABLE
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import ClientSpec
 from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.results.schema import ManagedBlock
+from labkit.results.schema import ManagedFailoverBlock
 from labkit.results.store import Run, RunStore
 
 FEW = {"manager": "external", "provider": "attach", "writers": 3, "think_s": 0.05, "before_s": 0.2, "after_s": 0.2}
@@ -55,7 +55,7 @@ def run_trials(**parameters: object) -> Run:
 @contextlib.contextmanager
 def pooler(first: Node) -> Iterator[tuple[str, Callable[[Node], None]]]:
     """Run PgBouncer in transaction mode. Yield its URI and a function that repoints it; clients stay connected."""
-    words, user = psycopg.conninfo.conninfo_to_dict(first.conninfo()), account.choose_server_account()
+    words, user = psycopg.conninfo.conninfo_to_dict(first.conninfo()), server_account.choose_server_account()
     (port,) = local_ports.find_free_ports(1, 0, ["pooler"])
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "pgbouncer.ini")
@@ -116,7 +116,7 @@ def test_consecutive_trials_through_a_pooler_attribute_each_row_to_its_server(
             after_s=1,
         )
         managing.result()
-    first, second = blocks = run.blocks_of(ManagedBlock)
+    first, second = blocks = run.blocks_of(ManagedFailoverBlock)
     assert first.new == second.old
     for block in blocks:
         assert block.verdict == "true"
@@ -161,10 +161,10 @@ def test_repair_command_runs_after_an_aborted_trial(
     finally:
         signal.signal(signal.SIGINT, before)
     assert (tmp_path / "repaired").read_text() == f"0 {primary.port}\n"
-    store = RunStore(paths.runs())
+    store = RunStore(paths.runs_folder())
     assert "hunter2" not in str(store.open(store.ids("managed-failover")[-1]).record.problem)
     with primary.session() as connection:
-        assert table_ownership.is_marked(connection, TABLE) is None
+        assert table_ownership.is_created_by_labkit(connection, SCRATCH_TABLE) is None
 
 
 def test_stall_that_ends_before_fault_command_exits_counts_as_a_fault(
@@ -172,9 +172,12 @@ def test_stall_that_ends_before_fault_command_exits_counts_as_a_fault(
 ) -> None:
     attach(cluster, monkeypatch)
     monkeypatch.setenv("PRIMARY", uri(cluster.primary()))
-    lock = f"import os, psycopg; psycopg.connect(os.environ['PRIMARY']).execute('LOCK {TABLE}; SELECT pg_sleep(1.5)')"
+    lock = (
+        "import os, psycopg; psycopg.connect(os.environ['PRIMARY']).execute('LOCK "
+        f"{SCRATCH_TABLE}; SELECT pg_sleep(1.5)')"
+    )
     run = run_trials(fault_command=shlex.join([sys.executable, "-c", lock]) + "; sleep 0.3", command_s=30, timeout_s=30)
-    (block,) = run.blocks_of(ManagedBlock)
+    (block,) = run.blocks_of(ManagedFailoverBlock)
     assert (block.rto_ms or 0) > 1000
     assert run.answer.doubts[0].tag == "no failover"
 
@@ -194,7 +197,7 @@ def test_cancelled_commit_wait_is_detected_even_if_warnings_are_suppressed(
 ) -> None:
     cluster, workload = make_cluster(replicas=0), AppendRows()
     primary, run = cluster.primary(), RunStore(tmp_path).create("managed-failover", {})
-    write_load.create_table(cluster, workload)
+    write_load.recreate_append_table(cluster, workload)
     primary.configure(
         {"client_min_messages": "error", "synchronous_commit": "on", "synchronous_standby_names": "absent"}
     )

@@ -82,7 +82,9 @@ def test_timing_phases_of_a_checked_request_sum_to_its_latency(http_load: LoadSp
     )
 
 
-@pytest.mark.parametrize(("how", "sqlstate"), [("busy", "LK503"), ("absent", "LK404"), ("other", records.WRONG_ANSWER)])
+@pytest.mark.parametrize(
+    ("how", "sqlstate"), [("busy", "LK503"), ("absent", "LK404"), ("other", records.SQLSTATE_WRONG_RESPONSE)]
+)
 def test_error_status_or_wrong_response_is_a_failed_request(http_load: LoadSpec, how: str, sqlstate: str) -> None:
     result, ops = drive(with_variant(http_load, how))
     assert set(ops["sqlstate"]) == {sqlstate}
@@ -92,7 +94,7 @@ def test_error_status_or_wrong_response_is_a_failed_request(http_load: LoadSpec,
 
 def test_json_check_detects_a_plausible_but_wrong_response(http_load: LoadSpec) -> None:
     result, ops = drive(with_variant(replace(http_load, checked_share=0.5), "changed"))
-    assert set(result.sqlstates) == {records.WRONG_ANSWER}
+    assert set(result.sqlstates) == {records.SQLSTATE_WRONG_RESPONSE}
     assert (ops["outcome"] == "fail").mean() == pytest.approx(0.5, abs=0.25)
 
 

@@ -77,9 +77,9 @@ def test_request_to_a_hung_server_fails_at_the_deadline(scripted: Start, tmp_pat
             echo(connection, path)
 
     with running_load(echoes(scripted(seventh_hangs), tmp_path, timeout_s=0.2)) as load:
-        load.wait_for_errors(5, records.DEADLINE)
+        load.wait_for_errors(5, records.DEADLINE_EXCEEDED)
         load.wait_for(10)
-    late = load.ops[load.ops["sqlstate"] == records.DEADLINE]
+    late = load.ops[load.ops["sqlstate"] == records.DEADLINE_EXCEEDED]
     assert 0.2e9 <= late["latency_ns"].min() <= 2e9
 
 
@@ -95,7 +95,7 @@ def test_users_reconnect_after_the_server_restarts(scripted: Start, tmp_path: Pa
         load.wait_for(100)
     assert load.result.requests == len(load.ops)
     failed = load.ops[load.ops["outcome"] == "fail"]
-    assert set(failed["sqlstate"]) - {records.DEADLINE} == {records.CONNECTION_LOST, records.CANNOT_CONNECT}
+    assert set(failed["sqlstate"]) - {records.DEADLINE_EXCEEDED} == {records.CONNECTION_LOST, records.CANNOT_CONNECT}
 
 
 @pytest.mark.parametrize("extra", [b"more", answer(b"/more")])

@@ -19,7 +19,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import k6
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
-from labkit.loadgen.generator.blocks import BlockRunner, PlannedBlock
+from labkit.loadgen.generator.block_runner import BlockRunner, ScheduledBlock
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import Target
@@ -27,7 +27,7 @@ from labkit.loadgen.routing import ServiceEndpoint
 from labkit.loadgen.service import Service
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
-from labkit.results.schema import PlanPosition
+from labkit.results.schema import BlockSchedulePosition
 from labkit.results.store import RunStore
 
 pytestmark = needs("k6")
@@ -46,7 +46,9 @@ def test_k6_block_appears_in_the_standard_tables(service: Service, generators: G
         blocks = BlockRunner(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
         for load in (GetUser(DATA), SearchUsers(DATA, hit_ratio=0.5)):
             block = blocks.run_block(
-                PlannedBlock(PlanPosition(workload=load.name, arm="k6", round=0), load, through, ClosedLoop(10), 0.7)
+                ScheduledBlock(
+                    BlockSchedulePosition(workload=load.name, arm="k6", round=0), load, through, ClosedLoop(10), 0.7
+                )
             )
             assert block.sqlstates == {}
             assert block.generator_cpu_percent > 0

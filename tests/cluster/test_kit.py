@@ -229,7 +229,7 @@ def test_attached_servers_accept_load_tests_but_reject_unsafe_scripts_and_connec
         labkit.load_test(attached, "DELETE FROM users")
     with pytest.raises(BadInput, match="half"):
         labkit.load_test(attached, "get-user", connections=250)
-    assert paths.runs() in reads.path.parents
+    assert paths.runs_folder() in reads.path.parents
 
 
 def test_a_partitioned_replica_has_no_lag_in_seconds_once_its_feedback_is_stale(own_cluster):

@@ -96,7 +96,7 @@ def test_a_replica_shows_a_commit_that_the_primary_still_hides(make_cluster: Mak
 def test_a_clean_stop_sends_everything_only_to_replicas_that_are_connected(own_cluster) -> None:
     """The glossary's entry on switchover: the shutdown checkpoint's LSN distinguishes the two cases."""
     primary, connected, away = own_cluster.nodes
-    faults.stop_receiving(away)
+    faults.stop_wal_receiver(away)
     insert(primary, 5)
     primary.control.stop("fast")
     control_data = primary.control.program("pg_controldata", primary.control.data)

@@ -36,7 +36,7 @@ class Student:
 
 
 def test_users_beyond_the_pool_size_queue_and_an_idle_demo_stops() -> None:
-    demo, student, before = PoolSaturationDemo(), Student(), set(paths.clusters().glob("*"))
+    demo, student, before = PoolSaturationDemo(), Student(), set(paths.clusters_folder().glob("*"))
     runner = DemoRunner(demo, student)
 
     def users_queue() -> bool:
@@ -53,7 +53,7 @@ def test_users_beyond_the_pool_size_queue_and_an_idle_demo_stops() -> None:
         runner.stop()
         runner.wait()
     assert "no button" in student.why
-    assert set(paths.clusters().glob("*")) <= before
+    assert set(paths.clusters_folder().glob("*")) <= before
 
 
 def test_round_robin_fails_more_reads_than_health_checks_after_a_replica_dies() -> None:

@@ -15,7 +15,7 @@ from labkit._internal import paths
 
 @pytest.mark.usefixtures("provider")
 def test_library_examples_run_and_log_each_step(tmp_path: Path) -> None:
-    page = (paths.home() / "docs" / "library.md").read_text(encoding="utf-8")
+    page = (paths.project_folder() / "docs" / "library.md").read_text(encoding="utf-8")
     examples = re.findall(r"(?ms)^```python\n(.*?)^```", page)
     program = "\n".join(sorted(examples, key=lambda example: "logging" not in example))
     program = program.replace('mode="ANY 1"', 'mode="ANY 1", think_s=0.02')  # the writers need not saturate the CPU

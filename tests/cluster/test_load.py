@@ -101,10 +101,10 @@ def test_searches_return_rows_according_to_the_configured_hit_ratio(load: LoadSp
 def test_wrong_response_is_a_failed_request(load: LoadSpec) -> None:
     twice = dataset.DatasetSpec(2 * DATA.users, DATA.locale)  # half of these users were never seeded
     result, ops = drive_until(replace(load, workload=GetUser(twice)), 500)
-    wrong = ops["sqlstate"] == records.WRONG_ANSWER
+    wrong = ops["sqlstate"] == records.SQLSTATE_WRONG_RESPONSE
     assert wrong.mean() == pytest.approx(0.5, abs=0.1)
     assert set(ops[wrong]["outcome"]) == {"fail"}
-    assert records.WRONG_ANSWER in result.problems
+    assert records.SQLSTATE_WRONG_RESPONSE in result.problems
 
 
 def test_server_error_is_recorded_and_the_load_continues(load: LoadSpec) -> None:
@@ -120,7 +120,7 @@ def test_slow_request_hits_its_deadline_while_others_continue(load: LoadSpec) ->
     with running_load(replace(load, workload=slow_seventh, arrivals=ClosedLoop(4), timeout_s=0.3)) as running:
         running.wait_for(4, ok=False)
         running.wait_for(10)
-    late = running.ops[running.ops["sqlstate"] == records.DEADLINE]
+    late = running.ops[running.ops["sqlstate"] == records.DEADLINE_EXCEEDED]
     assert len(late) >= 4
     assert (late["latency_ns"] >= 0.3e9).all()
     assert running.result.requests == len(running.ops)
@@ -181,7 +181,7 @@ def test_too_many_connections_error_suggests_a_max_connections_value(load: LoadS
 
 
 def test_stop_file_ends_the_load_and_keeps_its_records(load: LoadSpec, seeded: Cluster, tmp_path: Path) -> None:
-    stop = layout.new_stop_path(tmp_path)
+    stop = layout.make_stop_file_path(tmp_path)
     spec = replace(load, duration_s=60, warmup_s=0, stop_file=stop)
     ended = in_background(spec)
     asked = "SELECT sum(idx_scan) FROM pg_stat_user_indexes WHERE indexrelname = 'users_pkey'"
@@ -202,7 +202,7 @@ def test_an_interrupt_reaches_the_generators_and_their_records_are_kept(load: Lo
 
     with GeneratorPool() as generators:
         began = time.monotonic()
-        spec = replace(load, duration_s=60, stop_file=layout.new_stop_path(tmp_path))
+        spec = replace(load, duration_s=60, stop_file=layout.make_stop_file_path(tmp_path))
         with pytest.raises(LoadInterrupted) as caught:
             generators.run([spec], interrupt_soon)
     assert caught.value.results[0].interrupted
@@ -215,7 +215,7 @@ def test_requests_to_a_paused_node_time_out_and_the_load_recovers(cluster: Clust
         with paused(cluster.primary()):
             running.wait_for(20, ok=False)
         running.wait_for(50)
-    assert running.result.sqlstates[records.DEADLINE] >= 20
+    assert running.result.sqlstates[records.DEADLINE_EXCEEDED] >= 20
 
 
 def test_two_generator_processes_share_the_request_rate_and_lose_no_record(load: LoadSpec) -> None:

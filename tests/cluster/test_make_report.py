@@ -26,7 +26,7 @@ IN_DOCKER = ["cached_bytes", "received_bytes_per_s", "sent_bytes_per_s"]
 
 def arguments_of(target, *variables):
     """Return the arguments that the Makefile passes to labkit."""
-    command = ["make", "--dry-run", "--old-file=install", "-C", str(paths.home()), target, *variables]
+    command = ["make", "--dry-run", "--old-file=install", "-C", str(paths.project_folder()), target, *variables]
     lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
     (line,) = (line for line in lines if "labkit run" in line)
     return shlex.split(line)[1:]
@@ -43,7 +43,9 @@ def made(request):
     if provider == "docker" and request.module.__name__ == __name__:
         command += ["-p", f"workloads={GET_USER}"]
     try:
-        done = subprocess.run(command, cwd=paths.home(), capture_output=True, text=True, timeout=280, check=False)
+        done = subprocess.run(
+            command, cwd=paths.project_folder(), capture_output=True, text=True, timeout=280, check=False
+        )
     finally:
         labkit.down(name, provider=provider, purge=True)
     assert done.returncode == 0, done.stderr
@@ -120,5 +122,5 @@ def test_report_page_shows_every_metric_without_a_click(made):
 def test_make_variables_set_dataset_size_users_and_duration_of_a_single_round():
     words = arguments_of("report", "USERS=5000", "VUS=70", "DURATION=300")
     given = dict(word.split("=") for word in words if "=" in word)
-    p = labkit.ReadScaling.load(paths.home() / words[words.index("-f") + 1], given)
+    p = labkit.ReadScaling.load(paths.project_folder() / words[words.index("-f") + 1], given)
     assert (p.users, p.vus, p.rounds, p.block_s) == (5000, 70, 1, 300)

@@ -19,7 +19,7 @@ from labkit.ha.managers.repmgr.manager import RepmgrManager
 from labkit.ha.managers.role_monitor import RoleMonitor
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.results.schema import ManagedBlock
+from labkit.results.schema import ManagedFailoverBlock
 
 
 @needs("repmgr")
@@ -31,7 +31,7 @@ def test_partitioned_primary_without_fencing_causes_split_brain(
     times = {"before_s": 0.5, "return_s": 2, "lifetime_s": 1, "writers": 6, "think_s": 0.1, "replicas": 1}
     watch_until_written(monkeypatch, lambda: provider.find("divided"), primaries=2)
     run = labkit.managed_failover(labkit.ManagedFailover.build(asked | times | {"watch_s": WATCH_S}))
-    (block,) = run.blocks_of(ManagedBlock)
+    (block,) = run.blocks_of(ManagedFailoverBlock)
     assert (run.status, block.verdict, block.false_failover, block.by_itself) == ("complete", "false", True, False)
     assert block.split_brain is not None
     assert block.split_brain.acknowledged[block.old] > 0
@@ -72,7 +72,7 @@ def test_role_monitor_counts_a_primary_as_writable_only_after_a_commit(
 ) -> None:
     cluster, rows = make_cluster(replicas=0), AppendRows()
     node = cluster.primary()
-    write_load.create_table(cluster, rows)
+    write_load.recreate_append_table(cluster, rows)
     node.configure({setting: value, "synchronous_commit": "on"})
     node.control.stop()  # after a reload commits wait only once the checkpointer has seen it
     node.control.start()

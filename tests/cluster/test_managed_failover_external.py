@@ -18,8 +18,8 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.experiments.managed_failover import findings
-from labkit.ha.managers.external_cluster import TABLE
-from labkit.results.schema import ManagedBlock, trial_events
+from labkit.ha.managers.external_cluster import SCRATCH_TABLE
+from labkit.results.schema import ManagedFailoverBlock, trial_events
 from labkit.results.store import Run, RunStore
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -47,11 +47,11 @@ def external(own_cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
 @pytest.fixture
 def operator() -> Iterator[Callable[[Callable[[], object]], None]]:
     """`operator(act)` calls `act` in a thread as soon as labkit records the fault."""
-    known, threads = set(RunStore(paths.runs()).ids()), []
+    known, threads = set(RunStore(paths.runs_folder()).ids()), []
 
     def is_fault_recorded() -> bool:
-        new = set(RunStore(paths.runs()).ids("managed-failover")) - known
-        return any(RunStore(paths.runs()).open(name).events_of(trial_events.Fault) for name in new)
+        new = set(RunStore(paths.runs_folder()).ids("managed-failover")) - known
+        return any(RunStore(paths.runs_folder()).open(name).events_of(trial_events.FaultInjected) for name in new)
 
     def begin(act: Callable[[], object]) -> None:
         def wait_and_act() -> None:
@@ -67,9 +67,9 @@ def operator() -> Iterator[Callable[[Callable[[], object]], None]]:
         assert not thread.is_alive()
 
 
-def watch(**parameters: object) -> tuple[Run, ManagedBlock]:
+def watch(**parameters: object) -> tuple[Run, ManagedFailoverBlock]:
     run = labkit.managed_failover(labkit.ManagedFailover.build(WATCHED | parameters))
-    (block,) = run.blocks_of(ManagedBlock)
+    (block,) = run.blocks_of(ManagedFailoverBlock)
     return run, block
 
 
@@ -79,7 +79,7 @@ def tables(cluster: Cluster) -> list[str]:
     for node in cluster.nodes:
         if node.control.running():
             with node.session() as connection:
-                found += [node.name] * (table_ownership.is_marked(connection, TABLE) is not None)
+                found += [node.name] * (table_ownership.is_created_by_labkit(connection, SCRATCH_TABLE) is not None)
     return found
 
 
@@ -140,25 +140,25 @@ def test_split_brain_rows_are_attributed_to_the_primary_that_acknowledged_them(
 
 
 def test_existing_table_that_labkit_did_not_create_is_left_alone(external: Cluster) -> None:
-    before = RunStore(paths.runs()).ids()
+    before = RunStore(paths.runs_folder()).ids()
     with external.primary().session() as connection:
-        connection.execute(f"CREATE TABLE {TABLE} AS SELECT 42 AS answer")
-        with pytest.raises(BadInput, match=f"{TABLE}.*did not make"):
+        connection.execute(f"CREATE TABLE {SCRATCH_TABLE} AS SELECT 42 AS answer")
+        with pytest.raises(BadInput, match=f"{SCRATCH_TABLE}.*did not make"):
             watch()
-        assert connection.execute(f"SELECT * FROM {TABLE}").fetchall() == [(42,)]
-    assert RunStore(paths.runs()).ids() == before, "a refusal leaves no run"
+        assert connection.execute(f"SELECT * FROM {SCRATCH_TABLE}").fetchall() == [(42,)]
+    assert RunStore(paths.runs_folder()).ids() == before, "a refusal leaves no run"
 
 
 def test_second_job_is_refused_even_after_a_failover(external: Cluster) -> None:
     old, new, _ = external.nodes
-    with table_ownership.reserve_table(external.nodes, TABLE):
-        with pytest.raises(Declined, match=f"another job.*{TABLE}"):
+    with table_ownership.reserve_table(external.nodes, SCRATCH_TABLE):
+        with pytest.raises(Declined, match=f"another job.*{SCRATCH_TABLE}"):
             watch()
         old.control.stop("immediate")
         new.promote()
-        with pytest.raises(Declined), table_ownership.reserve_table([new], TABLE):
+        with pytest.raises(Declined), table_ownership.reserve_table([new], SCRATCH_TABLE):
             pass
-    with table_ownership.reserve_table([new], TABLE):
+    with table_ownership.reserve_table([new], SCRATCH_TABLE):
         pass
 
 

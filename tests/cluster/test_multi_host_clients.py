@@ -23,8 +23,8 @@ from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import ClientSpec, Target
 from labkit.loadgen.generator.write_load import WriteLoad
 from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.results import ledger
-from labkit.results.checkers.outages import longest_outage, split_brain
+from labkit.results import client_write_log
+from labkit.results.checkers.outages import compute_longest_outage, detect_split_brain
 from labkit.results.store import Run, RunStore
 
 WRITERS = 6
@@ -41,7 +41,7 @@ Begin = Callable[..., WriteLoad]
 @pytest.fixture
 def begin(own_cluster: Cluster, run: Run, generators: GeneratorPool) -> Iterator[Begin]:
     """Yield a function that starts writers on a disposable cluster, e.g. `begin(lifetime_s=0.5)`."""
-    write_load.create_table(own_cluster, AppendRows())
+    write_load.recreate_append_table(own_cluster, AppendRows())
     with contextlib.ExitStack() as ending:
 
         def made(**options: float) -> WriteLoad:
@@ -61,8 +61,8 @@ def acknowledged(run: Run) -> pd.DataFrame:
 
 def wait_acknowledged_by(load: WriteLoad, node: str, transactions: int = 50) -> None:
     assert load.spec.ledger is not None
-    path, before = load.spec.ledger, ledger.count_records(load.spec.ledger)
-    wait_until(lambda: ledger.count_acknowledged(path, node, before) >= transactions, 30, f"writes on {node}")
+    path, before = load.spec.ledger, client_write_log.count_records(load.spec.ledger)
+    wait_until(lambda: client_write_log.count_acknowledged(path, node, before) >= transactions, 30, f"writes on {node}")
 
 
 def test_connections_are_recycled_after_lifetime_s_without_losing_transactions(
@@ -102,9 +102,9 @@ def test_multi_host_clients_find_the_new_primary_while_the_old_one_hangs(
     writes = acknowledged(run)
     assert writes["node"].value_counts()[new.name] >= 100
     assert other.name not in set(writes["node"])
-    assert split_brain(writes, None) is None
+    assert detect_split_brain(writes, None) is None
     assert load.result is not None
-    found = longest_outage(run.table("writes"), frozen_ns, load.result.to_ns)
+    found = compute_longest_outage(run.table("writes"), frozen_ns, load.result.to_ns)
     assert found.rto_ms is not None
     # A write that was in flight gives up after 5 s.
     assert found.rto_ms > 4_000
@@ -122,7 +122,7 @@ def test_client_write_log_shows_split_brain_when_writers_reach_two_primaries(
         wait_acknowledged_by(load, node.name)
     load.stop()
     keys, _ = readback.read_primary_rows(new)
-    found = split_brain(run.table("writes"), np.asarray(keys))
+    found = detect_split_brain(run.table("writes"), np.asarray(keys))
     assert found is not None
     assert found.from_ns > promoted_ns
     assert found.acknowledged.keys() == {old.name, new.name}

@@ -65,7 +65,7 @@ def test_run_that_exceeds_jupyterhub_limits_is_refused(student):
 
 
 def test_run_under_a_cpu_quota_carries_a_warning(tmp_path):
-    run = open_run(shutil.copytree(max((paths.sample_runs() / "failover").iterdir()), tmp_path / "run"))
+    run = open_run(shutil.copytree(max((paths.sample_runs_folder() / "failover").iterdir()), tmp_path / "run"))
     run.update(host=run.record.host.changed(cores_given=0.5))
     assert any("0.5 of 2 cores" in doubt.phrase for doubt in open_run(run.path).answer.doubts)
 
@@ -76,7 +76,7 @@ def test_student_cannot_submit_the_runs_of_another_os_user_through_a_symlink(stu
     neighbour.run("sh", "-c", "mkdir labkit/runs && cd labkit/runs && echo solved > run.json && truncate -s 1T huge")
     student.run("sh", "-c", 'rm -rf labkit/runs && ln -s "$0/runs" labkit/runs', neighbour.data)
 
-    page = (paths.docs() / "teaching.md").read_text(encoding="utf-8")
+    page = (paths.docs_folder() / "teaching.md").read_text(encoding="utf-8")
     loop = textwrap.dedent(re.search(r"^    for student.*\n.*install -d.* class.*\n(.*\n)*?    done\n", page, re.M)[0])
     loop = loop.replace("ann bob cem", f"{student.name} {neighbour.name}").replace("/home/", "$HOMES/")
     (tmp_path / "sudo").write_text(SUDO)
@@ -98,7 +98,7 @@ def test_student_cannot_submit_the_runs_of_another_os_user_through_a_symlink(stu
 
 def test_grading_works_from_a_directory_that_the_student_cannot_read(student, tmp_path):
     data = student.home / "graded"
-    shutil.copytree(paths.sample_runs() / "failover", data / "runs" / "failover")
+    shutil.copytree(paths.sample_runs_folder() / "failover", data / "runs" / "failover")
     tmp_path.chmod(0o700)
     options = student.options(LABKIT_DATA=str(data)) | {"cwd": tmp_path}
     command = [LABKIT, "check", "predict-the-outage", "--again", "--json"]
@@ -121,7 +121,7 @@ def test_grading_prints_json_even_if_the_answers_file_is_corrupt(tmp_path, monke
     os.mkfifo(file)
     assert again() == (2, None)
     assert "regular file" in invoke(*answer).stderr
-    monkeypatch.setattr(exercises, "_last_submission", lambda *_: 1 / 0)
+    monkeypatch.setattr(exercises, "_load_last_submission", lambda *_: 1 / 0)
     assert again() == (2, None)
 
 
@@ -130,6 +130,6 @@ def test_make_private_keeps_the_mode_of_a_symlinked_folder(tmp_path, monkeypatch
     for name in ("data", "shared"):
         (tmp_path / name).mkdir()
     (tmp_path / "shared").chmod(0o2775)
-    paths.runs().symlink_to(tmp_path / "shared")
-    private_folders.make_private(paths.runs())
+    paths.runs_folder().symlink_to(tmp_path / "shared")
+    private_folders.create_private_folder(paths.runs_folder())
     assert (tmp_path / "shared").stat().st_mode & 0o7777 == 0o2775

@@ -41,7 +41,7 @@ def test_another_os_user_cannot_hold_a_cluster_lock(student: User, neighbour: Us
 def test_cluster_moves_off_taken_ports_and_other_os_users_cannot_hold_its_locks(neighbour: User) -> None:
     before = labkit.up("own", 1)
     insert(before.primary(), 2)
-    assert not any(holds(neighbour, lock) for lock in paths.clusters().glob(".own.*lock"))
+    assert not any(holds(neighbour, lock) for lock in paths.clusters_folder().glob(".own.*lock"))
     before.node("pg1").control.stop()
     with taken_port(before.node("pg1").port):
         moved = labkit.up("own", 1)  # its replica runs

@@ -15,8 +15,8 @@ from fix_neighbours import User
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import USERS
-from labkit.clusters.providers import checks
+from labkit.clusters.node import ROLE_NAMES
+from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import processes
@@ -63,10 +63,10 @@ def test_listener_on_the_port_of_a_dead_server_receives_no_password(
     )
     replica.configure({"primary_conninfo": f"{conninfo} sslmode=disable gssencmode=disable"})
     wait_until(lambda: conninfo in replica.settings(["primary_conninfo"])["primary_conninfo"], 30, "the setting")
-    checks.start_all_nodes(cluster, 30)
+    startup_checks.start_all_nodes(cluster, 30)
     cluster.wait_streaming(30)
     faults.inject(dead, "kill")
-    passwords = [str(conninfo_to_dict(dead.conninfo(user))["password"]) for user in USERS]
+    passwords = [str(conninfo_to_dict(dead.conninfo(user))["password"]) for user in ROLE_NAMES]
     command = [sys.executable, "-c", LISTENER, str(dead.port)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, **neighbour.options()) as listener:
         try:
@@ -114,7 +114,7 @@ def test_up_advises_restarting_a_server_started_by_an_earlier_release(
     replica = own_cluster.replicas()[0]
     replica.control.stop()
     with monkeypatch.context() as patch:
-        patch.setattr(processes, "server_environment", lambda _=None: {"LC_ALL": "C"})
+        patch.setattr(processes, "build_server_environment", lambda _=None: {"LC_ALL": "C"})
         replica.control.start()
     EmbeddedProvider().up(ClusterSpec(own_cluster.name, len(own_cluster.nodes) - 1))
     assert capsys.readouterr().err.startswith(f"{replica.name}: started by")

@@ -21,7 +21,7 @@ for words in sys.argv[1:]:
 
 
 def test_crafted_runs_cannot_overwrite_files_emit_escapes_or_hang(student: User, neighbour: User) -> None:
-    sample = min((paths.sample_runs() / "cpu-budget").iterdir())
+    sample = min((paths.sample_runs_folder() / "cpu-budget").iterdir())
     linked, named, endless = (neighbour.home / name for name in ("linked", "named", "endless"))
     for copy in (linked, named, endless):
         shutil.copytree(sample, copy, ignore=shutil.ignore_patterns("derived", "*.parquet"))
@@ -43,7 +43,7 @@ def test_crafted_runs_cannot_overwrite_files_emit_escapes_or_hang(student: User,
 
 
 def test_csv_export_escapes_names_that_look_like_formulas(student: User, neighbour: User) -> None:
-    sample, theirs = min((paths.sample_runs() / "cpu-budget").iterdir()), neighbour.home / "formula"
+    sample, theirs = min((paths.sample_runs_folder() / "cpu-budget").iterdir()), neighbour.home / "formula"
     shutil.copytree(sample, theirs, ignore=shutil.ignore_patterns("derived"))
     run = open_run(theirs)
     run.update(blocks=[block.changed(workload="=1+1") for block in run.blocks])

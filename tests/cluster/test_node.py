@@ -203,6 +203,6 @@ def test_rejoin_refuses_to_stop_the_only_primary(cluster: Cluster, new: str) -> 
 
 def test_an_unresponsive_primary_is_noticed_by_a_connect_timeout(cluster: Cluster) -> None:
     with cluster.primary().session(connect_timeout=1.9) as connection:
-        assert sql.role(connection) == "primary"
+        assert sql.read_role(connection) == "primary"
     with FailureDetector(cluster.primary(), patience_s=0.1) as watch, paused(watch.node):
         assert "timeout expired" in watch.detect_failure()

@@ -34,7 +34,7 @@ PROGRAM = "import labkit; labkit.managed_failover(labkit.ManagedFailover.build({
 
 @pytest.mark.long
 def test_sigterm_removes_parallel_clusters_and_the_run_can_be_resumed(provider: EmbeddedProvider) -> None:
-    runs = RunStore(paths.runs())
+    runs = RunStore(paths.runs_folder())
     before = runs.ids("managed-failover")
     process = _start_run(SMALL)
 
@@ -48,7 +48,9 @@ def test_sigterm_removes_parallel_clusters_and_the_run_can_be_resumed(provider: 
     interrupted = runs.latest("managed-failover")
     assert (interrupted.status, interrupted.problem) == ("failed", "interrupted by SIGTERM")
     assert [name for name in provider.names() if name.startswith("beside")] == []
-    assert [each for each in processes.find_in_folder(paths.clusters()) if "beside" in each.cwd()] == []
+    assert [
+        each for each in processes.find_processes_in_folder(paths.clusters_folder()) if "beside" in each.cwd()
+    ] == []
 
     run = labkit.managed_failover(labkit.ManagedFailover.build({"resume": str(interrupted.path)}))
 

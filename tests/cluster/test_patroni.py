@@ -35,10 +35,10 @@ from fix_programs import needs
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import paths
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers.attach.connection_strings import connection_strings
+from labkit.clusters.providers.attach.connection_strings import read_connection_strings
 from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
@@ -48,7 +48,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha import up_down
 from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
-from labkit.ha.managers import manager_record, takeover_undo
+from labkit.ha.managers import adoption_rollback, manager_record
 from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.patroni import deployment, http
@@ -165,7 +165,7 @@ def test_idle_connections_do_not_block_the_rest_api(cluster: PatroniCluster) -> 
 
 def test_servers_can_be_attached_by_one_rest_api_url(cluster: PatroniCluster) -> None:
     (first, *_) = cluster.rest.values()
-    found = connection_strings({"LABKIT_ATTACH": f"http://reader@127.0.0.1:{first}"})
+    found = read_connection_strings({"LABKIT_ATTACH": f"http://reader@127.0.0.1:{first}"})
     assert {name: int(conninfo_to_dict(dsn)["port"]) for name, dsn in found.items()} == {
         node.name: node.port for node in cluster.nodes
     }
@@ -290,7 +290,7 @@ def test_up_recovers_after_all_processes_are_killed(managed: PatroniCluster) -> 
     before, leader = rows(managed), managed.leader()
     servers = get_embedded_server(managed.nodes[0]).state.folder.parent
     background_agents.kill_all_agents(servers)
-    processes.kill_in_folder(servers)
+    processes.kill_processes_in_folder(servers)
     with pytest.raises(ClusterError, match=r"Patroni.*labkit\.up"):
         managed.members()
     with taken_port(managed.rest["pg2"]) as port, pytest.raises(ClusterError, match=f"port {port} is taken"):
@@ -318,7 +318,7 @@ class TestContract(ManagedContract):
 def test_purge_after_a_killed_up_leaves_nothing(prepared: ClusterTemplate) -> None:
     """`labkit up` is killed as soon as the first program beside the servers runs."""
     name = "patroni-killed"
-    prepared.copy(paths.clusters(), name, replicas=1)
+    prepared.copy(paths.clusters_folder(), name, replicas=1)
     servers, log = folder_of(name), subprocess.DEVNULL
     words = [LABKIT, "up", "--manager", "patroni", "--name", name, "--replicas", "1"]
     lab = subprocess.Popen(words, stdin=log, stdout=log, stderr=log)
@@ -338,7 +338,7 @@ def test_failed_adoption_by_patroni_restores_the_unmanaged_cluster(
     prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, embedded = "patroni-not", EmbeddedProvider()
-    prepared.copy(paths.clusters(), name, replicas=1)
+    prepared.copy(paths.clusters_folder(), name, replicas=1)
 
     def never(_managed: PatroniCluster, _deadline_s: float) -> None:
         raise WaitTimeout("not healthy")
@@ -353,7 +353,7 @@ def test_failed_adoption_by_patroni_restores_the_unmanaged_cluster(
         assert again.primary().name == "pg1"
         assert [lag.state for lag in again.lag()] == ["streaming"]
         with again.primary().session() as connection:
-            assert sync_replication.read_setting(connection) == Replication("ANY", 1, "remote_apply")
+            assert sync_replication.read_sync_setting(connection) == Replication("ANY", 1, "remote_apply")
     finally:
         embedded.down(name, purge=True)
 
@@ -364,11 +364,11 @@ def test_interrupted_adoption_by_patroni_restores_the_last_writable_server_as_pr
 ) -> None:
     """Interrupt while all nodes are standbys, as Patroni starts them: initially, or after a promotion."""
     name, embedded = f"patroni-{last}", EmbeddedProvider()
-    prepared.copy(paths.clusters(), name, replicas=1)
+    prepared.copy(paths.clusters_folder(), name, replicas=1)
 
     def interrupted(_manager: PatroniManager, made: Cluster, _known: manager_record.ManagerRecord) -> None:
         for node in made.nodes:
-            takeover_undo.save_node_state(node, "patroni")
+            adoption_rollback.save_node_state(node, "patroni")
             node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
         with made.node("pg2").session() as connection:
             sql.create_slot(connection, "pg1")
@@ -382,7 +382,7 @@ def test_interrupted_adoption_by_patroni_restores_the_last_writable_server_as_pr
             get_embedded_server(node).put("standby.signal", "")
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(PatroniManager, "take_over", interrupted)
+    monkeypatch.setattr(PatroniManager, "adopt", interrupted)
     try:
         embedded.up(ClusterSpec(name, 1)).synchronous("ANY", 1, "remote_apply")
         with pytest.raises(KeyboardInterrupt):
@@ -390,7 +390,7 @@ def test_interrupted_adoption_by_patroni_restores_the_last_writable_server_as_pr
         again = up_down.up(name, 1)
         assert (manager_record.read(name), again.primary().name) == (None, last)
         with again.primary().session() as connection:
-            assert sync_replication.read_setting(connection) == Replication("ANY", 1, "remote_apply")
+            assert sync_replication.read_sync_setting(connection) == Replication("ANY", 1, "remote_apply")
             connection.execute("INSERT INTO latest VALUES (2)")
         with again.replicas()[0].session() as connection:
             assert connection.execute("SELECT count(*) FROM latest").fetchone() == (2,)

@@ -12,7 +12,7 @@ from fix_managers import ManagedContract, another_than, put, put_table, seen, to
 from fix_programs import needs
 
 from labkit._internal import paths
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -42,7 +42,7 @@ FAILOVER_S = 60.0
 @pytest.fixture(scope="module")
 def plain(lab_data: Path) -> Iterator[Cluster]:
     """A cluster that labkit made, with a row in it, and with commits that wait for one of two replicas."""
-    assert paths.clusters().is_relative_to(lab_data)
+    assert paths.clusters_folder().is_relative_to(lab_data)
     with to_take_over(NAME, extension=EXTENSION) as made:
         put_table(made.primary())
         made.synchronous("ANY", 1, "on")
@@ -94,7 +94,10 @@ def test_adoption_by_pg_auto_failover_keeps_rows_and_replicas(cluster: PgAutoFai
 
 
 def test_password_files_are_readable_only_by_the_server_user(cluster: PgAutoFailoverCluster) -> None:
-    recorded, secrets = state.read(paths.clusters(), cluster.name), state.read_passwords(paths.clusters(), cluster.name)
+    recorded, secrets = (
+        state.read_cluster_state(paths.clusters_folder(), cluster.name),
+        state.read_passwords(paths.clusters_folder(), cluster.name),
+    )
     assert recorded is not None
     beside_the_data = [file for file in recorded.servers.rglob("*") if file.is_file() and "data" not in file.parts]
     holding = [file for file in beside_the_data if any(word.encode() in file.read_bytes() for word in secrets.values())]

@@ -14,7 +14,7 @@ from labkit.course.playground import monitor, orders
 from labkit.course.playground.engine import PlaygroundEngine
 from labkit.course.playground.settings import QUESTS, PlaygroundSettings
 from labkit.ha.failover import readback
-from labkit.results import ledger
+from labkit.results import client_write_log
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("lab_data")]
 
@@ -31,9 +31,9 @@ def stage() -> Iterator[PlaygroundEngine]:
 
 def missing_on(stage: PlaygroundEngine, name: str) -> set[int]:
     """Return the acknowledged orders that a node lacks, using only the ledger file and the table."""
-    written, _ = ledger.read(stage.machines.links.folder / "customers.ledger")
+    written, _ = client_write_log.read_ledger_columns(stage.machines.links.folder / "customers.ledger")
     present, _ = readback.read_primary_rows(stage.machines.cluster.node(name), orders.TABLE)
-    return set(np.setdiff1d(written["key"][written["outcome"][0] == ledger.OK], present).tolist())
+    return set(np.setdiff1d(written["key"][written["outcome"][0] == client_write_log.OK], present).tolist())
 
 
 def done(frame: Frame) -> set[str]:

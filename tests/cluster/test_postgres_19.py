@@ -77,7 +77,7 @@ def test_read_policies_that_wait_for_replay_give_read_your_writes_on_a_lagging_r
     asked = {"policies": "primary-only,sticky-replica,wait-for-lsn,remote-apply", "apply_reads": "own-replica"}
     asked |= {"levels": "local", "delay_s": "0.05", "wait_s": "30"}
     run = read_consistency(ReadConsistency.build(BRIEF | asked))
-    missed = findings.anomalies(run).query("anomaly == 'stale-own-write'").set_index("policy")
+    missed = findings.compute_anomaly_rates(run).query("anomaly == 'stale-own-write'").set_index("policy")
     assert missed["chances"].all()
     assert missed.index[missed["count"] > 0].tolist() == ["sticky-replica"]
     for block in run.blocks_of(ConsistencyBlock)[2:]:
@@ -123,13 +123,13 @@ def test_wait_for_lsn_succeeds_when_a_commit_ends_at_a_page_boundary(nineteen: C
             before, at = commit(300), commit(300)
             if (size := -at % wal.PAGE_BYTES - (at - before) + 300) >= 300 and (
                 token := commit(size)
-            ) % wal.PAGE_BYTES == wal.HEADER_BYTES:
+            ) % wal.PAGE_BYTES == wal.SHORT_HEADER_BYTES:
                 break
         else:
             pytest.fail("no commit ended at a page boundary")
         wait = f"WAIT FOR LSN '{format_lsn(wal.find_last_record_end(token))}' WITH (TIMEOUT '10s')"
         assert replica.execute(wait).fetchone() == ("success",)
-        assert wal.find_last_record_end(token) == token - wal.HEADER_BYTES
+        assert wal.find_last_record_end(token) == token - wal.SHORT_HEADER_BYTES
         primary.execute("SELECT pg_switch_wal()")
         ((behind_switch,),) = primary.execute("SELECT pg_current_wal_insert_lsn()::text")
         wait = f"WAIT FOR LSN '{format_lsn(wal.find_last_record_end(parse_lsn(behind_switch)))}' WITH (TIMEOUT '10s')"
@@ -152,7 +152,7 @@ def test_password_expiry_warning_is_not_mistaken_for_a_commit_warning(
         ReadConsistency.build(BRIEF | {"provider": "attach", "policies": "primary-only,wait-for-lsn"})
     )
     assert [(block.commits > 0, block.sqlstates) for block in run.blocks_of(ConsistencyBlock)] == [(True, {})] * 2
-    assert not findings.anomalies(run)["count"].any()
+    assert not findings.compute_anomaly_rates(run)["count"].any()
 
 
 def test_replica_rebuilt_during_writes_has_every_row(nineteen: Cluster) -> None:
@@ -230,13 +230,13 @@ def test_a_restarted_replica_is_not_rebuilt_for_wal_that_it_has_yet_to_replay(ni
 
 def test_failover_keeps_replicated_rows_and_the_old_primary_rejoins(nineteen: Cluster) -> None:
     old, (new,) = nineteen.primary(), nineteen.replicas()
-    write_load.create_table(nineteen, AppendRows())
+    write_load.recreate_append_table(nineteen, AppendRows())
     with old.session() as connection:
         connection.execute("SET synchronous_commit = local")
         connection.execute("INSERT INTO appended VALUES (1, 'kept')")
         sql.flush_wal(connection)
         nineteen.wait_for_catchup(30)
-        faults.stop_receiving(new)
+        faults.stop_wal_receiver(new)
         connection.execute("INSERT INTO appended VALUES (2, 'lost')")
         mapped = Path(f"/proc/{connection.info.backend_pid}/maps").read_text(encoding="utf-8")
     has = new.lsn().replayed or 0
@@ -249,7 +249,7 @@ def test_failover_keeps_replicated_rows_and_the_old_primary_rejoins(nineteen: Cl
             steps.run()
     with closing(FailoverSteps(nineteen, policy=Policy(accept_data_loss=True))) as steps:
         assert steps.run().name == new.name
-    assert unreplicated_rows.find(
+    assert unreplicated_rows.find_unreplicated_rows(
         old, unreplicated_rows.read_old_primary_rows(old), readback.read_primary_rows(new)[0], has
     ).keys.tolist() == [2]
     assert rejoining.rejoin(nineteen, old, new) == ("a copy" if lacks("pg_rewind") else "pg_rewind")

@@ -18,7 +18,7 @@ from labkit.course.exercises.ui.workspaces import ClusterWorkspace
 
 @pytest.fixture
 def card(lab_data: Path) -> Iterator[ExerciseCardController]:
-    assert paths.data().is_relative_to(lab_data)
+    assert paths.data_folder().is_relative_to(lab_data)
     yield ExerciseCardController(registry.get_exercise("promote-by-hand").lesson, None, lambda _: None)
     ClusterWorkspace.end()
 
@@ -29,7 +29,7 @@ def test_manual_promotion_exercise_can_be_solved_in_the_notebook_widget(card: Ex
         card.click(ButtonClick("sql", server, {"sql": lines}))
         return card.view().printed[0].text
 
-    before = set(paths.clusters().glob("*tmp-of-*"))
+    before = set(paths.clusters_folder().glob("*tmp-of-*"))
     card.click(ButtonClick("open", "promote-by-hand"))
     card.click(ButtonClick("start"))
     ports = {server.name: server.port for server in card.view().servers if server.is_running}
@@ -44,7 +44,7 @@ def test_manual_promotion_exercise_can_be_solved_in_the_notebook_widget(card: Ex
     card.click(ButtonClick("check"))
     assert card.view().reward is not None, card.view()
     card.click(ButtonClick("end"))
-    assert set(paths.clusters().glob("*tmp-of-*")) == before
+    assert set(paths.clusters_folder().glob("*tmp-of-*")) == before
 
 
 def test_psql_console_limits_run_time_and_output(cluster: Cluster) -> None:

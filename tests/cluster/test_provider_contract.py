@@ -49,7 +49,7 @@ def test_committed_rows_reach_every_read_only_replica(each_cluster: Cluster) -> 
 def test_config_files_are_applied_and_authentication_is_scram_only(each_cluster: Cluster) -> None:
     for node in each_cluster.nodes:
         role = "primary" if node.role() == "primary" else "replica"
-        wanted = _settings_of(paths.configs() / "postgresql" / role / "postgresql.conf")
+        wanted = _settings_of(paths.configs_folder() / "postgresql" / role / "postgresql.conf")
         with node.connect() as connection:
             found = dict(
                 connection.execute(

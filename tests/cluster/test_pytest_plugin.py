@@ -102,7 +102,7 @@ with labkit.cluster(replicas=0) as cluster:
 
 def left_in(data: Path) -> list[object]:
     """Return the processes running in a data folder, and the files left in its `clusters` folder."""
-    return [*processes.find_in_folder(data), *(data / "clusters").iterdir()]
+    return [*processes.find_processes_in_folder(data), *(data / "clusters").iterdir()]
 
 
 def shared_memory_segments() -> set[int]:
@@ -148,7 +148,7 @@ def test_failure_reports_hide_passwords_and_no_cluster_remains(tmp_path: Path, e
 @pytest.mark.long
 def test_the_example_project_passes(tmp_path: Path, empty_data: Path) -> None:
     """Under xdist; the other tests of this file run pytest without it."""
-    output = run_pytest(shutil.copytree(paths.home() / "examples" / "shop", tmp_path / "shop"), "-n", "2")
+    output = run_pytest(shutil.copytree(paths.project_folder() / "examples" / "shop", tmp_path / "shop"), "-n", "2")
     assert re.search(r"^5 passed in", output, re.MULTILINE), output
     assert left_in(empty_data) == []
 

@@ -19,7 +19,7 @@ from labkit.clusters import table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import User
 from labkit.clusters.providers.attach.provider import AttachProvider
-from labkit.clusters.table_ownership import is_marked, mark_table
+from labkit.clusters.table_ownership import is_created_by_labkit, mark_as_created_by_labkit
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, Declined
 from labkit.experiments import user_scripts
@@ -87,7 +87,7 @@ def steady_sessions(generators: GeneratorPool) -> Iterator[None]:
 @pytest.fixture(scope="module")
 def servers(lab_data: Path) -> Iterator[Cluster]:
     """A running cluster for the runs of this file. A failover may have changed its primary."""
-    assert paths.clusters().is_relative_to(lab_data)
+    assert paths.clusters_folder().is_relative_to(lab_data)
     yield up_down.up(NAME)
     up_down.down(NAME, purge=True)
 
@@ -209,10 +209,10 @@ def test_script_errors_are_reported_with_their_line_number(servers: Cluster, tmp
 
 def test_wait_for_lsn_is_rejected_before_postgres_19_without_creating_a_run(servers: Cluster) -> None:
     del servers
-    before = list(paths.runs().glob("*/*"))
+    before = list(paths.runs_folder().glob("*/*"))
     with pytest.raises(BadInput, match=r"wait-for-lsn.*PostgreSQL 19"):
         read_consistency(ReadConsistency.build(QUICK | {"policies": "primary-only,wait-for-lsn"}))
-    assert list(paths.runs().glob("*/*")) == before
+    assert list(paths.runs_folder().glob("*/*")) == before
 
 
 def write_attach_file(cluster: Cluster, folder: Path, user: User = "admin") -> Path:
@@ -236,9 +236,9 @@ def test_attached_servers_are_measured_and_left_unchanged(
     ):
         read_consistency(ReadConsistency.build(QUICK | theirs))
     with cluster.primary().session() as connection:
-        assert is_marked(connection, registers.TABLE) is None
+        assert is_created_by_labkit(connection, registers.TABLE) is None
         connection.execute(f"CREATE TABLE {registers.TABLE} ()")
-        before = list(paths.runs().glob("*/*"))
+        before = list(paths.runs_folder().glob("*/*"))
         theirs["policies"] = "primary-only,remote-apply"
         try:
             with pytest.raises(BadInput, match="did not create"):
@@ -247,7 +247,7 @@ def test_attached_servers_are_measured_and_left_unchanged(
             connection.execute(f"DROP TABLE {registers.TABLE}")
         with pytest.raises(BadInput, match=r"all 2 replicas.* 0"):
             read_consistency(ReadConsistency.build(QUICK | theirs))
-        assert list(paths.runs().glob("*/*")) == before
+        assert list(paths.runs_folder().glob("*/*")) == before
 
 
 def test_register_table_owned_by_another_user_is_not_replaced(
@@ -258,7 +258,7 @@ def test_register_table_owned_by_another_user_is_not_replaced(
     assert theirs is not None
     with cluster.primary().session() as connection:
         connection.execute(f"CREATE TABLE {registers.TABLE} ()")
-        mark_table(connection, registers.TABLE, "registers of somebody else")
+        mark_as_created_by_labkit(connection, registers.TABLE, "registers of somebody else")
         try:
             with pytest.raises(BadInput, match="another user"):
                 registers.check_table_replaceable(theirs)

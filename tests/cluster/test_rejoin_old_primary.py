@@ -47,8 +47,8 @@ def test_unreplicated_commits_of_the_old_primary_are_found_counted_and_kept(
     monkeypatch.setenv("TZ", "Asia/Tokyo")
     cluster = make_cluster(replicas=1)
     old, new = cluster.node("pg1"), cluster.node("pg2")
-    write_load.create_table(cluster, AppendRows())
-    faults.stop_receiving(new)
+    write_load.recreate_append_table(cluster, AppendRows())
+    faults.stop_wal_receiver(new)
     began = datetime.now(UTC)
     with old.session() as connection:
         connection.execute("SET synchronous_commit = on")
@@ -60,7 +60,7 @@ def test_unreplicated_commits_of_the_old_primary_are_found_counted_and_kept(
 
     with new.session() as connection:
         forked_at = timeline_history.read_from_server(connection).forks[2].at
-    found = unreplicated_rows.find(
+    found = unreplicated_rows.find_unreplicated_rows(
         old, unreplicated_rows.read_old_primary_rows(old), readback.read_primary_rows(new)[0], forked_at
     )
     assert sorted(found.keys.tolist()) == [0, 1, 2]
@@ -81,9 +81,9 @@ def test_diverged_old_primary_is_not_a_sync_standby_after_the_next_failover(own_
     """The unreplicated WAL of pg1 is after the first timeline fork and before the second."""
     cluster = own_cluster
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.stop_receiving(cluster.node("pg3"))
+    faults.stop_wal_receiver(cluster.node("pg3"))
     cluster.without("pg3").wait_for_catchup(20)
-    faults.stop_receiving(cluster.node("pg2"))
+    faults.stop_wal_receiver(cluster.node("pg2"))
     write_wal(cluster.node("pg1"), 10)
     faults.inject(cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0

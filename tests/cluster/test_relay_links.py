@@ -335,5 +335,5 @@ def test_psutil_and_proc_find_the_same_connection_owner(folder: Path, servers: d
     assert connection_owner._find_via_psutil(folder, ends) == expected
     assert connection_owner._find_via_proc(folder, ends) == expected
     assert {connection_owner.query_sock_diag(*each)[1] for each in ends} == {
-        connection_owner._inode_from_proc(*each) for each in ends
+        connection_owner._read_inode_from_proc(*each) for each in ends
     }

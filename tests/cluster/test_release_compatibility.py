@@ -19,14 +19,14 @@ import labkit
 from labkit import Run
 from labkit._internal import paths
 from labkit.clusters.providers.embedded import state
-from labkit.clusters.system import account
+from labkit.clusters.system import server_account
 from labkit.experiments import catalogue
 from labkit.experiments.failover import figures, findings
 
 RELEASES = sorted(file.parent for file in lists.FOLDER.glob("*/cluster.tar.xz"))
 FIGURES: Mapping[str, Callable[[Run], Figure]] = {
     "read-scaling": lambda run: labkit.plots.headline(labkit.rounds(run), labkit.reference(run)),
-    "failover": lambda run: figures.plot_outage(findings.acknowledged_write_rate(run), findings.steps(run)),
+    "failover": lambda run: figures.plot_outage(findings.acknowledged_write_rate(run), findings.load_step_times(run)),
 }
 RUNS = [run for release in RELEASES for run in sorted(release.glob("runs/*/*"))]
 
@@ -50,12 +50,12 @@ def unpack(release: Path, clusters: Path) -> None:
         archive.extraction_filter = lambda member, _: member  # as Python before 3.14 does; it is the project's own
         archive.extractall(clusters)
     home = clusters / storing.CLUSTER
-    recorded = state.read(clusters, storing.CLUSTER)
+    recorded = state.read_cluster_state(clusters, storing.CLUSTER)
     assert recorded is not None
     for file in [home / "cluster.json", *home.glob("servers/*/data/postgresql.auto.conf")]:
         text = file.read_text(encoding="utf-8")
         file.write_text(text.replace(str(recorded.servers), str(home / "servers")), encoding="utf-8")
-    owner = account.choose_server_account()
+    owner = server_account.choose_server_account()
     subprocess.run(["chown", "-R", f"{owner.uid}:{owner.gid}", *home.glob("servers/*")], check=True)
 
 
@@ -63,7 +63,7 @@ def unpack(release: Path, clusters: Path) -> None:
 def clusters() -> Iterator[Path]:
     """A folder for clusters, where labkit looks for them."""
     with folder_for_servers(in_memory()) as folder, data_in(folder):
-        yield paths.clusters()
+        yield paths.clusters_folder()
         labkit.down(storing.CLUSTER, purge=True)
 
 

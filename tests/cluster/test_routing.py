@@ -22,7 +22,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 from labkit.experiments.routing import failure_trials as failures
 from labkit.experiments.routing import figures, findings, replica_conditions, route_setup, runner, steady_state
-from labkit.experiments.routing.failure_stats import failure_summary
+from labkit.experiments.routing.failure_stats import summarize_failure_trials
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.experiments.routing.runner import routing
@@ -89,7 +89,7 @@ def test_every_routing_method_is_measured_in_steady_state_and_under_each_failure
     assert (normal["requests_per_s"] > 0).all()
     assert normal["unfit"]["behind", "round-robin"] == pytest.approx(0.5, abs=0.1)
     assert normal["unfit"]["behind", "least-in-flight-watched"] < 0.1
-    every, trouble = trials(run), failure_summary(run).set_index(["trouble", "route"])
+    every, trouble = trials(run), summarize_failure_trials(run).set_index(["trouble", "route"])
     failovers = {"failover", "patroni-failover"}
     assert set(trouble.index.get_level_values("trouble")) == {
         *("killed", "paused", "behind", *failovers),
@@ -120,9 +120,9 @@ def test_every_routing_method_is_measured_in_steady_state_and_under_each_failure
 
 @needs("patroni")
 def test_patroni_trials_are_skipped_if_their_cluster_name_is_taken(lab_data: Path, prepared: ClusterTemplate) -> None:
-    assert paths.clusters().is_relative_to(lab_data)
+    assert paths.clusters_folder().is_relative_to(lab_data)
     assert runner.check_patroni_requirements(Routing.build({"cluster": "mine"})) == []
-    prepared.copy(paths.clusters(), "mine-patroni")
+    prepared.copy(paths.clusters_folder(), "mine-patroni")
     (left_out,) = runner.check_patroni_requirements(Routing.build({"cluster": "mine"}))
     assert "mine-patroni" in left_out.reason
     EmbeddedProvider().down("mine-patroni", purge=True)

@@ -222,15 +222,19 @@ INSERT INTO noted VALUES (:client_id, 'awake');
         ("SELECT 1;\nSELECT 1 / (:most - 10);", "22012", "1.sql:2: division by zero"),
         (
             "SELECT balance FROM account;\n-- expect rows=1",
-            records.WRONG_ANSWER,
-            "1.sql:1: rows = 1 is expected, there are 10",
+            records.SQLSTATE_WRONG_RESPONSE,
+            "1.sql:1: expected rows = 1, but the row count is 10",
         ),
         (
             "SELECT balance FROM account;\n-- expect column balance is not null",
-            records.WRONG_ANSWER,
+            records.SQLSTATE_WRONG_RESPONSE,
             "1.sql:1: column balance is null",
         ),
-        ("SELECT 1 WHERE false \\gset", records.WRONG_ANSWER, "1.sql:1: \\gset needs one row, there are 0"),
+        (
+            "SELECT 1 WHERE false \\gset",
+            records.SQLSTATE_WRONG_RESPONSE,
+            "1.sql:1: \\gset needs one row, but the statement returned 0",
+        ),
         ("SELECT 1;\n\\set x 1 / (:client_id * 0)", records.SCRIPT_ERROR, "1.sql:2: division by zero"),
         (
             "\\if false\n\\set x 1\n\\endif\nSELECT :x::int;",
@@ -262,7 +266,10 @@ def test_script_error_fails_the_request_and_rolls_back_its_transaction(
         ("\\set x 1 / (:client_id * 0)\nSELECT 1;", {records.SCRIPT_ERROR: "1.sql:1: division by zero"}),
         ("\\if true\n\\set x 1 / 0\n\\endif\nSELECT 1;", {records.SCRIPT_ERROR: "1.sql:2: division by zero"}),
         ("SELECT 1 / (:client_id * 0);", {"22012": "1.sql:1: division by zero"}),
-        ("SELECT 1;\n-- expect rows>1", {records.WRONG_ANSWER: "1.sql:1: rows > 1 is expected, there are 1"}),
+        (
+            "SELECT 1;\n-- expect rows>1",
+            {records.SQLSTATE_WRONG_RESPONSE: "1.sql:1: expected rows > 1, but the row count is 1"},
+        ),
     ],
 )
 def test_scripts_with_at_most_one_statement_finish_and_report_errors(
@@ -291,7 +298,9 @@ def count_sleeping(node: Node) -> int:
 
 def test_stopping_a_load_ends_its_running_statements(accounts: Node, tmp_path: Path) -> None:
     spec = load(tmp_path, accounts, "SELECT pg_sleep(60);")
-    protected = replace(spec.workload, first=user_scripts.build_safety_statements(accounts, 60.0, writes=False))
+    protected = replace(
+        spec.workload, first=user_scripts.build_connection_setup_statements(accounts, 60.0, writes=False)
+    )
     stop = tmp_path / "stop"
     ended = in_background(replace(spec, workload=protected, duration_s=60, timeout_s=60, stop_file=stop))
 
@@ -345,7 +354,7 @@ SELECT 1 FROM towns WHERE name = :name AND name = {known};
                 there.execute("CREATE TABLE towns AS SELECT E'Z\\xfcrich' AS name")
             found = validation.validate_scripts([parse_script(script, "1.sql")], [node], {}, 5.0)
             spec = load(tmp_path, node, script)
-            first = user_scripts.build_safety_statements(node, 5.0, writes=False)
+            first = user_scripts.build_connection_setup_statements(node, 5.0, writes=False)
             result, ops = drive(replace(spec, workload=replace(spec.workload, scripts=found.scripts, first=first)))
         finally:
             connection.execute("DROP DATABASE other WITH (FORCE)")

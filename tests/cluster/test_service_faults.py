@@ -21,7 +21,7 @@ from fix_service import metric, spec_for
 
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import USERS, Node
+from labkit.clusters.node import ROLE_NAMES, Node
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen import dataset
 from labkit.loadgen.service import Service, run_service
@@ -149,7 +149,7 @@ def test_a_service_that_starts_without_a_replica_finds_it_later(served: Cluster,
 
 
 def test_node_at_its_connection_limit_serves_over_existing_connections(served: Cluster) -> None:
-    replica, role = served.replicas()[0], USERS["app"]
+    replica, role = served.replicas()[0], ROLE_NAMES["app"]
     with (
         run_service(spec_for([replica])) as service,
         connect(service) as client,

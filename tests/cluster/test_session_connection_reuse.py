@@ -47,7 +47,9 @@ def test_connection_is_not_reused_after_a_reload_restart_or_kill(own_cluster) ->
         with node.session() as after:
             assert after is not before
             assert (
-                sql.read_settings_fast(after, ["work_mem"]) == sql.settings(after, ["work_mem"]) == {"work_mem": "7MB"}
+                sql.read_settings_fast(after, ["work_mem"])
+                == sql.read_settings(after, ["work_mem"])
+                == {"work_mem": "7MB"}
             )
         restart(node)
         assert session_connection(node) is not after

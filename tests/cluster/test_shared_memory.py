@@ -23,7 +23,7 @@ from fix_cluster import MakeCluster, server
 
 import labkit
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.system import account, external_commands, processes, procfs, shared_memory
+from labkit.clusters.system import external_commands, processes, procfs, server_account, shared_memory
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 
@@ -109,7 +109,7 @@ def test_killing_a_server_frees_only_its_own_shared_memory(make_cluster: MakeClu
     primary, replica = server(cluster, "pg1"), server(cluster, "pg2")
     killed, alive, files = segment_of(primary), segment_of(replica), dynamic_memory_of(primary)
     primary.kill()
-    shared_memory.release(replica.state.data)
+    shared_memory.release_server_segments(replica.state.data)
     assert (exists(killed), exists(alive)) == (False, True)
     assert [file for file in files if file.exists()] == []
     cluster.node("pg1").start()
@@ -140,7 +140,7 @@ def test_a_segment_stays_until_the_last_orphaned_backend_is_gone(make_cluster: M
         wait_until(lambda: backend.cpu_times().user > 0.1, 30, "the backend to be busy")
         primary.kill("postmaster")
         assert exists(segment)
-        assert shared_memory.in_use(primary.state.data)
+        assert shared_memory.is_segment_in_use(primary.state.data)
         labkit.down("own")
     assert not exists(segment)
 
@@ -185,7 +185,7 @@ def test_killing_a_background_agent_frees_its_private_shared_memory(tmp_path: Pa
     """Pgpool-II creates such segments."""
     agent = BackgroundAgent("agent", tmp_path)
     program = "import ctypes, time; print(ctypes.CDLL(None).shmget(0, 4096, 0o600), flush=True); time.sleep(60)"
-    agent.start([sys.executable, "-c", program], account.get_current_account())
+    agent.start([sys.executable, "-c", program], server_account.get_current_account())
     segment = int(wait_until(agent.log_tail, 20, "the id of its segment"))
     assert exists(segment)
     agent.kill()
@@ -206,7 +206,7 @@ def unattached() -> Iterator[tuple[int, int]]:
 def test_a_stale_pid_file_removes_no_other_segment(tmp_path: Path, unattached: tuple[int, int]) -> None:
     def survives(pid: object, line: str) -> bool:
         (tmp_path / "postmaster.pid").write_text(f"{pid}\n{tmp_path}\n0\n5432\n\n\n{line}\n")
-        shared_memory.release(tmp_path)
+        shared_memory.release_server_segments(tmp_path)
         return exists(segment)
 
     (key, segment), pid = unattached, os.getpid()

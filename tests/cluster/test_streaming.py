@@ -30,7 +30,7 @@ def test_streaming_replication_run_is_valid_and_every_replica_streams_afterwards
     assert lesson.status == "complete"
     assert replication.validity(lesson) == []
     assert all(block.host_cpu is not None for block in lesson.blocks) or not procfs.AVAILABLE
-    after = replication.topology(lesson, when="after")
+    after = replication.tabulate_node_states(lesson, when="after")
     replicas = 1 if lesson.record.provider == "docker" else 2
     assert list(after["role"]) == ["primary", *["replica"] * replicas]
     assert list(after["state"])[1:] == ["streaming"] * replicas
@@ -55,7 +55,7 @@ def test_sent_write_flush_and_replay_positions_are_ordered(lesson: Run) -> None:
 
 
 def test_slot_is_lost_after_exceeding_max_slot_wal_keep_size(lesson: Run) -> None:
-    steps = replication.slot_steps(lesson)
+    steps = replication.tabulate_slot_wal_retention(lesson)
     assert steps["wal_status"].iloc[0] == "reserved"
     assert steps["wal_status"].iloc[-1] == "lost"
     assert "ERROR" in str(replication.lost_slot_outcome(lesson).loc["its log", ""]) or "FATAL" in str(
@@ -64,4 +64,4 @@ def test_slot_is_lost_after_exceeding_max_slot_wal_keep_size(lesson: Run) -> Non
 
 
 def test_read_of_removed_rows_is_cancelled_by_a_recovery_conflict(lesson: Run) -> None:
-    assert "conflict with recovery" in str(replication.conflict(lesson).loc["message", ""])
+    assert "conflict with recovery" in str(replication.tabulate_recovery_conflict(lesson).loc["message", ""])

@@ -56,7 +56,7 @@ def test_stopped_replica_is_not_counted_and_a_quorum_that_needs_it_is_refused(ow
 
 
 def test_setting_is_restored_if_a_required_replica_does_not_stream(own_cluster: Cluster) -> None:
-    faults.stop_receiving(own_cluster.node("pg3"))
+    faults.stop_wal_receiver(own_cluster.node("pg3"))
     with pytest.raises(WaitTimeout, match=r"sync_state.*restored"):
         own_cluster.synchronous("ANY", 2, "on", deadline_s=1)
     assert standby_names(own_cluster) == ""

@@ -24,7 +24,7 @@ from labkit.clusters import sync_replication
 from labkit.clusters.relays import control
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
-from labkit.ha.failover import FailoverSteps, faults, journal
+from labkit.ha.failover import FailoverSteps, faults, progress_journal
 
 ORDER, ORDERS, NODE_NAME = "INSERT INTO orders VALUES (1)", "TABLE orders", "SHOW cluster_name"
 STANDBY_NAMES = "SHOW synchronous_standby_names"
@@ -128,7 +128,7 @@ def test_a_failover_to_a_replica_that_lags_is_refused_until_the_loss_is_accepted
     temporary: TemporaryCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, second, third = temporary.nodes
-    faults.stop_receiving(third)
+    faults.stop_wal_receiver(third)
     query(temporary.url, ORDER)
     temporary.without("pg3").wait_for_catchup()
     temporary.cut(first)
@@ -255,7 +255,7 @@ def test_rejoin_ignores_partitioned_replicas_and_restores_the_quorum_on_timeout(
         with pytest.raises(WaitTimeout, match="were restored"):
             temporary.rejoin("pg3")
     wait_until(lambda: query(temporary.url, STANDBY_NAMES) == ["ANY 1 (pg1, pg3)"], 20, "the reload")
-    assert not journal.read_rejoin_state(temporary, "pg3").raising
+    assert not progress_journal.read_rejoin_state(temporary, "pg3").raising
     temporary.rejoin("pg3")
     assert query(temporary.url, STANDBY_NAMES) == ["ANY 2 (pg1, pg3)"]
 
@@ -387,8 +387,8 @@ def test_reset_restores_the_snapshot_after_changes_faults_or_a_partial_failover(
         damage(temporary, left_open)
         temporary.reset()
         assert [query(url, each) for each in seen] == before
-    assert (temporary.roles(), journal.describe_unfinished_operation(temporary)) == (HEALTHY_ROLES, None)
-    assert journal.read_rejoin_state(temporary, "pg1") == journal.RejoinState()
+    assert (temporary.roles(), progress_journal.describe_unfinished_operation(temporary)) == (HEALTHY_ROLES, None)
+    assert progress_journal.read_rejoin_state(temporary, "pg1") == progress_journal.RejoinState()
     query(temporary.url, ORDER)
     temporary.wait_for_catchup(4)
     assert [query(node.url, ORDERS) for node in temporary.nodes] == [[1], [1], [1]]

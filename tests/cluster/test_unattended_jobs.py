@@ -53,7 +53,9 @@ def test_servers_of_a_killed_job_stop_and_the_next_job_recreates_the_cluster(
         assert job.stdout is not None
         assert job.stdout.readline() == b"two primaries\n"
         os.killpg(job.pid, signal.SIGKILL)
-    wait_until(lambda: not processes.find_in_folder(paths.clusters() / "night"), 60, "the end of the servers")
+    wait_until(
+        lambda: not processes.find_processes_in_folder(paths.clusters_folder() / "night"), 60, "the end of the servers"
+    )
     with run_setup.run_on_cluster(JOB) as (_, cluster):
         assert cluster.roles() == {"pg1": "primary", "pg2": "replica"}
         insert(cluster.primary())
@@ -73,7 +75,7 @@ def test_run_never_replaces_a_cluster_that_the_user_has_started() -> None:
     insert(labkit.up("night", 1).primary(), 3)
     labkit.down("night")
     split_and_interrupted()
-    recorded = RunStore(paths.runs()).ids()
+    recorded = RunStore(paths.runs_folder()).ids()
     with pytest.raises(ClusterError, match="primary's data") as refused, run_setup.run_on_cluster(JOB):
         pass
     assert not refused.value.notes
@@ -88,8 +90,10 @@ def test_run_never_replaces_a_cluster_that_the_user_has_started() -> None:
 
     with pytest.raises(BadInput), run_setup.run_on_cluster(JOB.model_copy(update={"cluster": "other"})):
         raise BadInput("too many connections")
-    assert RunStore(paths.runs()).ids() == recorded, "a start that was refused records nothing"
-    assert (paths.runs() / JOB.experiment / "latest").resolve() == RunStore(paths.runs()).latest(JOB.experiment).path
+    assert RunStore(paths.runs_folder()).ids() == recorded, "a start that was refused records nothing"
+    assert (paths.runs_folder() / JOB.experiment / "latest").resolve() == RunStore(paths.runs_folder()).latest(
+        JOB.experiment
+    ).path
 
 
 def test_second_job_waits_for_a_reserved_cluster_and_down_removes_it_only_when_old_enough(
@@ -107,7 +111,7 @@ def test_second_job_waits_for_a_reserved_cluster_and_down_removes_it_only_when_o
 
     old = ("down", "--of-runs", "--older-than", "7d", "--purge", "--json")
     assert json.loads(invoke(*old).stdout) == []
-    os.utime(paths.clusters() / ".night.lock", (time.time() - 8 * 86400,) * 2)
+    os.utime(paths.clusters_folder() / ".night.lock", (time.time() - 8 * 86400,) * 2)
     assert json.loads(invoke(*old).stdout) == [], "its servers ran until a reboot today"
     for file in stopped.rglob("*"):
         os.utime(file, (time.time() - 8 * 86400,) * 2)
@@ -122,7 +126,7 @@ def test_wheel_install_uses_one_data_folder_per_user_unless_a_local_one_exists(
     (earlier / "data" / "clusters" / ".lab.lock").touch()
     (new / "data" / "runs").mkdir(parents=True)  # of another program
     with monkeypatch.context() as patch:
-        patch.setattr(paths, "home", lambda: tmp_path / "site-packages" / "labkit" / "_project")
+        patch.setattr(paths, "project_folder", lambda: tmp_path / "site-packages" / "labkit" / "_project")
         patch.delenv("LABKIT_DATA")
         patch.delenv("XDG_DATA_HOME", raising=False)
         patch.setenv("HOME", str(tmp_path))
@@ -130,6 +134,6 @@ def test_wheel_install_uses_one_data_folder_per_user_unless_a_local_one_exists(
         for place in (new, tmp_path, earlier):
             patch.chdir(place)
             labkit.down()
-            found.append(paths.data())
+            found.append(paths.data_folder())
     assert found == [*[tmp_path / ".local/share/labkit"] * 2, earlier / "data"]
     assert capsys.readouterr().err.count(str(found[0])) == 1

@@ -18,7 +18,7 @@ def make_cluster(initdb_cluster: MakeCluster) -> MakeCluster:
 
 
 def system_installations() -> list[Path]:
-    return [folder for folder, source in binaries._candidates() if source == "system folder"]
+    return [folder for folder, source in binaries._iter_candidate_folders() if source == "system folder"]
 
 
 @pytest.mark.long
@@ -27,7 +27,7 @@ def test_each_installed_version_fails_over_and_rejects_binaries_of_another_major
     folder: Path, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LABKIT_PG_BIN", str(folder))
-    version = binaries.version(folder)
+    version = binaries.read_postgres_version(folder)
     made = make_cluster()
     assert made.version == version
     assert made.binaries == str(folder)
@@ -43,6 +43,6 @@ def test_each_installed_version_fails_over_and_rejects_binaries_of_another_major
         assert connection.execute("SELECT id FROM kept").fetchall() == [(1,)]
 
     monkeypatch.delenv("LABKIT_PG_BIN")
-    if binaries.find().major != int(version.split(".")[0]):
+    if binaries.find_binaries().major != int(version.split(".")[0]):
         with pytest.raises(ClusterError, match=r"data directory.*PostgreSQL"):
             make_cluster()

@@ -25,7 +25,7 @@ TIMINGS = {"interval_ms": 20, "patience_ms": 1000}
 
 def guaranteed_replicas(node: Node) -> int:
     with node.session() as connection:
-        return sync_replication.read_setting(connection).guaranteed_replicas
+        return sync_replication.read_sync_setting(connection).guaranteed_replicas
 
 
 def watch_until_failover(watcher: FailoverWatcher, primary: Node, between_polls: Callable[[], object]) -> Node:
@@ -51,7 +51,7 @@ def test_watcher_includes_a_just_rejoined_node_in_its_quorum_check(own_cluster: 
 
     def comes_back_and_dies() -> None:
         rejoining.rejoin(own_cluster, pg1, pg2)
-        faults.stop_receiving(pg3)
+        faults.stop_wal_receiver(pg3)
         insert(pg2, 20)
         for node in (pg1, pg2):
             faults.inject(node, "kill")

@@ -101,8 +101,10 @@ def test_errors_notices_and_large_results_have_the_same_outcome_as_with_libpq(
     assert not fallbacks
     result, ops = first_requests(spec, REQUESTS)
     assert endings(ops) == endings(libpq_ops)
-    assert set(ops["sqlstate"]) == {"", "22012", records.WRONG_ANSWER}
-    assert all(result.problems[state] == expected.problems[state] for state in ("22012", records.WRONG_ANSWER))
+    assert set(ops["sqlstate"]) == {"", "22012", records.SQLSTATE_WRONG_RESPONSE}
+    assert all(
+        result.problems[state] == expected.problems[state] for state in ("22012", records.SQLSTATE_WRONG_RESPONSE)
+    )
     assert set(ops["rows"]) == {0, 1, 2, 100}
     assert REQUESTS / 3 < len(fallbacks) < 0.65 * result.requests  # 6 kinds of 13
 
@@ -117,7 +119,7 @@ def test_backend_terminated_during_a_request_is_reported_as_with_libpq(odd: Node
 def test_timed_out_read_is_cancelled_on_the_server(odd: Node, tmp_path: Path, fallbacks: list[int]) -> None:
     spec = replace(odd_spec(odd.conninfo("app"), 9, 9, ClosedLoop(1), tmp_path / "run"), timeout_s=0.3, duration_s=0.1)
     result, _ = drive(spec)
-    assert result.sqlstates.keys() == {records.DEADLINE}
+    assert result.sqlstates.keys() == {records.DEADLINE_EXCEEDED}
     assert fallbacks
     with odd.session() as connection:
         sleeping = "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
@@ -166,7 +168,7 @@ def test_wrong_row_is_detected_among_many_correct_responses(load: LoadSpec, fall
         keys = GetUser.keys
 
     result, ops = first_requests(replace(load, workload=Mistaken(DATA), duration_s=60), 2000)
-    assert result.sqlstates.keys() == {records.WRONG_ANSWER}
+    assert result.sqlstates.keys() == {records.SQLSTATE_WRONG_RESPONSE}
     assert (ops["outcome"] != "ok").mean() == pytest.approx(1 / 16, abs=0.025)
     assert not fallbacks
 

@@ -113,7 +113,7 @@ SPEED_CHECKS = {
 
 def cells(provider="embedded", name="homework", *, with_speed=False):
     """Return the programs and their assertions, in order."""
-    page = (paths.docs() / "kit.md").read_text(encoding="utf-8")
+    page = (paths.docs_folder() / "kit.md").read_text(encoding="utf-8")
     found, replacements = [], SHORTER if with_speed else SHORTER | LIGHTER
     for program, check in zip(re.findall(r"(?ms)^```python\n(.*?)^```", page), CHECKS, strict=True):
         for old, new in () if os.environ.get("LABKIT_AS_WRITTEN") else replacements.items():

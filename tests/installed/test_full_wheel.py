@@ -22,16 +22,19 @@ def own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_wheel_includes_py_typed_and_the_files_that_a_checkout_symlinks() -> None:
-    assert paths.home().name == "_project"
+    assert paths.project_folder().name == "_project"
     assert Path(labkit.__file__).with_name("py.typed").exists()
-    notebook, preset = paths.notebooks() / "failover.ipynb", paths.configs() / "experiments/sample/failover.yaml"
-    assert notebook.read_bytes() == (paths.notebooks() / "11_failover.ipynb").read_bytes()
+    notebook, preset = (
+        paths.notebooks_folder() / "failover.ipynb",
+        paths.configs_folder() / "experiments/sample/failover.yaml",
+    )
+    assert notebook.read_bytes() == (paths.notebooks_folder() / "11_failover.ipynb").read_bytes()
     assert labkit.Failover.load(preset) != labkit.Failover()
 
 
 def test_script_on_stdin_records_a_passing_run_that_opens_as_latest(capsys: pytest.CaptureFixture[str]) -> None:
     subprocess.run([sys.executable, "-"], input=(PROGRAMS / "run_and_assert.py").read_bytes(), timeout=200, check=True)
-    assert labkit.open_run("latest").path.is_relative_to(paths.runs())
+    assert labkit.open_run("latest").path.is_relative_to(paths.runs_folder())
     runpy.run_path(str(PROGRAMS / "own_figure.py"))
     runpy.run_path(str(PROGRAMS / "every_request.py"))
     assert "pg1" in capsys.readouterr().out

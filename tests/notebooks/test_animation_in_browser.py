@@ -18,13 +18,13 @@ from benchmarks.visitor import Visitor, verb
 from labkit.analysis.animation import (
     ActionButton,
     ActionStatus,
-    AuditListing,
     Clip,
     Frame,
+    LostOrDivergedRows,
     Quest,
-    build_script,
-    replay_html,
-    to_json,
+    build_animation_script,
+    frames_to_json,
+    render_replay_html,
 )
 
 pytestmark = needs("chromium")
@@ -40,7 +40,7 @@ class Watcher(Visitor):
     """A visitor of a live animation whose frames the test supplies."""
 
     def add(self, *frames: Frame) -> None:
-        self.browser.value(f"picture.add({json.dumps(to_json(frames))})")
+        self.browser.value(f"picture.add({json.dumps(frames_to_json(frames))})")
         self.drawn()
 
     @property
@@ -71,7 +71,7 @@ def no_complaints(browser: Browser) -> Iterator[None]:
 
 @pytest.fixture
 def live(browser: Browser, tmp_path: Path) -> Watcher:
-    opened(browser, tmp_path, f"<main></main><script>{build_script()}{_MOUNT}</script>")
+    opened(browser, tmp_path, f"<main></main><script>{build_animation_script()}{_MOUNT}</script>")
     return Watcher(browser)
 
 
@@ -267,7 +267,7 @@ def test_animation_uses_no_more_memory_after_an_hour_than_after_ten_minutes(live
         live.browser.call("HeapProfiler.collectGarbage")
         return live.browser.call("Runtime.getHeapUsage")["usedSize"], len(live.each("*", "0"))
 
-    live.browser.value(f"var frames = {to_json(made.running(at / 2) for at in range(120))}")
+    live.browser.value(f"var frames = {frames_to_json(made.running(at / 2) for at in range(120))}")
     early, late = after(0, 10), after(10, 60)
     assert late[0] - early[0] < 500_000
     assert late[1] == early[1]
@@ -275,9 +275,11 @@ def test_animation_uses_no_more_memory_after_an_hour_than_after_ten_minutes(live
 
 def test_failover_animations_work_offline_and_independently_of_each_other(browser: Browser, tmp_path: Path) -> None:
     frames = [made.recorded(each) for each in made.failover()]
-    first = replay_html([Clip("Trial 1", frames, 12, "As recorded."), Clip("Trial 2", frames, 16)])
+    first = render_replay_html([Clip("Trial 1", frames, 12, "As recorded."), Clip("Trial 2", frames, 16)])
     opened(
-        browser, tmp_path, first + replay_html([Clip("short", frames[138:142])]) + replay_html([Clip("", frames[:1])])
+        browser,
+        tmp_path,
+        first + render_replay_html([Clip("short", frames[138:142])]) + render_replay_html([Clip("", frames[:1])]),
     )
     one, other, still = (Visitor(browser, number) for number in range(3))
     assert "26 rows lost" in one.text("[data-server=pg2] .forecast")
@@ -301,10 +303,10 @@ def test_html_in_frame_text_is_escaped(browser: Browser, tmp_path: Path) -> None
         frame,
         story=(odd,),
         servers=(replace(frame.servers[0], name=odd), *frame.servers[1:]),
-        audit=(AuditListing(odd, 1, (odd,)),),
+        audit=(LostOrDivergedRows(odd, 1, (odd,)),),
         quests=(Quest("q", odd, True, odd, odd, " javascript:void 0"),),
     )
-    opened(browser, tmp_path, replay_html([Clip(odd, [frame], note=odd)] * 2))
+    opened(browser, tmp_path, render_replay_html([Clip(odd, [frame], note=odd)] * 2))
     visitor = Visitor(browser)
     for selector in (".story", ".name", ".listing li", ".quest", ".moral a", ".source", ".reels button"):
         assert odd in visitor.each(selector, "one.textContent"), selector

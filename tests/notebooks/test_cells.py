@@ -70,11 +70,11 @@ def test_interrupt_and_out_of_order_cells_get_a_short_message(jupyter: Jupyter) 
 
 
 def test_collect_tabulates_notebooks_including_failed_ones(tmp_path: Path) -> None:
-    out, notebook = tmp_path / "out", paths.notebooks() / "15_your_own_queries.ipynb"
+    out, notebook = tmp_path / "out", paths.notebooks_folder() / "15_your_own_queries.ipynb"
     wrong = build(tmp_path / "runs", Recipe(rounds=3, workloads=("get-user",), wrong=3))
     assert labkit.verdicts(wrong)
     with pytest.raises(RunError, match=r"is not valid: .*3 responses were wrong") as failed:
-        headless.execute(notebook, {"run_id": wrong, "fail_if": "invalid"}, out / "a.ipynb")
+        headless.execute_lesson(notebook, {"run_id": wrong, "fail_if": "invalid"}, out / "a.ipynb")
     assert failed.value.exit_code == 1
     killed: dict[str, Any] = {"cells": [], "metadata": {"papermill": {"parameters": {"vus": 7}, "end_time": None}}}
     (out / "b.ipynb").write_text(json.dumps(killed))
@@ -100,7 +100,7 @@ def test_run_with_cpu_interference_fails_only_when_fail_if_is_set_to_disturbed()
 def test_compare_lesson_defaults_to_the_newest_comparable_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     defaults = ({"runs_a": "previous", "runs_b": "latest"}, "runs_a", "runs_b")
-    assert labkit.sides_of(*defaults)[1][0].path.is_relative_to(paths.sample_runs())
-    own = {build(paths.runs(), Recipe(rounds=1, workloads=("get-user",), seed=seed)).id for seed in (1, 2)}
-    shutil.copytree(labkit.open_run(SAMPLE).path, paths.runs() / "failover" / "29990101T000000Z-000000")
+    assert labkit.sides_of(*defaults)[1][0].path.is_relative_to(paths.sample_runs_folder())
+    own = {build(paths.runs_folder(), Recipe(rounds=1, workloads=("get-user",), seed=seed)).id for seed in (1, 2)}
+    shutil.copytree(labkit.open_run(SAMPLE).path, paths.runs_folder() / "failover" / "29990101T000000Z-000000")
     assert {run.id for (run,) in labkit.sides_of(*defaults)} == own

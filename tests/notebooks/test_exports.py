@@ -48,7 +48,7 @@ def execute(tmp_path_factory):
 
 
 def test_displayed_run_is_readable_in_exports_with_the_nbconvert_sanitizer(execute):
-    samples = RunStore(paths.sample_runs())
+    samples = RunStore(paths.sample_runs_folder())
     newest = [samples.root / samples.ids(experiment)[-1] for experiment in catalogue.EXPERIMENTS]
     sources = ["import labkit", *(f"labkit.open_run({str(path)!r})" for path in newest)]
     notebook = execute(nbformat.v4.new_notebook(cells=list(map(nbformat.v4.new_code_cell, sources))), in_person=False)
@@ -61,7 +61,7 @@ def test_displayed_run_is_readable_in_exports_with_the_nbconvert_sanitizer(execu
 @pytest.mark.parametrize(("number", "sample"), [(1, "bda1f1"), (11, "422c93")])
 @pytest.mark.parametrize("in_person", [pytest.param(False, marks=pytest.mark.long), True])
 def test_a_lesson_is_readable_in_every_export(number, sample, in_person, execute):
-    notebook = nbformat.read(outline.notebooks()[number], as_version=4)
+    notebook = nbformat.read(outline.list_lesson_notebooks()[number], as_version=4)
     for cell in notebook.cells:
         cell.source = cell.source.replace('run_id = ""', f'run_id = "{sample}"')
     assert images_in_exports(execute(notebook, in_person=in_person)) >= 1

@@ -88,7 +88,7 @@ def reuse_bytecode(packages: Path) -> None:
     own = Path(sysconfig.get_path("purelib"))
     for source in packages.rglob("*.py"):
         name = source.relative_to(packages)
-        original = (paths.home() if name.parts[0] == "labkit" else own) / name
+        original = (paths.project_folder() if name.parts[0] == "labkit" else own) / name
         compiled = Path(cache_from_source(str(original)))
         if not compiled.exists() or original.read_bytes() != source.read_bytes():
             continue
@@ -109,7 +109,7 @@ def source_stamp(source: Path) -> bytes:
 def hosted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Yield the interpreter of a virtual environment with only the wheel and its dependencies."""
     built, uv = tmp_path_factory.mktemp("wheel"), [sys.executable, "-m", "uv"]
-    build = [*uv, "build", "--wheel", "-o", str(built), str(paths.home())]
+    build = [*uv, "build", "--wheel", "-o", str(built), str(paths.project_folder())]
     subprocess.run(build, capture_output=True, check=True, timeout=100)
     with folder_for_servers(None) as folder:
         subprocess.run([str(PYTHON), "-m", "venv", "--without-pip", str(folder)], check=True, timeout=60)
@@ -123,7 +123,7 @@ def hosted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
             str(python),
             "--quiet",
             "-c",
-            str(paths.home() / "constraints.txt"),
+            str(paths.project_folder() / "constraints.txt"),
             str(wheel),
         ]
         done = subprocess.run(asked, capture_output=True, text=True, timeout=300, check=False)
@@ -151,7 +151,7 @@ def homes() -> Iterator[dict[int, Path]]:
 def python(hosted: Path, home: Path, *words: str) -> None:
     """Run the interpreter in `home`, next to copies of the lessons, as the owner of `home`."""
     for lesson in outline.LESSONS:
-        shutil.copy(paths.notebooks() / lesson, home)
+        shutil.copy(paths.notebooks_folder() / lesson, home)
     user = home.stat().st_uid
     kept = {name: value for name, value in os.environ.items() if name == "LABKIT_PORTS" or "LABKIT" not in name}
     done = subprocess.run(
@@ -187,7 +187,7 @@ def test_every_lesson_renders_its_figures_with_only_the_wheel_installed(
     hosted: Path, homes: dict[int, Path], tmp_path: Path
 ) -> None:
     """Each live lesson stores one complete run. Root comes first: only root may write missing bytecode."""
-    home, samples = homes[OWN_USER], RunStore(paths.sample_runs())
+    home, samples = homes[OWN_USER], RunStore(paths.sample_runs_folder())
     two = [build(tmp_path / "runs", Recipe(rounds=2, workloads=("get-user",), seed=seed)) for seed in (1, 2)]
     asked = {kind.notebook_path.stem: {"run_id": samples.ids(name)[0]} for name, kind in EXPERIMENTS.items()}
     asked = {name: recorded for name, recorded in asked.items() if name not in LIVE_LESSONS}

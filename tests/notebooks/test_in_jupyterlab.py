@@ -34,13 +34,13 @@ FIRST_WIDGET_TIMES_OUT = """{
 
 
 def servers() -> set[str]:
-    return {path.name for path in paths.clusters().glob("tmp-of-*")}
+    return {path.name for path in paths.clusters_folder().glob("tmp-of-*")}
 
 
 def test_playground_failover_and_an_exercise_work_in_jupyterlab(
     browser: Browser, lab_data: Path, tmp_path: Path
 ) -> None:
-    assert paths.data().is_relative_to(lab_data)
+    assert paths.data_folder().is_relative_to(lab_data)
     before = servers()
     with jupyterlab(browser, tmp_path) as lab:
         cells = [nbformat.v4.new_code_cell(source) for source in CELLS]

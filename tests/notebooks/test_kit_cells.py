@@ -16,7 +16,7 @@ from labkit.ha.temporary.factory import DEFAULT_SETTINGS
 
 CELLS = {
     path.name[:2]: cell.source
-    for path in outline.notebooks()
+    for path in outline.list_lesson_notebooks()
     for cell in nbformat.read(path, as_version=4).cells
     if "skip-execution" in cell.metadata.get("tags", [])
 }
@@ -66,8 +66,10 @@ def copied_clusters(lab_data):
             template = prepare("template", 2, DEFAULT_SETTINGS)
 
         def copy(provider, spec):
-            template.copy(paths.clusters(), spec.name, spec.replicas)
-            return provider._resume(state.read(paths.clusters(), spec.name), dataclasses.replace(spec, base_port=0))
+            template.copy(paths.clusters_folder(), spec.name, spec.replicas)
+            return provider._resume(
+                state.read_cluster_state(paths.clusters_folder(), spec.name), dataclasses.replace(spec, base_port=0)
+            )
 
         patch.setattr(EmbeddedProvider, "_create", copy)
         yield

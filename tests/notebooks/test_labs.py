@@ -16,7 +16,7 @@ from fix_programs import needs
 import labkit
 from labkit.course import outline
 
-READ_REPLICAS, FAILOVER, OWN_EXPERIMENT = outline.labs()
+READ_REPLICAS, FAILOVER, OWN_EXPERIMENT = outline.list_lab_notebooks()
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -46,7 +46,7 @@ def execute(lab_data, provider, tmp_path):
         labkit.down(name, provider=provider, purge=True)
 
 
-@pytest.mark.parametrize("lab", outline.labs(), ids=lambda lab: lab.stem)
+@pytest.mark.parametrize("lab", outline.list_lab_notebooks(), ids=lambda lab: lab.stem)
 def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     notebook = nbformat.read(lab, as_version=4)
     nbformat.validate(notebook)

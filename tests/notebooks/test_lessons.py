@@ -23,13 +23,15 @@ from labkit.results.store import RUN_MIME, RunStore
 CLEAR, UNCLEAR = "bda1f1", "777bd0"
 """Samples of read-scaling: one shows that there is no gain, in the other the machine's speed changed."""
 LESSONS_WITH_RUNS = [
-    notebook for notebook in outline.LESSONS if "run_id" in outline.parameter_defaults(paths.notebooks() / notebook)
+    notebook
+    for notebook in outline.LESSONS
+    if "run_id" in outline.read_parameter_defaults(paths.notebooks_folder() / notebook)
 ]
 
 
 def cell(notebook: str = outline.LESSONS[1]) -> str:
     """Return the lesson's unedited parameter cell."""
-    cells = nbformat.read(paths.notebooks() / notebook, as_version=4).cells
+    cells = nbformat.read(paths.notebooks_folder() / notebook, as_version=4).cells
     return next(each.source for each in cells if "parameters" in each.metadata.get("tags", [])) + "\n"
 
 
@@ -98,7 +100,7 @@ def test_interactive_lesson_falls_back_to_the_sample_run_without_docker(jupyter,
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none")
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     run = start_lesson(jupyter, cell(outline.LESSONS[2]) + "provider = 'docker'", number="02").run()
-    assert run.path.is_relative_to(paths.sample_runs())
+    assert run.path.is_relative_to(paths.sample_runs_folder())
     assert "Docker" in capsys.readouterr().out
 
 
@@ -180,7 +182,7 @@ def test_collapsed_lesson_section_is_computed_only_when_it_is_opened(jupyter: Ju
 
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
 def test_sample_run_of_each_lesson_answers_the_first_quiz_question(notebook: str) -> None:
-    lesson, samples = load_lesson(notebook), RunStore(paths.sample_runs())
+    lesson, samples = load_lesson(notebook), RunStore(paths.sample_runs_folder())
     name = [name for name in samples.ids(lesson.experiment) if lesson.sample in name][-1]
     first = lesson.questions[0]
     seen = first.find(labkit.open_run(samples.root / name))

@@ -21,9 +21,11 @@ from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.loadgen.workloads.get_user import GetUser
 from labkit.loadgen.workloads.search_users import SearchUsers
 
-NOTEBOOKS = sorted(path for path in paths.notebooks().glob("*.ipynb") if not path.is_symlink())
-EXPERIMENT_NOTEBOOKS = [path for path in outline.notebooks() if "run_id" in outline.parameter_defaults(path)]
-EACH_LESSON = pytest.mark.parametrize("path", outline.notebooks(), ids=lambda path: path.stem)
+NOTEBOOKS = sorted(path for path in paths.notebooks_folder().glob("*.ipynb") if not path.is_symlink())
+EXPERIMENT_NOTEBOOKS = [
+    path for path in outline.list_lesson_notebooks() if "run_id" in outline.read_parameter_defaults(path)
+]
+EACH_LESSON = pytest.mark.parametrize("path", outline.list_lesson_notebooks(), ids=lambda path: path.stem)
 MAX_CELL_LINES = 10
 MAX_KIT_CELL_LINES = 16  # with its own imports
 # Calls that show a figure, and so need an introductory sentence.
@@ -85,7 +87,7 @@ def test_parameter_cell_matches_the_experiment_defaults(path: Path) -> None:
     assert {
         each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(cell)
     } == lesson.cell_values()
-    assert outline.parameter_defaults(path) == {
+    assert outline.read_parameter_defaults(path) == {
         "quick": None,
         **get_default_parameters(lesson.experiment),
         **lesson.defaults,
@@ -126,7 +128,7 @@ def test_notebook_ends_with_verdicts_and_no_cell_reassigns_a_parameter(path: Pat
     notebook = nbformat.read(path, as_version=4)
     later = ast.parse("\n".join(cell.source for cell in code(notebook) if cell not in tagged(notebook, "parameters")))
     names = {node.id for node in ast.walk(later) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-    assert not outline.parameter_defaults(path).keys() & names
+    assert not outline.read_parameter_defaults(path).keys() & names
 
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
@@ -136,7 +138,7 @@ def test_report_template_states_the_declared_duration_of_its_experiment(name: st
 
 
 def test_quick_lessons_take_at_most_15_minutes_in_total() -> None:
-    assert sum(load_lesson(path.name).quick_s for path in outline.notebooks()) <= 15 * 60
+    assert sum(load_lesson(path.name).quick_s for path in outline.list_lesson_notebooks()) <= 15 * 60
 
 
 def test_notebook_is_committed_without_outputs_and_uses_the_python3_kernel(notebook: nbformat.NotebookNode) -> None:

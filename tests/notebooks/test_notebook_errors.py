@@ -40,7 +40,7 @@ def notebook(source: str) -> dict[str, Any]:
 def test_labkit_error_from_a_cell_keeps_its_fields_and_formats_its_remedy_for_the_shell(tmp_path: Path) -> None:
     copy = tmp_path / "copy.ipynb"
     with pytest.raises(LabkitError) as caught:
-        report.execute(notebook(RAISES), {}, output=copy)
+        report.execute_notebook(notebook(RAISES), {}, output=copy)
     error = caught.value
     assert (error.reason, error.node, error.log_tail) == ("it hangs", "pg1", "FATAL")
     assert error.remedy == Remedy("rejoin", "helps", node="pg1", name="own")
@@ -63,15 +63,15 @@ def test_labkit_error_from_a_cell_keeps_its_fields_and_formats_its_remedy_for_th
 def test_unexpected_exception_keeps_its_traceback_in_the_saved_notebook(tmp_path: Path) -> None:
     copy = tmp_path / "copy.ipynb"
     with pytest.raises(RunError, match=r"cell \d of the report: ZeroDivisionError: .*executed notebook, ") as bug:
-        report.execute(notebook("1 / 0"), {}, output=copy)
+        report.execute_notebook(notebook("1 / 0"), {}, output=copy)
     assert str(copy) in str(bug.value)
     assert "Traceback" in copy.read_text(encoding="utf-8")
 
 
 def test_sigterm_interrupts_a_notebook_with_exit_code_143(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt) as caught, interrupts.raise_on_sigterm(then_end=False):
-        report.execute(notebook(INTERRUPTED), {}, output=tmp_path / "copy.ipynb")
-    assert interrupts.exit_code(caught.value) == 143
+        report.execute_notebook(notebook(INTERRUPTED), {}, output=tmp_path / "copy.ipynb")
+    assert interrupts.interrupt_exit_code(caught.value) == 143
 
 
 def test_cells_run_in_process_and_the_saved_notebook_is_private(
@@ -79,7 +79,7 @@ def test_cells_run_in_process_and_the_saved_notebook_is_private(
 ) -> None:
     """Without a kernel, there is no port on which other users could read the cells."""
     copy = tmp_path / "drawn" / "copy.ipynb"
-    report.execute(notebook("import os; print('said'); os.getpid(), vus"), {"vus": 3}, copy)
+    report.execute_notebook(notebook("import os; print('said'); os.getpid(), vus"), {"vus": 3}, copy)
     made = nbformat.read(copy, as_version=4)
     nbformat.validate(made)
     said, value = made.cells[-1].outputs

@@ -42,7 +42,7 @@ def story_of(message: dict[str, Any]) -> str:
 
 
 def folders() -> set[str]:
-    return {each.name for each in paths.clusters().glob("*") if each.is_dir()}
+    return {each.name for each in paths.clusters_folder().glob("*") if each.is_dir()}
 
 
 @pytest.mark.long

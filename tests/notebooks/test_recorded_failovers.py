@@ -16,7 +16,7 @@ KILLS = ("20261226T123304Z-bfb4b9", "20261225T190339Z-d4942e", "20261221T114825Z
 
 
 def samples(experiment: str) -> list[Run]:
-    store = RunStore(paths.sample_runs())
+    store = RunStore(paths.sample_runs_folder())
     return [store.open(path) for path in store.paths() if path.parent.name == experiment]
 
 
@@ -31,14 +31,14 @@ def test_the_audit_of_a_recorded_failover_can_be_repeated() -> None:
 
 def test_a_recorded_loss_is_shown_by_key_and_commit() -> None:
     (losing,) = [run for run in samples("failover") if run.blocks[0].counts.lost]
-    lost = recovery.lost_rows(losing)
+    lost = recovery.list_lost_rows(losing)
     assert len(lost) > 0
     assert lost["commit LSN"].str.match(r"[0-9A-F]+/[0-9A-F]+").all()
     assert len(recovery.unreplicated_transactions(losing)) > 0
 
 
 def test_reference_table_contains_every_recorded_failover_trial() -> None:
-    rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz")
+    rows = pd.read_csv(paths.reference_data_folder() / "failover_trials.csv.gz")
     for run in samples("durability-matrix"):
         mine = rows[rows["run"] == run.path.name]
         assert mine["seed"].tolist() == [block.seed for block in run.blocks]
@@ -47,14 +47,14 @@ def test_reference_table_contains_every_recorded_failover_trial() -> None:
 
 
 def test_durability_matrix_loses_rows_only_without_synchronous_replication() -> None:
-    rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz").query("run not in @KILLS")
+    rows = pd.read_csv(paths.reference_data_folder() / "failover_trials.csv.gz").query("run not in @KILLS")
     assert set(rows.groupby(["mode", "level", "fault"]).size()) == {5}
     waited = (rows["mode"] != "async") & (rows["level"] != "local")
     assert waited.sum() == 3 * 3 * 2 * 5
     assert not rows[waited]["lost"].any()
     behind = rows[~waited & (rows["fault"] == "kill-all-behind")]["lost"]
     assert behind.min() >= 2000
-    text = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")
+    text = (paths.project_folder() / "docs" / "results.md").read_text(encoding="utf-8")
     assert f"all {len(behind)} trials" in text
     assert f"up to {behind.max():,}," in text
 

@@ -20,8 +20,8 @@ from fix_runs import Recipe, build
 from papermill.exceptions import PapermillExecutionError
 
 from labkit._internal import paths
-from labkit.analysis.answers import run_comparison
 from labkit.analysis.report import report
+from labkit.analysis.summaries import run_comparison
 from labkit.course.site import lessons
 from labkit.results.store import RUN_MIME, Run
 
@@ -57,7 +57,7 @@ def page(reported: Result, runs: tuple[Run, Run]) -> str:
 
 
 def test_misspelt_papermill_parameter_fails_with_a_suggestion(runs: tuple[Run, Run], tmp_path: Path) -> None:
-    notebook, asked = paths.notebooks() / "01_read_scaling.ipynb", {"run_id": str(runs[0].path), "vsu": 5}
+    notebook, asked = paths.notebooks_folder() / "01_read_scaling.ipynb", {"run_id": str(runs[0].path), "vsu": 5}
     with pytest.raises(PapermillExecutionError, match=r"'vsu'.*'vus'"):
         papermill.execute_notebook(notebook, tmp_path / "out.ipynb", asked, kernel_name="python3", progress_bar=False)
 
@@ -135,13 +135,13 @@ def test_read_scaling_report_imports_no_slow_modules(runs: tuple[Run, Run]) -> N
 
 def test_comparison_report_and_lesson_page_show_both_runs(runs: tuple[Run, Run], tmp_path: Path) -> None:
     """`labkit compare` renders this page, and so does the site once it has two samples of the same load."""
-    notebook = paths.notebooks() / "16_compare_runs.ipynb"
+    notebook = paths.notebooks_folder() / "16_compare_runs.ipynb"
     assert lessons.choose_sample_runs(notebook, runs[:1]) == {}
     assert lessons.choose_sample_runs(notebook, runs[::-1]) == {"runs_a": runs[0], "runs_b": runs[1]}
-    written = report.write_comparison(runs[:1], runs[1:], run_comparison.build_answer(*runs))
+    written = report.write_comparison(runs[:1], runs[1:], run_comparison.summarize_comparison(*runs))
     text = written.read_text(encoding="utf-8")
     found = BeautifulSoup(text, "html.parser")
-    assert found.find(class_="says").text.split() == run_comparison.build_answer(*runs).heading.split()
+    assert found.find(class_="says").text.split() == run_comparison.summarize_comparison(*runs).heading.split()
     assert [plot["data-name"] for plot in found.find(class_="in-line").select(".plot")] == ["A", "B"]
     assert not EXTERNAL_RESOURCE.findall(text)
     shown = [lessons.LessonRunLink("a/1", "1.html"), lessons.LessonRunLink("a/2", "2.html")]

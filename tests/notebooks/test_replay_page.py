@@ -26,14 +26,14 @@ def export_report(run: Run, folder: Path, *shown: str) -> Path:
     outputs = [{"output_type": "display_data", "data": {"text/html": each}, "metadata": {}} for each in shown]
     cells = [{"cell_type": "code", "metadata": {}, "source": "", "outputs": outputs}]
     (notebook := folder / "notebook.ipynb").write_text(json.dumps({"cells": cells, "metadata": {}}), encoding="utf-8")
-    return report.export_run(
+    return report.write_run_report(
         notebook, folder / "report.html", run, catalogue.build_summary(run), catalogue.build_answer_chart(run)
     )
 
 
 @pytest.fixture(scope="module")
 def lossy() -> Run:
-    runs = map(read_run, (paths.sample_runs() / "failover").iterdir())
+    runs = map(read_run, (paths.sample_runs_folder() / "failover").iterdir())
     return next(run for run in runs if not run.passed)
 
 

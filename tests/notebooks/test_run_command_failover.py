@@ -36,7 +36,7 @@ def test_failover_notebook_shows_each_step_in_its_own_cell(data: Path) -> None:
     assert "is the primary" in shown["drill.promote()"]
     assert "rows read back" in shown["drill.read_back()"]
     assert "no record of it" not in str(shown)
-    assert "between the cells" not in shown["labkit.verdicts(run)"]
+    assert "between notebook cells" not in shown["labkit.verdicts(run)"]
     assert nodes_running() == [False, False, False]
 
 

@@ -28,7 +28,7 @@ from labkit._internal import paths
 from labkit.analysis import frames, plots
 from labkit.analysis.report import report
 from labkit.course.site import build, gallery, notebook_cache
-from labkit.course.site.collect import SAMPLES, CollectedRun, UnreadableRun, collect
+from labkit.course.site.run_collection import SAMPLES_MACHINE, CollectedRun, UnreadableRun, collect_runs
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.experiments.catalogue import EXPERIMENTS
@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]  # the first test wait
 WIDTHS = (400, 1200)
 THEMES = ("light", "dark")
 SAMPLE, MEASURED = (
-    next(path for path in RunStore(paths.sample_runs()).paths() if path.parent.name == name)
+    next(path for path in RunStore(paths.sample_runs_folder()).paths() if path.parent.name == name)
     for name in ("promotion-crash", "quorum-commit")
 )
 # Scrollable elements and off-screen menus may extend beyond the viewport.
@@ -121,7 +121,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(measured)
         patch.setattr(SearchEnglish, "stem", cache(SearchEnglish.stem))  # Sphinx stems a word again on every page
-        patch.setattr(paths, "sample_runs", lambda: folder / "sample")
+        patch.setattr(paths, "sample_runs_folder", lambda: folder / "sample")
         patch.setenv("LABKIT_DATA", str(folder / "data"))
         said = invoke("site", str(folder / "class"), "-o", str(folder / "link"), "--own", "ann")
     truncated, page = (
@@ -196,9 +196,13 @@ def test_pages_fit_the_viewport_are_accessible_and_log_no_console_errors(
 ) -> None:
     """On a phone in the light theme, and on a wide screen in the dark one."""
     pages = {str(page.relative_to(site)): page for page in sorted(site.rglob("*.html"))}
-    report = f"runs/{SAMPLES}/{MEASURED.parent.name}-{MEASURED.name}.html"
+    report = f"runs/{SAMPLES_MACHINE}/{MEASURED.parent.name}-{MEASURED.name}.html"
     with_figures = {name for name, page in pages.items() if 'role="img"' in page.read_text(encoding="utf-8")}
-    assert with_figures - {"runs.html"} == {"notebooks/10_quorum_commit.html", report, report.replace(SAMPLES, "ann")}
+    assert with_figures - {"runs.html"} == {
+        "notebooks/10_quorum_commit.html",
+        report,
+        report.replace(SAMPLES_MACHINE, "ann"),
+    }
     prose = joined((page for name, page in pages.items() if name not in with_figures), tmp_path)
     for name, page in [*((name, pages[name]) for name in sorted(with_figures)), *((page.name, page) for page in prose)]:
         browser.open(page, WIDTHS[0])
@@ -221,7 +225,7 @@ def test_pages_fit_the_viewport_are_accessible_and_log_no_console_errors(
 def test_sample_report_shows_its_summary_and_legible_figures(site: Path) -> None:
     """Text in figures is at least 9 px high on a narrow page."""
     for sample in map(read_run, (SAMPLE, MEASURED)):
-        (page,) = (site / "runs" / SAMPLES).glob(f"{sample.experiment}-*.html")
+        (page,) = (site / "runs" / SAMPLES_MACHINE).glob(f"{sample.experiment}-*.html")
         text = page.read_text(encoding="utf-8")
         for each in (page, site / "runs.html", site / "notebooks" / f"{lesson(sample)}.html"):
             shown = BeautifulSoup(each.read_text(encoding="utf-8"), "html.parser").select(".says")
@@ -294,7 +298,7 @@ def test_gallery_compares_two_runs_and_plots_the_distribution_of_all(site: Path,
 @needs("chromium")
 def test_report_is_exported_as_pdf(site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Reuse a page that the site has already rendered."""
-    (page,) = (site / "runs" / SAMPLES).glob(f"{MEASURED.parent.name}-*.html")
+    (page,) = (site / "runs" / SAMPLES_MACHINE).glob(f"{MEASURED.parent.name}-*.html")
     drawn = Path(shutil.copy(page, tmp_path))
     monkeypatch.setattr(catalogue, "report", lambda *_: drawn)
     done = invoke("report", str(MEASURED), "--pdf", "-o", str(tmp_path / "mine.pdf"))
@@ -303,26 +307,26 @@ def test_report_is_exported_as_pdf(site: Path, tmp_path: Path, monkeypatch: pyte
 
 
 def test_collect_treats_each_student_folder_as_one_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paths, "sample_runs", lambda: tmp_path / "sample")
+    monkeypatch.setattr(paths, "sample_runs_folder", lambda: tmp_path / "sample")
     sample = tmp_path / "sample" / SAMPLE.parent.name / SAMPLE.name
     copy(MEASURED, tmp_path / "sample")
     for store in ("sample", "class/ann", "class/ben/data/runs", "alone", "dan/data/runs"):
         copy(SAMPLE, tmp_path / store)
     shutil.copytree(SAMPLE, tmp_path / "class" / "cy" / SAMPLE.name)
     (tmp_path / "class" / "eve").symlink_to("/")
-    found = collect([str(tmp_path / name) for name in ("class", "alone", "dan/data/runs")])
-    assert {each.machine for each in found} == {SAMPLES, "ann", "ben", "cy", "eve", "alone", "dan"}
+    found = collect_runs([str(tmp_path / name) for name in ("class", "alone", "dan/data/runs")])
+    assert {each.machine for each in found} == {SAMPLES_MACHINE, "ann", "ben", "cy", "eve", "alone", "dan"}
     (linked,) = (each for each in found if isinstance(each, UnreadableRun))
     assert linked.machine == "eve"
     assert "link" in linked.reason
-    samples = {each.path: SAMPLES for each in collect([])}
-    for name in (sample, sample.parent, paths.sample_runs()):
-        assert {each.path: each.machine for each in collect([str(name)])} == samples, (
+    samples = {each.path: SAMPLES_MACHINE for each in collect_runs([])}
+    for name in (sample, sample.parent, paths.sample_runs_folder()):
+        assert {each.path: each.machine for each in collect_runs([str(name)])} == samples, (
             "a sample stays a sample when named explicitly"
         )
     (tmp_path / "empty").mkdir()
     with pytest.raises(BadInput) as refused:
-        collect([str(tmp_path / "empty"), "nowhere"])
+        collect_runs([str(tmp_path / "empty"), "nowhere"])
     assert len(refused.value.problems) == 2
 
 
@@ -341,7 +345,7 @@ def test_notebook_cache_key_changes_only_with_rendering_code(tmp_path: Path, mon
     monkeypatch.setattr(paths, "PACKAGE", tmp_path)
     digests = [notebook_cache._source_digest.__wrapped__()]
     for name, affects_rendering in (
-        ("_internal/units.py", True),
+        ("_internal/number_formatting.py", True),
         ("analysis/plots/style.py", True),
         ("cli/report_commands.py", False),
     ):
@@ -378,7 +382,9 @@ def test_site_refuses_an_unrelated_output_folder_and_an_unknown_own_machine(tmp_
     assert "something other" in refused.output
 
 
-@pytest.mark.parametrize("sample", list(RunStore(paths.sample_runs()).paths()), ids=lambda path: path.parent.name)
+@pytest.mark.parametrize(
+    "sample", list(RunStore(paths.sample_runs_folder()).paths()), ids=lambda path: path.parent.name
+)
 def test_rerun_command_reproduces_the_parameters_of_a_run(sample: Path) -> None:
     run = read_run(sample)
     words = re.findall(r"-p ('[^']+'|\S+)", catalogue.build_rerun_command(run))

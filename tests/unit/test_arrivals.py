@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from labkit.errors import BadInput
 from labkit.loadgen.dataset import DatasetSpec
-from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop, Schedule
+from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop, RampSchedule
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.generator.targets import compute_even_share
 from labkit.loadgen.workloads.get_user import GetUser
@@ -26,23 +26,23 @@ def test_load_schedule_stays_between_its_lowest_and_highest_stage(
     start: float, stages: list[tuple[float, float]], t: float
 ) -> None:
     known = [start, *(value for value, _ in stages)]
-    assert min(known) - 1e-9 <= Schedule(start, stages).at(t) <= max(known) + 1e-9
+    assert min(known) - 1e-9 <= RampSchedule(start, stages).at(t) <= max(known) + 1e-9
 
 
 @given(start=values, stages=stages)
 def test_load_schedule_ends_at_the_value_of_its_last_stage(start: float, stages: list[tuple[float, float]]) -> None:
     last = stages[-1][0] if stages else start
-    assert Schedule(start, stages).at(sum(seconds for _, seconds in stages) + 1) == last
+    assert RampSchedule(start, stages).at(sum(seconds for _, seconds in stages) + 1) == last
 
 
 def test_ramp_is_linear_and_zero_length_stage_is_a_step() -> None:
-    schedule = Schedule(0, [(100, 10), (50, 0), (50, 5)])
+    schedule = RampSchedule(0, [(100, 10), (50, 0), (50, 5)])
     assert [schedule.at(t) for t in (0, 5, 9.5, 10, 12)] == [0, 50, 95, 50, 50]
 
 
 def test_all_invalid_stages_are_reported_together() -> None:
     with pytest.raises(BadInput) as caught:
-        Schedule(1, [(10, -1), (-5, 3)])
+        RampSchedule(1, [(10, -1), (-5, 3)])
     assert len(caught.value.problems) == 2
 
 
@@ -74,7 +74,7 @@ shards = st.integers(1, 9)
 def test_schedule_mean_matches_numerical_integration(
     start: float, stages: list[tuple[float, float]], begin: float, length: float
 ) -> None:
-    schedule = Schedule(start, stages)
+    schedule = RampSchedule(start, stages)
     n = 2000
     readings = [schedule.at(begin + length * (i + 0.5) / n) for i in range(n)]
     # A sample next to a step may fall on the wrong side of it.
@@ -84,7 +84,7 @@ def test_schedule_mean_matches_numerical_integration(
 @given(rate=st.floats(0.1, 1e6), begin=st.floats(0, 100), length=st.floats(1e-3, 1000))
 def test_mean_of_a_constant_rate_is_exact(rate: float, begin: float, length: float) -> None:
     """Trials are grouped by this value, so it must have no rounding error."""
-    assert Schedule(rate).mean(begin, begin + length) == rate
+    assert RampSchedule(rate).mean(begin, begin + length) == rate
 
 
 @given(users=counts, stages=st.lists(st.tuples(counts, st.floats(0, 9)), max_size=4), n=shards)

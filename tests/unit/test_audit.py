@@ -11,7 +11,7 @@ import pandas as pd
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from labkit.results import ledger
+from labkit.results import client_write_log
 from labkit.results.checkers import audit
 from labkit.results.schema import WRITE_OUTCOMES
 from labkit.results.store import RunStore
@@ -93,19 +93,19 @@ def test_rows_read_before_the_last_acknowledgement_give_no_verdict() -> None:
 
 def test_truncated_client_write_log_marks_in_flight_writes_as_unknown(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("failover", {})
-    book = ledger.Ledger(run.path / "ledger" / "block-00000.ledger", ["pg1", "pg2"], epoch_ns=0)
+    book = client_write_log.Ledger(run.path / "ledger" / "block-00000.ledger", ["pg1", "pg2"], epoch_ns=0)
     for key in range(3):
         book.record_intent(key, 1, 0, now=key)
-    book.record_outcome(0, 1, 0, now=5, outcome=ledger.OK)
-    book.record_outcome(2, 1, 0, now=6, outcome=ledger.FAIL, sqlstate="25006")
+    book.record_outcome(0, 1, 0, now=5, outcome=client_write_log.OK)
+    book.record_outcome(2, 1, 0, now=6, outcome=client_write_log.FAIL, sqlstate="25006")
     book.close()
     with (run.path / "ledger" / "block-00000.ledger").open("ab") as file:
         file.write(b"half a rec")
 
-    writes = ledger.read_writes(run)
+    writes = client_write_log.read_writes(run)
 
     assert writes["outcome"].tolist() == ["ok", "unknown", "fail"]
     assert writes["done_ns"].tolist() == [5, -1, 6]
-    assert writes["sqlstate"].tolist() == ["", ledger.LAB_KILLED, "25006"]
+    assert writes["sqlstate"].tolist() == ["", client_write_log.LAB_KILLED, "25006"]
     assert audit.count_in_flight(run) == 1
     assert audit.audit_run(run).verdict == "unknown"

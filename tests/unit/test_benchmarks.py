@@ -51,11 +51,11 @@ def test_pgbench_receives_credentials_in_the_environment_not_in_arguments(tmp_pa
 
 
 def test_documented_benchmark_commands_match_the_steps_that_produce_the_published_results() -> None:
-    pages = "\n".join(page.read_text(encoding="utf-8") for page in (paths.home() / "docs").glob("*.md"))
+    pages = "\n".join(page.read_text(encoding="utf-8") for page in (paths.project_folder() / "docs").glob("*.md"))
     said = pages.replace('"', "")  # the docs quote ANY 1 for the shell
     known = {" ".join(step.words) for step in evidence.STEPS}
     assert [words for words in known if not re.search(re.escape(words) + "[\n`]", said)] == []
-    results = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8").replace('"', "")
+    results = (paths.project_folder() / "docs" / "results.md").read_text(encoding="utf-8").replace('"', "")
     assert {f"run {words}" for words in re.findall("labkit run ([^`\n]+)", results)} <= known
 
 
@@ -63,7 +63,7 @@ def test_every_docs_image_has_a_generator() -> None:
     drawn = {name for of_experiment in figures.FIGURES.values() for name in of_experiment}
     photographed = {Path(step.options.split()[-1]).stem for step in evidence.STEPS if "--screenshot" in step.options}
     assert {*drawn, *photographed, figures.REPORT, scan_tables.PICTURE} == {
-        picture.stem for picture in (paths.home() / "docs").glob("*.png")
+        picture.stem for picture in (paths.project_folder() / "docs").glob("*.png")
     }
 
 

@@ -10,7 +10,7 @@ import pytest
 from fix_records import a_host_cpu, a_load
 from fix_runs import MakeRun, as_if_asked
 
-from labkit.analysis.formatting import arm_label, percent_interval
+from labkit.analysis.formatting import arm_label, format_percent_interval
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.bottleneck import bottleneck, interventions
@@ -168,7 +168,7 @@ def test_higher_throughput_with_more_connections_identifies_the_pool_as_the_bott
     """The short rounds are inconclusive (NOISY), but the measured rounds show a gain from more connections."""
     run = with_more_connections(make_run, 1.2)
     (more,) = compare.arms(run, ["requests_per_s"]).itertuples()
-    said = percent_interval(more.relative_low, more.relative_high)
+    said = format_percent_interval(more.relative_low, more.relative_high)
     limit, reason = primary_bottleneck(run)
     assert limit == "pool"
     assert reason.startswith("8 connections instead of 4 (+")

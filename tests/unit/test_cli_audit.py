@@ -14,9 +14,9 @@ from fix_records import a_trial
 
 from labkit._internal import paths
 from labkit.ha.failover import readback
-from labkit.results import ledger
+from labkit.results import client_write_log
 from labkit.results.checkers import consistency
-from labkit.results.schema import VERDICT_WORDS
+from labkit.results.schema import VERDICT_DESCRIPTIONS
 from labkit.results.store import Run, RunStore
 
 ASYNC, SAFE = ("async", "on"), ("ANY 1", "on")
@@ -26,10 +26,10 @@ def matrix(folder: Path, trials: list[tuple[tuple[str, str], list[int]]], writte
     """Record a durability matrix. Each trial acknowledges `written` keys and reads back the listed ones."""
     run = RunStore(folder).create("durability-matrix", {})
     for number, ((mode, level), there) in enumerate(trials):
-        book = ledger.Ledger(run.path / "ledger" / f"block-{number:05d}.ledger", ["pg1", "pg2"], epoch_ns=0)
+        book = client_write_log.Ledger(run.path / "ledger" / f"block-{number:05d}.ledger", ["pg1", "pg2"], epoch_ns=0)
         for key in range(written):
             book.record_intent(key, 1, 0, now=key)
-            book.record_outcome(key, 1, 0, now=key + 1, outcome=ledger.OK)
+            book.record_outcome(key, 1, 0, now=key + 1, outcome=client_write_log.OK)
         book.close()
         keys = np.array(there, np.int64)
         readback.record_rows(run, number, "promoted", "pg2", keys, keys)
@@ -100,7 +100,9 @@ def test_damaged_client_write_log_affects_only_its_own_trial(tmp_path: Path) -> 
     assert invoke("audit", str(run.path), "--block", "1").exit_code == 0
 
 
-@pytest.mark.parametrize("path", sorted((paths.sample_runs() / "durability-matrix").iterdir()), ids=lambda p: p.name)
+@pytest.mark.parametrize(
+    "path", sorted((paths.sample_runs_folder() / "durability-matrix").iterdir()), ids=lambda p: p.name
+)
 def test_audit_without_a_client_write_log_prints_the_recorded_verdicts_as_unchecked(path: Path) -> None:
     recorded = json.loads((path / "run.json").read_text(encoding="utf-8"))["blocks"]
     done = invoke("audit", str(path))
@@ -111,7 +113,7 @@ def test_audit_without_a_client_write_log_prints_the_recorded_verdicts_as_unchec
     for line, b in zip(lines, recorded, strict=True):
         lost = b["counts"]["lost"]
         assert (
-            f": {lost:,} acknowledged row" if lost else f": audit {VERDICT_WORDS[b['verdict']]}, {b['reason']}"
+            f": {lost:,} acknowledged row" if lost else f": audit {VERDICT_DESCRIPTIONS[b['verdict']]}, {b['reason']}"
         ) in line
     rows = json.loads(invoke("audit", str(path), "--json").stdout)
     assert all(row["recorded"] for row in rows)
@@ -125,14 +127,16 @@ def test_audit_rechecks_read_anomalies_and_flags_mismatches_with_run_json(tmp_pa
     for number in range(2):
         with run.writer("sessions", number) as writer:
             writer.write(rows | {"node": ["pg1", "pg2"]})
-    found = consistency.check_block(run, 0, measured_ns=(0, 1), bound_ms=1000, primary_since={"pg1": 0}).found
+    found = consistency.check_block_consistency(
+        run, 0, measured_ns=(0, 1), bound_ms=1000, primary_since={"pg1": 0}
+    ).found
     run.note_block(a_policy(block=0, found=found))
     run.note_block(a_policy(block=1))
     run.mark("complete")
     done = invoke("audit", str(run.path))
     assert done.stdout.splitlines() == [
         "block 0 round-robin steady: stale-own-write 1 of 1",
-        "block 1 round-robin steady: stale-own-write 1 of 1 (run.json says otherwise)",
+        "block 1 round-robin steady: stale-own-write 1 of 1 (differs from run.json)",
     ]
     assert done.exit_code == 1
     assert invoke("audit", str(run.path), "--block", "0").exit_code == 0

@@ -83,7 +83,7 @@ def test_runs_command_caches_summaries_and_recomputes_them_when_files_change(run
     script = "import sys; from labkit.cli import main; main(['runs', '-n', '1'], standalone_mode=False); "
     script += "assert not {'numpy', 'pydantic', 'psycopg'} & set(sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60) == first
-    (paths.data() / "cache" / "answers.json").write_text("[1]")
+    (paths.data_folder() / "cache" / "answers.json").write_text("[1]")
     assert invoke("runs", "-n", "1").stdout == first
     next((run.path / "ops").iterdir()).write_bytes(b"damaged")
     assert invoke("runs", "-n", "1").stdout.splitlines()[1].endswith("unreadable")
@@ -134,8 +134,10 @@ def test_damaged_or_empty_runs_do_not_break_the_listing(run: Run, root: Path) ->
 
 @shares_samples
 def test_runs_command_lists_user_runs_before_samples_and_leaves_samples_unmodified(run: Run) -> None:
-    before = set(paths.sample_runs().glob("failover/**/*.json"))  # another test may render a sample of read-scaling
-    samples = [name[-6:] for name in reversed(RunStore(paths.sample_runs()).ids())]
+    before = set(
+        paths.sample_runs_folder().glob("failover/**/*.json")
+    )  # another test may render a sample of read-scaling
+    samples = [name[-6:] for name in reversed(RunStore(paths.sample_runs_folder()).ids())]
     own = run.id[-6:]
     for last, listed in ((1, [own]), (2, [own, samples[0]]), (0, [own, *samples])):
         shown = invoke("runs", "-n", str(last)).stdout
@@ -144,14 +146,14 @@ def test_runs_command_lists_user_runs_before_samples_and_leaves_samples_unmodifi
     assert shown.index(own) < shown.index("Samples") < shown.index(samples[0])
     assert max(map(len, shown.splitlines())) <= 100
     assert "unreadable" not in shown
-    assert set(paths.sample_runs().glob("failover/**/*.json")) == before
+    assert set(paths.sample_runs_folder().glob("failover/**/*.json")) == before
 
 
 def test_unknown_run_error_suggests_runs_of_the_intended_experiment(run: Run) -> None:
     """A notebook intends its own experiment; a command intends the one that the run ID begins with."""
     with pytest.raises(RunNotFound) as refused:
         run_setup.open_recorded_run(labkit.Failover(run_id="yesterday"))
-    sample = RunStore(paths.sample_runs()).ids("failover")[-1]
+    sample = RunStore(paths.sample_runs_folder()).ids("failover")[-1]
     assert f"samples of failover:\n  {sample.split('/')[0]}/" in str(refused.value)
     done = invoke("report", "failover/yesterday")
     for said in (done.output, str(refused.value)):
@@ -170,7 +172,7 @@ def test_unknown_run_error_without_own_runs_lists_samples_and_a_run_command() ->
         done = invoke(*words)
         assert done.exit_code == 2
         assert re.search("no run 'nosuch'.*samples", done.output)
-        assert all(sample in done.output for sample in RunStore(paths.sample_runs()).ids())
+        assert all(sample in done.output for sample in RunStore(paths.sample_runs_folder()).ids())
         assert "there is none; `labkit run read-scaling` makes one" in done.output
 
 
@@ -180,7 +182,7 @@ def test_run_path_resolves_relative_to_the_project_root(
     """Notebooks use such paths, but run in a folder of their own."""
     assert not root.exists()
     monkeypatch.chdir(tmp_path)
-    sample = RunStore(paths.sample_runs()).ids("failover")[0]
+    sample = RunStore(paths.sample_runs_folder()).ids("failover")[0]
     assert labkit.open_run(f"data/sample/{sample}").id == sample
 
 

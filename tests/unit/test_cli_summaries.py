@@ -21,13 +21,13 @@ from hypothesis import strategies as st
 from releases import commands
 
 from labkit._internal import paths
-from labkit.analysis.answers import plain_text, wide_tables
+from labkit.analysis.summaries import plain_text, wide_tables
 from labkit.cli import help_text, main, summary_output
 from labkit.experiments import catalogue
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import RunStore, open_run
 
-SAMPLES = {path.parent.name: path for path in RunStore(paths.sample_runs()).paths()}
+SAMPLES = {path.parent.name: path for path in RunStore(paths.sample_runs_folder()).paths()}
 
 
 @pytest.fixture(autouse=True)
@@ -110,8 +110,8 @@ def test_ascii_confidence_interval_touches_the_zero_line_only_if_it_includes_zer
 
 
 def test_help_groups_every_command_once_without_importing_heavy_modules() -> None:
-    grouped = [name for group in help_text.GROUPS.values() for name in group]
-    modules = {module for group in help_text.GROUPS.values() for module, _ in group.values()}
+    grouped = [name for group in help_text.COMMAND_GROUPS.values() for name in group]
+    modules = {module for group in help_text.COMMAND_GROUPS.values() for module, _ in group.values()}
     defined = [each for module in modules for each in vars(import_module(f"labkit.cli.{module}")).values()]
     below = [each for group in defined if isinstance(group, click.Group) for each in group.commands.values()]
     offered = [each.name for each in defined if isinstance(each, click.Command) and each not in below]

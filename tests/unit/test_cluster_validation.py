@@ -10,8 +10,8 @@ from fix_cluster import taken_port
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.clusters.providers import checks, provider_metadata
-from labkit.clusters.providers.attach.connection_strings import connection_strings
+from labkit.clusters.providers import provider_metadata, startup_checks
+from labkit.clusters.providers.attach.connection_strings import read_connection_strings
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import local_ports
 from labkit.clusters.system.conf_files import escape_values
@@ -21,14 +21,14 @@ from labkit.errors import BadInput, ClusterError
 def test_all_cluster_spec_problems_are_reported_together() -> None:
     spec = ClusterSpec("../up", 99, 80, {"port": "1", "work mem": "1MB", "work_mem": "1\nfsync=off"})
     with pytest.raises(BadInput) as error:
-        checks.check_spec(spec)
+        startup_checks.check_spec(spec)
     words = "\n".join(error.value.problems)
     assert len(error.value.problems) == 6
     for part in (
         "name:",
         "replicas:",
         "base_port:",
-        "port is given by labkit",
+        "port is chosen by labkit",
         "'work mem'",
         "work_mem must be one line",
     ):
@@ -90,4 +90,4 @@ def test_duplicate_server_name_in_an_attach_file_is_refused(tmp_path: Path) -> N
     file = tmp_path / "servers.yaml"
     file.write_text("lead: postgresql://host1/a\nlead: postgresql://host2/a\n")
     with pytest.raises(BadInput, match=f"{file}: 'lead' .*twice.* 1 and 2"):
-        connection_strings({"LABKIT_ATTACH": str(file)})
+        read_connection_strings({"LABKIT_ATTACH": str(file)})

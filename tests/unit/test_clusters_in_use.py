@@ -13,7 +13,7 @@ from fix_cli import invoke
 import labkit
 from labkit._internal import paths
 from labkit.clusters import reservation
-from labkit.clusters.node import USERS
+from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.state import ClusterState
 from labkit.clusters.reservation import reserve_cluster
@@ -30,9 +30,9 @@ def clusters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     names = ["a", "lab", "z"]
     for name in names:
-        servers = paths.clusters() / name / "servers"
-        state.write(paths.clusters(), ClusterState(name, "ready", servers, tmp_path, "18.6"))
-        state.make_passwords(paths.clusters(), name, list(USERS.values()))
+        servers = paths.clusters_folder() / name / "servers"
+        state.write_cluster_state(paths.clusters_folder(), ClusterState(name, "ready", servers, tmp_path, "18.6"))
+        state.make_passwords(paths.clusters_folder(), name, list(ROLE_NAMES.values()))
     return names
 
 
@@ -53,7 +53,7 @@ def test_down_all_skips_a_reserved_cluster_and_stops_the_others(purge: list[str]
         "cluster lab: left",
         f"cluster z: {state_of_others}",
     ]
-    assert f"1 cluster of 3 left as before:\n  - lab: {IN_USE}" in done.stderr
+    assert f"1 cluster of 3 could not be stopped:\n  - lab: {IN_USE}" in done.stderr
     listed = invoke("down", "--all", "--json")
     assert listed.exit_code == 2
     assert {"name": "lab", "state": "left"} in json.loads(listed.stdout)
@@ -93,7 +93,7 @@ def test_second_experiment_on_a_cluster_is_refused_before_creating_a_run(drive: 
     with pytest.raises(ClusterError, match=r"wait.*LABKIT_WAIT_S.*`cluster`") as refused:
         drive()
     assert not refused.value.notes
-    assert not paths.runs().exists()
+    assert not paths.runs_folder().exists()
 
 
 @pytest.mark.usefixtures("in_use")
@@ -111,17 +111,17 @@ def test_parallel_experiment_must_reserve_all_of_its_clusters() -> None:
     two = labkit.ManagedFailover.build({"manager": "labkit", "cluster": "beside", "at_once": 2})
     with reserve_cluster("embedded", "beside-2"), pytest.raises(ClusterError, match="uses cluster beside-2"):
         labkit.managed_failover(two)
-    assert not paths.runs().exists()
+    assert not paths.runs_folder().exists()
 
 
 def test_cluster_left_by_a_killed_run_is_detected_as_abandoned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     with reservation.ensure_teardown_if_killed("embedded", "run-1", "lab"):
-        assert reservation.find_abandoning_run("embedded", "lab") == "run-1", (
+        assert reservation.find_killed_run_of_cluster("embedded", "lab") == "run-1", (
             "as after SIGKILL: nobody holds the cluster"
         )
         with reservation.reserve_cluster("embedded", "lab"):
-            assert reservation.find_abandoning_run("embedded", "lab") == ""
+            assert reservation.find_killed_run_of_cluster("embedded", "lab") == ""
         reservation.cancel_teardown("embedded", "lab")
-        assert reservation.find_abandoning_run("embedded", "lab") == ""
-    assert reservation.find_abandoning_run("embedded", "lab") == ""
+        assert reservation.find_killed_run_of_cluster("embedded", "lab") == ""
+    assert reservation.find_killed_run_of_cluster("embedded", "lab") == ""

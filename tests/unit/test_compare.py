@@ -12,9 +12,9 @@ from fix_records import a_host_cpu
 from fix_runs import MakeRun, Recipe, as_if_asked, build, shares_samples
 
 from labkit.analysis import formatting, frames, plots
-from labkit.analysis.answers import run_comparison
 from labkit.analysis.report import sentences, tables
 from labkit.analysis.statistics import compare
+from labkit.analysis.summaries import run_comparison
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.results.store import Run, open_run
@@ -47,8 +47,8 @@ def test_table_summary_and_plot_show_the_same_difference(make_run: MakeRun) -> N
     run = make_run(**SHORT, rates={("get-user", "replicas-round-robin"): 900.0}, rounds=4)
     row = compare.arms(run, ["requests_per_s"]).iloc[0]
     shown, limits = (
-        formatting.percent(row["relative"]),
-        formatting.percent_interval(row["relative_low"], row["relative_high"]),
+        formatting.format_percent_one_decimal(row["relative"]),
+        formatting.format_percent_interval(row["relative_low"], row["relative_high"]),
     )
     table = tables.headline(run).loc[("get-user", "requests/s")]
     assert (table["paired difference"], table["95 % interval"]) == (shown, limits)
@@ -110,7 +110,7 @@ def test_run_comparison_treats_each_run_as_one_sample(sides: list[list[Run]]) ->
     assert set(compared["n"]) == {3}
     assert compared["relative"].to_numpy() == pytest.approx(0.2, abs=0.03)
     assert (compared["relative_low"] > 0).all()
-    found = run_comparison.build_answer(a, b)
+    found = run_comparison.summarize_comparison(a, b)
     assert found.says.startswith("B has ")
     assert "% higher throughput" in found.says
     for row, rate in zip(found.rows, compared["relative"], strict=False):
@@ -119,21 +119,23 @@ def test_run_comparison_treats_each_run_as_one_sample(sides: list[list[Run]]) ->
     assert not found.doubts
     assert found.next[0].answer.startswith("No parameter differs")
     assert sentences.two_runs(a, b)[0] == found.heading
-    assert "% lower throughput" in run_comparison.build_answer(b, a).says
-    assert "95 % CI" in run_comparison.build_chart(run_comparison.build_answer(a, b)).html()
+    assert "% lower throughput" in run_comparison.summarize_comparison(b, a).says
+    assert "95 % CI" in run_comparison.build_comparison_chart(run_comparison.summarize_comparison(a, b)).html()
     for metric in compare.METRICS:
         assert sentences.two_runs(a, b, [metric])
 
 
 def test_noise_between_runs_is_reported_as_inconclusive(runs_at: RunsAt) -> None:
     """Rounds of a run agree with each other within 1 %, runs of equal parameters only within 40 %."""
-    found = run_comparison.build_answer(runs_at((500.0, 325.0, 450.0), 3, 0), runs_at((350.0, 500.0, 400.0), 3, 10))
+    found = run_comparison.summarize_comparison(
+        runs_at((500.0, 325.0, 450.0), 3, 0), runs_at((350.0, 500.0, 400.0), 3, 10)
+    )
     assert (found.says, {row.shows for row in found.rows}) == ("Inconclusive.", {"nothing"})
     assert "is between" in found.adds
 
 
 def test_equal_runs_show_no_significant_difference_with_an_upper_bound(sides: list[list[Run]], runs_at: RunsAt) -> None:
-    found = run_comparison.build_answer(sides[0], runs_at(BASELINE_RATES, 2, 10), ["requests_per_s"])
+    found = run_comparison.summarize_comparison(sides[0], runs_at(BASELINE_RATES, 2, 10), ["requests_per_s"])
     assert found.says == "No significant difference."
     under = float(found.adds.split()[-2]) / 100
     assert all(-under <= row.low <= 0 <= row.high <= under for row in found.rows)
@@ -153,9 +155,11 @@ def two_a_side(tmp_path_factory: pytest.TempPathFactory) -> list[list[Run]]:
 def test_fewer_than_three_runs_per_comparison_group_are_inconclusive(two_a_side: list[list[Run]], several: int) -> None:
     a, b = (side[:several] for side in two_a_side)
     (said, *_) = sentences.two_runs(a, b)
-    assert said.startswith(f"Inconclusive with {formatting.count(several, 'run')} each")
-    assert {row.change for row in run_comparison.build_answer(a, b).rows} == {None}
-    assert "%" not in run_comparison.build_chart(run_comparison.build_answer(a, b)).html().striptags()
+    assert said.startswith(f"Inconclusive with {formatting.format_quantity(several, 'run')} each")
+    assert {row.change for row in run_comparison.summarize_comparison(a, b).rows} == {None}
+    assert (
+        "%" not in run_comparison.build_comparison_chart(run_comparison.summarize_comparison(a, b)).html().striptags()
+    )
     assert "%" not in str(sentences.two_runs(a, b))
     table = tables.two_runs(a, b)
     table = table.drop(index="requests", level=2)
@@ -171,7 +175,7 @@ def test_run_with_cpu_interference_is_inconclusive_and_unknown_interference_only
     a, (first, _, last) = sides
     b = [first, *runs_at([600.0], 2, 11), last]
     b[1].update(blocks=[block.changed(host_cpu=a_host_cpu(others=others, idle=0.0)) for block in b[1].blocks])
-    found = run_comparison.build_answer(a, b)
+    found = run_comparison.summarize_comparison(a, b)
     (named,) = found.notes
     assert named.startswith(f"B ({b[1].id}): ")
     what = "this run has no record of other programs' CPU" if others is None else "disturbed: in 4 of 4 blocks"
@@ -185,8 +189,8 @@ def test_parameter_differences_between_and_within_comparison_groups_are_reported
     four, six = make_run(**SHORT, rounds=4), make_run(**SHORT, rounds=6, seed=2)
     assert compare.parameters([four], [six]).set_index("parameter").loc["rounds"].tolist() == [4, 6]
     assert tables.parameters([four], [make_run(**SHORT, rounds=4, seed=3)]).to_numpy().tolist() == [["none"]]
-    assert re.search("differ.*duration_s, rounds", run_comparison.build_answer([four, six], [six]).doubt)
-    assert run_comparison.build_answer([four], [six]).doubt.startswith("2 parameters differ")
+    assert re.search("differ.*duration_s, rounds", run_comparison.summarize_comparison([four, six], [six]).doubt)
+    assert run_comparison.summarize_comparison([four], [six]).doubt.startswith("2 parameters differ")
 
 
 def test_runs_that_cannot_be_compared_are_refused(make_run: MakeRun) -> None:
@@ -217,7 +221,7 @@ def test_compare_defaults_to_the_newest_run_and_the_one_before(
     make_run: MakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = (make_run(**SHORT, rounds=1, seed=seed) for seed in (1, 2))
-    monkeypatch.setattr("labkit._internal.paths.runs", lambda: first.path.parents[1])
+    monkeypatch.setattr("labkit._internal.paths.runs_folder", lambda: first.path.parents[1])
     older, newer = sorted((first, second), key=lambda run: run.path.name)
     with pytest.raises(BadInput, match=r"no run.*read-scaling before"):
         compare.sides("previous", older.id)
@@ -246,7 +250,7 @@ def test_deprecated_arm_comparison_sentence_function_still_works_and_warns(make_
 
 def test_comparison_warning_names_the_group_whose_requests_failed(make_run: MakeRun) -> None:
     failing = make_run(**SHORT, failures={("get-user", "replicas-round-robin"): 10**6})
-    found = run_comparison.build_answer(make_run(**SHORT), failing)
+    found = run_comparison.summarize_comparison(make_run(**SHORT), failing)
     assert re.search("100 %.*B failed", found.doubt)
     assert found.problems == (f"{failing.id}: {failing.answer.problems[0]}",)
 
@@ -261,14 +265,14 @@ def test_few_errors_cause_a_warning_but_keep_the_result(make_run: MakeRun) -> No
 def test_throughput_is_not_compared_when_one_group_ran_at_a_fixed_rate(
     two_a_side: list[list[Run]], make_run: MakeRun
 ) -> None:
-    found = run_comparison.build_answer(two_a_side[0], [make_run(**SHORT, offered_per_s=500.0)])
+    found = run_comparison.summarize_comparison(two_a_side[0], [make_run(**SHORT, offered_per_s=500.0)])
     assert {row.measure for row in found.rows} == {"p99, ms"}
     assert found.says == "Inconclusive with 2 runs against 1."
 
 
 def test_runs_without_a_common_workload_are_not_compared(make_run: MakeRun) -> None:
     other = make_run(**SHORT | {"workloads": ("search-users",)}, seed=2)
-    assert run_comparison.build_answer(make_run(**SHORT), other).says == "Nothing was compared."
+    assert run_comparison.summarize_comparison(make_run(**SHORT), other).says == "Nothing was compared."
 
 
 @shares_samples
@@ -278,7 +282,7 @@ def test_key_metrics_table_shows_the_same_values_as_the_summary(name: str) -> No
     table = tables.headline(run)
     for row in run.answer.rows:
         cells = " ".join(table.loc[(row.label.partition(",")[0], row.measure)])
-        assert f"{formatting.number(row.before)} → {formatting.number(row.value)}" in cells
+        assert f"{formatting.format_measurement(row.before)} → {formatting.format_measurement(row.value)}" in cells
     assert "all requests" in table._repr_html_()
     assert all(cell in table._repr_html_() for cell in table.to_numpy().flat), "pandas cuts long cells"
     assert "typical round" in catalogue.build_answer_chart(run).html()
@@ -287,8 +291,8 @@ def test_key_metrics_table_shows_the_same_values_as_the_summary(name: str) -> No
 def test_parameter_warning_precedes_cpu_warning_and_lists_load_parameters_first(make_run: MakeRun) -> None:
     a = make_run(**SHORT, host_cpu=a_host_cpu(others=0.9, idle=0.0))
     other = make_run(**SHORT, rounds=6, seed=2)
-    found = run_comparison.build_answer(a, other)
+    found = run_comparison.summarize_comparison(a, other)
     assert "parameters differ" in found.doubt
     assert found.doubts[1].tag == "shared CPU"
     b = Run(other.path, other.record.model_copy(update={"parameters": dict(other.parameters) | {"vus": 7}}))
-    assert run_comparison.build_answer(a, b).next[0].answer.startswith("vus (")
+    assert run_comparison.summarize_comparison(a, b).next[0].answer.startswith("vus (")

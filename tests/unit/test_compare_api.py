@@ -49,9 +49,9 @@ def test_single_failover_trials_compare_with_unbounded_intervals() -> None:
 
 
 @shares_samples
-@pytest.mark.parametrize("experiment", [name for name in EXPERIMENTS if name not in statistics.COMPARABLE])
+@pytest.mark.parametrize("experiment", [name for name in EXPERIMENTS if name not in statistics.COMPARABLE_EXPERIMENTS])
 def test_a_run_of_any_experiment_does_not_differ_from_itself(experiment: str) -> None:
-    run = labkit.open_run(next(paths.sample_runs().glob(f"{experiment}/2*")))
+    run = labkit.open_run(next(paths.sample_runs_folder().glob(f"{experiment}/2*")))
     found = labkit.compare(run, run)
     assert set(found["relative"].dropna()) == {0}
     assert ((found["relative_low"] <= 0) & (found["relative_high"] >= 0)).all()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from labkit._internal import paths
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS, get_experiment
 from labkit.experiments.cpu_budget.parameters import CpuBudget
@@ -179,19 +179,21 @@ def test_parameter_table_explains_every_parameter() -> None:
 @pytest.mark.parametrize("name", EXPERIMENTS)
 def test_every_experiment_has_a_quick_preset_with_the_same_cluster_setup(name: str) -> None:
     kind = get_experiment(name).parameters
-    quick = kind.load(paths.configs() / "experiments" / "quick" / f"{name}.yaml")
+    quick = kind.load(paths.configs_folder() / "experiments" / "quick" / f"{name}.yaml")
     changed = {field: value for field, value in quick.as_dict().items() if value != kind().as_dict()[field]}
     assert changed
     assert not changed.keys() & {"run_id", "provider", "cluster", "replicas", "seed", "keep_cluster"}
 
 
 # quick.yaml is the former name of another file.
-EXPERIMENT_FILES = sorted(file for file in (paths.configs() / "experiments").rglob("*.yaml") if file.stem != "quick")
+EXPERIMENT_FILES = sorted(
+    file for file in (paths.configs_folder() / "experiments").rglob("*.yaml") if file.stem != "quick"
+)
 
 
 @pytest.mark.parametrize("file", EXPERIMENT_FILES, ids=lambda f: f.stem)
 def test_every_config_file_loads_for_the_experiment_named_in_its_header(file: Path) -> None:
-    path = file.relative_to(paths.home())
+    path = file.relative_to(paths.project_folder())
     # Samples are recorded by `make sample`, as data/README.md says.
     words = (
         r"A sample of ([\w-]+) for data/sample\b"

@@ -14,31 +14,31 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit import ReadScaling
-from labkit.clusters.providers.attach.connection_strings import connection_strings
+from labkit.clusters.providers.attach.connection_strings import read_connection_strings
 from labkit.clusters.providers.attach.node import AttachedNode
 from labkit.errors import BadInput
 
 
 def test_attached_servers_are_named_in_order_or_by_a_file(tmp_path: Path) -> None:
-    two = connection_strings({"LABKIT_ATTACH": "postgresql://a@h1/db postgresql://a@h2:5433/db"})
+    two = read_connection_strings({"LABKIT_ATTACH": "postgresql://a@h1/db postgresql://a@h2:5433/db"})
     assert two == {"pg1": "postgresql://a@h1/db", "pg2": "postgresql://a@h2:5433/db"}
     file = tmp_path / "servers.yaml"
     file.write_text("lead: postgresql://a@h1/db\ncopy: host=h2 user=a\n")
-    assert connection_strings({"LABKIT_ATTACH": str(file)}) == {
+    assert read_connection_strings({"LABKIT_ATTACH": str(file)}) == {
         "lead": "postgresql://a@h1/db",
         "copy": "host=h2 user=a",
     }
 
 
 def test_multi_host_string_expands_to_one_server_per_host(tmp_path: Path) -> None:
-    every = connection_strings({"LABKIT_ATTACH": "postgresql://a:b@h1:1,h2:2/db?target_session_attrs=read-write"})
+    every = read_connection_strings({"LABKIT_ATTACH": "postgresql://a:b@h1:1,h2:2/db?target_session_attrs=read-write"})
     assert {name: conninfo_to_dict(dsn) for name, dsn in every.items()} == {
         name: {"user": "a", "password": "b", "dbname": "db", "host": host, "port": port}
         for name, host, port in (("pg1", "h1", "1"), ("pg2", "h2", "2"))
     }
     file = tmp_path / "servers.yaml"
     file.write_text("east: host=h1,h2 port=7 user=a\nwest: host=h3 user=a\n")
-    named = connection_strings({"LABKIT_ATTACH": str(file)})
+    named = read_connection_strings({"LABKIT_ATTACH": str(file)})
     assert list(named) == ["east-1", "east-2", "west"]
     assert conninfo_to_dict(named["east-2"]) == {"user": "a", "host": "h2", "port": "7"}
 
@@ -47,14 +47,15 @@ def test_libpq_service_expands_to_its_hosts(tmp_path: Path, monkeypatch: pytest.
     (file := tmp_path / "pg_service.conf").write_text("[prod]\nhost=127.0.0.1,127.0.0.2\nport=1,2\nuser=a\ndbname=db\n")
     monkeypatch.setenv("PGSERVICEFILE", str(file))
     found = [
-        conninfo_to_dict(dsn) for dsn in connection_strings({"LABKIT_ATTACH": "postgresql://?service=prod"}).values()
+        conninfo_to_dict(dsn)
+        for dsn in read_connection_strings({"LABKIT_ATTACH": "postgresql://?service=prod"}).values()
     ]
     assert [(each["host"], each["port"], each["user"]) for each in found] == [
         ("127.0.0.1", "1", "a"),
         ("127.0.0.2", "2", "a"),
     ]
     with pytest.raises(BadInput, match='"test" not found'):
-        connection_strings({"LABKIT_ATTACH": "postgresql://?service=test"})
+        read_connection_strings({"LABKIT_ATTACH": "postgresql://?service=test"})
 
 
 @pytest.fixture
@@ -83,19 +84,19 @@ def patroni() -> Iterator[str]:
 def test_running_servers_are_discovered_through_the_patroni_api(
     patroni: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found = connection_strings({"LABKIT_ATTACH": patroni})
+    found = read_connection_strings({"LABKIT_ATTACH": patroni})
     assert "db3 (stopped), db4 (not started)" in capsys.readouterr().err
     assert {name: conninfo_to_dict(dsn)["port"] for name, dsn in found.items()} == {"db1": "5431", "db2": "5432"}
-    as_reader = connection_strings({"LABKIT_ATTACH": patroni.replace("//", "//reader:p%40ss@")})
+    as_reader = read_connection_strings({"LABKIT_ATTACH": patroni.replace("//", "//reader:p%40ss@")})
     assert {conninfo_to_dict(dsn)["user"] for dsn in as_reader.values()} == {"reader"}
     assert conninfo_to_dict(as_reader["db1"])["password"] == "p@ss"
     with pytest.raises(BadInput, match="members"):
-        connection_strings({"LABKIT_ATTACH": f"{patroni}/elsewhere"})
+        read_connection_strings({"LABKIT_ATTACH": f"{patroni}/elsewhere"})
 
 
 def test_invalid_connection_string_is_refused_without_leaking_the_password() -> None:
     with pytest.raises(BadInput) as refused:
-        connection_strings(
+        read_connection_strings(
             {
                 "LABKIT_ATTACH": "postgresql://a:secret@h1:port:x/db postgresql://[h1/db postgresql://h1,h2,h3/db?port=1,2"
             }
@@ -103,13 +104,15 @@ def test_invalid_connection_string_is_refused_without_leaking_the_password() -> 
     assert len(refused.value.problems) == 3
     assert "secret" not in str(refused.value)
     with pytest.raises(BadInput, match="no servers"):
-        connection_strings({})
+        read_connection_strings({})
     # Split at its spaces, each part of it would be a connection string of its own.
     with pytest.raises(BadInput, match="URIs") as refused:
-        connection_strings({"LABKIT_ATTACH": "host=h1 port=5432 password=secret"})
+        read_connection_strings({"LABKIT_ATTACH": "host=h1 port=5432 password=secret"})
     assert "secret" not in str(refused.value)
     with pytest.raises(BadInput, match=r"pg1 and pg3.*h1:5432"):
-        connection_strings({"LABKIT_ATTACH": "postgresql://a@h1/db postgresql://a@h2/db postgresql://b@h1:5432/other"})
+        read_connection_strings(
+            {"LABKIT_ATTACH": "postgresql://a@h1/db postgresql://a@h2/db postgresql://b@h1:5432/other"}
+        )
 
 
 def test_attached_servers_get_tcp_keepalives_unless_overridden() -> None:
@@ -130,7 +133,7 @@ def test_attached_servers_get_tcp_keepalives_unless_overridden() -> None:
 )
 def test_a_string_that_libpq_would_misread_is_refused_with_the_cause(given: str, said: str) -> None:
     with pytest.raises(BadInput, match=said):
-        connection_strings({"LABKIT_ATTACH": given})
+        read_connection_strings({"LABKIT_ATTACH": given})
 
 
 def test_password_fragments_never_leak_into_errors_or_other_fields(tmp_path: Path) -> None:
@@ -151,7 +154,7 @@ def test_password_fragments_never_leak_into_errors_or_other_fields(tmp_path: Pat
             file.write_text(choose.choice(["- ", "pg1: ", ""]) + given)
             given = str(file)
         try:
-            found = connection_strings({"LABKIT_ATTACH": given})
+            found = read_connection_strings({"LABKIT_ATTACH": given})
             shown = str([(name, conninfo_to_dict(dsn) | {"password": ""}) for name, dsn in found.items()])
         except BadInput as error:
             shown = str(error)

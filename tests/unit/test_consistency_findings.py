@@ -17,9 +17,9 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from labkit._internal.names import ReadPolicy
 from labkit.analysis.export import export_run
 from labkit.experiments.read_consistency import figures, findings, tables
-from labkit.experiments.read_consistency.answer import answer, picture
+from labkit.experiments.read_consistency.answer import build_summary_chart, summarize_run
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, POLICIES, list_ruled_out_anomalies
-from labkit.loadgen.generator.records import DEADLINE
+from labkit.loadgen.generator.records import DEADLINE_EXCEEDED
 from labkit.results.schema import AnomalySummary, ConsistencyBlock, ReadsAfterWrite, ServingSpan
 
 OWN, FORK = {"stale-own-write": 460, "long-fork": 64}, {"long-fork": 58}
@@ -70,14 +70,17 @@ def test_custom_workload_is_named_and_its_errors_invalidate_the_run(consistency_
         ({"gone": ["pg3"]}, "pg3 was available at the start, but not throughout round 2 of round-robin"),
         ({"nodes": ["pg1", "pg2"]}, "pg3 was available at the start"),
         ({"commits": 0}, "no commit succeeded on pg1"),
-        ({"sqlstates": {DEADLINE: 2000}, "problems": {DEADLINE: "pg1: no answer"}}, "such as pg1: no answer"),
+        (
+            {"sqlstates": {DEADLINE_EXCEEDED: 2000}, "problems": {DEADLINE_EXCEEDED: "pg1: no answer"}},
+            "such as pg1: no answer",
+        ),
     ],
 )
 def test_a_policy_whose_servers_failed_gets_no_verdict(consistency_run: MakeRun, facts: Any, said: str) -> None:
     run = consistency_run([a_policy("primary-only"), a_policy(), a_policy(round=1, **facts)])
     (problem,) = findings.validity(run)
     assert said in problem
-    found = answer(run)
+    found = summarize_run(run)
     assert (found.says, found.doubts) == ("Inconclusive.", ())
     assert [(row.label, row.value) for row in found.rows] == [("round-robin", None), ("primary-only", 0)]
     assert "round-robin" not in found.next[0].answer
@@ -105,7 +108,7 @@ def test_read_staleness_is_pooled_over_rounds(consistency_run: MakeRun) -> None:
         return a_policy(found=[found], served=reads, round=number)
 
     blocks = [stale({1: 60}, {2.5: 60}, 2.4, 0), stale({1: 30, 4: 10}, {2.5: 30, 40.0: 10}, 33, 1)]
-    clean, found = tables.read_staleness(consistency_run([a_policy("primary-only"), *blocks])).to_dict("records")
+    clean, found = tables.tabulate_staleness(consistency_run([a_policy("primary-only"), *blocks])).to_dict("records")
     assert list(found.values()) == ["on and off, mixed", "5 %", "1", "4", "2.50", "33", "33"]
     assert list(clean.values())[1:] == ["none", *["–"] * 5]
 
@@ -129,14 +132,19 @@ def test_shared_cpu_hides_throughput_costs_but_keeps_anomaly_rates(consistency_r
 def test_every_anomaly_rate_names_its_synchronous_commit_level(consistency_run: MakeRun) -> None:
     applied = a_policy("remote-apply", seen=FORK, levels=["remote_apply"])
     run = consistency_run([a_policy(seen=OWN, levels=["local"]), applied])
-    found, drawn = run.answer, picture(run)
+    found, drawn = run.answer, build_summary_chart(run)
     assert drawn is not None
     assert all("local" in said for said in (found.says, found.short, found.rows[0].remark, found.next[1].answer))
     assert "remote_apply" in found.rows[1].remark
-    for shown in (drawn.html(), figures.anomalies_against_cost(findings.costs(run), findings.anomalies(run)).svg()):
+    for shown in (
+        drawn.html(),
+        figures.plot_anomalies_against_cost(
+            findings.compute_policy_costs(run), findings.compute_anomaly_rates(run)
+        ).svg(),
+    ):
         assert "local" in shown
         assert "remote_apply" in shown
-    for table in (tables.table, tables.anomaly_rates, tables.policy_costs, tables.read_staleness):
+    for table in (tables.table, tables.anomaly_rates, tables.policy_costs, tables.tabulate_staleness):
         assert list(table(run)["synchronous_commit"]) == ["local", "remote_apply"]
 
 
@@ -167,11 +175,11 @@ def test_policy_is_not_reported_as_safe_if_it_missed_a_write_or_had_too_few_read
 def test_predicted_anomalies_are_compared_with_observed_ones(consistency_run: MakeRun) -> None:
     blocks = [a_policy("primary-only"), a_policy("round-robin", seen=OWN), a_policy("token-wait", seen=FORK)]
     run = consistency_run(blocks, expect_long_fork="round-robin", expect_stale_own_write="token-wait, round-robin")
-    compared = tables.expectations(run)
+    compared = tables.tabulate_predictions(run)
     fork, own = compared.loc["commits in opposite orders"], compared.loc["own write missed"]
     assert (fork["it was seen with"], fork["you left out"]) == ("round-robin, token-wait", "token-wait")
     assert (own["you left out"], own["you named, but it rules that out"]) == ("none", "token-wait")
-    assert list(tables.expectations(consistency_run(blocks, expect_long_fork="")).index) == ["no guess"]
+    assert list(tables.tabulate_predictions(consistency_run(blocks, expect_long_fork="")).index) == ["no guess"]
 
 
 def test_commit_stall_is_reported_with_its_duration_and_policy(consistency_run: MakeRun) -> None:
@@ -182,7 +190,7 @@ def test_commit_stall_is_reported_with_its_duration_and_policy(consistency_run: 
     assert "Commits stopped for 3.8 s with remote-apply" in run.answer.next[-1].answer
     (row,) = tables.longest_stalls(run).to_dict("records")
     assert (row["no commit for, s"], row["no session read for, s"]) == ("3.80", "none")
-    assert "during a fault" in figures.plot_stalls(findings.blocks(run)).alt
+    assert "during a fault" in figures.plot_stalls(findings.list_completed_blocks(run)).alt
     assert "No fault was injected" in figures.plot_stalls([a_policy()]).alt
 
 
@@ -209,12 +217,14 @@ def test_each_anomaly_example_is_rendered_as_a_diagram_and_a_table(consistency_r
         "0 on pg1 sees A.*not see B.*2 on pg2.*not see A.*sees B",
         figures.plot_anomaly_example(findings.find_worst_example(run, "long-fork")).alt,
     )
-    assert len(tables.examples(run)) == sum(map(len, WITNESSES.values()))
+    assert len(tables.tabulate_anomaly_examples(run)) == sum(map(len, WITNESSES.values()))
     clean = consistency_run([a_policy()])
-    (example,) = tables.examples(clean).iloc[0]
+    (example,) = tables.tabulate_anomaly_examples(clean).iloc[0]
     assert "not seen" in example
     assert "not seen" in figures.plot_anomaly_example(findings.find_worst_example(clean, "long-fork")).alt
-    FigureCanvasAgg(figures.anomalies_against_cost(findings.costs(run), findings.anomalies(run))).draw()
+    FigureCanvasAgg(
+        figures.plot_anomalies_against_cost(findings.compute_policy_costs(run), findings.compute_anomaly_rates(run))
+    ).draw()
 
 
 def test_worst_anomaly_example_comes_from_the_fault_free_scenario_if_possible(consistency_run: MakeRun) -> None:

@@ -17,7 +17,7 @@ from labkit.results.store import open_run
 
 
 def cells(notebook: str) -> list[nbformat.NotebookNode]:
-    return [cell for cell in nbformat.read(paths.notebooks() / notebook, as_version=4).cells if "source" in cell]
+    return [cell for cell in nbformat.read(paths.notebooks_folder() / notebook, as_version=4).cells if "source" in cell]
 
 
 def test_every_exercise_belongs_to_a_lesson_and_does_not_reveal_its_solution() -> None:
@@ -28,22 +28,24 @@ def test_every_exercise_belongs_to_a_lesson_and_does_not_reveal_its_solution() -
 
 
 def test_first_lesson_renders_a_recorded_run_with_different_parameters(tmp_path: Path) -> None:
-    sample = min((paths.sample_runs() / "failover").iterdir())
-    drawn = headless.execute(outline.notebooks()[0], {"run_id": str(sample)}, output=tmp_path / "drawn.ipynb")
+    sample = min((paths.sample_runs_folder() / "failover").iterdir())
+    drawn = headless.execute_lesson(
+        outline.list_lesson_notebooks()[0], {"run_id": str(sample)}, output=tmp_path / "drawn.ipynb"
+    )
     assert drawn.run is not None
     assert drawn.run.parameters["writers"] == 10
 
 
 def test_unnumbered_notebook_names_still_resolve_to_their_lessons() -> None:
     """`papermill notebooks/read_scaling.ipynb` still works, and compare_runs.ipynb takes runs as before."""
-    for path in paths.notebooks().glob("[!0-9]*.ipynb"):
+    for path in paths.notebooks_folder().glob("[!0-9]*.ipynb"):
         (lesson,) = [name for name in outline.LESSONS if name.endswith(f"_{path.name}")]
         assert path.name == "compare_runs.ipynb" or path.resolve().name == lesson
 
 
 def test_glossary_links_resolve_in_jupyterlab_and_other_renderers() -> None:
     """JupyterLab keeps capitals in heading anchors and other renderers do not, so the page has both forms."""
-    page = (paths.docs() / "glossary.md").read_text(encoding="utf-8")
+    page = (paths.docs_folder() / "glossary.md").read_text(encoding="utf-8")
     headings = {heading.replace(" ", "-") for heading in re.findall(r"(?m)^## (.+)$", page)}
     named = headings | set(re.findall(r'<a id="(.+?)"></a>', page))
     texts = [cell.source for notebook in outline.LESSONS for cell in cells(notebook)]

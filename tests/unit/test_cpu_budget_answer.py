@@ -8,10 +8,10 @@ from fix_runs import MakeRun, as_if_asked, sample_of
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from labkit.analysis.answers import paired_changes
+from labkit.analysis.summaries import paired_changes
 from labkit.experiments import catalogue
 from labkit.experiments.cpu_budget import figures, findings
-from labkit.experiments.cpu_budget.answer import answer, picture
+from labkit.experiments.cpu_budget.answer import build_summary_chart, summarize_run
 from labkit.results.store import Run
 
 RATIOS = st.lists(st.floats(0.5, 2.0), min_size=1, max_size=8)
@@ -42,8 +42,8 @@ def test_summary_claims_a_speedup_per_cpu_budget_only_if_its_interval_supports_i
         for label, ratios in zip(labels, (shared, limited), strict=True)
     ]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(paired_changes, "arm_rows", lambda *_: rows)
-        said = answer(sample)
+        patch.setattr(paired_changes, "build_arm_comparison_rows", lambda *_: rows)
+        said = summarize_run(sample)
     for sentence, row in zip((said.adds, said.says), rows, strict=True):
         assert ("times as many" in sentence) == (row.shows == "better")
         assert ("fewer" in sentence) == (row.shows == "worse")
@@ -57,7 +57,7 @@ def test_two_rounds_give_no_speedup_estimate(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(rounds=2, workloads=("get-user",), rates=rates), "cpu-budget")
     assert run.answer.heading.startswith("Inconclusive. 2 rounds")
     assert [row.change for row in run.answer.rows] == [None]
-    drawn = picture(run)
+    drawn = build_summary_chart(run)
     assert drawn is not None
     assert drawn.html().count("×</b>") == 1, "only the primary alone has a speedup factor"
     assert findings.table(run)["× primary alone"].tolist() == ["1", "–"]

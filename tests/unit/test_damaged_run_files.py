@@ -24,7 +24,7 @@ from labkit.analysis.report import report, tables
 from labkit.errors import RunDamaged, RunError, RunUnreadable
 from labkit.experiments.failover import findings
 from labkit.ha.failover import readback
-from labkit.results import digests, ledger
+from labkit.results import client_write_log, digests
 from labkit.results.checkers import audit, completeness
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run, RunStore, read_run
@@ -146,15 +146,15 @@ def acknowledged_twice(root: Path, where: str) -> Run:
     """Record a failover whose ledger has one of 3 keys twice: as two transactions, or as two outcomes of one."""
     run = RunStore(root).create("failover", {"mode": "ANY 1", "level": "on"})
     file = run.path / "ledger" / "block-00000.ledger"
-    book = ledger.Ledger(file, ["pg1", "pg2"], epoch_ns=0)
+    book = client_write_log.Ledger(file, ["pg1", "pg2"], epoch_ns=0)
     for key in (5, 6, 7):
         book.record_intent(key, 1, 0, now=10 * key)
-        book.record_outcome(key, 1, 0, now=10 * key + 5, outcome=ledger.OK)
+        book.record_outcome(key, 1, 0, now=10 * key + 5, outcome=client_write_log.OK)
     if where == "transaction":
         book.record_intent(6, 1, 0, now=90)
-    book.record_outcome(6, 1, 0, now=95, outcome=ledger.OK)
+    book.record_outcome(6, 1, 0, now=95, outcome=client_write_log.OK)
     book.close()
-    ledger.move_to_table(file, run, 0)
+    client_write_log.move_to_table(file, run, 0)
     keys = np.array([5, 6, 7], np.int64)
     readback.record_rows(run, 0, "promoted", "pg2", keys, keys)
     readback.record_rows(run, 0, "other", "pg3", keys, keys)
@@ -255,7 +255,7 @@ def test_unfinished_run_is_running_only_while_a_process_holds_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    run = RunStore(paths.runs()).create("failover", {})
+    run = RunStore(paths.runs_folder()).create("failover", {})
     with run.driven():
         assert read_run(run.path).state == "running"
         assert re.search("no finished block.*running", invoke("report", run.id).stderr)
@@ -301,7 +301,7 @@ def test_report_of_an_unfinished_run_lists_missing_blocks_first_and_exits_with_1
     status = "failed" if how == "failed" else "started"
     run = build(tmp_path / "runs", Recipe(rounds=2, workloads=("get-user",), rate=200, status=status))
     run.update(planned={"get-user, primary-only": 9})
-    monkeypatch.setattr(report, "execute", lambda *_: render_without_kernel(run, tmp_path))
+    monkeypatch.setattr(report, "execute_notebook", lambda *_: render_without_kernel(run, tmp_path))
     if how == "running":
         with run.driven():
             done = invoke("report", str(run.path))

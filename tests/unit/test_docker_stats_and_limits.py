@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.clusters.providers.docker import compose_cli, limits, stats
+from labkit.clusters.providers.docker import compose_cli, container_limits, stats
+from labkit.clusters.providers.docker.container_limits import EngineCapacity
 from labkit.clusters.providers.docker.engine import Engine
-from labkit.clusters.providers.docker.limits import EngineCapacity
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
 
 GIB = 2**30
@@ -73,41 +73,45 @@ def test_missing_block_io_counters_are_unknown_not_zero(blkio: Any) -> None:
 
 def test_stopped_container_has_no_statistics() -> None:
     ended = {"cpu_stats": {"cpu_usage": {"total_usage": 0}}}
-    with pytest.raises(ClusterError, match="does not run"):
+    with pytest.raises(ClusterError, match="not running"):
         stats.StatsStream(lambda: ended, lambda: (each for each in [])).newest()
 
 
 def test_all_invalid_resource_limits_are_reported_together() -> None:
-    wrong = {limits.CPUS_VARIABLE: "3", limits.MEMORY_VARIABLE: "64m"}
+    wrong = {container_limits.CPUS_VARIABLE: "3", container_limits.MEMORY_VARIABLE: "64m"}
     with pytest.raises(BadInput) as refused:
-        limits.check(wrong, EngineCapacity(cpus=2, memory_bytes=8 * GIB))
+        container_limits.check_container_limits(wrong, EngineCapacity(cpus=2, memory_bytes=8 * GIB))
     assert [problem.split(":")[0] for problem in refused.value.problems] == [
-        limits.CPUS_VARIABLE,
-        limits.MEMORY_VARIABLE,
+        container_limits.CPUS_VARIABLE,
+        container_limits.MEMORY_VARIABLE,
     ]
     with pytest.raises(BadInput, match="CFS quota"):
-        limits.check({limits.CPUS_VARIABLE: "1"}, EngineCapacity(2, GIB, limits_cpus=False))
+        container_limits.check_container_limits(
+            {container_limits.CPUS_VARIABLE: "1"}, EngineCapacity(2, GIB, limits_cpus=False)
+        )
     for words in ("a lot", "1x", "nan", "-1g"):
         with pytest.raises(BadInput):
-            limits.check({limits.MEMORY_VARIABLE: words}, EngineCapacity(2, 8 * GIB))
+            container_limits.check_container_limits(
+                {container_limits.MEMORY_VARIABLE: words}, EngineCapacity(2, 8 * GIB)
+            )
 
 
 @pytest.mark.parametrize(
     "fine",
     [
         {},
-        {limits.CPUS_VARIABLE: "0", limits.MEMORY_VARIABLE: "0"},
-        {limits.CPUS_VARIABLE: "0.25", limits.MEMORY_VARIABLE: "1g"},
+        {container_limits.CPUS_VARIABLE: "0", container_limits.MEMORY_VARIABLE: "0"},
+        {container_limits.CPUS_VARIABLE: "0.25", container_limits.MEMORY_VARIABLE: "1g"},
     ],
 )
 def test_valid_resource_limits_are_accepted(fine: dict[str, str]) -> None:
-    limits.check(fine, EngineCapacity(cpus=2, memory_bytes=8 * GIB))
+    container_limits.check_container_limits(fine, EngineCapacity(cpus=2, memory_bytes=8 * GIB))
 
 
 @given(st.integers(0, 2**40))
 def test_memory_limit_is_parsed_with_unit_suffixes(amount: int) -> None:
-    assert limits.parse_memory(str(amount)) == limits.parse_memory(f"{amount}b") == amount
-    assert limits.parse_memory(f"{amount}k") * 1024 == limits.parse_memory(f"{amount}m")
+    assert container_limits.parse_memory(str(amount)) == container_limits.parse_memory(f"{amount}b") == amount
+    assert container_limits.parse_memory(f"{amount}k") * 1024 == container_limits.parse_memory(f"{amount}m")
 
 
 class _OldEngine(BaseHTTPRequestHandler):
@@ -136,8 +140,8 @@ def test_an_engine_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) -
 def test_missing_or_old_compose_error_explains_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ProviderUnavailable, match="docker-compose-plugin"):
-        compose_cli.find_command()
+        compose_cli.find_compose_command()
     (old := tmp_path / "docker").write_text("#!/bin/sh\necho v2.18.1\n")
     old.chmod(0o755)
     with pytest.raises(ProviderUnavailable, match=r"Compose 2\.19 or later"):
-        compose_cli.find_command()
+        compose_cli.find_compose_command()

@@ -63,7 +63,7 @@ def test_clusters_and_parameters_keep_their_deprecated_attributes() -> None:
 
 
 def _newest(experiment: str) -> Run:
-    return RunStore(paths.sample_runs()).latest(experiment)
+    return RunStore(paths.sample_runs_folder()).latest(experiment)
 
 
 def test_blocks_still_behave_as_run_json_dictionaries() -> None:

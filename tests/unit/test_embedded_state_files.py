@@ -16,7 +16,7 @@ def test_damaged_cluster_json_error_suggests_a_purge(tmp_path: Path, content: st
     (tmp_path / "lab").mkdir()
     (tmp_path / "lab" / "cluster.json").write_text(content, encoding="utf-8")
     with pytest.raises(ClusterError, match=r'cluster\.json .*labkit\.down\("lab", purge=True\)'):
-        state.read(tmp_path, "lab")
+        state.read_cluster_state(tmp_path, "lab")
 
 
 def test_passwords_are_long_distinct_and_readable_only_by_the_owner(tmp_path: Path) -> None:

@@ -17,8 +17,8 @@ import pytest
 import labkit
 from labkit import errors
 from labkit._internal import error_text
-from labkit._internal.remedies import VERBS, Remedy, make_env_variable_remedy, make_text_remedy
-from labkit._internal.replication import Replication
+from labkit._internal.remedies import REMEDY_TEMPLATES, Remedy, make_env_variable_remedy, make_text_remedy
+from labkit._internal.sync_replication_setting import Replication
 from labkit.cli import error_text as cli_error_text
 from labkit.cli import main
 from labkit.errors import BadInput, ClusterError, LabkitError, WaitTimeout
@@ -54,7 +54,7 @@ def test_every_remedy_is_a_valid_command_and_python_call_and_serializes() -> Non
     asked = {*inspect.signature(labkit.FailoverSteps).parameters, *inspect.signature(labkit.Policy).parameters}
     asked |= {option.name for option in main.get_command(click.Context(main), "service").params}
     every = list(offered())
-    assert {remedy.verb for remedy in every} == VERBS.keys()
+    assert {remedy.verb for remedy in every} == REMEDY_TEMPLATES.keys()
     for remedy in every:
         assert Remedy.from_dict(remedy.as_dict()) == pickle.loads(pickle.dumps(remedy)) == remedy
         calls, lines = (
@@ -62,7 +62,7 @@ def test_every_remedy_is_a_valid_command_and_python_call_and_serializes() -> Non
         )
         if remedy.verb == "again":
             assert remedy.arguments.keys() <= asked
-        elif VERBS[remedy.verb].command:
+        elif REMEDY_TEMPLATES[remedy.verb].command:
             assert calls
             for call, line in zip(calls, lines, strict=True):
                 eval(call, {"labkit": checked})

@@ -12,8 +12,8 @@ from fix_records import a_host_cpu
 from fix_runs import sample_of, shared_run, shares_samples
 
 from labkit._internal import paths
-from labkit.analysis.answers import plain_text
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.analysis.summaries import plain_text
 from labkit.course import outline
 from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
@@ -52,7 +52,7 @@ def counted(answer: Answer) -> list[tuple[str, int]]:
 
 
 @shares_samples
-@pytest.mark.parametrize("path", sorted(RunStore(paths.sample_runs()).paths()), ids=lambda path: path.name[-6:])
+@pytest.mark.parametrize("path", sorted(RunStore(paths.sample_runs_folder()).paths()), ids=lambda path: path.name[-6:])
 def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path) -> None:
     run = shared_run(path)
     kind, answer = catalogue.get_experiment(run.experiment), checked(run)
@@ -63,7 +63,10 @@ def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path)
     assert 2 <= len(answer.next) <= 3
     in_report = set(re.findall(r"(?m)^## (.+)$", kind.report_template.read_text(encoding="utf-8")))
     assert {each.section for each in answer.next if each.section} <= in_report
-    for lesson in (kind.notebook_path, *(paths.notebooks() / name for name in ALSO_SHOWN_IN.get(run.experiment, ()))):
+    for lesson in (
+        kind.notebook_path,
+        *(paths.notebooks_folder() / name for name in ALSO_SHOWN_IN.get(run.experiment, ())),
+    ):
         texts = [cell.source for cell in nbformat.read(lesson, as_version=4).cells]
         texts.append(outline.extra_sections_template(lesson.name).read_text(encoding="utf-8"))
         headings = set(re.findall(r"(?m)^## (.+)$", "\n".join(texts)))
@@ -103,7 +106,7 @@ def test_cpu_use_by_other_programs_adds_a_warning_and_changes_no_count(experimen
         run.record.blocks = [block.changed(host_cpu=used, disturbed=used.disturbed) for block in run.blocks]
         return checked(run)
 
-    recorded = shared_run(min((paths.sample_runs() / experiment).iterdir()))
+    recorded = shared_run(min((paths.sample_runs_folder() / experiment).iterdir()))
     was_quiet = all(block.disturbed is False for block in recorded.blocks)
     quiet, busy = checked(recorded) if was_quiet else beside(0.0), beside(0.9)
     assert "shared CPU" not in [doubt.tag for doubt in quiet.doubts]

@@ -15,7 +15,7 @@ import labkit
 from labkit._internal import paths
 from labkit.course import outline
 from labkit.course.exercises.on_runs import RUN_EXERCISES
-from labkit.course.exercises.ui import registry, run_process, submissions
+from labkit.course.exercises.ui import experiment_subprocess, registry, submissions
 from labkit.course.exercises.ui.controller import ButtonClick, ExerciseCardController
 from labkit.course.exercises.ui.view import CardView
 from labkit.errors import BadInput
@@ -62,7 +62,7 @@ def test_exercise_widget_checks_answers_gives_hints_and_rewards_a_correct_answer
 def test_worksheet_has_rows_that_match_its_headers(name: str) -> None:
     task = RUN_EXERCISES[name]
     assert task.worksheet is not None
-    worksheet = task.worksheet(open_run(max((paths.sample_runs() / task.experiment).iterdir())))
+    worksheet = task.worksheet(open_run(max((paths.sample_runs_folder() / task.experiment).iterdir())))
     assert worksheet.rows
     assert {len(row) for row in worksheet.rows} == {len(worksheet.heads)}
     assert worksheet.choices.keys() <= set(task.answer)
@@ -70,7 +70,7 @@ def test_worksheet_has_rows_that_match_its_headers(name: str) -> None:
 
 def test_exercise_widget_offers_no_check_when_the_run_lacks_the_data_to_grade_it() -> None:
     controller = ExerciseCardController(
-        outline.LESSONS[11], open_run(min((paths.sample_runs() / "failover").iterdir())), lambda _: None
+        outline.LESSONS[11], open_run(min((paths.sample_runs_folder() / "failover").iterdir())), lambda _: None
     )
     view = click(controller, "open", "promote-the-other")
     assert re.search("not show.*other replica", view.about)
@@ -85,7 +85,7 @@ def test_every_exercise_starts_its_experiment_with_valid_parameters() -> None:
             for blank in task.blanks
             if blank.parameter
         } | {blank.parameter: blank.choices[0] for blank in task.blanks if blank.choices}
-        with run_process.prepare_run_parameters(task, filled) as values:
+        with experiment_subprocess.prepare_run_parameters(task, filled) as values:
             assert values.keys() >= filled.keys()
 
 
@@ -102,7 +102,7 @@ def test_invalid_input_is_reported_and_starts_no_run(name: str, filled: dict[str
     click(controller, "open", name)
     controller.click(ButtonClick("make", "", filled))
     assert message in controller.view().problem
-    assert not paths.runs().exists()
+    assert not paths.runs_folder().exists()
 
 
 def test_exercises_display_as_text_outside_a_notebook_and_write_no_files(tmp_path: Path) -> None:
@@ -146,4 +146,4 @@ def test_check_command_shows_the_model_solution_only_after_a_correct_answer() ->
     assert "A model solution" in right.output
     assert "Next: labkit exercise find-the-queue" in right.output
     assert "pg_is_in_recovery" in invoke("exercise", "find-the-primary", "--hint").output
-    assert not paths.clusters().exists()
+    assert not paths.clusters_folder().exists()

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from labkit.analysis.answers.explain_diagnosis import diagnose
+from labkit.analysis.summaries.explain_diagnosis import diagnose_replica_slowdown
 from labkit.results.schema.events import StatementExplained, StatementTimings
 
 SCAN = {"plan": ("Aggregate", "  Seq Scan on orders"), "hit": 1622, "read": 0, "temporary": 0, "first_read": 0}
@@ -56,13 +56,13 @@ def throttled(free: StatementTimings) -> StatementTimings:
         (timings("pg1", 18, turns=5), timings("pg2", 25, turns=5), "cannot tell", "5 turns"),
         (timings("pg1", 18, turns=6, noise=3), timings("pg2", 19, turns=6, noise=3), "cannot tell", "vary too much"),
         (timings("pg1", 0.004, noise=0), timings("pg2", 0.004, noise=0), "no difference", "about as long"),
-        (timings("pg1", 18), timings("pg2", 18, first_read=1622), "no difference", "The first time"),
+        (timings("pg1", 18), timings("pg2", 18, first_read=1622), "no difference", "first run"),
     ],
 )
 def test_diagnosis_names_the_cause_and_cites_its_evidence(
     primary: StatementTimings, replica: StatementTimings, cause: str, evidence: str
 ):
-    found = diagnose(StatementExplained(statement="<mine>.sql", primary=primary, replica=replica))
+    found = diagnose_replica_slowdown(StatementExplained(statement="<mine>.sql", primary=primary, replica=replica))
     assert found.cause == cause
     assert evidence in str(found)
     assert "&lt;mine&gt;" in found.html()
@@ -82,6 +82,6 @@ def test_noise_rarely_produces_a_false_cause(replica_ms: float, replica_control_
 
     for _ in range(100):
         sides = {"primary": noisy("pg1", 18, 2), "replica": noisy("pg2", replica_ms, replica_control_ms)}
-        found = diagnose(StatementExplained(statement="scan.sql", **sides))
+        found = diagnose_replica_slowdown(StatementExplained(statement="scan.sql", **sides))
         wrong += bool({found.cause, *found.also} - {true, "no difference", "cannot tell"})
     assert wrong <= 5

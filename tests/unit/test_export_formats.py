@@ -120,7 +120,7 @@ def test_blocks_export_has_one_row_per_block_with_the_seed(recorded_run: Run, tm
 
 
 def test_trials_export_works_for_a_matrix_and_mismatched_formats_are_refused(recorded_run: Run, tmp_path: Path) -> None:
-    matrix = open_run(max((paths.sample_runs() / "durability-matrix").iterdir()))
+    matrix = open_run(max((paths.sample_runs_folder() / "durability-matrix").iterdir()))
     rows = pd.read_csv(export.export_run(matrix, "trials", tmp_path / "trials.csv"))
     assert rows["run"].unique().tolist() == [matrix.path.name]
     assert rows["seed"].tolist() == [block.seed for block in matrix.blocks]

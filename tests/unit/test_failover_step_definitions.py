@@ -10,7 +10,7 @@ import pytest
 
 from labkit.errors import RunUnreadable
 from labkit.experiments.failover import findings
-from labkit.experiments.failover.answer import answer
+from labkit.experiments.failover.answer import summarize_run
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.trial import FailoverTrialSteps
@@ -60,11 +60,15 @@ def test_repair_without_changes_describes_the_current_settings(found: dict[str, 
 @pytest.mark.parametrize(
     ("table", "first"),
     [
-        *((getattr(findings, name), "read_back") for name in ("written", "table", "lost", "acknowledged", "headline")),
+        (findings.writes_by_outcome, "read_back"),
+        (findings.table, "read_back"),
+        (findings.list_lost_rows, "read_back"),
+        (findings.acknowledged_write_rate, "read_back"),
+        (findings.headline, "read_back"),
         (findings.validity, "read_back"),
-        (answer, "read_back"),
-        *((getattr(findings, name), "lose_primary") for name in ("steps", "timeline")),
-        (findings.decision, "decide"),
+        (summarize_run, "read_back"),
+        *((getattr(findings, name), "lose_primary") for name in ("load_step_times", "tabulate_step_times")),
+        (findings.tabulate_promotion_candidates, "decide"),
         (findings.unreplicated_transactions, "rejoin"),
     ],
     ids=lambda each: getattr(each, "__name__", each),

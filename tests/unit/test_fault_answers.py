@@ -12,17 +12,17 @@ from fix_runs import sample_of
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.analysis.answers import paired_changes, plain_text
+from labkit.analysis.summaries import paired_changes, plain_text
 from labkit.experiments import catalogue
 from labkit.experiments.durability_matrix import findings as durability
 from labkit.experiments.quorum_commit import findings as quorum
 from labkit.experiments.quorum_commit.answer import describe_sync_commit_cost
-from labkit.results.schema import Block, PromotionAttemptBlock, QuorumCommitBlock, RowCounts, TrialBlock
+from labkit.results.schema import AuditRowCounts, Block, PromotionAttemptBlock, QuorumCommitBlock, TrialBlock
 from labkit.results.store import Run
 
 MATRIX, QUORUM, CRASH = "durability-matrix", "quorum-commit", "promotion-crash"
 WAITS: dict[str, Any] = {"mode": "ANY 1", "level": "on"}
-LOSES: dict[str, Any] = {"verdict": "false", "counts": RowCounts(**COUNTS | {"lost": 7})}
+LOSES: dict[str, Any] = {"verdict": "false", "counts": AuditRowCounts(**COUNTS | {"lost": 7})}
 BUSY: dict[str, Any] = {"host_cpu": a_host_cpu(others=0.9, idle=0.0), "disturbed": True}
 
 
@@ -46,7 +46,7 @@ def answer_text(run: Run) -> str:
 
 
 def picture_html(run: Run) -> str:
-    picture = catalogue.get_experiment(run.experiment).answers.picture(run)
+    picture = catalogue.get_experiment(run.experiment).answers.build_summary_chart(run)
     return picture.html() if picture else ""
 
 
@@ -79,7 +79,7 @@ def test_lossless_async_trials_give_no_guarantee_and_the_largest_loss_is_reporte
 
 
 def test_one_trial_has_no_median() -> None:
-    (row,) = durability.outages(matrix({"rto_ms": 70.0})).to_dict("records")
+    (row,) = durability.tabulate_outages(matrix({"rto_ms": 70.0})).to_dict("records")
     assert (row["outage p50, ms"], row["p99, ms"], row["longest, ms"]) == ("–", "–", "70")
 
 
@@ -87,13 +87,13 @@ def test_trials_with_cpu_interference_count_for_data_loss_but_not_for_timings() 
     slow = BUSY | LOSES | {"rto_ms": 900.0, "commit_p50_ms": 55.0}
     run = matrix({"rto_ms": 70.0}, slow)
     assert "lost rows in 1 of 2" in run.answer.says
-    assert durability.outages(run).iloc[0][["timed", "longest, ms"]].tolist() == ["1", "70"]
-    assert durability.outages(matrix(slow))["longest, ms"].tolist() == ["–"]
+    assert durability.tabulate_outages(run).iloc[0][["timed", "longest, ms"]].tolist() == ["1", "70"]
+    assert durability.tabulate_outages(matrix(slow))["longest, ms"].tolist() == ["–"]
     assert "55 ms" not in answer_text(matrix(slow))
 
 
 def test_durability_matrix_notes_that_holding_writes_also_lengthens_synchronous_outages() -> None:
-    assert "differ from the others in two ways" in answer_text(sample(MATRIX))
+    assert "reflect both the replication mode and that setting" in answer_text(sample(MATRIX))
     assert "hold_writes" not in answer_text(matrix(WAITS, {}, hold_writes=False))
 
 
@@ -163,7 +163,7 @@ def test_insignificant_commit_slowdown_is_not_reported_as_a_cost() -> None:
     run.record.comparisons = []
     assert run.answer.says == "No significant cost."
     assert run.answer.next[0].answer.startswith("No step")
-    assert quorum.step_table(run)["slower"].tolist() == ["not shown"]
+    assert quorum.tabulate_latency_cost_per_level(run)["slower"].tolist() == ["not significant"]
 
 
 def test_commit_cost_is_inconclusive_after_two_rounds() -> None:
@@ -173,9 +173,9 @@ def test_commit_cost_is_inconclusive_after_two_rounds() -> None:
     assert run.answer.says == "Inconclusive."
     assert {row.change for row in run.answer.rows} == {None}
     assert "times as long" not in answer_text(run)
-    (slower,) = set(quorum.step_table(run)["slower"])
+    (slower,) = set(quorum.tabulate_latency_cost_per_level(run)["slower"])
     assert "too few rounds" in slower
-    assert set(quorum.step_table(run)["a commit takes, times"]) == {"–"}
+    assert set(quorum.tabulate_latency_cost_per_level(run)["a commit takes, times"]) == {"–"}
 
 
 def test_synchronous_commit_cost_is_unknown_without_a_local_baseline() -> None:

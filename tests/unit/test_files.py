@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from labkit._internal import files
-from labkit.clusters.providers import checks
+from labkit.clusters.providers import startup_checks
 from labkit.errors import LabkitError, WaitTimeout
 
 
@@ -47,13 +47,13 @@ def test_failed_atomic_write_keeps_the_old_content(tmp_path: Path) -> None:
 
 def test_waiting_for_a_held_cluster_lock_times_out_and_names_the_holder(tmp_path: Path) -> None:
     with (
-        checks.lock_cluster(tmp_path, "lab", 0),
-        checks.lock_cluster(tmp_path, "another", 0),
+        startup_checks.lock_cluster(tmp_path, "lab", 0),
+        startup_checks.lock_cluster(tmp_path, "another", 0),
         pytest.raises(WaitTimeout, match=r"0\.2 s .*process \d+"),
-        checks.lock_cluster(tmp_path, "lab", 0.2),
+        startup_checks.lock_cluster(tmp_path, "lab", 0.2),
     ):
         pytest.fail("the lock was acquired twice")
-    with checks.lock_cluster(tmp_path, "lab", 0.2):
+    with startup_checks.lock_cluster(tmp_path, "lab", 0.2):
         pass
 
 

@@ -17,8 +17,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from labkit.analysis import frames
-from labkit.analysis.answers import caveats
 from labkit.analysis.report import tables
+from labkit.analysis.summaries import caveats
 from labkit.clusters.system import procfs
 from labkit.metrics.host_probes import (
     CpuSpeedProbe,
@@ -32,7 +32,7 @@ from labkit.metrics.host_probes import (
 from labkit.results.checkers.host_cpu import (
     BUSY,
     IDLE,
-    PROCESSES,
+    PROCESS_CPU_SECONDS,
     SPEED_CPU,
     SPEED_UNITS,
     STOLEN,
@@ -53,7 +53,7 @@ def machine(busy: float, idle: float, stolen: float = 0.0, **processes: float) -
         ("host", IDLE): cpu_counter(idle),
         ("host", STOLEN): cpu_counter(stolen),
     }
-    return counters | {(name, PROCESSES): cpu_counter(cores) for name, cores in processes.items()}
+    return counters | {(name, PROCESS_CPU_SECONDS): cpu_counter(cores) for name, cores in processes.items()}
 
 
 def test_cpu_not_attributed_to_labkit_counts_as_other_programs() -> None:
@@ -110,8 +110,8 @@ def test_block_is_disturbed_when_other_and_stolen_cpu_exceed_a_tenth_of_the_core
 
 def test_server_cpu_is_still_counted_after_a_restart() -> None:
     counters = machine(1.0, 1.0, pg1=0.5)
-    times, values = counters["pg1", PROCESSES]
-    counters["pg1", PROCESSES] = times, [*values[:5], *(value - values[5] for value in values[5:])]
+    times, values = counters["pg1", PROCESS_CPU_SECONDS]
+    counters["pg1", PROCESS_CPU_SECONDS] = times, [*values[:5], *(value - values[5] for value in values[5:])]
     used = CpuCounters(counters, cores=2).usage_between(0, 10 * SECOND)
     assert used is not None
     assert used.servers == pytest.approx({"pg1": 0.45})  # usage in the second of the restart is unknown
@@ -161,8 +161,8 @@ def test_is_local_host_tells_local_addresses_from_remote_ones(host: str, here: b
 def test_slightly_stale_cpu_counter_is_extrapolated() -> None:
     """Docker samples containers once a second, so the last sample precedes the end of the block."""
     counters = machine(1.5, 0.5, pg1=0.8, generator=0.5, lab=0.2)
-    times, values = counters["pg1", PROCESSES]
-    counters["pg1", PROCESSES] = times[:-1], values[:-1]
+    times, values = counters["pg1", PROCESS_CPU_SECONDS]
+    counters["pg1", PROCESS_CPU_SECONDS] = times[:-1], values[:-1]
     used = CpuCounters(counters, cores=2).usage_between(7 * SECOND, 10 * SECOND)
     assert used is not None
     assert used.servers == pytest.approx({"pg1": 0.8})
@@ -173,8 +173,8 @@ def test_container_cpu_not_yet_reported_is_not_attributed_to_other_programs() ->
     """In a block shorter than Docker's sampling period, container CPU would look like another program's."""
     counters = machine(1.5, 0.5, pg1=0.8, generator=0.5, lab=0.2)
     for kept in (slice(0, 8), slice(0, 1)):
-        times, values = counters["pg1", PROCESSES]
-        counted = counters | {("pg1", PROCESSES): (times[kept], values[kept])}
+        times, values = counters["pg1", PROCESS_CPU_SECONDS]
+        counted = counters | {("pg1", PROCESS_CPU_SECONDS): (times[kept], values[kept])}
         used = CpuCounters(counted, cores=2, late={"pg1"}).usage_between(8 * SECOND, 9 * SECOND)
         assert used is not None
         assert (used.servers, used.others, used.disturbed) == (None, None, None)
@@ -198,7 +198,7 @@ def test_docker_proxies_are_found_by_their_host_port(monkeypatch: pytest.MonkeyP
 
 
 def test_cpu_usage_is_unknown_without_host_samples() -> None:
-    assert CpuCounters({("pg1", PROCESSES): cpu_counter(0.5)}, cores=2).usage_between(0, SECOND) is None
+    assert CpuCounters({("pg1", PROCESS_CPU_SECONDS): cpu_counter(0.5)}, cores=2).usage_between(0, SECOND) is None
     assert CpuCounters(machine(0.0, 0.0), cores=2).usage_between(0, SECOND) is None, (
         "some sandboxes show nothing but zeros"
     )
@@ -281,13 +281,13 @@ def test_kernel_thread_cpu_counts_from_the_first_read_and_is_rate_limited(
         looks.append(pid)
         return "", [b""] * 11 + [b"%d" % ticks[pid], b"0"]
 
-    monkeypatch.setattr(procfs, "stat", stat)
-    monkeypatch.setattr(procfs, "children", lambda _: [pid for pid in ticks if pid != 2])
+    monkeypatch.setattr(procfs, "read_stat", stat)
+    monkeypatch.setattr(procfs, "list_children", lambda _: [pid for pid in ticks if pid != 2])
     probe = KernelThreadProbe()
 
     def used() -> float:
         ((node, metric, value),) = asyncio.run(probe.read())
-        assert (node, metric) == ("kernel", PROCESSES)
+        assert (node, metric) == ("kernel", PROCESS_CPU_SECONDS)
         return value * procfs.TICKS_PER_S
 
     assert used() == 0

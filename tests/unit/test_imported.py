@@ -19,10 +19,10 @@ from hypothesis import strategies as st
 import labkit
 from benchmarks import pieces
 from labkit._internal import paths
-from labkit.analysis.answers import run_comparison
 from labkit.analysis.export import export_run
 from labkit.analysis.frames import measured_blocks
 from labkit.analysis.statistics import intervals
+from labkit.analysis.summaries import run_comparison
 from labkit.cli import main
 from labkit.experiments.imported.log_import import import_logs, read_log
 
@@ -79,7 +79,9 @@ def test_imported_runs_are_compared_with_each_other() -> None:
     assert shown.exit_code == 0
     assert "higher p99 latency" in shown.output
     assert "loads seem to differ" not in shown.output
-    canary = run_comparison.build_answer(a, [labkit.from_requests(table(seed=5 + n, seconds=3)[::2]) for n in range(3)])
+    canary = run_comparison.summarize_comparison(
+        a, [labkit.from_requests(table(seed=5 + n, seconds=3)[::2]) for n in range(3)]
+    )
     assert "throughput" not in canary.heading
     assert [doubt.tag for doubt in canary.doubts] == ["other loads"]
 

@@ -13,7 +13,7 @@ import pytest
 from fix_cli import invoke
 
 import labkit
-from labkit._internal import paths, text_files
+from labkit._internal import paths, text_decoding
 from labkit.experiments.imported.log_import import import_logs
 
 MS = 1_800_000_000_000
@@ -269,8 +269,8 @@ def test_decoded_text_does_not_depend_on_the_chunk_size(monkeypatch, encoding):
     text = "plain\r\n" * 9 + "Поиск,Анкета\r\n" * 9 + "Поиск"
     Path("log").write_bytes(text.encode(encoding))
     for size in range(16, 40):
-        monkeypatch.setattr(text_files, "_CHUNK_BYTES", size)
-        with text_files.open_text(Path("log")) as opened:
+        monkeypatch.setattr(text_decoding, "_CHUNK_BYTES", size)
+        with text_decoding.open_text(Path("log")) as opened:
             assert opened.stream.read() == text.replace("\r", "")
 
 

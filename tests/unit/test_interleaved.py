@@ -8,12 +8,12 @@ from fix_runs import sample_of
 import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
-from labkit.analysis.answers import paired_changes, plain_text
-from labkit.analysis.charts.over_time import overview_chart
+from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.analysis.formatting import TextTable
+from labkit.analysis.summaries import paired_changes, plain_text
 from labkit.experiments import quick_preset
 from labkit.metrics.sampler import TickSchedule
-from labkit.results.schema import WRONG_ANSWER, ArmTurns, InterleavedResult
+from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, ArmTimeSlices, InterleavedResult
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_parameters_select_interleaving_and_the_choice_survives_a_round_trip(giv
 
 def with_turns(run, factor, **failures):
     def turns(responses, **more):
-        return ArmTurns(nodes=["pg1"], connections=4, responses=responses, seconds=[1.0] * 4, **more)
+        return ArmTimeSlices(nodes=["pg1"], connections=4, responses=responses, seconds=[1.0] * 4, **more)
 
     arms = {
         PRIMARY_ONLY: turns([1000, 1010, 990, 1000]),
@@ -64,18 +64,18 @@ def test_summary_heading_uses_the_interleaved_time_slices_rather_than_the_rounds
     assert "drift" in plain_text.render_summary(run.answer)
 
 
-@pytest.mark.parametrize("sqlstates", [{"57P01": 100}, {WRONG_ANSWER: 1}])
+@pytest.mark.parametrize("sqlstates", [{"57P01": 100}, {SQLSTATE_WRONG_RESPONSE: 1}])
 def test_failures_in_interleaved_time_slices_invalidate_the_run_and_give_no_ratio(make_run, sqlstates):
     run = with_turns(make_run(rounds=4, workloads=("get-user",)), 1.5, sqlstates=sqlstates)
     assert "turns" in run.problem
-    assert not paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0].interleaved
+    assert not paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0].interleaved
 
 
 def test_metric_unmeasured_because_of_short_blocks_has_a_reason():
     run = sample_of("cpu-budget")  # blocks of 0.5 s in Docker
     reasons = frames.not_measured(run).query("metric == 'cpu_percent' and node == 'pg1'")["reason"].tolist()
     assert ["docker stats" in reason for reason in reasons] == [True]
-    assert "has no values" not in overview_chart(run).html()
+    assert "has no values" not in build_overview_chart(run).html()
 
 
 @pytest.mark.parametrize(("length_s", "spans"), [(0.3, 1), (1.4, 1), (9.0, 9)])

@@ -36,7 +36,7 @@ def test_sigterm_raises_once_and_a_second_one_does_not_interrupt_cleanup() -> No
         run_until_terminated()
     assert done == ["tidied up"]
     assert interrupts.describe_interrupt(caught.value) == "interrupted by SIGTERM"
-    assert interrupts.exit_code(caught.value) == 143
+    assert interrupts.interrupt_exit_code(caught.value) == 143
 
 
 def test_deferred_sigterm_is_raised_after_cleanup_finishes() -> None:
@@ -57,7 +57,7 @@ def test_exit_code_follows_the_signal_that_interrupted_the_load() -> None:
     for first, code in ((interrupts.Terminated(), 143), (KeyboardInterrupt(), 130)):
         with pytest.raises(LoadInterrupted) as caught:
             raise LoadInterrupted([]) from first
-        assert interrupts.exit_code(caught.value) == code
+        assert interrupts.interrupt_exit_code(caught.value) == code
 
 
 def test_command_exits_with_143_on_sigterm(monkeypatch: pytest.MonkeyPatch) -> None:

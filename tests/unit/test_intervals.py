@@ -51,7 +51,7 @@ def test_clustered_interval_widens_only_when_rounds_disagree() -> None:
 
 @pytest.mark.parametrize("rare", [0.5, 1e-3, 1e-6])
 def test_trials_needed_is_the_smallest_count_that_bounds_a_rare_event(rare: float) -> None:
-    needed = intervals.trials_needed(rare)
+    needed = intervals.count_trials_needed(rare)
     assert intervals.proportion_interval(0, needed)[1] <= rare < intervals.proportion_interval(0, needed - 1)[1]
 
 

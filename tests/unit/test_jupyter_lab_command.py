@@ -54,7 +54,9 @@ def test_notebooks_are_copied_once_and_never_overwritten(work_folder: Path) -> N
     (own / "01_read_scaling.ipynb").unlink()
     assert jupyter_lab.populate_work_folder(work_folder) == 1
     assert (own / "11_failover.ipynb").read_text() == "a typo"
-    assert (own / "01_read_scaling.ipynb").read_bytes() == (paths.notebooks() / "01_read_scaling.ipynb").read_bytes()
+    assert (own / "01_read_scaling.ipynb").read_bytes() == (
+        paths.notebooks_folder() / "01_read_scaling.ipynb"
+    ).read_bytes()
 
 
 @pytest.mark.parametrize("user", [0, 1000])
@@ -101,11 +103,11 @@ def test_copy_only_option_copies_notebooks_without_starting_jupyter(
     assert invoke("lab", ".", "--copy-only").exit_code == 0
     assert (tmp_path / "my_notebooks" / "00_start_here.ipynb").exists()
     assert (tmp_path / "docs" / "glossary.md").exists()
-    monkeypatch.setattr(paths, "home", lambda: tmp_path / "site-packages" / "labkit" / "_project")
-    assert paths.data() == tmp_path / "data"
+    monkeypatch.setattr(paths, "project_folder", lambda: tmp_path / "site-packages" / "labkit" / "_project")
+    assert paths.data_folder() == tmp_path / "data"
     for folder in ("my_notebooks", "my_notebooks/labs"):
         monkeypatch.chdir(tmp_path / folder)
-        assert paths.data() == tmp_path / "data"
+        assert paths.data_folder() == tmp_path / "data"
 
 
 def test_copy_only_option_prints_the_previous_data_folder_when_it_changes(tmp_path: Path, monkeypatch) -> None:
@@ -115,8 +117,8 @@ def test_copy_only_option_prints_the_previous_data_folder_when_it_changes(tmp_pa
     monkeypatch.delenv("LABKIT_DATA", raising=False)
     monkeypatch.setenv("XDG_DATA_HOME", str(earlier.parent))
     monkeypatch.chdir(tmp_path)
-    (installed := tmp_path / "_project").symlink_to(paths.home())
-    monkeypatch.setattr(paths, "home", lambda: installed)
+    (installed := tmp_path / "_project").symlink_to(paths.project_folder())
+    monkeypatch.setattr(paths, "project_folder", lambda: installed)
     assert f"set LABKIT_DATA={earlier}" in invoke("lab", "--copy-only").output
 
 
@@ -154,7 +156,7 @@ def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def jupyter(checkout: Path) -> Iterator[Jupyter]:
     """Run the real `labkit lab` command in a separate checkout, as whichever user runs the tests."""
     for name in ("labkit", "notebooks", "README.md", "docs", "pyproject.toml"):
-        (checkout / name).symlink_to(paths.home() / name)
+        (checkout / name).symlink_to(paths.project_folder() / name)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     code = (
@@ -190,14 +192,14 @@ def test_jupyterlab_serves_bundled_notebooks_read_only_and_their_copies_writable
     assert not original["writable"]
     assert copy["writable"]
     assert original["content"] == copy["content"]
-    before = (paths.notebooks() / "01_read_scaling.ipynb").read_bytes()
+    before = (paths.notebooks_folder() / "01_read_scaling.ipynb").read_bytes()
     copy["content"]["cells"][3]["source"] = "vus = 7  # a session's own"
     changed = {"type": "notebook", "content": copy["content"]}
     assert jupyter.request("PUT", "contents/my_notebooks/01_read_scaling.ipynb", changed)["writable"]
     assert "a session's own" in (checkout / "my_notebooks" / "01_read_scaling.ipynb").read_text(encoding="utf-8")
     with pytest.raises(HTTPError, match="403"):
         jupyter.request("PUT", "contents/notebooks/01_read_scaling.ipynb", changed)
-    assert (paths.notebooks() / "01_read_scaling.ipynb").read_bytes() == before
+    assert (paths.notebooks_folder() / "01_read_scaling.ipynb").read_bytes() == before
 
 
 def test_a_sanitized_export_shows_tables_and_charts_but_no_source(jupyter, recorded_run, checkout):

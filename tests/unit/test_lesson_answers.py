@@ -13,7 +13,7 @@ from labkit.course.playground.cluster_state import ClusterState, ServerState
 from labkit.course.playground.quests import QuestBoard
 from labkit.course.playground.settings import PlaygroundSettings
 from labkit.course.runtime.guesses import GuessResult
-from labkit.course.runtime.lesson_spec import RunAnswer
+from labkit.course.runtime.lesson_spec import MeasuredAnswer
 from labkit.experiments.durability_matrix import findings
 
 
@@ -21,7 +21,7 @@ from labkit.experiments.durability_matrix import findings
 def test_guess_of_no_difference_is_graded_wrong_when_the_run_shows_a_clear_difference(
     guess: str, was: float, close: bool
 ) -> None:
-    assert GuessResult(your_own_queries.LESSON.questions[0], guess, RunAnswer(was, "")).is_good_guess == close
+    assert GuessResult(your_own_queries.LESSON.questions[0], guess, MeasuredAnswer(was, "")).is_good_guess == close
 
 
 @pytest.mark.parametrize("kept", ["losing == 0", "mode == 'async'", "mode == 'ANY 1' and level == 'on'"])
@@ -30,9 +30,9 @@ def test_question_on_lost_rows_has_no_answer_without_losses_or_with_one_commit_m
 ) -> None:
     run, losers = labkit.open_run("9ba61c"), durability_matrix.LESSON.questions[0]
     assert re.search("only.*no replica", losers.find(run).value)
-    some = findings.cells(run).query(kept)
+    some = findings.summarize_by_mode_level_and_fault(run).query(kept)
     assert some["judged"].any()
-    monkeypatch.setattr(findings, "cells", lambda _: some)
+    monkeypatch.setattr(findings, "summarize_by_mode_level_and_fault", lambda _: some)
     assert losers.find(run).value is None
 
 

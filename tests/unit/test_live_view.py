@@ -14,7 +14,7 @@ import pytest
 from labkit.loadgen.generator import live_view as live
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop, Stage
 from labkit.loadgen.generator.live_stats import _LOG_BUCKET_WIDTH, PerSecondStats
-from labkit.results.schema import PlanPosition
+from labkit.results.schema import BlockSchedulePosition
 
 USERS = ClosedLoop(1000)
 
@@ -36,7 +36,7 @@ class Load:
 
     def block(self, seconds: list[PerSecondStats], when: Arrivals = USERS, **cell: Any) -> ElementTree.Element:
         names = {"workload": "get-user", "arm": "primary-only", "round": 0} | cell
-        self.view.begin(PlanPosition(**names), when, [])
+        self.view.begin(BlockSchedulePosition(**names), when, [])
         times = range(self.at, self.at + len(seconds))
         self.view._reader = FakeReader(dict(zip(times, seconds, strict=True)))  # type: ignore[assignment]
         self.view.end([])

@@ -8,7 +8,7 @@ import itertools
 import numpy as np
 import pytest
 
-from labkit.loadgen.generator.script_lookups import presample_lookups
+from labkit.loadgen.generator.single_statement_scripts import presample_lookups
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 

@@ -14,16 +14,16 @@ from fix_runs import MakeRun
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from labkit.analysis.answers import plain_text
+from labkit.analysis.summaries import plain_text
 from labkit.experiments.managed_failover import answer, figures, findings, tables
-from labkit.results.schema import ManagedBlock, PhaseReached, PrimaryClaim, SkippedCase
+from labkit.results.schema import ManagedFailoverBlock, PhaseReached, PrimaryClaim, SkippedCase
 from labkit.results.store import Run
 
 SLOW, FAST = {"preset": "default"}, {"preset": "fastest"}
 BOTH = [watched(**SLOW), watched(**FAST)]
 
 
-def timed(preset: dict[str, str], *rto_s: float, **facts: Any) -> list[ManagedBlock]:
+def timed(preset: dict[str, str], *rto_s: float, **facts: Any) -> list[ManagedFailoverBlock]:
     return [a_managed(each, **preset, **facts) for each in rto_s]
 
 
@@ -36,7 +36,7 @@ def outages(run: Run) -> dict[str, float | None]:
 
 
 def picture_html(run: Run) -> str:
-    picture = answer.picture(run)
+    picture = answer.build_summary_chart(run)
     return picture.html() if picture else ""
 
 
@@ -49,14 +49,14 @@ def test_single_trial_reports_its_outage_without_an_interval(managed_run: MakeRu
     assert "1 failover" in found.next[0].answer
     assert "95 %" in found.next[0].answer
     assert tables.needless_failovers_and_rejoins(run)["old primary back by itself"].tolist() == ["1 of 1"]
-    (row,) = tables.outages(run).to_dict("records")
+    (row,) = tables.tabulate_outages(run).to_dict("records")
     assert (row["outage median, s"], row["95 % interval"], row["promised, s"], row["outside"]) == (
         "20.1",
         "–",
         "–",
         "–",
     )
-    assert tables.recommendations(run)["take"].tolist() == ["–"]
+    assert tables.tabulate_recommendations(run)["take"].tolist() == ["–"]
     assert tables.needless_failovers_and_rejoins(run)["after, s"].tolist() == ["30"]
 
 
@@ -68,7 +68,7 @@ def test_trial_without_read_back_is_unknown_rather_than_lossless(managed_run: Ma
     assert re.search("Not valid: 2 trials.*no verdict", answer_text(run))
     partly = managed_run([a_managed(20.0), a_managed(20.0, fault="postgres-killed", **UNREAD)])
     assert "row was lost" not in answer_text(partly)
-    (row,) = tables.losses(run).to_dict("records")
+    (row,) = tables.tabulate_lost_rows(run).to_dict("records")
     assert {row["that lost rows"], row["rate at most"], row["most lost"]} == {"–"}
 
 
@@ -77,11 +77,11 @@ def test_writes_that_never_resumed_are_reported_as_an_unending_outage(managed_ru
     assert re.search("not always.*Patroni", run.answer.says)
     assert re.search("2 of 3.*not back.*60 s", run.answer.doubt)
     assert outages(run) == {"Patroni": None}
-    assert tables.outages(run)["without an end"].tolist() == ["2"]
+    assert tables.tabulate_outages(run)["without an end"].tolist() == ["2"]
     beside = managed_run([a_managed(None), a_managed(2.0, manager="repmgr")])
     assert re.search(r"2 s \(repmgr\).*not come back.*Patroni", beside.answer.says)
     assert "no end" in picture_html(beside)
-    assert tables.outages(run)["outage median, s"].tolist() == ["no end"]
+    assert tables.tabulate_outages(run)["outage median, s"].tolist() == ["no end"]
     assert findings.headline(run)["rto_p50_ms"].isna().all()
 
 
@@ -90,7 +90,7 @@ def test_outage_is_unknown_without_a_write_before_the_fault(managed_run: MakeRun
     assert "unknown" in run.answer.says
     assert re.search("before the fault.*1 trial", run.answer.doubt)
     assert (outages(run), picture_html(run)) == ({"Patroni": None}, "")
-    assert set(tables.phases(run).iloc[0]) == {"–"}
+    assert set(tables.tabulate_failover_phases(run).iloc[0]) == {"–"}
 
 
 def test_trials_with_cpu_interference_count_for_data_loss_but_not_for_timings(managed_run: MakeRun) -> None:
@@ -99,15 +99,20 @@ def test_trials_with_cpu_interference_count_for_data_loss_but_not_for_timings(ma
     assert run.answer.tag == "shared CPU"
     assert outages(run) == {"Patroni": 22.0}
     assert "lost in 1 of 3 trials" in run.answer.adds
-    assert tables.outages(run)["timed"].tolist() == ["1"]
+    assert tables.tabulate_outages(run)["timed"].tolist() == ["1"]
     all_busy = managed_run([a_managed(20.0, host_cpu=busy)])
-    assert tables.outages(all_busy)["outage median, s"].tolist() == ["disturbed"]
+    assert tables.tabulate_outages(all_busy)["outage median, s"].tolist() == ["disturbed"]
     assert "unknown" in all_busy.answer.says
     assert outages(all_busy) == {"Patroni": None}
     alive = [a_managed(0.1, **preset, fault="agent-killed", host_cpu=busy) for preset in (SLOW, FAST)]
     unknown = managed_run(alive, BOTH)
-    assert set(tables.phases(unknown).iloc[0]) == {"–"}
-    assert "unknown" in figures.plot_outages(findings.trials(unknown), findings.cells(unknown), fatal=False).alt
+    assert set(tables.tabulate_failover_phases(unknown).iloc[0]) == {"–"}
+    assert (
+        "unknown"
+        in figures.plot_outages(
+            findings.trials(unknown), findings.summarize_by_manager_and_fault(unknown), fatal=False
+        ).alt
+    )
     assert re.search("unknown.*No row.*lost", unknown.answer.heading)
 
 
@@ -115,8 +120,8 @@ def test_loss_under_synchronous_replication_is_reported_with_manager_and_fault(m
     run = managed_run([*timed(SLOW, 30, 31), a_managed(20.0, **FAST, **lost(7)), *timed(FAST, 21)], BOTH)
     assert "lost in 1 of 4 trials" in run.answer.adds
     assert re.search(r"1 of 4.*commits waited.*\(Patroni fastest, node-killed\)", answer_text(run))
-    assert tables.losses(run)["most lost"].tolist() == ["0", "7"]
-    assert tables.recommendations(run)["take"]["No acknowledged row lost"] == "Patroni default"
+    assert tables.tabulate_lost_rows(run)["most lost"].tolist() == ["0", "7"]
+    assert tables.tabulate_recommendations(run)["take"]["No acknowledged row lost"] == "Patroni default"
     assert findings.validity(run) == []
 
 
@@ -141,10 +146,10 @@ def test_every_outage_is_compared_with_the_documented_range(managed_run: MakeRun
     )
     seen = PhaseReached(phase="detected", at_ns=FAULT + 19 * SECOND, node="pg2", text="")
     run = managed_run([a_managed(rto, phases=[seen]) for rto in (18.0, 19.0, 23.04, 23.2, 25.0)], [known])
-    assert tables.managers(run)["promises are from"].tolist() == ["its model"]
-    assert tables.outages(run)["promised, s"].tolist() == ["19 … 23"]
-    assert tables.outages(run)["outside"].tolist() == ["1 shorter and 2 longer"]
-    assert tables.phases(run)["detected"].tolist() == ["19 (19 … 21)"]
+    assert tables.tabulate_manager_settings(run)["promises are from"].tolist() == ["its model"]
+    assert tables.tabulate_outages(run)["promised, s"].tolist() == ["19 … 23"]
+    assert tables.tabulate_outages(run)["outside"].tolist() == ["1 shorter and 2 longer"]
+    assert tables.tabulate_failover_phases(run)["detected"].tolist() == ["19 (19 … 21)"]
 
 
 def test_recommendation_excludes_a_preset_with_unknown_outages(managed_run: MakeRun) -> None:
@@ -155,7 +160,7 @@ def test_recommendation_excludes_a_preset_with_unknown_outages(managed_run: Make
     unknown = timed({"preset": "pigsty-fast"}, 9, last_before_ns=None, rto_ms=None)
     for others, take in (([], "any but Patroni pigsty-wide"), (unknown, "Patroni default or Patroni fastest")):
         run = managed_run([*quick[0], *quick[1], *slow, *others], known)
-        assert tables.recommendations(run)["take"]["Writes back soonest"] == take
+        assert tables.tabulate_recommendations(run)["take"]["Shortest outage"] == take
 
 
 def test_needless_failovers_are_counted_for_faults_the_primary_survived(managed_run: MakeRun) -> None:
@@ -163,7 +168,7 @@ def test_needless_failovers_are_counted_for_faults_the_primary_survived(managed_
     calm = [a_managed(0.1, **SLOW, **slow) for _ in range(10)]
     hasty = [a_managed(0.1, **FAST, **slow | {"false_failover": True}) for _ in range(10)]
     run = managed_run([*calm, *hasty], BOTH)
-    assert tables.recommendations(run)["take"]["No needless failover"] == "Patroni default"
+    assert tables.tabulate_recommendations(run)["take"]["No needless failover"] == "Patroni default"
     assert "took over in 10 of the 20 trials" in answer_text(run)
     assert tables.needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["0 of 10", "10 of 10"]
     assert run.answer.says.endswith("writes continued.")
@@ -180,13 +185,13 @@ def test_writer_timeout_is_not_counted_in_the_outage_of_the_manager(managed_run:
     quick = timed(FAST, *[10] * 6, claims=takes_writes(pg2=6))
     slow = timed(SLOW, *[10] * 6, claims=takes_writes(pg2=9))
     run = managed_run([*slow, *quick], [watched(**SLOW), watched(**FAST, promises={"node-killed": (5, 7)})])
-    assert tables.phases(run)["takes writes"].tolist() == ["9", "6"]
-    assert tables.outages(run).iloc[1][["outage median, s", "writers add, s", "outside"]].tolist() == [
+    assert tables.tabulate_failover_phases(run)["takes writes"].tolist() == ["9", "6"]
+    assert tables.tabulate_outages(run).iloc[1][["outage median, s", "writers add, s", "outside"]].tolist() == [
         "10",
         "4",
         "none",
     ]
-    assert tables.recommendations(run)["take"]["Writes back soonest"] == "Patroni fastest"
+    assert tables.tabulate_recommendations(run)["take"]["Shortest outage"] == "Patroni fastest"
     assert outages(run) == {"Patroni fastest": 6.0, "Patroni default": 9.0}
     assert "6 s (Patroni fastest), 9 s (Patroni default)" in run.answer.says
     assert "up to 4 s more" in run.answer.doubt
@@ -212,22 +217,31 @@ def test_restarts_and_promotions_are_tabulated_separately_with_their_losses(mana
     again = a_managed(1.0, new="pg1", claims=takes_writes(pg1=1))
     both = a_managed(2.0, claims=takes_writes(pg1=2, pg2=5), **lost(158))
     run = managed_run([again, again, both, a_managed(8.0, claims=takes_writes(pg2=8))])
-    assert tables.restarts(run).droplevel([0, 1])[["trials", "outage, s", "that lost rows"]].T.to_dict("list") == {
+    assert tables.tabulate_primary_restarts(run).droplevel([0, 1])[["trials", "outage, s", "that lost rows"]].T.to_dict(
+        "list"
+    ) == {
         "promotion": ["1", "8 … 8", "0 of 1"],
         "restart": ["2", "1 … 1", "0 of 2"],
         "restart, then promotion": ["1", "2 … 2", "1 of 1"],
     }
     assert "noticed" not in picture_html(run), "a restart has no such phase"
-    assert tables.restarts(run)["most lost"].tolist() == ["0", "0", "158"]
-    assert tables.phases(run)["first write"].tolist() == ["8"]
-    assert len(figures.plot_outages(findings.trials(run), findings.cells(run)).axes[0].get_yticks()) == 3
+    assert tables.tabulate_primary_restarts(run)["most lost"].tolist() == ["0", "0", "158"]
+    assert tables.tabulate_failover_phases(run)["first write"].tolist() == ["8"]
+    assert (
+        len(
+            figures.plot_outages(findings.trials(run), findings.summarize_by_manager_and_fault(run))
+            .axes[0]
+            .get_yticks()
+        )
+        == 3
+    )
 
 
 def test_loss_rate_bound_uses_only_the_failovers_of_one_preset(managed_run: MakeRun) -> None:
     stayed = timed(SLOW, *[1] * 9, new="pg1")
     run = managed_run([*stayed, *timed(SLOW, 30), *timed(FAST, *[20] * 10)], BOTH)
     assert re.search("1 failover.*95 %", answer_text(run))
-    assert tables.losses(run)["rate at most"].tolist() == ["95.0 %", "25.9 %"]
+    assert tables.tabulate_lost_rows(run)["rate at most"].tolist() == ["95.0 %", "25.9 %"]
     assert "No trial had a failover" in answer_text(managed_run(stayed, BOTH))
 
 
@@ -240,8 +254,8 @@ def test_builtin_failover_is_listed_last_as_a_lower_bound(managed_run: MakeRun) 
     assert "unknown" in untimed.answer.says
     assert managed_run([a_managed(0.3, manager="labkit")]).answer.tag == "no manager"
     for sheet in (
-        figures.plot_outages(findings.trials(run), findings.cells(run)),
-        figures.plot_failover_tradeoffs(findings.arms(run)),
+        figures.plot_outages(findings.trials(run), findings.summarize_by_manager_and_fault(run)),
+        figures.plot_failover_tradeoffs(findings.summarize_by_manager_preset(run)),
     ):
         assert sheet.axes[0].get_yticklabels()[-1].get_text().endswith("(lower bound)")
 
@@ -257,7 +271,7 @@ def test_failover_of_a_partitioned_synchronous_primary_is_not_needless(managed_r
 def test_skipped_manager_is_named_with_its_reason(managed_run: MakeRun) -> None:
     run = managed_run([a_managed()], out=[SkippedCase(what="repmgr", reason="it is not installed")])
     assert any(re.search("Not tried: repmgr.*not installed", note) for note in run.answer.notes)
-    assert re.search("not tried.*not installed", tables.faults(run)["what"]["repmgr"])
+    assert re.search("not tried.*not installed", tables.tabulate_injected_faults(run)["what"]["repmgr"])
 
 
 def test_heading_covers_one_replication_mode_and_mentions_losses_in_the_other(managed_run: MakeRun) -> None:
@@ -288,7 +302,7 @@ def test_winner_is_named_only_when_the_intervals_do_not_overlap(
     assert found.next[2].answer.startswith("No clear winner") != shown
 
 
-def any_trials(rng: random.Random) -> list[ManagedBlock]:
+def any_trials(rng: random.Random) -> list[ManagedFailoverBlock]:
     """Return a random mix of managers, modes and outcomes."""
     kinds: list[dict[str, Any]] = [{}, lost(rng.randint(1, 9)), UNREAD, {"rto_s": None}, {"by_itself": False}]
     kinds += [two_primaries(5, 6, pg1=0, pg2=6), {"last_before_ns": None, "rto_s": None}]
@@ -304,7 +318,10 @@ def any_trials(rng: random.Random) -> list[ManagedBlock]:
 @pytest.mark.parametrize("seed", range(12))
 def test_failover_summary_agrees_with_the_tables(managed_run: MakeRun, seed: int) -> None:
     run = managed_run(any_trials(random.Random(seed)))
-    text, every = f"{answer_text(run)} {plain_text.render_summary(run.answer)} {picture_html(run)}", findings.cells(run)
+    text, every = (
+        f"{answer_text(run)} {plain_text.render_summary(run.answer)} {picture_html(run)}",
+        findings.summarize_by_manager_and_fault(run),
+    )
     assert not re.search(r"\b(nan|inf|None)\b(?! of them)|\b0 of 0\b| s s\b|\b1 (trials|rows|failovers)\b", text)
     losses, divided = (re.findall(r"[Ii]n (\d+) of \d+ trial", card.answer) for card in run.answer.next[:2])
     assert sum(map(int, losses)) == every["losing"].sum()
@@ -312,16 +329,16 @@ def test_failover_summary_agrees_with_the_tables(managed_run: MakeRun, seed: int
     assert ("row was lost" in text) == (not every[["losing", "unknown", "divided"]].any(axis=None))
     assert ("no verdict" in text) == bool(every["unknown"].any())
     assert findings.table(run)["trials"].astype(int).sum() == len(run.blocks)
-    assert not {name for name in tables.recommendations(run)["take"] if "external" in name}
+    assert not {name for name in tables.tabulate_recommendations(run)["take"] if "external" in name}
 
 
 def test_figures_are_legible_and_not_clipped(managed_run: MakeRun) -> None:
     run = managed_run(any_trials(random.Random(1)))
-    trials, cells = findings.trials(run), findings.cells(run)
+    trials, cells = findings.trials(run), findings.summarize_by_manager_and_fault(run)
     for sheet in (
         figures.plot_outages(trials, cells),
         figures.plot_outages(trials, cells, fatal=False),
-        figures.plot_failover_tradeoffs(findings.arms(run)),
+        figures.plot_failover_tradeoffs(findings.summarize_by_manager_preset(run)),
         figures.plot_split_brain(findings.worst_split_brain_trial(run)),
     ):
         check_legible(sheet)

@@ -11,7 +11,7 @@ from fix_runs import MakeRun, as_if_asked, sample_of
 
 from labkit.analysis import frames
 from labkit.experiments.measuring_honestly import findings
-from labkit.experiments.measuring_honestly.answer import picture
+from labkit.experiments.measuring_honestly.answer import build_summary_chart
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.events import Stall
@@ -82,7 +82,7 @@ def test_summary_is_inconclusive_when_no_stall_was_recorded(honest: Run) -> None
     run = read_run(honest.path)
     assert re.search("Inconclusive.*No stall", run.answer.heading)
     assert not run.answer.rows
-    drawn = picture(run)
+    drawn = build_summary_chart(run)
     assert drawn is not None
     assert "stall" not in drawn.html()
 

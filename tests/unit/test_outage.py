@@ -18,7 +18,7 @@ def measure_outage(
     done = [int(second * SECOND) for second in answered]
     writes = pd.DataFrame({"node": nodes, "done_ns": done, "rows": 1, "outcome": "ok"})
     writes["intent_ns"] = writes["done_ns"] - 1_000_000
-    outage = outages.longest_outage(writes, int(fault * SECOND), int(to * SECOND))
+    outage = outages.compute_longest_outage(writes, int(fault * SECOND), int(to * SECOND))
     begin, end = (None if at is None else at / SECOND for at in (outage.last_before_ns, outage.first_after_ns))
     return begin, end, outage.rto_ms
 

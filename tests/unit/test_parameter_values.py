@@ -12,7 +12,7 @@ import yaml
 from hypothesis import HealthCheck, given, reject, settings
 from hypothesis import strategies as st
 
-from labkit._internal.replication import LEVELS, Replication
+from labkit._internal.sync_replication_setting import LEVELS, Replication
 from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
@@ -150,7 +150,7 @@ def test_quorum_commit_measures_only_local_levels_without_synchronous_replicas()
             {"levels": "1,x,0,1.5"},
             ["'x' is not a whole number", "levels: 0 is out of range", "'1.5'"],
         ),
-        (ConcurrencySweep, {"levels": ""}, ["levels: '' names nothing"]),
+        (ConcurrencySweep, {"levels": ""}, ["levels: '' is empty"]),
         (ConcurrencySweep, {"levels": "1,2,3"}, ["levels: '1,2,3' must be at least four numbers that ascend"]),
         (ReadScaling, {"arms": "nowhere,primary-only,there"}, ["'nowhere' is not among primary-only,", "'there'"]),
         (ReadScaling, {"users": "1e30"}, ["users: 1e30 is out of range, it must be between 100 and 100,000,000"]),

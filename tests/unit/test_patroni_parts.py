@@ -13,9 +13,9 @@ import pytest
 import yaml
 
 from labkit._internal.remedies import Remedy
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters.providers.embedded.state import NodeState
-from labkit.clusters.system import account
+from labkit.clusters.system import server_account
 from labkit.errors import BadInput, ProviderUnavailable
 from labkit.ha.managers.managed_cluster import FailoverLogEntry
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
@@ -172,7 +172,7 @@ def test_wrapper_sends_postgres_stderr_to_the_server_log(tmp_path: Path) -> None
 def test_missing_labkit_python_interpreter_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_PYTHON", "/nowhere/python3")
     with pytest.raises(ProviderUnavailable, match=r"/nowhere/python3: No such file") as refused:
-        interpreter.find_interpreter(account.choose_server_account())
+        interpreter.find_interpreter(server_account.choose_server_account())
     assert "LABKIT_PYTHON" in str(refused.value)
 
 
@@ -191,7 +191,7 @@ def test_missing_patroni_error_names_the_packages_to_install(monkeypatch: pytest
     monkeypatch.setattr(interpreter, "_probe_interpreter", lambda *_: without)
     interpreter._find_cached.cache_clear()
     with pytest.raises(ProviderUnavailable, match=r"Patroni.*not installed") as refused:
-        interpreter.find_interpreter(account.choose_server_account())
+        interpreter.find_interpreter(server_account.choose_server_account())
     assert refused.value.remedy == Remedy("install", packages=interpreter.PACKAGES)
 
 

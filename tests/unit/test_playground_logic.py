@@ -16,7 +16,7 @@ from labkit.course.playground.cluster_state import ClusterState, ServerState
 from labkit.course.playground.quests import QUEST_SPECS, QuestBoard
 from labkit.course.playground.settings import QUESTS, PlaygroundSettings
 from labkit.errors import RunUnreadable
-from labkit.results.ledger import INTENT, OK, Ledger, LedgerTail
+from labkit.results.client_write_log import INTENT, OK, Ledger, LedgerTail
 
 
 def test_write_log_tail_reads_each_record_once_while_the_log_stays_small(tmp_path: Path) -> None:
@@ -62,7 +62,7 @@ def test_all_invalid_settings_are_reported_together() -> None:
 
 def test_each_playground_task_has_a_lesson() -> None:
     assert tuple(QUEST_SPECS) == QUESTS
-    assert all((paths.configs().parent / "notebooks" / goal.notebook).exists() for goal in QUEST_SPECS.values())
+    assert all((paths.configs_folder().parent / "notebooks" / goal.notebook).exists() for goal in QUEST_SPECS.values())
 
 
 @pytest.mark.parametrize("manager", ["", "Patroni"])
@@ -95,7 +95,7 @@ def test_hint_suggests_an_available_action_in_every_cluster_state(manager: str) 
             move = QuestBoard(names, managed=bool(manager)).next_step(now)
             assert to_plain_text(move.hint)
             if move.click and move.click[0] in actions.ACTIONS:
-                assert not actions.refusal_reason(now, *move.click), now
+                assert not actions.explain_action_refusal(now, *move.click), now
             assert move.click or names or now.is_healthy or manager, now
         assert to_plain_text(frame_builder.build_frame(now, move).story)
 
@@ -118,5 +118,5 @@ def test_hint_mentions_the_lease_only_while_the_manager_waits_for_it() -> None:
     assert waits == [False, True, True]
     assert re.search("Nobody.*lease", to_plain_text(narration.suggest_repair_step(after(unplugged, 1)).hint))
     assert narration.suggest_repair_step(after(unplugged, 30)).click == ("start", "pg1")
-    assert re.search("pg1.*partitioned.*Patroni", actions.switch_refusal_reason(after(cut), "confirm"))
-    assert not actions.switch_refusal_reason(after(cut), "distance")
+    assert re.search("pg1.*partitioned.*Patroni", actions.explain_setting_change_refusal(after(cut), "confirm"))
+    assert not actions.explain_setting_change_refusal(after(cut), "distance")

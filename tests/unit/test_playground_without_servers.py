@@ -9,7 +9,7 @@ import pytest
 
 import labkit
 from labkit._internal import paths, progress
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.analysis.animation import EventMark, Frame
 from labkit.course.playground.ui import session
 from labkit.course.playground.ui.session import downsample_frames

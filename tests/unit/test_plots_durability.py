@@ -10,7 +10,7 @@ import pytest
 from fix_figures import check_legible
 from matplotlib.axes import Axes
 
-from labkit._internal import replication
+from labkit._internal import sync_replication_setting
 from labkit.analysis import plots
 from labkit.analysis.plots.style import level_marker, level_style, mode_colour
 from labkit.experiments.durability_matrix import figures
@@ -63,9 +63,13 @@ def test_each_fault_shows_losses_loss_bound_commit_latency_and_outage() -> None:
 
 
 def test_every_commit_level_has_a_safety_row_and_a_distinct_marker_and_style() -> None:
-    assert list(data_loss_by_level().index) == list(replication.LEVELS)
-    assert len({level_marker(level) for level in replication.LEVELS}) == len(replication.LEVELS)
-    assert len({str(level_style(level)) for level in replication.LEVELS}) == len(replication.LEVELS)
+    assert list(data_loss_by_level().index) == list(sync_replication_setting.LEVELS)
+    assert len({level_marker(level) for level in sync_replication_setting.LEVELS}) == len(
+        sync_replication_setting.LEVELS
+    )
+    assert len({str(level_style(level)) for level in sync_replication_setting.LEVELS}) == len(
+        sync_replication_setting.LEVELS
+    )
 
 
 def test_commit_cost_is_coloured_by_mode_rather_than_label() -> None:

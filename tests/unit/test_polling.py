@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from labkit.loadgen.generator.polling import PollPoller, create_poller
+from labkit.loadgen.generator.socket_polling import PollPoller, create_poller
 
 
 @pytest.mark.parametrize("make", [create_poller, PollPoller])

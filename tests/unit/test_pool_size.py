@@ -58,7 +58,7 @@ def sweep(tmp_path: Path) -> Sweep:
 
 def theory_of(run: Run) -> list[str]:
     """Return the theory table's values: whether the model fits, then its details."""
-    return list(pool_size.theory_table(run).iloc[:, 0])
+    return list(pool_size.tabulate_queueing_model_fit(run).iloc[:, 0])
 
 
 def test_smallest_sufficient_pool_size_is_reported_and_matches_queueing_theory(sweep: Sweep) -> None:
@@ -80,7 +80,7 @@ def test_throughput_loss_of_an_oversized_pool_is_reported(sweep: Sweep) -> None:
 
 def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> None:
     run = sweep(a_pool(), noise=0.2)
-    assert pool_size.find_sufficient_size(pool_size.rates_by_round(run)).shown is None
+    assert pool_size.find_sufficient_size(pool_size.tabulate_throughput_by_round_and_size(run)).shown is None
     assert build_pool_size_follow_up(run).answer.startswith("Inconclusive after 4 rounds")
     (fits,) = theory_of(run)
     assert fits.startswith("unknown")
@@ -88,7 +88,7 @@ def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> Non
 
 def test_largest_tried_size_is_reported_only_as_a_lower_bound(sweep: Sweep) -> None:
     run = sweep({size: 20.0 * size for size in (1, 2, 4, 8)})
-    assert pool_size.find_sufficient_size(pool_size.rates_by_round(run)).shown is None
+    assert pool_size.find_sufficient_size(pool_size.tabulate_throughput_by_round_and_size(run)).shown is None
     assert build_pool_size_follow_up(run).answer.startswith("At least 8")
 
 

@@ -16,7 +16,7 @@ from labkit._internal import paths
 from labkit.cli import main
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 
-ROOT = paths.home()
+ROOT = paths.project_folder()
 MODULES = sorted((ROOT / "labkit").rglob("*.py"))
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from labkit._internal.error_text import format_remedies
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
 
 ANY_1 = Replication("ANY", 1, "on")

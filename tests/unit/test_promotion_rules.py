@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit._internal.replication import Replication, choose_strictest_setting
+from labkit._internal.sync_replication_setting import Replication, choose_strictest_setting
 from labkit.ha.failover import rules
 from labkit.ha.failover.candidates import FailedPrimaryEvidence, choose_candidate
 from labkit.ha.failover.rules import SurveyedReplica, UnreplicatedWal

@@ -23,7 +23,7 @@ from labkit.clusters.providers.provider_metadata import (
     describe_missing_capabilities,
 )
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.ha.failover import faults, journal
+from labkit.ha.failover import faults, progress_journal
 from labkit.ha.failover.fault_spec import REQUIRED_CAPABILITY, Injection
 
 NODE_CAPABILITIES = (
@@ -66,9 +66,9 @@ def test_clusters_of_the_same_name_have_a_separate_folder_per_provider(
     assert len({declared.root() for declared in PROVIDER_DECLARATIONS.values()}) == len(PROVIDER_DECLARATIONS)
     for name, declared in PROVIDER_DECLARATIONS.items():
         cluster = Cluster("own", name, [], binaries="", version="")
-        assert journal.read_failover_progress(cluster) is None
-        journal.write_failover(cluster, journal.FailoverProgress("pg1", "survey"))
-        assert journal.read_failover_progress(cluster) == journal.FailoverProgress("pg1", "survey")
+        assert progress_journal.read_failover_progress(cluster) is None
+        progress_journal.write_failover_progress(cluster, progress_journal.FailoverProgress("pg1", "survey"))
+        assert progress_journal.read_failover_progress(cluster) == progress_journal.FailoverProgress("pg1", "survey")
         assert (declared.root() / "own" / "failover.json").is_relative_to(tmp_path)
 
 

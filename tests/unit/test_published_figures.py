@@ -12,7 +12,7 @@ from labkit.course.site import doc_pages
 from labkit.results.store import RunStore
 
 RUN = re.compile(r"\b([a-z-]+/\d{8}T\d{6}Z-[0-9a-f]{6})\b")
-RESULTS = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")
+RESULTS = (paths.project_folder() / "docs" / "results.md").read_text(encoding="utf-8")
 SECTIONS = dict(part.split("\n", 1) for part in RESULTS.split("\n## ")[1:])
 
 
@@ -27,7 +27,7 @@ def test_every_results_section_cites_its_data_and_a_command_to_reproduce_it(titl
 def test_every_run_cited_in_the_results_is_a_bundled_sample() -> None:
     named = set(RUN.findall(RESULTS))
     assert named
-    assert named <= set(RunStore(paths.sample_runs()).ids())
+    assert named <= set(RunStore(paths.sample_runs_folder()).ids())
 
 
 def test_site_links_run_ids_to_their_reports_except_in_code_blocks(tmp_path: Path) -> None:

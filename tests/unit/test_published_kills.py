@@ -10,7 +10,7 @@ from labkit import open_run
 from labkit._internal import paths
 from labkit.analysis.statistics.intervals import proportion_interval
 
-README = (paths.home() / "README.md").read_text(encoding="utf-8")
+README = (paths.project_folder() / "README.md").read_text(encoding="utf-8")
 KILLS = {
     "20261226T123304Z-bfb4b9": "",
     "20261225T190339Z-d4942e": ", in both orders",
@@ -20,8 +20,8 @@ KILLS = {
 
 
 def test_published_statistics_on_killed_primaries_match_the_reference_trials() -> None:
-    rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz").query("run in @KILLS")
-    results = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")
+    rows = pd.read_csv(paths.reference_data_folder() / "failover_trials.csv.gz").query("run in @KILLS")
+    results = (paths.project_folder() / "docs" / "results.md").read_text(encoding="utf-8")
     assert set(rows["level"] + " " + rows["fault"]) == {"on kill"}
     for (run, mode), kills in rows.groupby(["run", "mode"]):
         lost, times = kills["lost"], kills["rto_ms"]
@@ -47,13 +47,13 @@ def test_published_statistics_on_killed_primaries_match_the_reference_trials() -
 
 
 def test_async_failover_to_lagging_replicas_lost_thousands_of_rows_in_every_trial() -> None:
-    rows = pd.read_csv(paths.reference() / "failover_trials.csv.gz").query("mode == 'async'")
+    rows = pd.read_csv(paths.reference_data_folder() / "failover_trials.csv.gz").query("mode == 'async'")
     assert rows.loc[rows["fault"] == "kill-all-behind", "lost"].min() >= 2000
     assert "thousands once the replicas are" in README
 
 
 def test_readme_quotes_the_heading_of_the_pictured_run() -> None:
-    (path,) = paths.sample_runs().glob("failover/*-3c6e03")
+    (path,) = paths.sample_runs_folder().glob("failover/*-3c6e03")
     heading = open_run(path).answer.heading
     assert f"[![A report: {heading}" in README
     assert f"print(run.answer.heading)  # {heading}\n" in README

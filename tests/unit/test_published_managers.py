@@ -7,7 +7,8 @@ from labkit import ManagedFailover
 from labkit._internal import paths
 
 README, RESULTS, MANAGERS = (
-    (paths.home() / name).read_text(encoding="utf-8") for name in ("README.md", "docs/results.md", "docs/managers.md")
+    (paths.project_folder() / name).read_text(encoding="utf-8")
+    for name in ("README.md", "docs/results.md", "docs/managers.md")
 )
 
 

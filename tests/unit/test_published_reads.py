@@ -12,16 +12,17 @@ from benchmarks.read_tables import TABLES, ratio, rounds
 from labkit._internal import paths
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct_arm_name, multiprocess_arm_name
 from labkit.analysis.formatting import format_small_percent
-from labkit.experiments.read_consistency import waiting
+from labkit.experiments.read_consistency import wait_for_lsn_results
 
 README, RESULTS = (
-    " ".join((paths.home() / name).read_text(encoding="utf-8").split()) for name in ("README.md", "docs/results.md")
+    " ".join((paths.project_folder() / name).read_text(encoding="utf-8").split())
+    for name in ("README.md", "docs/results.md")
 )
 
 
 @pytest.mark.parametrize("table", TABLES)
 def test_published_read_table_matches_the_reference_rounds(table: Callable[[], str]) -> None:
-    assert table() in (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")
+    assert table() in (paths.project_folder() / "docs" / "results.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize(
@@ -40,7 +41,7 @@ def test_published_stale_read_rates_match_the_rounds_of_each_commit_mode(step: s
 
 
 def test_replicas_improve_throughput_significantly_only_with_extra_cpu() -> None:
-    runs = pd.read_csv(paths.reference() / "make_report_runs.csv")
+    runs = pd.read_csv(paths.reference_data_folder() / "make_report_runs.csv")
     assert (runs["quota_change"] > runs["quota_half_width"]).all()
     assert all(f"{1 + runs['quota_change'].median():.1f} times as many" in page for page in (README, RESULTS))
     assert (runs["get_user_change"] < runs["get_user_half_width"]).all()
@@ -50,7 +51,7 @@ def test_published_balancer_summary_matches_the_table_and_trials() -> None:
     """The rounds behind the throughput figures are not kept, so the table is their only source."""
     fewer = [int(each) for each in re.findall(r"\| `(?:haproxy|envoy|pgbouncer)-\w+` \| \d+ \| −(\d+) %", RESULTS)]
     assert all(f"{min(fewer)} to {max(fewer)} % fewer reads" in page for page in (README, RESULTS))
-    killed = pd.read_csv(paths.reference() / "routing_trials.csv.gz").query("trouble == 'killed'")
+    killed = pd.read_csv(paths.reference_data_folder() / "routing_trials.csv.gz").query("trouble == 'killed'")
     errors = killed.groupby("route")["errors"].mean()
     pooled = errors.filter(regex="libpq|haproxy|pgbouncer")
     assert f"at most {pooled.max():.0f} reads failed" in RESULTS
@@ -59,8 +60,8 @@ def test_published_balancer_summary_matches_the_table_and_trials() -> None:
 
 def test_published_write_then_read_latency_matches_the_reference_rounds() -> None:
     waited, direct_ms = (
-        waiting.estimate_with_interval(
-            waiting.load_recorded_blocks(waiting.FEW_SESSIONS, 0), policy, "write_read_p50_ms"
+        wait_for_lsn_results.estimate_with_interval(
+            wait_for_lsn_results.load_recorded_blocks(wait_for_lsn_results.FEW_SESSIONS, 0), policy, "write_read_p50_ms"
         )[0]
         for policy in ("wait-for-lsn", PRIMARY_ONLY)
     )
@@ -70,7 +71,7 @@ def test_published_write_then_read_latency_matches_the_reference_rounds() -> Non
 
 
 def test_published_envoy_and_haproxy_comparison_matches_the_trials() -> None:
-    trials = pd.read_csv(paths.reference() / "envoy_trials.csv")
+    trials = pd.read_csv(paths.reference_data_folder() / "envoy_trials.csv")
     assert not trials["disturbed"].any()
     assert set(trials.groupby(["trouble", "route"]).size()) == {30}
     bad_s = trials.groupby(["trouble", "route"])["bad_s"].mean()

@@ -7,7 +7,7 @@ import pandas as pd
 from benchmarks.scan_tables import CAUSES, case, cases, tables
 from labkit._internal import paths
 
-RESULTS = (paths.home() / "docs" / "results.md").read_text(encoding="utf-8")
+RESULTS = (paths.project_folder() / "docs" / "results.md").read_text(encoding="utf-8")
 
 
 def test_published_scan_tables_match_the_reference_rounds() -> None:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from labkit import ReadConsistency
 from labkit._internal.names import ReadPolicy
-from labkit.loadgen.routing.session_policies import UNKNOWN_LSN, SessionState, make_router
+from labkit.loadgen.routing.session_policies import UNKNOWN_LSN, SessionState, make_read_router
 
 
 @dataclass
@@ -41,7 +41,7 @@ class Servers:
 
 def reads(policy: ReadPolicy, servers: Servers, memory: SessionState, count: int = 6, **how: float) -> list[int]:
     """Return the nodes that the policy picks for the next reads."""
-    pick = make_router(policy, servers, **how)
+    pick = make_read_router(policy, servers, **how)
 
     async def ask() -> list[int]:
         return [await pick(memory) for _ in range(count)]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from fix_records import a_host_cpu, a_load
 
-from labkit.analysis.frames.request_stats import counted_blocks
+from labkit.analysis.frames.request_stats import list_result_blocks
 from labkit.errors import LoadError
 from labkit.experiments import bottleneck_interventions
 from labkit.experiments.bottleneck_interventions import run_interventions
@@ -20,9 +20,9 @@ from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
-from labkit.loadgen.generator.blocks import PlannedBlock
+from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing import ServingNodes
-from labkit.results.schema import LoadBlock, PlanPosition
+from labkit.results.schema import BlockSchedulePosition, LoadBlock
 from labkit.results.store import RunStore
 
 ARMS = ("primary-only", "replicas-round-robin")
@@ -36,9 +36,9 @@ class FakeLab:
     def __init__(self, folder: Path) -> None:
         self.run = RunStore(folder).create("read-scaling", {})
         self.disturbed: Callable[[LoadBlock], bool] = lambda _: False
-        self.refused: Callable[[PlanPosition], bool] = lambda _: False
+        self.refused: Callable[[BlockSchedulePosition], bool] = lambda _: False
         self.answered_per_s: float = 1000.0
-        self.asked: list[tuple[PlanPosition, ServingNodes, Arrivals]] = []
+        self.asked: list[tuple[BlockSchedulePosition, ServingNodes, Arrivals]] = []
         self.shard_counts: list[int] = []
         self.seconds = 0.0
         bar = SimpleNamespace(add_to_total=lambda _: None)
@@ -52,7 +52,7 @@ class FakeLab:
         block = next(b for b in self.run.blocks_of(LoadBlock) if (b.warm_until_ns, b.to_ns) == (from_ns, to_ns))
         return BUSY if self.disturbed(block) else QUIET
 
-    def run_block(self, reads: ReadLoad, planned: PlannedBlock[ServingNodes]) -> LoadBlock:
+    def run_block(self, reads: ReadLoad, planned: ScheduledBlock[ServingNodes]) -> LoadBlock:
         cell, when = planned.cell, planned.when
         planned.before()
         if self.refused(cell):
@@ -114,17 +114,17 @@ def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeLab:
 
 def plan_of(
     *workloads: str, rounds: int = 3, when: Arrivals = A_HUNDRED, nodes: tuple[Node, ...] = ()
-) -> list[PlannedBlock]:
+) -> list[ScheduledBlock]:
     serving: Any = ServingNodes(nodes or (Node(),), 8)  # type: ignore[arg-type]
     return [
-        PlannedBlock(PlanPosition(workload=workload, arm=arm, round=r), None, serving, when, 1.0)  # type: ignore[arg-type]
+        ScheduledBlock(BlockSchedulePosition(workload=workload, arm=arm, round=r), None, serving, when, 1.0)  # type: ignore[arg-type]
         for workload in workloads or ("get-user",)
         for r in range(rounds)
         for arm in order_in_round(r, ARMS)
     ]
 
 
-def measured(lab: FakeLab, plan: list[PlannedBlock], repeats: int = 2) -> list[LoadBlock]:
+def measured(lab: FakeLab, plan: list[ScheduledBlock], repeats: int = 2) -> list[LoadBlock]:
     measure_rounds(lab.reads, plan, repeats)
     return lab.run.blocks_of(LoadBlock)
 
@@ -148,9 +148,9 @@ def test_round_with_cpu_interference_is_rerun_on_all_arms_and_stays_recorded(lab
         ("search-users", ARMS[1], 3),
         ("search-users", ARMS[0], 3),
     ]
-    rounds = {arm: {b.round for b in counted_blocks(lab.run) if b.arm == arm} for arm in ARMS}
+    rounds = {arm: {b.round for b in list_result_blocks(lab.run) if b.arm == arm} for arm in ARMS}
     assert rounds[ARMS[0]] == rounds[ARMS[1]], "pairs stay pairs"
-    assert not any(block.disturbed for block in counted_blocks(lab.run))
+    assert not any(block.disturbed for block in list_result_blocks(lab.run))
 
 
 @pytest.mark.parametrize("again", [0, 1, 2])
@@ -161,7 +161,7 @@ def test_rounds_with_cpu_interference_are_rerun_at_most_the_given_number_of_time
     assert [b.round for b in blocks if b.replaced] == [3, 3, 4, 4][: 2 * again], (
         "the original round is the one that counts"
     )
-    assert len(counted_blocks(lab.run)) == 6
+    assert len(list_result_blocks(lab.run)) == 6
 
 
 def test_sweep_reruns_only_the_user_count_that_had_cpu_interference(lab: FakeLab) -> None:
@@ -172,7 +172,7 @@ def test_sweep_reruns_only_the_user_count_that_had_cpu_interference(lab: FakeLab
     assert {(b.vus, b.round) for b in blocks if b.replaced} == {(10, 0)}
 
 
-def intervention_blocks(lab: FakeLab, plan: list[PlannedBlock], **changes: Any) -> list[LoadBlock]:
+def intervention_blocks(lab: FakeLab, plan: list[ScheduledBlock], **changes: Any) -> list[LoadBlock]:
     measured(lab, plan)
     lab.asked.clear()
     lab.shard_counts.clear()

@@ -14,25 +14,25 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit._internal import paths
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.analysis.animation import Clip, Frame, PotentialLoss, to_plain_text
-from labkit.analysis.replay import replay
-from labkit.analysis.replay.failover_record import (
-    MS,
+from labkit.analysis.failover_playback import replay
+from labkit.analysis.failover_playback.failover_record import (
+    NS_PER_MS,
     AcknowledgedRows,
     FailoverRecord,
     FaultEffect,
     NodeSample,
     int_array,
 )
-from labkit.analysis.replay.run_replay import build_clip
+from labkit.analysis.failover_playback.run_replay import build_clip
 from labkit.errors import BadInput, RunDamaged
 from labkit.results.schema import AuditedBlock, TrialBlock
 from labkit.results.store import Run, open_run, read_run
 
 RELEASED = sorted((Path(__file__).parents[1] / "releases").glob("*/runs/failover/2*"), key=lambda run: run.name)
 WITHOUT_POSITIONS = [run for run in RELEASED if not (run / "positions").exists()]
-SAMPLES = sorted((paths.sample_runs() / "failover").iterdir())
+SAMPLES = sorted((paths.sample_runs_folder() / "failover").iterdir())
 REPLICAS = ("pg2", "pg3")
 ROW_BYTES = 160
 
@@ -50,13 +50,13 @@ def simulate_failover(
 ) -> tuple[FailoverRecord, dict[str, np.ndarray]]:
     """Simulate a second of commits and their arrival times on each replica. All nodes respond instantly."""
     rng = np.random.default_rng(seed)
-    committed = np.sort(rng.integers(0, 1000 * MS, 2000))
+    committed = np.sort(rng.integers(0, 1000 * NS_PER_MS, 2000))
     arrived = {
-        node: np.maximum.accumulate(committed + rng.integers(0, ms * MS + 1, len(committed)))
+        node: np.maximum.accumulate(committed + rng.integers(0, ms * NS_PER_MS + 1, len(committed)))
         for node, ms in zip(REPLICAS, behind_ms, strict=True)
     }
-    done = (np.minimum(*arrived.values()) if waits else committed) + rng.integers(1, 3 * MS, len(committed))
-    sent, order = committed - rng.integers(1, 3 * MS, len(committed)), np.argsort(done)
+    done = (np.minimum(*arrived.values()) if waits else committed) + rng.integers(1, 3 * NS_PER_MS, len(committed))
+    sent, order = committed - rng.integers(1, 3 * NS_PER_MS, len(committed)), np.argsort(done)
 
     def sample(node: str, at_ns: int) -> NodeSample:
         lsn = ROW_BYTES * (1 + int(np.searchsorted(arrived.get(node, committed), at_ns, side="right")))
@@ -75,9 +75,9 @@ def simulate_failover(
             "victim": "pg1",
             "harm": FaultEffect(""),
         },
-        **{"from_ns": 0, "fault_ns": 1000 * MS, "to_ns": 1000 * MS},
+        **{"from_ns": 0, "fault_ns": 1000 * NS_PER_MS, "to_ns": 1000 * NS_PER_MS},
         confirmed={"pg1": AcknowledgedRows(int_array(sent[order]), int_array(done[order]))},
-        samples={node: [sample(node, at_ns) for at_ns in range(0, 1001 * MS, 50 * MS)] for node in nodes},
+        samples={node: [sample(node, at_ns) for at_ns in range(0, 1001 * NS_PER_MS, 50 * NS_PER_MS)] for node in nodes},
         replication=Replication("ANY" if waits else "off"),
     )
     return of, {"done": done, **arrived}
@@ -167,10 +167,12 @@ def test_failover_animation_rejects_a_modified_parquet_file(tmp_path: Path) -> N
 def test_failover_animation_shows_one_primary_after_the_second_is_demoted() -> None:
     of, _ = simulate_failover(1, (0, 0), waits=False)
     usurped = [
-        dataclasses.replace(each, role="primary", timeline=2) if 300 * MS <= each.t_ns < 600 * MS else each
+        dataclasses.replace(each, role="primary", timeline=2)
+        if 300 * NS_PER_MS <= each.t_ns < 600 * NS_PER_MS
+        else each
         for each in of.samples["pg2"]
     ]
-    of = dataclasses.replace(of, fault_ns=200 * MS, lost=0, samples={**of.samples, "pg2": usurped})
+    of = dataclasses.replace(of, fault_ns=200 * NS_PER_MS, lost=0, samples={**of.samples, "pg2": usurped})
     captions = [to_plain_text(frame.story) for frame in build_clip(of, "").frames]
     assert any(re.search("pg1 and pg2 .*primaries", sentence) for sentence in captions)
     assert re.search("pg1.*only primary", captions[-1])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.errors import BadInput
 
 REPLICAS = ["pg2", "pg3"]

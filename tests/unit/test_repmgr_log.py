@@ -41,7 +41,7 @@ SECOND = 1797529183
 
 def test_logs_are_parsed_into_failover_phases() -> None:
     """repmgrd logs whole seconds; PostgreSQL's promote request in the same second gives a more precise time."""
-    entries = cluster.parse_logs([FAILOVER_LOG, SELF_LOST], {"pg2": PROMOTION_LOG, "pg3": []})
+    entries = cluster.parse_repmgr_failover_logs([FAILOVER_LOG, SELF_LOST], {"pg2": PROMOTION_LOG, "pg3": []})
     assert [(round(entry.at_s - SECOND, 3), entry.node, entry.phase) for entry in entries] == [
         (0.585, "pg1", "detected"),
         (0.585, "pg2", "elected"),
@@ -50,7 +50,7 @@ def test_logs_are_parsed_into_failover_phases() -> None:
 
 
 def test_detection_without_a_promotion_is_dated_to_the_end_of_its_second() -> None:
-    (entry,) = cluster.parse_logs([FAILOVER_LOG], {})
+    (entry,) = cluster.parse_repmgr_failover_logs([FAILOVER_LOG], {})
     assert (entry.at_s, entry.phase) == (SECOND + 1, "detected")
 
 

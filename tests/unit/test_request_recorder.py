@@ -18,7 +18,7 @@ record = st.tuples(
     st.integers(0, 2**40),
     st.integers(0, 2**40),
     st.integers(0, 2**31 - 1),
-    st.sampled_from(["", "57P01", "08006", records.DEADLINE]),
+    st.sampled_from(["", "57P01", "08006", records.DEADLINE_EXCEEDED]),
     st.integers(0, 2),
     st.integers(0, 2),
 )

@@ -17,8 +17,8 @@ from labkit._internal import paths
 from labkit.analysis import export
 from labkit.analysis.statistics import compare
 from labkit.experiments.routing import figures, findings
-from labkit.experiments.routing.answer import picture
-from labkit.experiments.routing.failure_stats import failure_summary, is_write_trial, route_tradeoffs
+from labkit.experiments.routing.answer import build_summary_chart
+from labkit.experiments.routing.failure_stats import is_write_trial, route_tradeoffs, summarize_failure_trials
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.results.schema import OUTCOMES, FaultImpact, RouteBlock
@@ -124,8 +124,8 @@ def test_summary_claims_only_significant_differences_between_balancers(run_of: R
 
 
 def test_summary_states_when_downtime_is_summed_over_several_failures() -> None:
-    run = read_run(min((paths.sample_runs() / "routing").iterdir()))
-    reads = failure_summary(run).query("route == 'round-robin'")
+    run = read_run(min((paths.sample_runs_folder() / "routing").iterdir()))
+    reads = summarize_failure_trials(run).query("route == 'round-robin'")
     reads = reads[~reads["trouble"].map(is_write_trial)]
     assert run.answer.adds.startswith(f"Across {len(reads)} failures")
     assert run.answer.adds.endswith(f"instead of {reads['bad_s'].sum():.1f} s.")
@@ -144,14 +144,14 @@ def test_failure_trials_rank_routes_and_stay_out_of_steady_state_figures(run_of:
     run = run_of({"round-robin": 1000, "libpq": 1000}, {"round-robin": 2.0, "libpq": 0.1})
     assert len(findings.headline(run)) == 2
     assert findings.validity(run) == []
-    assert failure_summary(run).set_index("route")["bad_s"].to_dict() == {"round-robin": 2.0, "libpq": 0.1}
+    assert summarize_failure_trials(run).set_index("route")["bad_s"].to_dict() == {"round-robin": 2.0, "libpq": 0.1}
     assert route_tradeoffs(run)["bad_s"].tolist() == [2.0, 0.1]
-    assert findings.recommended_routes(run)["take"]["Reads go on when a replica dies"] == "libpq"
+    assert findings.recommended_routes(run)["take"]["Reads continue when a replica dies"] == "libpq"
     assert re.search(r"2 failures.*0\.1 s instead.*2 s", run.answer.adds)
     assert run.answer.tag == "2 trials"
     (even_again,) = set(findings.failure_trials_table(run)["even again after, s"])
     assert re.search("^not .*2 of 2", even_again)
-    drawn = picture(run)
+    drawn = build_summary_chart(run)
     assert drawn is not None
     assert "libpq" in drawn.html()
     for draw in (
@@ -168,7 +168,7 @@ def test_run_without_failure_trials_reports_that_none_was_tried(run_of: RunOf) -
     run = run_of({"round-robin": 1000})
     assert findings.failure_trials_table(run).iloc[0, 0] == "none was tried"
     assert run.answer.says == "Nothing was compared."
-    assert picture(run) is None
+    assert build_summary_chart(run) is None
     assert "No failure" in run_of({"round-robin": 1000, BALANCED: 800}).answer.adds
     for draw in (figures.plot_cpu_against_disruption, figures.plot_failure_timeline):
         assert "No failure" in draw(run).svg()

@@ -24,8 +24,8 @@ from labkit.results.checkers import audit
 from labkit.results.schema import QuorumCommitBlock, TrialBlock
 from labkit.results.store import Run, RunStore
 
-RELEASED = sorted(path.parent for path in (paths.home() / "tests" / "releases").glob("*/runs/*/*/run.json"))
-EVERY = [*RunStore(paths.sample_runs()).paths(), *RELEASED]
+RELEASED = sorted(path.parent for path in (paths.project_folder() / "tests" / "releases").glob("*/runs/*/*/run.json"))
+EVERY = [*RunStore(paths.sample_runs_folder()).paths(), *RELEASED]
 KEPT_ALL, LOST_ROWS = "422c93", "3c6e03"
 WITHOUT_REQUESTS = ("durability-matrix", "managed-failover", "promotion-crash", "quorum-commit", "read-consistency")
 LEDGER_REMOVED = "ff2598"
@@ -34,7 +34,7 @@ LEDGER_REMOVED = "ff2598"
 @pytest.fixture
 def own_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunStore:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
-    return RunStore(paths.runs())
+    return RunStore(paths.runs_folder())
 
 
 @shares_samples
@@ -168,7 +168,7 @@ def test_latest_is_the_newest_run_with_results(own_runs: RunStore, caplog: pytes
         pd.testing.assert_frame_equal(labkit.open_run(name).table(), good.table())
     assert caplog.record_tuples[-1][:2] == ("labkit", logging.WARNING)
     assert broken.name in caplog.text
-    assert labkit.open_run("failover/latest").path.is_relative_to(paths.sample_runs())
+    assert labkit.open_run("failover/latest").path.is_relative_to(paths.sample_runs_folder())
 
 
 @pytest.mark.parametrize("warm_until_ns", [SECOND, None], ids=["noted", "of an earlier release"])

@@ -24,7 +24,7 @@ from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.experiments.failover import findings as failover
 from labkit.experiments.managed_failover import findings as managed
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, DEFAULT_POLICIES
-from labkit.experiments.read_consistency.policy_frames import anomalies
+from labkit.experiments.read_consistency.policy_stats import compute_anomaly_rates
 from labkit.experiments.service import pool_size
 from labkit.results import store
 from labkit.results.store import Run, open_run, read_run, save_script
@@ -32,7 +32,7 @@ from labkit.results.store import Run, open_run, read_run, save_script
 
 def sample(experiment: str) -> str:
     """Return the newest sample without a script. For `failover`, this is the run that lost rows."""
-    newest_first = sorted((paths.sample_runs() / experiment).iterdir(), reverse=True)
+    newest_first = sorted((paths.sample_runs_folder() / experiment).iterdir(), reverse=True)
     return str(next(path for path in newest_first if not read_run(path).record.scripts))
 
 
@@ -78,8 +78,8 @@ def test_prediction_is_still_graded_after_later_runs(tmp_path: Path, monkeypatch
     """The later runs are one without a prediction and one that was interrupted immediately."""
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     for name in ("20200101T000000Z-000001", "20200101T000001Z-000002"):
-        shutil.copytree(sample("failover"), paths.runs() / "failover" / name)
-    store.RunStore(paths.runs()).create("failover", {}).mark("failed", "interrupted")
+        shutil.copytree(sample("failover"), paths.runs_folder() / "failover" / name)
+    store.RunStore(paths.runs_folder()).create("failover", {}).mark("failed", "interrupted")
     for expected, points in ((120, [True, True]), (60_000, [True, False])):
         first = property(
             lambda run, ms=expected: run.record.parameters | {"expect_outage_ms": ms * run.id.endswith("1")}
@@ -211,7 +211,7 @@ def test_numeric_answer_is_graded_against_the_measured_value(exercise: str) -> N
 
 
 def test_exercise_on_promoting_the_other_replica_rejects_a_run_where_it_had_every_row() -> None:
-    run = str(min((paths.sample_runs() / "failover").iterdir()))
+    run = str(min((paths.sample_runs_folder() / "failover").iterdir()))
     done = invoke("check", "promote-the-other", "0", "--run", run)
     assert done.exit_code == 2
     assert re.search("not show.*other replica", done.output)
@@ -246,7 +246,7 @@ def test_durability_exercises_require_a_safe_mode_and_a_nonzero_loss_bound(monke
         {"mode": mode, "level": level, "judged": 30, "losing": losing, "commit_p50_ms": ms}
         for mode, level, losing, ms in [("async", "local", 12, 0.3), ("ANY 1", "on", 0, 0.5), ("ANY 2", "on", 0, 0.9)]
     ]
-    monkeypatch.setattr(failovers, "cells", lambda _: pd.DataFrame(cells))
+    monkeypatch.setattr(failovers, "summarize_by_mode_level_and_fault", lambda _: pd.DataFrame(cells))
     where = ("--run", sample("durability-matrix"))
     assert judged("pay-for-safety", "async/local", *where) == [False, True]
     assert judged("pay-for-safety", "ANY 2/on", *where) == [True, False]
@@ -268,7 +268,7 @@ def test_route_exercise_accepts_the_routes_with_least_downtime(monkeypatch: pyte
 
 def test_anomaly_predictions_are_graded_per_policy(expect: Callable[..., None]) -> None:
     run = open_run(sample("read-consistency"))
-    found = anomalies(run).query("scenario == 'steady' and verdict == 'seen'")
+    found = compute_anomaly_rates(run).query("scenario == 'steady' and verdict == 'seen'")
     where = ("--run", str(run.path))
     expect(**{names.expectation_parameter_name(anomaly): "primary-only" for anomaly in ANOMALIES})
     assert judged("foresee-the-anomalies", *where) == [False] * len(ANOMALIES)
@@ -300,7 +300,7 @@ def test_exercise_on_the_longest_failover_phase_is_graded_for_the_named_manager(
 ) -> None:
     ends = {"detected_ms": 10_000.0, "elected_ms": 11_000.0, "promoted_ms": 11_500.0, "written_ms": 12_000.0}
     cells = [{"manager": "patroni", "stopped": True, **ends}, {"manager": "repmgr", "stopped": False, **ends}]
-    monkeypatch.setattr(managed, "cells", lambda _: pd.DataFrame(cells))
+    monkeypatch.setattr(managed, "summarize_by_manager_and_fault", lambda _: pd.DataFrame(cells))
     run, judge = open_run(sample("failover")), RUN_EXERCISES["find-the-longest-phase"].check
     assert [point.right for point in judge(run, ["patroni", "notice"])] == [True]
     for shorter in ("choose", "promote", "reconnect"):

@@ -110,7 +110,7 @@ def test_parquet_files_of_an_unfinished_block_are_reported_and_not_read(tmp_path
     run = interrupted_in_second_block(tmp_path)
     assert run.table("survivors")["key"].tolist() == [0, 1, 2]
     assert audit.audit_run(run, 0).verdict == "true"
-    with pytest.raises(RunDamaged, match=r"00001-promoted.parquet .*not listed.*not end"):
+    with pytest.raises(RunDamaged, match=r"00001-promoted.parquet .*not listed.*not finish"):
         run.table("survivors", block=1)
     killed, missing, unread = completeness.find_problems(run)
     assert re.search("not finish.*killed", killed)
@@ -129,7 +129,7 @@ def test_cli_reports_the_missing_blocks_of_a_durability_matrix(tmp_path: Path, m
     document = new_notebook(cells=[new_markdown_cell("# What is lost?")])
     nbformat.write(document, tmp_path / "executed.ipynb")
     drawn = report.ExecutedNotebook(document, tmp_path / "executed.ipynb", run)
-    monkeypatch.setattr(report, "execute", lambda *_: drawn)
+    monkeypatch.setattr(report, "execute_notebook", lambda *_: drawn)
     missing = "Not valid: 1 of 2 planned blocks is missing: ANY 1/on kill (1 of 2)."
     reported = invoke("report", str(run.path))
     assert reported.exit_code == 1
@@ -168,14 +168,14 @@ def test_modified_events_file_is_reported_as_damaged(what: str, tmp_path: Path) 
         left = {"a line less": [first, third], "another line": [first, second.replace(b"pg1", b"pg2"), third]}
         left |= {"the last line cut off": [first, second, third[:-9]], "one more line": [first, second, third, third]}
         file.write_bytes(b"".join(left[what]))
-        how = "holds more" if what == "one more line" else how
+        how = "has lines" if what == "one more line" else how
     damaged = read_run(run.path)
     (problem,) = completeness.find_problems(damaged)
     assert problem.startswith(f"{file} {how}")
     with pytest.raises(RunDamaged):
         damaged.events_of(Stall)
     with pytest.raises(RunDamaged):
-        findings.steps(damaged)
+        findings.load_step_times(damaged)
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
     assert f"damaged: {file} {how}" in done.stderr

@@ -19,12 +19,14 @@ from labkit.results.store import Run, RunStore, read_run
 @pytest.fixture
 def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
-    return paths.runs()
+    return paths.runs_folder()
 
 
 def test_run_list_and_summary_agree_on_validity_and_disturbance(runs: Path, make_run: Callable[..., Run]) -> None:
     failing = make_run(rounds=1, failures={("get-user", "primary-only"): 900})
-    quiet, shared = (min((paths.sample_runs() / name).iterdir()) for name in ("promotion-crash", "read-consistency"))
+    quiet, shared = (
+        min((paths.sample_runs_folder() / name).iterdir()) for name in ("promotion-crash", "read-consistency")
+    )
     copies = [
         read_run(shutil.copytree(path, runs / path.parent.name / path.name)) for path in (failing.path, quiet, shared)
     ]

@@ -20,7 +20,7 @@ from labkit.results.store import Run, RunStore, read_run
 SHARED = {"managed-failover", "read-consistency"}
 """Samples recorded on a machine shared with other programs or saturated by parallel clusters, as their reports say."""
 
-SAMPLES = sorted(RunStore(paths.sample_runs()).paths())
+SAMPLES = sorted(RunStore(paths.sample_runs_folder()).paths())
 
 
 def test_every_experiment_has_a_valid_sample_preset() -> None:
@@ -41,8 +41,11 @@ def test_sample_runs_have_no_disturbed_blocks(path: Path) -> None:
 
 def test_records_contain_no_local_paths(make_run: Callable[..., Run]) -> None:
     run = make_run(rounds=1)
-    run.mark("failed", f"{paths.clusters()}/lab is gone, says {sys.prefix}/bin/x of {Path.home()}/y.sql")
-    published = [*paths.sample_runs().glob("*/*/*.json*"), *paths.reference().iterdir()]  # not derived/
+    run.mark("failed", f"{paths.clusters_folder()}/lab is gone, says {sys.prefix}/bin/x of {Path.home()}/y.sql")
+    published = [
+        *paths.sample_runs_folder().glob("*/*/*.json*"),
+        *paths.reference_data_folder().iterdir(),
+    ]  # not derived/
     contents = (gzip.decompress(file.read_bytes()) if file.suffix == ".gz" else file.read_bytes() for file in published)
     for text in (run.problem, *(content.decode() for content in contents)):
         assert re.findall(r"""[ "',]/(?!usr/)\w+/\S*""", f" {text}") == []
@@ -66,7 +69,9 @@ def test_sample_keeps_only_the_files_needed_for_its_figures(make_run: Callable[.
 
 def test_published_runs_stay_within_the_size_budget() -> None:
     """Record a new sample with less load, or `--instead` of another, if this fails."""
-    assert sum(map(samples.size_bytes, (paths.sample_runs(), paths.reference()))) <= samples.ALL_BYTES
+    assert (
+        sum(map(samples.size_bytes, (paths.sample_runs_folder(), paths.reference_data_folder()))) <= samples.ALL_BYTES
+    )
 
 
 def test_sample_omits_tables_that_no_report_uses(make_run: Callable[..., Run], tmp_path: Path) -> None:

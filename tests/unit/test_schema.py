@@ -19,23 +19,23 @@ from releases import lists
 from labkit._internal import paths
 from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
+from labkit.experiments.experiment_declaration import RUN_KINDS
 from labkit.experiments.quorum_commit import findings as quorum_commit
-from labkit.experiments.spec import RUN_KINDS
 from labkit.results import event_types, failover_steps
 from labkit.results.schema import (
     BLOCKS,
     Event,
     PromotionAttemptBlock,
-    Record,
     RunRecord,
+    StoredModel,
     TrialBlock,
     events,
     trial_events,
 )
 from labkit.results.store import Run, RunStore, read_run
 
-README = paths.home() / "data" / "README.md"
-SAMPLES = sorted(path.parent for path in paths.sample_runs().glob("*/*/run.json"))
+README = paths.project_folder() / "data" / "README.md"
+SAMPLES = sorted(path.parent for path in paths.sample_runs_folder().glob("*/*/run.json"))
 # Runs recorded by earlier releases.
 OLDER = sorted(path.parent for path in lists.FOLDER.glob("*/runs/*/*/run.json"))
 
@@ -195,7 +195,7 @@ def test_damaged_event_error_names_the_line_and_field(run: Run, line: str, messa
     run.note(event_types.build_event("detected", node="pg1", reason="gone"))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8") + line + "\n", encoding="utf-8")
-    for read in (run.events, lambda: run.events_of(trial_events.Fault)):
+    for read in (run.events, lambda: run.events_of(trial_events.FaultInjected)):
         with pytest.raises(RunUnreadable, match=message) as caught:
             read()
         assert str(file) in str(caught.value)
@@ -274,7 +274,7 @@ def test_every_experiment_has_a_block_type() -> None:
     assert BLOCKS.keys() == {*catalogue.EXPERIMENTS, *RUN_KINDS}
 
 
-def fields(kind: type[Record]) -> set[str]:
+def fields(kind: type[StoredModel]) -> set[str]:
     return {field.alias or name for name, field in kind.model_fields.items()}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from labkit.errors import BadInput
-from labkit.loadgen.workloads.script.builtin_scripts import BUILTINS
+from labkit.loadgen.workloads.script.builtin_scripts import PGBENCH_BUILTIN_SCRIPTS
 from labkit.loadgen.workloads.script.parser import parse_script, parse_setup
 from labkit.loadgen.workloads.script.steps import (
     ExpectedNotNull,
@@ -13,7 +13,7 @@ from labkit.loadgen.workloads.script.steps import (
     JumpStep,
     PipelineCommand,
     SetVariable,
-    Sleep,
+    SleepCommand,
     Statement,
     ValuesFromQuery,
 )
@@ -54,7 +54,7 @@ def test_script_is_parsed_into_steps() -> None:
         JumpStep,
         Statement,
         JumpStep,
-        Sleep,
+        SleepCommand,
     ]
     assert [type(step) for step in steps] == [*kinds, PipelineCommand, Statement, PipelineCommand, Statement]
     assert steps[0] == ValuesFromQuery(("id", "city"), "SELECT id, city FROM users LIMIT 10", 1, 25)
@@ -126,7 +126,7 @@ def test_script_sleep_time_is_estimated_from_its_sleep_commands() -> None:
 
 
 def test_built_in_scripts_parse() -> None:
-    assert {name: len(parse_script(text, name).statements) for name, text in BUILTINS.items()} == {
+    assert {name: len(parse_script(text, name).statements) for name, text in PGBENCH_BUILTIN_SCRIPTS.items()} == {
         "select-only": 1,
         "simple-update": 5,
         "tpcb-like": 7,
@@ -151,7 +151,7 @@ PROBLEMS = [
     "1:10: function 'randm' does not exist; did you mean random?",
     "2:20: ')' where a value should be",
     "3:6: '1x' cannot be a variable's name",
-    "4:41: variable :aidd is not set before this; did you mean :aid?",
+    "4:41: variable :aidd is used before it is set; did you mean :aid?",
     "5:1: 'row=1' is not of the form `rows=1`, `rows>0` or `column NAME is not null`",
     "6:11: 'minutes' is not a unit of time; there are us, ms and s",
     r"7:1: command \foo does not exist; there are: \set, \sleep,",

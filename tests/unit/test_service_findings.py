@@ -20,7 +20,7 @@ from labkit.analysis.frames import http_service
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
 from labkit.experiments.service import attribution, figures, findings
-from labkit.experiments.service.answer import picture
+from labkit.experiments.service.answer import build_summary_chart
 from labkit.experiments.service.parameters import ThroughAService
 from labkit.results.store import Run
 
@@ -49,7 +49,7 @@ def test_summary_covers_replica_gain_latency_breakdown_and_pool_size(service_run
     limit, connections = (asked.answer for asked in found.next)
     assert re.match(r"Unknown.* (4\.9|5) times as many", limit)
     assert connections.startswith("4 per node")
-    drawn = picture(service_run)
+    drawn = build_summary_chart(service_run)
     assert drawn is not None
     assert all(f", {share} %" in drawn.html() for share in (50, 20, 15, 10, 5))
 
@@ -71,7 +71,7 @@ def test_bottleneck_is_unknown_when_other_programs_used_the_cpu(make_service_run
 def test_latency_parts_sum_to_the_total_latency(service_run: Run) -> None:
     parts = http_service.latency_breakdown_by_block(service_run)
     assert parts["added_up"].to_numpy() == pytest.approx(1, abs=0.05)
-    shares = attribution.latency_breakdown(service_run).groupby("part")["share"].mean()
+    shares = attribution.compute_latency_breakdown(service_run).groupby("part")["share"].mean()
     assert shares.to_dict() == pytest.approx({name: share for name, share in PARTS.items() if name != "wait"}, abs=1e-3)
     assert "parts unknown" not in [doubt.tag for doubt in service_run.answer.doubts]
 
@@ -81,11 +81,11 @@ def test_latency_breakdown_is_withheld_when_parts_do_not_sum_to_the_total(make_s
     assert run.answer.tag == "parts unknown"
     assert re.search("110|109", run.answer.doubt)
     assert "of its time" not in run.answer.heading
-    assert isinstance(picture(run), ChangeChart)
+    assert isinstance(build_summary_chart(run), ChangeChart)
 
 
 def test_cpu_per_request_is_attributed_to_each_process(service_run: Run) -> None:
-    found = attribution.cpu_breakdown(service_run).set_index(["through", "process"])["us"]
+    found = attribution.compute_cpu_breakdown(service_run).set_index(["through", "process"])["us"]
     assert found[True, "service"] == pytest.approx(CPU_US["service"], rel=0.02)
     assert found[True, "servers"] == pytest.approx(found[False, "servers"], rel=0.02)
     assert (False, "service") not in found.index
@@ -95,7 +95,7 @@ def test_cpu_per_request_is_attributed_to_each_process(service_run: Run) -> None
 
 
 def test_littles_law_holds_for_every_pool(service_run: Run) -> None:
-    pools = findings.filter_service_arms(http_service.pools(service_run))
+    pools = findings.filter_service_arms(http_service.tabulate_pool_stats(service_run))
     assert set(pools["node"]) == {node for pool in POOLS.values() for node in pool}
     assert pools["busy"].to_numpy() == pytest.approx(pools["in_use"].to_numpy(), rel=0.01)
     assert pools["queued"].to_numpy() == pytest.approx(pools["waiting"].to_numpy(), rel=0.01)
@@ -137,7 +137,7 @@ def test_invalid_service_parameters_are_rejected_up_front(values: dict[str, Any]
 def test_missing_interval_and_cpu_samples_are_reported(make_service_run: MakeRun) -> None:
     run = make_service_run(pools=(), policies=(), rounds=1)
     run.update(blocks=[block.changed(host_cpu=None) for block in run.blocks])
-    assert np.isnan(attribution.latency_breakdown(run)["low"]).all()
+    assert np.isnan(attribution.compute_latency_breakdown(run)["low"]).all()
     assert re.search("1 round.*no confidence interval", run.answer.adds)
     assert "not known" in attribution.cpu_table(run).to_string()
 
@@ -150,7 +150,7 @@ def test_single_service_process_is_the_bottleneck_only_if_several_processes_are_
     assert run.answer.next[0].answer.startswith("Yes") == is_limit
     assert "2 processes" in [row.remark for row in run.answer.rows]
     assert [len(pair.differs) for pair in compare.comparisons(run)] == [1] * 6
-    assert findings.processes(run).shape == (1, 4)
+    assert findings.tabulate_multi_process_gain(run).shape == (1, 4)
 
 
 @pytest.mark.parametrize("values", [{"connections": 2}, {"connections": 140, "step_s": 0}, {"vus": 1}])

@@ -27,7 +27,7 @@ TIMED = ("quorum-commit", "streaming-replication", "failover", "durability-matri
 
 def sample(experiment: str, account: Callable[[Block], HostCpu | None]) -> Run:
     """Load a sample run and replace the host CPU usage of its blocks in memory."""
-    path = sorted((paths.sample_runs() / experiment).iterdir())[-1]
+    path = sorted((paths.sample_runs_folder() / experiment).iterdir())[-1]
     run = read_run(path)
     run.record.blocks = [_with_host_cpu(block, account(block)) for block in run.blocks]
     return run
@@ -92,7 +92,7 @@ def _sampler(used: Callable[[int, int], HostCpu]) -> Any:
     return SimpleNamespace(sample_now=lambda: None, cpu_counters=lambda: SimpleNamespace(usage_between=used))
 
 
-RECORDED = {path.name for path in paths.sample_runs().iterdir()}
+RECORDED = {path.name for path in paths.sample_runs_folder().iterdir()}
 
 
 @pytest.mark.parametrize("experiment", sorted((BLOCKS.keys() & RECORDED) - {"promotion-crash"}))

@@ -22,11 +22,11 @@ from labkit.experiments.load_parameters import ReadLoadParameters
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE
-from labkit.results.checkers.comparisons import CLOSED, OPEN, SELF_COMPARISON, list_comparisons
+from labkit.results.checkers.arm_comparisons import CLOSED, OPEN, SELF_COMPARISON, list_comparisons
 from labkit.results.schema import Block, LoadBlock, QuorumCommitBlock, SettingDifference
 from labkit.results.store import RunStore, read_run
 
-FILES = sorted((paths.configs() / "experiments").rglob("*.yaml"))
+FILES = sorted((paths.configs_folder() / "experiments").rglob("*.yaml"))
 
 
 def planned(p: ReadLoadParameters, rounds: int = 2) -> list[LoadBlock]:

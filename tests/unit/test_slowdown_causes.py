@@ -67,5 +67,7 @@ def test_slowdown_is_attributed_only_to_a_cause_that_was_observed(
     run = RunStore(tmp_path).create("read-scaling", {})
     for event in events:
         run.note(event)
-    assert slowdown_causes.explain_difference(run, replicas_lost=replicas_lost).answer.startswith(expected)
+    assert slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=replicas_lost).answer.startswith(
+        expected
+    )
     assert "<b>" not in findings.explain_results_table(run).to_html()

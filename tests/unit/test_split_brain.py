@@ -9,7 +9,7 @@ import pandas as pd
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.results.checkers.outages import split_brain
+from labkit.results.checkers.outages import detect_split_brain
 from labkit.results.schema import SplitBrain
 
 LONG = 10_000
@@ -37,7 +37,7 @@ def test_clean_failover_is_not_a_split_brain(
     """Every commit of the new primary is later than all of the old one; the responses may arrive in any order."""
     promoted = max(at for at, _, _ in before) + outage + 1
     writes = written("pg1", before) + written("pg2", after, promoted)
-    assert split_brain(ledger(writes), None, LONG) is None
+    assert detect_split_brain(ledger(writes), None, LONG) is None
 
 
 @given(commits, commits)
@@ -53,7 +53,7 @@ def test_split_brain_is_found_exactly_when_no_switchover_time_explains_the_ledge
             for moment in range(-10, 120)
         )
 
-    found = split_brain(ledger(first + second), np.array([0, 1]), LONG)
+    found = detect_split_brain(ledger(first + second), np.array([0, 1]), LONG)
     assert (found is None) == (follows(second, first) or follows(first, second))
     if found is not None:
         assert found.from_ns <= found.to_ns
@@ -64,23 +64,23 @@ def test_split_brain_is_found_exactly_when_no_switchover_time_explains_the_ledge
 
 def test_split_brain_counts_acknowledged_and_surviving_rows_per_primary() -> None:
     writes = [("pg1", at, at + 1) for at in range(0, 100, 10)] + [("pg2", at, at + 1) for at in range(55, 200, 10)]
-    found = split_brain(ledger(writes), np.arange(20, 1000), LONG)
+    found = detect_split_brain(ledger(writes), np.arange(20, 1000), LONG)
     # The overlap lasts from the first response of pg2, at 56, to the last intent of pg1, at 90.
     assert found == SplitBrain(
         from_ns=56, to_ns=90, acknowledged={"pg1": 2 * 4, "pg2": 2 * 4}, survived={"pg1": 0, "pg2": 2 * 4}
     )
-    unread = split_brain(ledger(writes), None, LONG)
+    unread = detect_split_brain(ledger(writes), None, LONG)
     assert unread is not None
     assert unread.survived is None
 
 
 def test_failback_after_a_pause_is_not_a_split_brain() -> None:
     there_and_back = [("pg1", 0, 1), ("pg1", 10, 11), ("pg2", 50, 51), ("pg2", 60, 61), ("pg1", 100, 101)]
-    assert split_brain(ledger(there_and_back), None, pause_ns=80) is None
-    assert split_brain(ledger(there_and_back), None, pause_ns=LONG) is not None
+    assert detect_split_brain(ledger(there_and_back), None, pause_ns=80) is None
+    assert detect_split_brain(ledger(there_and_back), None, pause_ns=LONG) is not None
 
 
 def test_unacknowledged_writes_are_no_evidence_of_split_brain() -> None:
     writes = [("pg1", 0, 1), ("pg2", 5, 6), ("pg1", 9, 10)]
-    assert split_brain(ledger(writes, "unknown"), None, LONG) is None
-    assert split_brain(ledger([]), None, LONG) is None
+    assert detect_split_brain(ledger(writes, "unknown"), None, LONG) is None
+    assert detect_split_brain(ledger([]), None, LONG) is None

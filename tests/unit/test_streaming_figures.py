@@ -13,15 +13,15 @@ from matplotlib.colors import to_hex
 from labkit.analysis.plots import Sheet
 from labkit.analysis.plots.style import BLACK
 from labkit.experiments.streaming_replication import figures, findings
-from labkit.experiments.streaming_replication.answer import answer, picture
+from labkit.experiments.streaming_replication.answer import build_summary_chart, summarize_run
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.results.schema.events import (
     CommitLatencies,
+    CommitVisibilityDelays,
     LagSample,
     RecoveryConflict,
     ReplicaRebuilt,
     SlotSample,
-    Visibility,
 )
 from labkit.results.store import Run, RunStore
 
@@ -53,7 +53,11 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
         for node in REPLICAS:
             stale = np.concatenate([-rng.exponential(1, 20), rng.exponential(100, 20)])
             missed = (stale - 0.1).tolist()
-            made.note(Visibility(level=level, node=node, stale_ms=stale.tolist(), missed_ms=missed, resolution_ms=0.1))
+            made.note(
+                CommitVisibilityDelays(
+                    level=level, node=node, stale_ms=stale.tolist(), missed_ms=missed, resolution_ms=0.1
+                )
+            )
     settings = {"hot_standby_feedback": "off", "max_standby_streaming_delay": "200ms"}
     made.note(RecoveryConflict(node="pg2", after_s=0.3, sqlstate="40001", message="cancelled", detail="", **settings))
     made.note(SlotSample(node="pg3", wal_status="reserved", safe_wal_bytes=1 << 20, retained_bytes=28 << 20))
@@ -63,7 +67,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return made
 
 
-@pytest.fixture(scope="module", params=["positions", "lags", "visible"])
+@pytest.fixture(scope="module", params=["plot_wal_positions", "plot_replication_lag", "plot_row_visibility"])
 def sheet(request: pytest.FixtureRequest, run: Run) -> Sheet:
     return getattr(figures, request.param)(run)
 
@@ -89,7 +93,7 @@ def test_lines_differ_in_colour_and_dash_style(sheet: Sheet) -> None:
 
 def test_summary_table_and_figure_agree_on_read_your_writes(run: Run) -> None:
     """The plotted share at zero delay equals the share in the table and in the answer."""
-    table, missed = findings.table(run), {row.label: row.value or 0 for row in answer(run).rows}
+    table, missed = findings.table(run), {row.label: row.value or 0 for row in summarize_run(run).rows}
     for row in findings.differences(run).itertuples():
         panel = figures.plot_row_visibility(run).axes[REPLICAS.index(row.node)]
         line = next(line for line in panel.lines if line.get_label() == row.level)
@@ -110,7 +114,7 @@ def test_row_counts_as_immediately_visible_if_no_read_after_commit_missed_it(tmp
     answered = np.linspace(-0.2, 0.3, 40)
     made.note(CommitLatencies(level="remote_apply", synchronous="pg2", latency_ms=[1.0] * 40, seconds=2.0))
     early = {"stale_ms": answered.tolist(), "missed_ms": (answered - 0.31).tolist(), "resolution_ms": 0.3}
-    made.note(Visibility(level="remote_apply", node="pg2", **early))
+    made.note(CommitVisibilityDelays(level="remote_apply", node="pg2", **early))
     (row,) = findings.differences(made).itertuples()
     assert row.visible_share == 1.0
     assert row.p50_ms == row.max_ms == 0.0
@@ -127,23 +131,23 @@ def test_reads_that_missed_a_committed_row_are_counted_and_never_rounded_to_zero
     """The run was interrupted after its first commit level."""
     made = RunStore(tmp_path).create("streaming-replication", StreamingReplication().as_dict(), versions={}, git=None)
     made.note(CommitLatencies(level="local", synchronous="pg2", latency_ms=[1.0] * commits, seconds=2.0))
-    assert answer(made).says.startswith("Unknown")
-    assert picture(made) is None
+    assert summarize_run(made).says.startswith("Unknown")
+    assert build_summary_chart(made) is None
     seen = [*[7.0] * missed, *[-1.0] * (commits - missed)]
-    made.note(Visibility(level="local", node="pg2", stale_ms=seen, missed_ms=seen, resolution_ms=0.3))
+    made.note(CommitVisibilityDelays(level="local", node="pg2", stale_ms=seen, missed_ms=seen, resolution_ms=0.3))
     assert findings.table(made).iloc[0]["own write found at once"] == f"{commits - missed:,} of {commits:,}"
-    found = answer(made)
+    found = summarize_run(made)
     assert f"{missed} of {commits:,}" in found.short
     assert "local" in found.says
     assert ("7 ms" in found.adds) == bool(missed)
 
 
 def test_summary_mentions_default_synchronous_commit_recovery_conflict_and_slot(run: Run) -> None:
-    assert "synchronous_commit = on" in answer(run).says
-    promise, read, slot = (asked.answer for asked in answer(run).next)
+    assert "synchronous_commit = on" in summarize_run(run).says
+    promise, read, slot = (asked.answer for asked in summarize_run(run).next)
     assert "20 of 40 reads missed" in promise
     assert "300 ms" in read
     assert "28 MiB" in slot
-    drawn = picture(run)
+    drawn = build_summary_chart(run)
     assert drawn is not None
     assert all(level in drawn.html() for level in LEVELS)

@@ -14,7 +14,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import labkit
-from labkit.analysis.answers import formatting, html, paired_changes
 from labkit.analysis.charts import (
     Annotation,
     Axis,
@@ -29,6 +28,7 @@ from labkit.analysis.charts import (
     Series,
 )
 from labkit.analysis.formatting import Sentences
+from labkit.analysis.summaries import formatting, html, paired_changes
 from labkit.experiments import catalogue
 from labkit.results.schema import LoadBlock, TrialBlock
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
@@ -110,14 +110,14 @@ def test_baseline_and_candidate_values_agree_with_their_relative_change(rounds):
 @pytest.mark.parametrize(
     ("said", "expected"),
     [
-        (formatting.number(13_249.7), "13,200"),
-        (formatting.number(7448), "7,448"),
-        (formatting.number(math.nan), "–"),
-        (formatting.duration(86.6), "87 ms"),
-        (formatting.duration(999.7), "1 s"),
-        (formatting.duration(20_400), "20 s"),
-        (formatting.percent(0.9996), "over 99 %"),
-        (formatting.percent(1e-11), "below 0.001 %"),
+        (formatting.format_number(13_249.7), "13,200"),
+        (formatting.format_number(7448), "7,448"),
+        (formatting.format_number(math.nan), "–"),
+        (formatting.format_duration(86.6), "87 ms"),
+        (formatting.format_duration(999.7), "1 s"),
+        (formatting.format_duration(20_400), "20 s"),
+        (formatting.format_percent(0.9996), "over 99 %"),
+        (formatting.format_percent(1e-11), "below 0.001 %"),
         (formatting.format_value_interval(0.0000000011, 0.54), "below 0.54"),
         (formatting.format_change_interval(-0.057, 0.109), "−6 … +11"),
     ],
@@ -170,7 +170,7 @@ def test_open_loop_summary_asks_what_limited_the_throughput_of_the_primary_only_
 def test_failover_summary_counts_lost_rows_and_phases_sum_to_the_outage():
     run = labkit.open_run("3c6e03")
     assert re.search("7,448.*lost.*87 ms", run.answer.heading)
-    plot, phases = catalogue.get_experiment("failover").answers.picture(run).charts
+    plot, phases = catalogue.get_experiment("failover").answers.build_summary_chart(run).charts
     assert sum(part.value for part in phases.parts) == pytest.approx(run.blocks[0].rto_ms)
     lost, kept, _ = (np.array(series.y) for series in plot.series)
     step = plot.series[0].x[1] - plot.series[0].x[0]

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from labkit.experiments.concurrency_sweep import figures as sweep_figures
 from labkit.experiments.concurrency_sweep import findings as sweep
-from labkit.experiments.concurrency_sweep.answer import answer
+from labkit.experiments.concurrency_sweep.answer import summarize_run
 from labkit.results.store import Run
 
 STEEP = {1: 3000, 2: 6100, 5: 14_000, 10: 19_000, 20: 21_544, 50: 9000, 100: 7500, 200: 7000, 500: 6900}
@@ -47,7 +47,7 @@ def measured(make_run: MakeRun, monkeypatch: pytest.MonkeyPatch) -> Callable[[di
 
 def test_only_measured_values_are_reported_when_the_scalability_law_does_not_fit(measured: Callable[..., Run]) -> None:
     run = measured(STEEP)
-    result = answer(run)
+    result = summarize_run(run)
     assert result.rows[0].value == pytest.approx(STEEP[20], rel=0.05)
     assert result.rows[0].remark == "with 20 users"
     assert re.search("lower.*500 users", result.adds), "the rounds show a fall, but no fit locates its start"
@@ -67,7 +67,7 @@ def test_throughput_peak_is_reported_and_plotted_when_the_scalability_law_fits(m
     run = measured(SMOOTH)
     knee = float(sweep.scalability(run)["knee"].iloc[0])
     assert knee == pytest.approx(np.sqrt(0.95 / 2e-4), rel=0.15)
-    result = answer(run)
+    result = summarize_run(run)
     assert "falls beyond" in result.adds
     assert str(round(knee)) in result.adds
     assert result.next[-1].answer.startswith("Not measured. Extrapolated, 8 nodes would give")
@@ -83,28 +83,28 @@ def test_throughput_peak_is_reported_and_plotted_when_the_scalability_law_fits(m
 
 def test_coherency_cost_that_may_be_zero_is_reported_as_an_upper_bound(measured: Callable[..., Run]) -> None:
     run = measured(FLAT)
-    assert "falls" not in answer(run).heading
+    assert "falls" not in summarize_run(run).heading
     table = sweep.scalability_table(run)["primary alone"]
     assert table["knee, users"] == "none"
     assert table["κ, coherency"].startswith("at most")
 
 
 def test_rising_curve_is_not_reported_as_flat(measured: Callable[..., Run]) -> None:
-    assert re.search("More than 8 users", answer(measured({n: 1000.0 * n for n in (1, 2, 4, 8)})).adds)
+    assert re.search("More than 8 users", summarize_run(measured({n: 1000.0 * n for n in (1, 2, 4, 8)})).adds)
 
 
 @settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(gains=st.lists(st.floats(1.05, 2.0), min_size=4, max_size=7))
 def test_monotonic_curve_is_not_reported_as_falling(measured: Callable[..., Run], gains: list[float]) -> None:
     rates = {2**i: 1000 * float(gain) for i, gain in enumerate(np.cumprod(gains))}
-    assert not re.search("falls|lower", answer(measured(rates)).heading)
+    assert not re.search("falls|lower", summarize_run(measured(rates)).heading)
 
 
 def test_decline_is_reported_even_with_too_few_levels_for_a_fit(measured: Callable[..., Run]) -> None:
-    assert re.search("lower.*500 users", answer(measured({1: 1000.0, 8: 5000.0, 500: 900.0})).adds)
-    assert answer(measured({1: 1000.0, 8: 5000.0, 500: 0.0})).adds.endswith("served no requests.")
+    assert re.search("lower.*500 users", summarize_run(measured({1: 1000.0, 8: 5000.0, 500: 900.0})).adds)
+    assert summarize_run(measured({1: 1000.0, 8: 5000.0, 500: 0.0})).adds.endswith("served no requests.")
 
 
 def test_flat_curve_reports_the_users_needed_for_90_percent_of_peak(measured: Callable[..., Run]) -> None:
     flat = {1: 1000.0, 2: 2000.0, 4: 3990.0, 8: 4000.0, 16: 4100.0}
-    assert answer(measured(flat)).adds == "It took 4 users to reach 90 % of the peak."
+    assert summarize_run(measured(flat)).adds == "It took 4 users to reach 90 % of the peak."

@@ -21,7 +21,7 @@ LABKIT = '#!/bin/sh\ncat "$ANSWERS/$(basename "${LABKIT_DATA%/labkit}")"\n'
 
 def documented(first: str) -> str:
     """Return the code block of docs/teaching.md that begins with the given line."""
-    page = (paths.docs() / "teaching.md").read_text(encoding="utf-8")
+    page = (paths.docs_folder() / "teaching.md").read_text(encoding="utf-8")
     found = re.search(rf"^    {first}\n(?:    .*\n|\n)+", page, re.MULTILINE)
     assert found, first
     return textwrap.dedent(found[0])
@@ -41,7 +41,13 @@ def test_documented_grading_scripts_score_each_student(
 ) -> None:
     """Ann has solved the exercise, Bob has not, and Cem has no cluster."""
     (answers := tmp_path / "answers").mkdir()
-    run = ("check", "predict-the-outage", "--run", str(max((paths.sample_runs() / "failover").iterdir())), "--json")
+    run = (
+        "check",
+        "predict-the-outage",
+        "--run",
+        str(max((paths.sample_runs_folder() / "failover").iterdir())),
+        "--json",
+    )
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "empty"))
     (answers / "bob").write_text(invoke(*run).stdout, encoding="utf-8")
     (answers / "cem").write_text(invoke("check", "survive-a-replica", "--json").stdout, encoding="utf-8")

@@ -145,8 +145,8 @@ def test_label_resolves_to_its_newest_run_and_cannot_shadow_a_run_id(make_run: M
     with labels.label_new_runs("main"):
         old, _ = (make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0, rate=rate) for rate in (2000, 500))
     assert verdicts_of(labkit.expect("main", "requests/s > 900")) == ["broken"]
-    assert labels.find_problems(old.id)
-    assert labels.find_problems(old.id[-6:])
+    assert labels.validate_label_and_note(old.id)
+    assert labels.validate_label_and_note(old.id[-6:])
 
 
 def test_thresholds_never_fall_back_to_a_sample_or_a_partial_id(make_run: MakeRun) -> None:

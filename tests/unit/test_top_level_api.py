@@ -51,7 +51,7 @@ def test_callable_modules_support_signature_docstring_and_pickle() -> None:
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
 def test_run_accepts_every_experiment_by_name(name: str) -> None:
-    sample = next(paths.sample_runs().glob(f"{name}/2*"))
+    sample = next(paths.sample_runs_folder().glob(f"{name}/2*"))
     assert labkit.run(name, run_id=sample).path == sample
 
 

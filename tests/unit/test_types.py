@@ -12,7 +12,7 @@ import pytest
 
 from labkit._internal import paths
 
-PROGRAMS = paths.home() / "tests" / "installed" / "programs"
+PROGRAMS = paths.project_folder() / "tests" / "installed" / "programs"
 
 pytestmark = pytest.mark.long
 
@@ -24,7 +24,7 @@ def check(folder: Path, *words: str | Path) -> None:
 
 def test_user_programs_pass_strict_mypy() -> None:
     """Run in the checkout, which has strict settings and the cache that `make check` filled."""
-    check(paths.home(), "mypy", PROGRAMS)
+    check(paths.project_folder(), "mypy", PROGRAMS)
 
 
 def test_user_programs_pass_strict_pyright(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from fix_cli import invoke
 
 from labkit._internal import paths
 from labkit.course.runtime import headless
-from labkit.course.site import collect, gallery, notebook_cache
+from labkit.course.site import gallery, notebook_cache, run_collection
 from labkit.errors import RunUnreadable
 from labkit.results.schema import events
 from labkit.results.store import Run, read_run
@@ -24,7 +24,7 @@ CLEAR = "\x1b[2J"
 @pytest.fixture
 def run(make_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch) -> Run:
     made = make_run(rounds=1)
-    monkeypatch.setattr(paths, "runs", lambda: made.path.parents[1])
+    monkeypatch.setattr(paths, "runs_folder", lambda: made.path.parents[1])
     return made
 
 
@@ -71,8 +71,8 @@ def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: R
     if where == "workload":
         run.update(blocks=[block.changed(workload=f"a{CLEAR}") for block in run.blocks])
     listed, refused = invoke("runs", "-n", "1").stdout, invoke("report", str(path)).stderr
-    found = collect.collect([str(path.parent)])[-1]
-    assert isinstance(found, collect.UnreadableRun)
+    found = run_collection.collect_runs([str(path.parent)])[-1]
+    assert isinstance(found, run_collection.UnreadableRun)
     assert "unreadable" in listed
     for text in (refused, gallery.build_unreadable_run_card(found).heading):
         assert r"\x1b[2J'" in text
@@ -85,13 +85,15 @@ def test_site_build_survives_any_exception_from_one_run(
 ) -> None:
     nbformat.write(nbformat.v4.new_notebook(), notebook := tmp_path / "drawn.ipynb")
     long = read_run(run.path.rename(run.path.with_name("n" * 250)))
-    card = gallery.build_card(collect.CollectedRun(long, "ann"), notebook, tmp_path)
+    card = gallery.build_card(run_collection.CollectedRun(long, "ann"), notebook, tmp_path)
     assert card.state == "unreadable"
     assert "too long" in card.heading
-    monkeypatch.setattr(headless, "execute", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(headless, "execute_lesson", lambda *_, **__: 1 / 0)
     assert "ZeroDivisionError" in notebook_cache._execute(notebook, (), tmp_path / "place")
-    monkeypatch.setattr(collect, "read_run", lambda _: 1 / 0)
-    assert all(isinstance(each, collect.UnreadableRun) for each in collect.collect([str(long.path.parent)]))
+    monkeypatch.setattr(run_collection, "read_run", lambda _: 1 / 0)
+    assert all(
+        isinstance(each, run_collection.UnreadableRun) for each in run_collection.collect_runs([str(long.path.parent)])
+    )
 
 
 def test_table_with_a_control_character_in_a_node_name_is_unreadable(run: Run) -> None:

@@ -9,7 +9,7 @@ import psutil
 import pytest
 from fix_cli import invoke
 
-from labkit._internal.masking import mask_secrets
+from labkit._internal.secret_masking import mask_secrets
 from labkit.clusters.waiting import wait_until
 from labkit.course.lessons.who_should_promote import LESSON
 from labkit.course.runtime import session

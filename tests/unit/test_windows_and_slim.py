@@ -35,7 +35,7 @@ labkit.run("failover")
 
 
 def test_windows_can_analyse_runs_but_refuses_to_run_experiments(tmp_path: Path) -> None:
-    shutil.copytree(paths.sample_runs() / "failover", tmp_path / "runs" / "failover")
+    shutil.copytree(paths.sample_runs_folder() / "failover", tmp_path / "runs" / "failover")
     (tmp_path / "program.py").write_text(PROGRAM, encoding="utf-8")
     words = [sys.executable, "-X", "warn_default_encoding", as_on_windows.__file__, "program.py"]
     environment = os.environ | {"LABKIT_DATA": str(tmp_path)}
@@ -46,7 +46,7 @@ def test_windows_can_analyse_runs_but_refuses_to_run_experiments(tmp_path: Path)
 
 
 def test_slim_distribution_has_the_same_files_with_fewer_dependencies() -> None:
-    whole, slim = _project(paths.home()), _project(paths.home() / "slim")
+    whole, slim = _project(paths.project_folder()), _project(paths.project_folder() / "slim")
     assert (whole["name"], slim["name"]) == (distribution.FULL_NAME, distribution.SLIM_NAME)
     assert {*slim["dependencies"], *slim["optional-dependencies"]["cluster"]} < set(whole["dependencies"])
     assert set(whole["files"]) <= {source.removeprefix("../") for source in slim["files"]}

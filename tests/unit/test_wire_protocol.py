@@ -8,7 +8,12 @@ from random import Random
 
 import pytest
 
-from labkit.loadgen.generator.wire_protocol import MAX_ROWS, ONE_ROW_SUFFIX, SimpleResponseParser, is_unencrypted
+from labkit.loadgen.generator.wire_protocol import (
+    MAX_DIRECTLY_PARSED_ROWS,
+    ONE_ROW_SUFFIX,
+    SimpleResponseParser,
+    is_unencrypted,
+)
 
 Rows = list[list[bytes | None]]
 
@@ -71,8 +76,8 @@ def test_only_a_complete_plain_response_is_parsed(seed: int) -> None:
 
 
 def test_responses_above_the_row_limit_are_left_to_libpq() -> None:
-    assert SimpleResponseParser().read(b"".join(response([[b"1"]] * MAX_ROWS, 1)))
-    assert not SimpleResponseParser().read(b"".join(response([[b"1"]] * (MAX_ROWS + 1), 1)))
+    assert SimpleResponseParser().read(b"".join(response([[b"1"]] * MAX_DIRECTLY_PARSED_ROWS, 1)))
+    assert not SimpleResponseParser().read(b"".join(response([[b"1"]] * (MAX_DIRECTLY_PARSED_ROWS + 1), 1)))
 
 
 @pytest.mark.parametrize("key", [b"", b"key"])

@@ -18,12 +18,12 @@ from labkit.cli import main
 from labkit.clusters import sql, waiting
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.ha import up_down
-from labkit.ha.failover import journal
+from labkit.ha.failover import progress_journal
 
 SIDE_EFFECTS: tuple[tuple[Any, str], ...] = (
     *((EmbeddedServer, name) for name in ("start", "stop", "kill", "put", "clear", "program")),
     *((sql, name) for name in ("configure", "create_slot", "drop_slot", "begin_promotion")),
-    *((journal, name) for name in ("write_failover", "remove_failover")),
+    *((progress_journal, name) for name in ("write_failover", "remove_failover")),
 )
 """The calls that change servers, their files or the failover journal. A `Surprise` can precede each of them."""
 

@@ -130,7 +130,7 @@ class Judge:
         If synchronous_commit waits for no replica, this applies to sessions that set a higher level.
         """
         with self.world.leader.session() as connection:
-            found = sync_replication.read_setting(connection)
+            found = sync_replication.read_sync_setting(connection)
         asked = self.world.asked
         listed = found.mode != "off" or asked.mode == "off"
         if (listed and found.guaranteed_replicas >= asked.guaranteed_replicas) or self._may_be_lower:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from fix_cluster import break_promotion
 
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from walks import commands

@@ -6,7 +6,7 @@ import contextlib
 
 from labkit.clusters import sql
 from labkit.errors import ClusterError
-from labkit.ha.failover import journal
+from labkit.ha.failover import progress_journal
 from walks.rules import Broken, Judge
 from walks.world import World, server
 
@@ -66,7 +66,7 @@ def _is_healthy(world: World) -> bool:
 
 def _unfinished_rejoins(world: World) -> list[str]:
     """Return the nodes with an unfinished rejoin, as `labkit status` reports them."""
-    return [name for name in _others(world) if journal.read_rejoin_state(world.cluster, name).begun]
+    return [name for name in _others(world) if progress_journal.read_rejoin_state(world.cluster, name).begun]
 
 
 def _others(world: World) -> list[str]:

@@ -12,7 +12,7 @@ import psycopg
 from fix_cluster import prepare, restart
 
 from labkit._internal import paths
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -22,7 +22,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.sql import Role
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LabkitError, WaitTimeout
-from labkit.ha.failover import faults, journal
+from labkit.ha.failover import faults, progress_journal
 from walks.commands import Commands, Ended, Surprise
 from walks.writers import TABLE, Writers
 
@@ -75,7 +75,7 @@ class World:
         if not node.control.running() or self.hangs(node):
             return None
         with contextlib.suppress(ClusterError, psycopg.Error), node.session(connect_timeout=2) as connection:
-            return sql.role(connection)
+            return sql.read_role(connection)
         return None
 
     def primaries(self) -> list[Node]:
@@ -131,14 +131,14 @@ class World:
         found = set()
         for node in self.replicas():
             with contextlib.suppress(ClusterError), node.session() as connection:
-                delay = sql.settings(connection, ["recovery_min_apply_delay"])["recovery_min_apply_delay"]
+                delay = sql.read_settings(connection, ["recovery_min_apply_delay"])["recovery_min_apply_delay"]
                 if node.name in self.following and delay == "0" and not sql.is_replay_paused(connection):
                     found.add(node.name)
         return found
 
     def unfinished(self) -> bool:
         """Return whether a failover was interrupted."""
-        return journal.read_failover_progress(self.cluster) is not None
+        return progress_journal.read_failover_progress(self.cluster) is not None
 
     # --- doing ----------------------------------------------------------------------------------------------------
 
@@ -184,7 +184,7 @@ class World:
         with node.session() as replica, source.session() as other, self.writers.transaction(source):
             there = sql.flush_wal(other)
             wait_until(lambda: (sql.read_wal_position(replica).received or 0) >= there, SOON_S, "its WAL", node)
-            faults.stop_receiving(node)
+            faults.stop_wal_receiver(node)
 
     def hear(self, node: Node) -> None:
         """Make the replica stream again, from the current primary."""
@@ -266,7 +266,7 @@ class Worlds:
     def new(self, nodes: int) -> Iterator[World]:
         provider = EmbeddedProvider()
         provider.down(self.name, purge=True)
-        self._prepared.copy(paths.clusters(), self.name, nodes - 1)
+        self._prepared.copy(paths.clusters_folder(), self.name, nodes - 1)
         cluster = provider.up(ClusterSpec(self.name, nodes - 1, settings=SETTINGS))
         with cluster.primary().session() as connection:
             connection.execute(TABLE)

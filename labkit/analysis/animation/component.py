@@ -45,7 +45,7 @@ _JS_FILES = (
 
 
 @cache
-def build_script() -> str:
+def build_animation_script() -> str:
     """Return JavaScript that defines `labkitPicture` and starts the replays above it.
 
     The script is safe to run twice, and inside a module.
@@ -73,7 +73,7 @@ class Clip:
     """The text below the time slider, which explains how the numbers were obtained."""
 
 
-def replay_html(reels: Sequence[Clip], *, with_script: bool = True) -> str:
+def render_replay_html(reels: Sequence[Clip], *, with_script: bool = True) -> str:
     """Return self-contained HTML for a replay. With several clips, the reader gets buttons to choose one.
 
     A page with a Content Security Policy omits the script here and includes `build_script()` once, below all replays.
@@ -82,16 +82,16 @@ def replay_html(reels: Sequence[Clip], *, with_script: bool = True) -> str:
         raise ValueError("a replay needs at least one clip, and each clip at least one frame")
     return (
         f"<div data-labkit-replay><p>The replay needs JavaScript.</p>{''.join(map(_render_json_script, reels))}</div>"
-        + f"<script>{build_script()}</script>" * with_script
+        + f"<script>{build_animation_script()}</script>" * with_script
     )
 
 
-def replay_output(reels: Sequence[Clip]) -> dict[str, str]:
+def build_replay_cell_output(reels: Sequence[Clip]) -> dict[str, str]:
     """Return a replay as a notebook's JavaScript output, by MIME type.
 
     An HTML sanitizer removes a JavaScript output cleanly, but would display a script inside an HTML output as text.
     """
-    markup = json.dumps(replay_html(reels)).replace("<", "\\u003c")
+    markup = json.dumps(render_replay_html(reels)).replace("<", "\\u003c")
     code = f"element.append(document.createRange().createContextualFragment({markup}));"
     return {"application/javascript": code, "text/plain": ""}
 
@@ -100,11 +100,11 @@ def _render_json_script(clip: Clip) -> str:
     start_s = clip.frames[0].time_s if clip.start_s is None else clip.start_s
     return (
         f'<script type="application/json" data-label="{escape(clip.label)}" data-note="{escape(clip.note)}"'
-        f' data-start-s="{start_s:.3f}">{to_json(clip.frames)}</script>'
+        f' data-start-s="{start_s:.3f}">{frames_to_json(clip.frames)}</script>'
     )
 
 
-def to_json(frames: Iterable[Frame]) -> str:
+def frames_to_json(frames: Iterable[Frame]) -> str:
     """Serialise frames for the component's `add()`, as one line of ASCII that is safe inside a script element.
 
     Consecutive frames are mostly equal, so each frame after the first is encoded as a difference from the previous one.

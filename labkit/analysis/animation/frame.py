@@ -124,7 +124,7 @@ class ReaderStats:
 
 
 @dataclass(frozen=True, slots=True)
-class SwitchOption:
+class SelectorOption:
     """One selectable option. `words` is its label, and `urged` highlights it."""
 
     value: str
@@ -134,12 +134,12 @@ class SwitchOption:
 
 
 @dataclass(frozen=True, slots=True)
-class Switch:
+class OptionSelector:
     """A label (`words`) followed by options (`notches`) to choose from. A click calls `act(name, option value)`."""
 
     name: str
     words: str
-    notches: tuple[SwitchOption, ...]
+    notches: tuple[SelectorOption, ...]
     value: str
     enabled: bool = True
 
@@ -159,7 +159,7 @@ class Quest:
 
 
 @dataclass(frozen=True, slots=True)
-class AuditListing:
+class LostOrDivergedRows:
     """A list of rows from an audit: lost rows, or rows that only one of two primaries has."""
 
     title: str
@@ -212,9 +212,9 @@ class Frame:
     readers: ReaderStats | None = None
     at_risk: int | None = None
     """The rows at risk, charted on the time slider. The default is the smallest potential loss of any server."""
-    switches: tuple[Switch, ...] = ()
+    switches: tuple[OptionSelector, ...] = ()
     quests: tuple[Quest, ...] = ()
-    audit: tuple[AuditListing, ...] = ()
+    audit: tuple[LostOrDivergedRows, ...] = ()
     marks: tuple[EventMark, ...] = ()
     lease: LeaderLease | None = None
     doing: ActionStatus | None = None

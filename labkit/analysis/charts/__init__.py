@@ -17,6 +17,6 @@ matplotlib code belongs in `labkit.analysis.plots`.
 from labkit.analysis.charts.bars import Bar, BarChart, PhaseChart, Segment
 from labkit.analysis.charts.change_chart import ChangeChart
 from labkit.analysis.charts.grid_chart import GridCell, GridChart
-from labkit.analysis.charts.markup import Chart, SideBySide, Stacked, Tone, style_sheet, with_style_sheet
+from labkit.analysis.charts.markup import Chart, SideBySide, Stacked, Tone, read_style_sheet, with_style_sheet
 from labkit.analysis.charts.scales import Axis
 from labkit.analysis.charts.xy_plot import Annotation, Plot, Series

@@ -5,13 +5,17 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit.analysis import frames
-from labkit.analysis.answers import formatting
-from labkit.analysis.answers.paired_changes import MEASURES, arm_rows, rows_to_plot
 from labkit.analysis.charts.bars import Bar, BarChart
 from labkit.analysis.charts.change_chart import ChangeChart
 from labkit.analysis.charts.markup import Chart, SideBySide, Stacked, assign_arm_colours
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.paired_changes import (
+    METRIC_LABELS_AND_DIRECTIONS,
+    build_arm_comparison_rows,
+    select_rows_to_plot,
+)
 from labkit.results.store import Run
 
 
@@ -46,6 +50,10 @@ def changes_chart(run: Run) -> Chart:
     """Chart the change in throughput, p50 and p99 for each pair of arms, with 95 % confidence intervals and rounds."""
     charts = []
     for pair in compare.comparisons(run):
-        if rows := [row for metric in MEASURES for row in arm_rows(run, pair.arm, pair.against, metric)]:
-            charts.append(ChangeChart(rows_to_plot(rows), (arm_label(pair.against), arm_label(pair.arm))))
+        if rows := [
+            row
+            for metric in METRIC_LABELS_AND_DIRECTIONS
+            for row in build_arm_comparison_rows(run, pair.arm, pair.against, metric)
+        ]:
+            charts.append(ChangeChart(select_rows_to_plot(rows), (arm_label(pair.against), arm_label(pair.arm))))
     return Stacked(charts)

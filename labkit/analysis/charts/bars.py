@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.answers.formatting import finite_or_none, format_value_interval, number
-from labkit.analysis.charts.markup import Chart, Tone, css_position, render_legend, tag, titled_figure
+from labkit.analysis.charts.markup import Chart, Tone, format_css_position, render_legend, render_titled_figure, tag
 from labkit.analysis.charts.scales import Axis, Scale
+from labkit.analysis.summaries.formatting import finite_or_none, format_number, format_value_interval
 
 
 @dataclass(frozen=True)
@@ -52,23 +52,25 @@ class BarChart(Chart):
         scale = self.scale()
         keys = render_legend((part.name, part.tone) for bar in self.bars for part in bar.parts)
         rows = tag("div.rows", [_render_bar(bar, scale) for bar in self.bars])
-        return titled_figure("bars", self.title, rows, keys, hint=self.hint)
+        return render_titled_figure("bars", self.title, rows, keys, hint=self.hint)
 
 
 def _render_bar(bar: Bar, scale: Scale) -> Markup:
     value, low, high = (finite_or_none(number) for number in (bar.value, bar.low, bar.high))
     shapes, start = [], 0.0
     for part in bar.parts or [Segment(bar.label, value or 0.0, bar.text, bar.tone)]:
-        position = css_position(
+        position = format_css_position(
             left=scale.fraction(start), width=scale.fraction(start + part.value) - scale.fraction(start)
         )
-        shapes.append(tag(f"i.{part.tone}", style=position, title=f"{part.name}: {part.text or number(part.value)}"))
+        shapes.append(
+            tag(f"i.{part.tone}", style=position, title=f"{part.name}: {part.text or format_number(part.value)}")
+        )
         start += part.value
     if low is not None and high is not None:
-        position = css_position(left=scale.fraction(low), width=scale.fraction(high) - scale.fraction(low))
+        position = format_css_position(left=scale.fraction(low), width=scale.fraction(high) - scale.fraction(low))
         shapes.append(tag("u", style=position, title=format_value_interval(low, high)))
     value_label = tag(
-        "span.value", tag("b", bar.text or number(bar.value)), " ", tag("small", bar.small) if bar.small else ""
+        "span.value", tag("b", bar.text or format_number(bar.value)), " ", tag("small", bar.small) if bar.small else ""
     )
     return tag("div", tag("span.name", bar.label), tag("span.track", shapes), value_label)
 
@@ -86,4 +88,4 @@ class PhaseChart(Chart):
             tag(f"span.{part.tone}", tag("b", part.text), part.name, style=f"flex-grow:{100 * part.value / total:.3g}")
             for part in self.parts
         ]
-        return titled_figure("phases", self.title, tag("div", boxes))
+        return render_titled_figure("phases", self.title, tag("div", boxes))

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.answers import formatting
-from labkit.analysis.charts.markup import Chart, Tone, css_position, render_legend, tag
+from labkit.analysis.charts.markup import Chart, Tone, format_css_position, render_legend, tag
 from labkit.analysis.charts.scales import Scale
+from labkit.analysis.summaries import formatting
 from labkit.results.schema.answer import KeyFigure
 
 _TITLES = {
@@ -36,7 +36,10 @@ class ChangeChart(Chart):
         scale, in_turns = self.scale(), any(row.interleaved for row in self.rows)
         # A tick label at the very edge would overlap the adjacent column header.
         inner = [tick for tick in scale.ticks(5) if 0.04 < scale.fraction(tick) < 0.96]
-        ticks = [tag("span", format_change_tick(tick), style=css_position(left=scale.fraction(tick))) for tick in inner]
+        ticks = [
+            tag("span", format_change_tick(tick), style=format_css_position(left=scale.fraction(tick)))
+            for tick in inner
+        ]
         names = [tag("span.n", side) for side in self.sides]
         parts = [
             tag(
@@ -48,7 +51,7 @@ class ChangeChart(Chart):
             )
         ]
         for (measure, better), rows in itertools.groupby(self.rows, lambda row: (row.measure, row.better)):
-            parts.append(tag("div.measure", metric_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
+            parts.append(tag("div.measure", get_metric_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
             parts += [_render_row(row, scale) for row in rows]
         keys = [("95 % confidence interval: grey if it includes “same”", "range")] * any(
             row.low is not None for row in self.rows
@@ -72,37 +75,49 @@ class ChangeChart(Chart):
         return Scale(min([low, *near]) - width / 12, max([high, *near]) + width / 12)
 
 
-def metric_title(measure: str) -> str:
+def get_metric_title(measure: str) -> str:
     return _TITLES.get(measure, measure)
 
 
-def row_colour(row: KeyFigure) -> Tone:
+def choose_row_colour(row: KeyFigure) -> Tone:
     return _TONES[row.shows]
 
 
 def format_change_tick(share: float) -> str:
-    return formatting.change(share) if abs(share) > 1e-9 else "same"
+    return formatting.format_relative_change(share) if abs(share) > 1e-9 else "same"
 
 
 def _render_row(row: KeyFigure, scale: Scale) -> Markup:
-    shapes = [tag("i.zero", style=css_position(left=scale.fraction(0)))]
+    shapes = [tag("i.zero", style=format_css_position(left=scale.fraction(0)))]
     if row.low is not None and row.high is not None:
         left = scale.fraction(row.low)
-        shapes.append(tag("i.range", style=css_position(left=left, width=scale.fraction(row.high) - left)))
+        shapes.append(tag("i.range", style=format_css_position(left=left, width=scale.fraction(row.high) - left)))
     for change in row.rounds:
         beyond = "" if scale.low <= change <= scale.high else "beyond"
         shapes.append(
-            tag(f"i.round.{beyond}", style=css_position(left=scale.fraction(change)), title=formatting.change(change))
+            tag(
+                f"i.round.{beyond}",
+                style=format_css_position(left=scale.fraction(change)),
+                title=formatting.format_relative_change(change),
+            )
         )
     if row.change is not None:
         shapes.append(
-            tag("i.middle", style=css_position(left=scale.fraction(row.change)), title=formatting.change(row.change))
+            tag(
+                "i.middle",
+                style=format_css_position(left=scale.fraction(row.change)),
+                title=formatting.format_relative_change(row.change),
+            )
         )
     return tag(
-        f"div.row.{row_colour(row)}",
+        f"div.row.{choose_row_colour(row)}",
         tag("span", row.label),
-        tag("span.n.before", formatting.number(row.before)),
-        tag("span.n", formatting.number(row.value)),
+        tag("span.n.before", formatting.format_number(row.before)),
+        tag("span.n", formatting.format_number(row.value)),
         tag("span.track", shapes),
-        tag("span.n.change", formatting.change(row.change), tag("small", formatting.format_row_interval(row))),
+        tag(
+            "span.n.change",
+            formatting.format_relative_change(row.change),
+            tag("small", formatting.format_row_interval(row)),
+        ),
     )

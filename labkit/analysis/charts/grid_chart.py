@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.charts.markup import Chart, Tone, render_legend, tag, titled_figure
+from labkit.analysis.charts.markup import Chart, Tone, render_legend, render_titled_figure, tag
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,9 @@ class GridChart(Chart):
     def html(self) -> Markup:
         head = tag("tr", tag("td"), [tag("th", name, scope="col") for name in self.columns])
         body = [tag("tr", tag("th", name, scope="row"), map(_render_cell, cells)) for name, cells in self.rows.items()]
-        return titled_figure("grid", self.title, tag("table", tag("thead", head), tag("tbody", body)), hint=self.hint)
+        return render_titled_figure(
+            "grid", self.title, tag("table", tag("thead", head), tag("tbody", body)), hint=self.hint
+        )
 
 
 @dataclass(frozen=True)

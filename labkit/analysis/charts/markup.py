@@ -20,7 +20,11 @@ Tone = Literal["blue", "red", "green", "purple", "yellow", "sky", "grey"]
 TONES: tuple[Tone, ...] = ("blue", "red", "green", "purple", "yellow", "sky", "grey")
 COLOURS = dict(zip(TONES, ("#0072b2", "#c4480a", "#00855f", "#b0558a", "#b87800", "#4aa3d6", "#7b848f"), strict=True))
 """The light theme's colours, as in answer.css."""
-_ARM_TONES: dict[str, Tone] = {names.PRIMARY_ONLY: "blue", names.REPLICAS: "red", names.PRIMARY_ONLY_MORE: "green"}
+_ARM_TONES: dict[str, Tone] = {
+    names.PRIMARY_ONLY: "blue",
+    names.REPLICAS: "red",
+    names.PRIMARY_ONLY_MORE_CONNECTIONS: "green",
+}
 
 
 def assign_arm_colours(arms: Iterable[str]) -> dict[str, Tone]:
@@ -44,12 +48,14 @@ def tag(name: str, /, *content: str | Iterable[str], **attributes: object) -> Ma
     return Markup(f"<{element}{rendered}>{inside}</{element}>")
 
 
-def css_position(**shares: float) -> str:
+def format_css_position(**shares: float) -> str:
     """Return inline CSS that positions an element by fractions of its parent: `left=0.25` gives `left:25%`."""
     return ";".join(f"{name}:{100 * share:.4g}%" for name, share in shares.items())
 
 
-def titled_figure(kind: str, title: str, *content: str | Iterable[str], hint: str = "", **attributes: object) -> Markup:
+def render_titled_figure(
+    kind: str, title: str, *content: str | Iterable[str], hint: str = "", **attributes: object
+) -> Markup:
     """Build a <figure> of the CSS class `kind`, with the title as its caption."""
     caption = tag("figcaption", title, " ", tag("small", hint) if hint else "") if title else ""
     return tag(f"figure.{kind}", caption, *content, **attributes)
@@ -62,14 +68,14 @@ def render_legend(entries: Iterable[tuple[str, str]]) -> Markup:
 
 
 @cache
-def style_sheet() -> str:
+def read_style_sheet() -> str:
     """Return the style sheet for charts and Answers. Its rules apply only inside the CSS class `lk`."""
     return "".join(file.read_text(encoding="utf-8") for file in sorted(Path(__file__).parent.glob("*.css")))
 
 
 def with_style_sheet(content: Markup) -> str:
     """Prepend the style sheet, for notebooks, which do not load labkit's CSS."""
-    return f"<style>{style_sheet()}</style>{content}"
+    return f"<style>{read_style_sheet()}</style>{content}"
 
 
 def strip_style_sheet(html: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from labkit._internal.units import MIB
+from labkit._internal.number_formatting import MIB
 
 
 @dataclass(frozen=True)

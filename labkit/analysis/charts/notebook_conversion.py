@@ -8,7 +8,6 @@ from typing import cast
 
 from markupsafe import Markup
 
-from labkit.analysis.answers.formatting import explain_machine_drift
 from labkit.analysis.charts.bars import Bar, BarChart, PhaseChart
 from labkit.analysis.charts.change_chart import ChangeChart
 from labkit.analysis.charts.grid_chart import GridChart, Legend
@@ -16,6 +15,7 @@ from labkit.analysis.charts.markup import COLOURS, Chart, SideBySide, Stacked, T
 from labkit.analysis.charts.notebook_output import CellOutput, html_output
 from labkit.analysis.charts.panels import ChartTabs, Overview, Panels, share_axes
 from labkit.analysis.plots.chart_images import Drawable, render_image
+from labkit.analysis.summaries.formatting import explain_machine_drift
 
 _MAX_PER_ROW = 3
 

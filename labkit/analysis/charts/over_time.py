@@ -20,7 +20,7 @@ from labkit.analysis.charts.scales import Axis
 from labkit.analysis.charts.xy_plot import Plot, Series, Shape
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import http_service, measured_blocks, search_hit_ratio
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
 from labkit.results.schema import IMPORTED, LoadBlock
@@ -48,7 +48,7 @@ _NON_SERVER_STYLES: dict[str, tuple[Tone, Shape]] = {
     "kernel": ("grey", "dashed"),
     "docker-proxy": ("sky", "dotted"),
 }
-per_second = once_a_run(frames.per_second)
+per_second = cache_frame_per_run(frames.per_second)
 
 
 def over_time(
@@ -88,7 +88,7 @@ def over_time(
     return ChartTabs("Over time", views, footnotes, choose=not metrics)
 
 
-def overview_chart(run: Run) -> Chart:
+def build_overview_chart(run: Run) -> Chart:
     """Draw the main metrics of a load: a figure per workload, with a row per metric and a column per arm.
 
     Resources are drawn per server, also where they are zero throughout. A missing metric is named, with the reason.
@@ -125,7 +125,7 @@ def has_time_series(run: Run) -> bool:
 
 
 def _list_load_blocks(run: Run) -> list[LoadBlock]:
-    return measured_blocks.counted_blocks(run) if any(isinstance(block, LoadBlock) for block in run.blocks) else []
+    return measured_blocks.list_result_blocks(run) if any(isinstance(block, LoadBlock) for block in run.blocks) else []
 
 
 class _LoadTimeSeries:

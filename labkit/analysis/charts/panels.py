@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from markupsafe import Markup
 
-from labkit.analysis.charts.markup import Chart, tag, titled_figure
+from labkit.analysis.charts.markup import Chart, render_titled_figure, tag
 from labkit.analysis.charts.xy_plot import Plot, render_series_legend
 
 TABS_OPENING_TAG = '<form class="views choice"'
@@ -30,7 +30,7 @@ class Panels(Chart):
         series = [line for plot in plots for line in plot.series if line.name]
         foot = tag("div.foot", render_series_legend(series), tag("span.axis", plots[0].x.label))
         rows = [_render_row(name, row) for name, row in self.rows.items()]
-        return titled_figure(
+        return render_titled_figure(
             "panels", self.title, rows, foot, tag("small", self.note) if self.note else "", hint=self.hint
         )
 
@@ -50,11 +50,11 @@ class Overview(Chart):
             legend = render_series_legend(line for plot in plots for line in plot.series if line.name)
             note = tag("small", metric.note) if metric.note else ""
             drawn.append(
-                titled_figure(
+                render_titled_figure(
                     "panels", metric.title, _render_plots(self.title, plots, end), legend, note, hint=metric.hint
                 )
             )
-        return titled_figure("overview", self.title, drawn, tag("span.axis", rows[0][1][0].x.label))
+        return render_titled_figure("overview", self.title, drawn, tag("span.axis", rows[0][1][0].x.label))
 
 
 def _render_row(name: str, plots: Sequence[Plot]) -> Markup:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from labkit.analysis.answers.formatting import number
+from labkit.analysis.summaries.formatting import format_number
 
 
 @dataclass(frozen=True)
@@ -72,4 +72,4 @@ class Scale:
 def format_tick(value: float) -> str:
     """Format a tick label: `0.5`, `200`, `15k`, `2M`."""
     size, letter = next(((size, letter) for size, letter in ((1e6, "M"), (1e3, "k")) if abs(value) >= size), (1, ""))
-    return f"{number(float(value) / size)}{letter}"
+    return f"{format_number(float(value) / size)}{letter}"

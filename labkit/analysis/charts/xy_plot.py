@@ -10,9 +10,9 @@ from typing import Literal, NamedTuple
 
 from markupsafe import Markup
 
-from labkit.analysis.answers.formatting import number
-from labkit.analysis.charts.markup import Chart, Tone, css_position, render_legend, tag, titled_figure
+from labkit.analysis.charts.markup import Chart, Tone, format_css_position, render_legend, render_titled_figure, tag
 from labkit.analysis.charts.scales import Axis, Scale, format_tick
+from labkit.analysis.summaries.formatting import format_number
 
 Shape = Literal["line", "dashed", "dotted", "dots", "line and dots", "columns"]
 _VIEWBOX = 10_000  # width and height of the SVG viewBox
@@ -70,7 +70,7 @@ class Plot(Chart):
             render_series_legend(self.series) if len(self.series) > 1 else "",
             tag("span.axis", self.x.label),
         )
-        return titled_figure("plot", self.title, self.render_area(), below, hint=self.hint)
+        return render_titled_figure("plot", self.title, self.render_area(), below, hint=self.hint)
 
     def scales(self) -> tuple[Scale, Scale]:
         """Return the x and y scales, which cover all series and annotations."""
@@ -95,10 +95,13 @@ class Plot(Chart):
         return tag(
             "div.area",
             [
-                tag("span.y", tag("b", format_tick(each)), style=css_position(bottom=y.fraction(each)))
+                tag("span.y", tag("b", format_tick(each)), style=format_css_position(bottom=y.fraction(each)))
                 for each in y.ticks(levels)
             ],
-            [tag("span.x", format_tick(each), style=css_position(left=x.fraction(each))) for each in x.ticks(ticks)],
+            [
+                tag("span.x", format_tick(each), style=format_css_position(left=x.fraction(each)))
+                for each in x.ticks(ticks)
+            ],
             shapes,
             [
                 self._render_dot(each, *point, x, y)
@@ -120,8 +123,8 @@ class Plot(Chart):
 
     def _render_dot(self, series: Series, px: float, py: float, label: str, x: Scale, y: Scale) -> Markup:
         unit = self.x.unit or (self.x.name.removesuffix("s") if px == 1 else self.x.name)
-        tooltip = f"{label or series.name}: {number(py)} {self.y.unit} at {number(px)} {unit}"
-        position = css_position(left=x.fraction(px), bottom=y.fraction(py))
+        tooltip = f"{label or series.name}: {format_number(py)} {self.y.unit} at {format_number(px)} {unit}"
+        position = format_css_position(left=x.fraction(px), bottom=y.fraction(py))
         return tag(f"i.dot.{series.tone}", style=position, title=" ".join(tooltip.split()), data_name=series.name)
 
 
@@ -176,11 +179,13 @@ def _render_series(series: Series, x: Scale, y: Scale) -> Markup:
 def _render_annotation(mark: Annotation, x: Scale, y: Scale) -> Markup:
     words = tag("b", mark.text)
     if mark.x is None:
-        return tag(f"span.mark.level.{mark.tone}", words, style=css_position(bottom=y.fraction(mark.y or 0.0)))
+        return tag(f"span.mark.level.{mark.tone}", words, style=format_css_position(bottom=y.fraction(mark.y or 0.0)))
     left = x.fraction(mark.x)
     if mark.until is None:
-        return tag(f"span.mark.moment.{mark.tone}.{'late' * (left > 0.7)}", words, style=css_position(left=left))
-    return tag(f"span.mark.span.{mark.tone}", words, style=css_position(left=left, width=x.fraction(mark.until) - left))
+        return tag(f"span.mark.moment.{mark.tone}.{'late' * (left > 0.7)}", words, style=format_css_position(left=left))
+    return tag(
+        f"span.mark.span.{mark.tone}", words, style=format_css_position(left=left, width=x.fraction(mark.until) - left)
+    )
 
 
 class PlacedLabel(NamedTuple):
@@ -220,8 +225,11 @@ def _render_labels(labels: Iterable[tuple[float, float, str]]) -> Iterator[Marku
         height = min(label.height, 1.0)
         if label.needs_leader:
             yield tag(
-                "span", style=f"{css_position(left=label.x, bottom=label.y, height=height - label.y)};{_LEADER_STYLE}"
+                "span",
+                style=f"{format_css_position(left=label.x, bottom=label.y, height=height - label.y)};{_LEADER_STYLE}",
             )
         yield tag(
-            f"span.label.{'late' * label.extends_left}", label.text, style=css_position(left=label.x, bottom=height)
+            f"span.label.{'late' * label.extends_left}",
+            label.text,
+            style=format_css_position(left=label.x, bottom=height),
         )

@@ -5,17 +5,17 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
-from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.request_stats import figures
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
+from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.results.schema import IMPORTED
 from labkit.results.store import Run
 
 
-@once_a_run
+@cache_frame_per_run
 def blocks(run: Run) -> pd.DataFrame:
     """Return the columns of `headline` for each block, in the order the blocks ran, with these additional columns.
 
@@ -31,7 +31,7 @@ def blocks(run: Run) -> pd.DataFrame:
         nodes = np.nan if run.experiment == IMPORTED else len(facts.nodes)
         rows.append(
             block.named("block", "workload", "arm", "round")
-            | figures([block])
+            | compute_request_stats([block])
             | {"vus": np.nan if facts.vus is None else facts.vus, "nodes": nodes}
             | {"generator_cpu_percent": facts.generator_cpu_percent}
             | {"phase": facts.phase, "holds": facts.holds and not facts.interrupted}
@@ -40,10 +40,10 @@ def blocks(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def generator_busy(run: Run) -> list[str]:
+def list_loads_with_busy_generator(run: Run) -> list[str]:
     """List the loads, such as `replicas at 64 users`, at which a load generator used more than 90 % of its core."""
     loads = [
-        f"{row.arm} at {count(round(row.vus), 'user')}"
+        f"{row.arm} at {format_quantity(round(row.vus), 'user')}"
         if not np.isnan(row.vus)
         else f"{row.arm} at {row.offered_per_s:,.0f}/s"
         for row in iter_rows(blocks(run))

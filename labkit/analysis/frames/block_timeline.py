@@ -13,7 +13,7 @@ from labkit.results.schema import (
     Block,
     ConsistencyBlock,
     LoadBlock,
-    ManagedBlock,
+    ManagedFailoverBlock,
     QuorumCommitBlock,
     StreamingReplicationBlock,
     TrialBlock,
@@ -46,7 +46,7 @@ def tabulate_block_times(run: Run) -> pd.DataFrame:
     frame = frame.astype(dict.fromkeys(["fault_ns", *_LOAD_COLUMNS, *METRIC_COLUMNS], float))
     if not is_sweep(run):
         frame["vus"] = frame.groupby(["workload", "arm"])["vus"].transform("mean")
-    if rows and isinstance(run.blocks[0], ManagedBlock):
+    if rows and isinstance(run.blocks[0], ManagedFailoverBlock):
         arms = {
             row.block: f"{row.arm} {row.fault} {row.mode}/{row.level}" for row in iter_rows(managed_trials.trials(run))
         }
@@ -73,7 +73,7 @@ def faults(run: Run) -> pd.DataFrame:
     moments = [(max(event.at_ns, timed["from_ns"].min()), event.what, None) for event in run.events_of(UserOperation)]
     moments += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(Stall)]
     # Trials may run concurrently, so match each trial's fault by block number, not only by time.
-    trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedBlock)]
+    trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedFailoverBlock)]
     moments_of_trials = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
     rows = [
         (block.workload, block.arm, block.begins_s + (at_ns - block.from_ns) / 1e9, what)
@@ -101,7 +101,7 @@ def _build_block_row(run: Run, block: Block) -> dict[str, Any]:
     if isinstance(block, ConsistencyBlock):
         row |= {"workload": block.workload, "arm": block.policy, "round": block.round, "phase": block.scenario}
         return row | {"requests_per_s": block.reads_per_s, "p50_ms": block.read_p50_ms, "p99_ms": block.read_p99_ms}
-    assert isinstance(block, QuorumCommitBlock | TrialBlock | ManagedBlock)
+    assert isinstance(block, QuorumCommitBlock | TrialBlock | ManagedFailoverBlock)
     row |= {"workload": APPEND_ROWS, "arm": block.cell, "requests_per_s": block.rate_per_s}
     row |= {"p50_ms": block.commit_p50_ms, "p99_ms": block.commit_p99_ms}
     if not isinstance(block, QuorumCommitBlock):

@@ -9,17 +9,17 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.units import count
-from labkit.analysis.formatting import percent
-from labkit.analysis.frames import interleaved_turns, node_outages
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.formatting import format_percent_one_decimal
+from labkit.analysis.frames import interleaved_time_slices, node_outages
 from labkit.analysis.frames.host_cpu import cores_by_consumer, pooled_cpu_usage
-from labkit.analysis.frames.measured_blocks import MeasuredBlock, counted_blocks, groups
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, list_result_blocks
 from labkit.analysis.frames.request_stats import errors, headline
 from labkit.analysis.frames.resource_samples import resources
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.results.checkers import completeness, offered_load
 from labkit.results.checkers.offered_load import ERROR_LIMIT as ERROR_LIMIT
-from labkit.results.schema import WRONG_ANSWER, LoadBlock
+from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, LoadBlock
 from labkit.results.store import Run
 
 MAX_GENERATOR_CPU_PERCENT = 90.0  # percent of the one core that the load generator's event loop can use
@@ -43,7 +43,7 @@ def utilisation(run: Run) -> pd.DataFrame:
     """
     usage = resources(run)
     rows = []
-    for workload, arm, blocks in groups(run):
+    for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
         arm_usage = usage[(usage["workload"] == workload) & (usage["arm"] == arm)]
         mean = arm_usage.groupby(["metric", "node"])["value"].mean()
         cpu = pooled_cpu_usage(run, [block.facts for block in blocks])
@@ -70,7 +70,7 @@ def utilisation(run: Run) -> pd.DataFrame:
 _CORE_COLUMNS = ("generator_cores", "lab_cores", "kernel_cores", "others_cores", "idle_cores", "stolen_cores")
 
 
-def utilisation_percent(run: Run) -> pd.DataFrame:
+def tabulate_utilisation_percent(run: Run) -> pd.DataFrame:
     """Return the CPU utilisation of each workload and arm in percent, for the result of `bottleneck`.
 
     - workload, arm (str).
@@ -82,7 +82,7 @@ def utilisation_percent(run: Run) -> pd.DataFrame:
     usage, servers = resources(run), [node.name for node in run.record.nodes]
     cpu = usage[usage["metric"] == "cpu_percent"].groupby(["workload", "arm", "node"])["value"].mean()
     rows = []
-    for workload, arm, blocks in groups(run):
+    for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
         used = {node: float(cpu.get((workload, arm, node), np.nan)) for node in ("host", *servers)}
         known = {f"{node}_cpu_percent": value for node, value in used.items() if not np.isnan(value)}
         total = sum(value for node, value in used.items() if node != "host" and not np.isnan(value))
@@ -124,7 +124,7 @@ def littles_law(run: Run) -> pd.DataFrame:
     C. Little, "A Proof for the Queuing Formula L = λW", Operations Research 9 (1961).
     """
     rows = []
-    for workload, arm, all_blocks in groups(run):
+    for workload, arm, all_blocks in group_blocks_by_workload_and_arm(run):
         blocks = [block for block in all_blocks if block.facts.vus is not None]
         if not blocks:
             continue
@@ -163,7 +163,7 @@ def piled_up(run: Run) -> pd.DataFrame:
     early ones. Columns: workload, arm (str); offered_per_s, ended_per_s (float), in requests per second.
     """
     rows = []
-    for workload, arm, blocks in groups(run):
+    for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
         rates = [block.facts.offered_per_s for block in blocks if block.facts.offered_per_s is not None]
         if len(rates) < len(blocks) or any(block.facts.reported is not None for block in blocks):
             continue
@@ -197,7 +197,7 @@ def validity(run: Run) -> list[str]:
     problems, failing = validity_problems(run), find_error_rate_problems(run)
     for row in iter_rows(headline(run)):
         where = f"{row.workload}, {row.arm}"
-        blocks = [block for block in counted_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
+        blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
         # If a server hangs, all users send their request during the warm-up, so none of their errors is counted.
         if (
             not row.requests_per_s
@@ -211,7 +211,7 @@ def validity(run: Run) -> list[str]:
             )
         elif (row.workload, row.arm) in failing:
             problems.append(failing[row.workload, row.arm])
-    return problems + interleaved_turns.describe_failures(run)
+    return problems + interleaved_time_slices.describe_failures(run)
 
 
 def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
@@ -219,8 +219,13 @@ def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
     problems = {}
     for row in iter_rows(headline(run)):
         if row.requests and (share := row.errors / row.requests) > ERROR_LIMIT:
-            blocks = [block for block in counted_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
-            problem = f"{percent(share, signed=False)} of the requests were errors, more than {100 * ERROR_LIMIT:g} %"
+            blocks = [
+                block for block in list_result_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)
+            ]
+            problem = (
+                f"{format_percent_one_decimal(share, signed=False)} of the requests "
+                f"were errors, more than {100 * ERROR_LIMIT:g} %"
+            )
             problems[row.workload, row.arm] = f"{row.workload}, {row.arm}: {problem}{describe_first_error(blocks)}"
     return problems
 
@@ -238,8 +243,8 @@ def validity_problems(run: Run) -> list[str]:
     """List the problems that invalidate a run of any kind: an outage, missing or damaged files, a wrong response."""
     problems = [*node_outages.describe_unplanned_outages(run), *completeness.find_problems(run)]
     failures = errors(run)
-    for row in iter_rows(failures[failures["sqlstate"] == WRONG_ANSWER]):
+    for row in iter_rows(failures[failures["sqlstate"] == SQLSTATE_WRONG_RESPONSE]):
         first = f", the first one {row.message}" if row.message else ""
-        wrong = count(row.requests, "response was wrong", "responses were wrong")
+        wrong = format_quantity(row.requests, "response was wrong", "responses were wrong")
         problems.append(f"{row.workload}, {row.arm}: {wrong}{first}")
     return problems

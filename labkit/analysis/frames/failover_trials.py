@@ -10,8 +10,8 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit._internal.names import APPEND_ROWS
-from labkit._internal.replication import Replication
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.sync_replication_setting import Replication
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.errors import RunUnreadable
@@ -47,7 +47,7 @@ def trials(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def summarize_by_cell(
+def summarize_trials_by_settings(
     trials: pd.DataFrame, key: list[str], more: Callable[[pd.DataFrame], dict[str, Any]]
 ) -> pd.DataFrame:
     """Return one row per value of the `key` columns, with the results of `summarize_data_loss` and of `more`."""
@@ -103,10 +103,10 @@ def list_trial_validity_problems(trials: pd.DataFrame) -> list[str]:
     """List the problems that invalidate these trials: unexpected rows, and missing verdicts with their reasons."""
     messages = []
     if wrong := int(trials["wrong"].sum()):
-        messages.append(f"{count(wrong, 'row is', 'rows are')} present but should not be")
+        messages.append(f"{format_quantity(wrong, 'row is', 'rows are')} present but should not be")
     if len(unjudged := trials[trials["verdict"] == "unknown"]):
         distinct = list(dict.fromkeys(unjudged.get("reason", ())))
         more = [f"{len(distinct) - _MAX_REASONS_SHOWN} more"] * (len(distinct) > _MAX_REASONS_SHOWN)
         why = f": {'; '.join([*distinct[:_MAX_REASONS_SHOWN], *more])}" if distinct else ""
-        messages.append(f"{count(len(unjudged), 'trial has', 'trials have')} no verdict{why}")
+        messages.append(f"{format_quantity(len(unjudged), 'trial has', 'trials have')} no verdict{why}")
     return messages

@@ -7,11 +7,19 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pandas as pd
 
-from labkit._internal.units import count
-from labkit.analysis.formatting import cores, number
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.formatting import format_cores, format_measurement
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.results.checkers import host_cpu as checker
-from labkit.results.checkers.host_cpu import BUSY, HOST, IDLE, PROCESSES, CpuCounters, Series, compute_average_usage
+from labkit.results.checkers.host_cpu import (
+    BUSY,
+    HOST,
+    IDLE,
+    PROCESS_CPU_SECONDS,
+    CounterSeries,
+    CpuCounters,
+    compute_average_usage,
+)
 from labkit.results.schema import IMPORTED, Block, HostCpu, LoadBlock
 from labkit.results.store import Run
 
@@ -88,9 +96,9 @@ def disturbances(run: Run) -> list[str]:
     others = "other programs" if mean.lab is not None else "other programs, labkit among them,"
     used = [(others, "used", mean.others or 0.0), ("the hypervisor", "took", mean.stolen or 0.0)]
     shown = [part for part in used if part[2] >= 0.01] or used[:1]
-    first, *more = [f"{who} {verb} {cores(amount)}" for who, verb, amount in shown]
+    first, *more = [f"{who} {verb} {format_cores(amount)}" for who, verb, amount in shown]
     return [
-        f"Disturbed: in {blocks} of {count(total, 'block')} {first} of {count(mean.cores, 'core')}"
+        f"Disturbed: in {blocks} of {format_quantity(total, 'block')} {first} of {format_quantity(mean.cores, 'core')}"
         f"{''.join(f' and {other}' for other in more)}: these results come from a shared machine."
     ]
 
@@ -119,7 +127,7 @@ def unaccounted(run: Run) -> list[str]:
     unknown = [block for block, usage in blocks if usage is None or usage.disturbed is None]
     if not unknown or run.state == "running" or run.experiment == IMPORTED:
         return []
-    where = "" if len(unknown) == len(blocks) else f" in {len(unknown)} of {count(len(blocks), 'block')}"
+    where = "" if len(unknown) == len(blocks) else f" in {len(unknown)} of {format_quantity(len(blocks), 'block')}"
     why = " (its labkit process was killed)" if run.state == "cut off" else ""
     return [f"This run has no record of other programs' CPU{where}{why}: whether they disturbed it is unknown."]
 
@@ -132,7 +140,7 @@ def uneven_speed(run: Run) -> list[str]:
     if (speed := slowest_relative_speed(run)) >= MIN_STEADY_SPEED:
         return []
     return [
-        f"The machine's speed varied: the same fixed task took {number(1 / speed)} times as "
+        f"The machine's speed varied: the same fixed task took {format_measurement(1 / speed)} times as "
         "much CPU in one round as in another of the same kind, as happens when virtual machines share cores. "
         "Confidence intervals include this noise; single values do not."
     ]
@@ -160,9 +168,9 @@ def _build_cpu_counters_from_samples(run: Run) -> CpuCounters | None:
     if host is None or not run.has("samples"):
         return None
     samples = run.table("samples").sort_values("t_ns", kind="stable").astype({"node": str, "metric": str})
-    blind = any(PROCESSES in reasons for reasons in run.record.not_measured.values())
+    blind = any(PROCESS_CPU_SECONDS in reasons for reasons in run.record.not_measured.values())
     chosen = samples[samples["metric"].isin(checker.COUNTERS)]
-    series: dict[tuple[str, str], Series] = {
+    series: dict[tuple[str, str], CounterSeries] = {
         (str(node), str(metric)): (rows["t_ns"].to_numpy(), rows["value"].to_numpy())
         for (node, metric), rows in chosen.groupby(["node", "metric"], sort=False)
     }

@@ -9,7 +9,7 @@ import pandas as pd
 
 from labkit.analysis.frames.host_cpu import cpu_usage_by_block
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, read_measured_blocks
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.resource_samples import resources
 from labkit.results.store import Run
 
@@ -20,7 +20,7 @@ _NS_COLUMNS, _MS_COLUMNS = ([f"{part}_{unit}" for part in LATENCY_PARTS] for uni
 _KEY_COLUMNS = ("workload", "arm", "phase", "block", "round")
 
 
-@once_a_run
+@cache_frame_per_run
 def latency_breakdown_by_block(run: Run) -> pd.DataFrame:
     """Return the mean latency and its breakdown, in ms, for each block that ran through the service.
 
@@ -50,7 +50,7 @@ def _mean_latency_parts(run: Run, block: MeasuredBlock) -> dict[str, Any]:
     return dict(zip(_MS_COLUMNS, (sums / timed / 1e6).tolist(), strict=True), timed=timed) if timed else {}
 
 
-@once_a_run
+@cache_frame_per_run
 def cpu_per_request(run: Run) -> pd.DataFrame:
     """Return the CPU time per request on this machine, in microseconds, for each block.
 
@@ -87,7 +87,7 @@ _POOL_COLUMNS = {
 }
 
 
-def pools(run: Run) -> pd.DataFrame:
+def tabulate_pool_stats(run: Run) -> pd.DataFrame:
     """Return the service's own pool statistics for each workload, arm and node; empty if no pool was sampled.
 
     - workload, arm, node (str). All rounds are pooled.

@@ -10,11 +10,11 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import names
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.analysis.frames.host_cpu import disturbed_blocks
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.errors import RunUnreadable
-from labkit.results.schema import ManagedBlock, ManagerPreset, PrimaryClaim
+from labkit.results.schema import ManagedFailoverBlock, ManagerPreset, PrimaryClaim
 from labkit.results.store import Run
 
 PHASES: tuple[names.FailoverPhase, ...] = get_args(names.FailoverPhase)
@@ -25,7 +25,7 @@ Its outage is a lower bound for real HA managers, because it needs no consensus 
 """
 
 
-@once_a_run
+@cache_frame_per_run
 def trials(run: Run) -> pd.DataFrame:
     """Return one row per trial, in the order they ran.
 
@@ -75,7 +75,7 @@ def trials(run: Run) -> pd.DataFrame:
             | _assess_failover_necessity(block, fatal=block.fault not in serves)
             | _summarize_new_primary(block, fatal=block.fault not in serves)
             | {"timeout_s": run.parameters.get("timeout_s", np.nan), "through": bool(run.parameters.get("through"))}
-            for block in run.blocks_of(ManagedBlock)
+            for block in run.blocks_of(ManagedFailoverBlock)
         ]
     )
 
@@ -95,16 +95,16 @@ _COPIED_FIELDS = (
 )
 
 
-def manager_declarations(run: Run) -> dict[tuple[str, str], ManagerPreset]:
+def get_manager_presets(run: Run) -> dict[tuple[str, str], ManagerPreset]:
     """Return each manager's declared timings and expected outages, keyed by (manager, preset)."""
     return {(declared.manager, declared.preset): declared for declared in run.record.managers}
 
 
 def _build_arm_display_names(run: Run) -> dict[tuple[str, str], str]:
     """Map (manager, preset) to a display name. The preset is omitted if the run tried only the default."""
-    titles = {name: declared.title for (name, _), declared in manager_declarations(run).items()}
+    titles = {name: declared.title for (name, _), declared in get_manager_presets(run).items()}
     presets: dict[str, dict[str, None]] = {}
-    for block in run.blocks_of(ManagedBlock):
+    for block in run.blocks_of(ManagedFailoverBlock):
         presets.setdefault(block.manager, {})[block.preset] = None
     return {
         (name, preset): titles.get(name, name) + (f" {preset}" if list(tried) != ["default"] else "")
@@ -113,7 +113,7 @@ def _build_arm_display_names(run: Run) -> dict[tuple[str, str], str]:
     }
 
 
-def _compute_failover_timings(block: ManagedBlock) -> dict[str, float]:
+def _compute_failover_timings(block: ManagedFailoverBlock) -> dict[str, float]:
     begins, ends = block.last_before_ns, block.first_after_ns
     never = begins is not None and ends is None
     reached = {phase: [event.at_ns for event in block.phases if event.phase == phase] for phase in PHASES}
@@ -128,7 +128,7 @@ def _compute_failover_timings(block: ManagedBlock) -> dict[str, float]:
     }
 
 
-def _assess_failover_necessity(block: ManagedBlock, *, fatal: bool) -> dict[str, Any]:
+def _assess_failover_necessity(block: ManagedFailoverBlock, *, fatal: bool) -> dict[str, Any]:
     """Return whether the old primary could still serve, and whether the failover was therefore unnecessary.
 
     A primary that is partitioned from its synchronous replicas is alive, but cannot acknowledge any commit.
@@ -137,7 +137,7 @@ def _assess_failover_necessity(block: ManagedBlock, *, fatal: bool) -> dict[str,
     return {"able": not fatal and not stuck, "false_failover": 0.0 if stuck else _float_or_nan(block.false_failover)}
 
 
-def _summarize_new_primary(block: ManagedBlock, *, fatal: bool) -> dict[str, Any]:
+def _summarize_new_primary(block: ManagedFailoverBlock, *, fatal: bool) -> dict[str, Any]:
     """Return which node was primary after the fault, when it became writable, and how long writers took to find it."""
     later = [claim for claim in block.claims if claim.from_ns > block.fault_ns]
     others = [claim for claim in later if claim.node != block.old]
@@ -161,7 +161,7 @@ def _summarize_new_primary(block: ManagedBlock, *, fatal: bool) -> dict[str, Any
     }
 
 
-def _summarize_split_brain(block: ManagedBlock) -> dict[str, Any]:
+def _summarize_split_brain(block: ManagedFailoverBlock) -> dict[str, Any]:
     split_brain, claimed = block.split_brain, float(longest_overlap_ns(block.claims) > 0) if block.claims else np.nan
     if split_brain is None:
         return {"claimed_by_two": claimed, "divided": False, "by_two": 0, "by_two_survived": 0.0}

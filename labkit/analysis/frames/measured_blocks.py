@@ -283,14 +283,14 @@ def choose_time_bin_widths(blocks: Sequence[LoadBlock]) -> list[float]:
 @cache_per_run
 def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
     """Read the requests of `counted_blocks`, in the order the blocks ran. Raises RunUnreadable if there are none."""
-    facts = counted_blocks(run)
+    facts = list_result_blocks(run)
     if not facts:
         raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
     has_requests = any(block.reported is None for block in facts)
     return _read_blocks(facts, run.tables.iter_batches_with_location("ops", _COLUMNS) if has_requests else ())
 
 
-def counted_blocks(run: Run) -> list[LoadBlock]:
+def list_result_blocks(run: Run) -> list[LoadBlock]:
     """Return the load blocks that count towards the run's results.
 
     This excludes short intervention rounds, blocks that were replaced by a repetition, and blocks that were interrupted
@@ -299,14 +299,14 @@ def counted_blocks(run: Run) -> list[LoadBlock]:
     return [block for block in run.blocks_of(LoadBlock) if block.has_figures]
 
 
-def intervention_blocks(run: Run) -> list[LoadBlock]:
+def list_intervention_blocks(run: Run) -> list[LoadBlock]:
     """Return the blocks of the short extra rounds that look for the bottleneck by changing at most one setting."""
     return [block for block in run.blocks_of(LoadBlock) if block.intervention and block.measured_s > 0]
 
 
 def read_intervention_blocks(run: Run) -> list[MeasuredBlock]:
     """Read the requests of `intervention_blocks`."""
-    facts = intervention_blocks(run)
+    facts = list_intervention_blocks(run)
     numbers = [block.block for block in facts if block.reported is None]
     return _read_blocks(
         facts,
@@ -371,7 +371,7 @@ def _read_blocks(
     return list(blocks.values())
 
 
-def groups(run: Run) -> Iterator[tuple[str, str, list[MeasuredBlock]]]:
+def group_blocks_by_workload_and_arm(run: Run) -> Iterator[tuple[str, str, list[MeasuredBlock]]]:
     """Yield (workload, arm, blocks), ordered by workload and then by arm, each in the order they first ran."""
     blocks = group_by(read_measured_blocks(run), lambda block: (block.facts.workload, block.facts.arm))
     workloads, arms = map(dict.fromkeys, zip(*blocks, strict=True))

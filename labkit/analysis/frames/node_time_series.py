@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit.analysis.frames import block_timeline, request_table
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.resource_samples import resources, resources_during
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.results.schema import LoadBlock, TrialBlock
@@ -37,7 +37,7 @@ _MAX_SAMPLE_DISTANCE = 1.5
 """A bin without a sample takes the nearest one, up to this many sampling intervals away."""
 
 
-@once_a_run
+@cache_frame_per_run
 def by_node(run: Run) -> pd.DataFrame:
     """Return one row per node and second, with the node's role and metrics. `Run.resources` lists the columns."""
     blocks = block_timeline.tabulate_block_times(run)

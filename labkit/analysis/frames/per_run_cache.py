@@ -32,7 +32,7 @@ def cache_per_run(read: Callable[[Run], T]) -> Callable[[Run], T]:
     return read_with_cache
 
 
-def once_a_run(frame_of: Callable[[Run], pd.DataFrame]) -> Callable[[Run], pd.DataFrame]:
+def cache_frame_per_run(frame_of: Callable[[Run], pd.DataFrame]) -> Callable[[Run], pd.DataFrame]:
     """Cache a DataFrame for as long as the Run object lives, unless the run is unfinished. Each call returns a copy."""
     cached = cache_per_run(frame_of)
 

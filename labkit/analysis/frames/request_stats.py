@@ -15,12 +15,12 @@ from labkit.analysis.frames.measured_blocks import (
     MeasuredBlock,
     RequestArrays,
     choose_time_bin_widths,
-    counted_blocks,
-    groups,
+    group_blocks_by_workload_and_arm,
+    list_result_blocks,
     pooled_percentiles,
     read_measured_blocks,
 )
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, Float32Array, RankSelector
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.results.schema import DROPPED
@@ -33,7 +33,7 @@ _ScriptKey = tuple[str, str, str]
 """Workload, arm, script."""
 
 
-@once_a_run
+@cache_frame_per_run
 def headline(run: Run) -> pd.DataFrame:
     """Return one row per workload and arm, with all rounds pooled.
 
@@ -49,20 +49,25 @@ def headline(run: Run) -> pd.DataFrame:
     - dropped (int): requests of an open workload that were never sent.
     - offered_per_s (float): the request rate of an open workload; NaN for a closed one.
     """
-    return pd.DataFrame([{"workload": w, "arm": a, **figures(blocks)} for w, a, blocks in groups(run)])
+    return pd.DataFrame(
+        [
+            {"workload": w, "arm": a, **compute_request_stats(blocks)}
+            for w, a, blocks in group_blocks_by_workload_and_arm(run)
+        ]
+    )
 
 
-@once_a_run
-def sweep_steps(run: Run) -> pd.DataFrame:
+@cache_frame_per_run
+def tabulate_sweep_steps(run: Run) -> pd.DataFrame:
     """Return the columns of `headline` plus vus (float), with one row per workload, arm and number of users."""
     return pd.DataFrame(
-        {"workload": workload, "arm": arm, "vus": vus, **figures(step)}
-        for workload, arm, blocks in groups(run)
+        {"workload": workload, "arm": arm, "vus": vus, **compute_request_stats(step)}
+        for workload, arm, blocks in group_blocks_by_workload_and_arm(run)
         for vus, step in sorted(group_by(blocks, lambda block: block.facts.vus or 0.0).items())
     )
 
 
-@once_a_run
+@cache_frame_per_run
 def rounds(run: Run) -> pd.DataFrame:
     """Return the columns of `headline` for each block, in the order the blocks ran.
 
@@ -75,7 +80,7 @@ def rounds(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def figures(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
+def compute_request_stats(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     """Return the statistics of `headline` for the pooled requests of some blocks."""
     return {
         name: value for name, value in _compute_stats_with_pool_waits(blocks).items() if not name.startswith("wait_")
@@ -118,7 +123,7 @@ def _mean_offered_rate(blocks: Sequence[MeasuredBlock]) -> float:
 
 def is_open(run: Run) -> bool:
     """Return whether the workload is open: requests arrive at a set rate, so throughput is an input, not a result."""
-    return any(facts.offered_per_s is not None for facts in counted_blocks(run))
+    return any(facts.offered_per_s is not None for facts in list_result_blocks(run))
 
 
 def errors(run: Run) -> pd.DataFrame:
@@ -130,7 +135,7 @@ def errors(run: Run) -> pd.DataFrame:
     - message (str): the first message with this SQLSTATE; "" if none was recorded.
     """
     rows = []
-    for workload, arm, blocks in groups(run):
+    for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
         by_sqlstate = sum((block.errors for block in blocks), Counter[str]())
         first_messages: dict[str, str] = {}
         for block in blocks:
@@ -165,7 +170,7 @@ def per_second(run: Run) -> pd.DataFrame:
     - service_p50_ms, service_p99_ms (float): latency without that wait.
     """
     rows = []
-    for workload, arm, blocks in groups(run):
+    for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
         for block, target_width_s in zip(
             blocks, choose_time_bin_widths([block.facts for block in blocks]), strict=True
         ):
@@ -215,8 +220,8 @@ def ecdf(run: Run, points: int = 300) -> pd.DataFrame:
     the percentiles of `headline`.
     """
     curves = [
-        distribution(blocks, points).assign(workload=workload, arm=arm)
-        for workload, arm, blocks in groups(run)
+        compute_latency_distribution(blocks, points).assign(workload=workload, arm=arm)
+        for workload, arm, blocks in group_blocks_by_workload_and_arm(run)
         if any(block.right for block in blocks)
     ]
     columns = ["workload", "arm", "latency_ms", "share"]
@@ -226,7 +231,7 @@ def ecdf(run: Run, points: int = 300) -> pd.DataFrame:
 _HEADLINE_QUANTILES = (0.5, 0.9, 0.95, 0.99)
 
 
-def distribution(blocks: Sequence[MeasuredBlock], points: int = 300) -> pd.DataFrame:
+def compute_latency_distribution(blocks: Sequence[MeasuredBlock], points: int = 300) -> pd.DataFrame:
     """Return the `ecdf` of the pooled successful requests of some blocks, with the columns latency_ms and share."""
     count = sum(block.right for block in blocks)
     tail = 1 - np.logspace(-1, -6, points // 2)
@@ -238,7 +243,7 @@ def distribution(blocks: Sequence[MeasuredBlock], points: int = 300) -> pd.DataF
     return pd.DataFrame({"latency_ms": latency, "share": share}).dropna()
 
 
-@once_a_run
+@cache_frame_per_run
 def scripts(run: Run) -> pd.DataFrame:
     """Return one row per workload, arm and script, with all rounds pooled; empty unless the load mixes scripts.
 
@@ -272,7 +277,7 @@ def scripts(run: Run) -> pd.DataFrame:
             if key in selectors
             else np.full(len(names), np.nan)
         )
-        seconds = sum(block.measured_s for block in counted_blocks(run) if (block.workload, block.arm) == key[:2])
+        seconds = sum(block.measured_s for block in list_result_blocks(run) if (block.workload, block.arm) == key[:2])
         error_share = 1 - successes[key] / count if count else np.nan
         rows.append((*key, count, responses[key] / seconds, error_share, *latencies.tolist()))
     columns = ["workload", "arm", "script", "requests", "requests_per_s", "error_share", *names]
@@ -285,7 +290,7 @@ def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Floa
     Each item holds the key, the number of requests that were due in the measured part, the successful responses that
     count towards its throughput, and the latencies in ms of the successful requests among those due.
     """
-    blocks = {block.block: block for block in counted_blocks(run)}
+    blocks = {block.block: block for block in list_result_blocks(run)}
     for batch in run.batches("scripts", _SCRIPT_COLUMNS) if run.has("scripts") else ():
         for (number, script), rows in batch.groupby(["block", "script"], observed=True):
             if script and number in blocks:

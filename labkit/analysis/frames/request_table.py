@@ -13,10 +13,10 @@ import pandas as pd
 
 from labkit._internal.percentiles import percentiles
 from labkit.analysis.frames import block_timeline
-from labkit.analysis.frames.measured_blocks import counted_blocks
+from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.request_stats import per_second as load_per_second
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.results import ledger
+from labkit.results import client_write_log
 from labkit.results.schema import ConsistencyBlock, LoadBlock, StreamingReplicationBlock
 from labkit.results.schema.events import CommitLatencies
 from labkit.results.store import Run
@@ -51,7 +51,7 @@ _PER_SECOND_COLUMNS = [
 ]
 
 
-def requests(run: Run) -> pd.DataFrame:
+def tabulate_requests(run: Run) -> pd.DataFrame:
     """Return one row per measured request. `Run.requests` lists the columns. Raises RunDamaged."""
     blocks = block_timeline.tabulate_block_times(run)
     rows = None if blocks.empty else _read_measured_requests(run, blocks)
@@ -101,7 +101,7 @@ def _read_measured_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame | No
         return _read_session_requests(run, blocks) if run.has("sessions") else None
     if isinstance(first, StreamingReplicationBlock):
         return _read_commit_requests(run)
-    return _read_ledger_requests(run, blocks) if ledger.has_writes(run) else None
+    return _read_ledger_requests(run, blocks) if client_write_log.has_writes(run) else None
 
 
 def _read_load_requests(run: Run) -> pd.DataFrame:
@@ -112,7 +112,7 @@ def _read_load_requests(run: Run) -> pd.DataFrame:
         ops.groupby("block").indices,
     )
     due = np.zeros(len(ops), bool)
-    for block in counted_blocks(run):
+    for block in list_result_blocks(run):
         if (indexes := indexes_by_block.get(block.block)) is not None:
             due[indexes] = block.due_mask(start_ns[indexes], latency_ns[indexes])
     return ops[due]
@@ -142,7 +142,7 @@ def _read_commit_requests(run: Run) -> pd.DataFrame | None:
 
 
 def _read_ledger_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
-    rows = _join_block_columns(ledger.read_writes(run), blocks, "from_ns", "to_ns", "fault_ns")
+    rows = _join_block_columns(client_write_log.read_writes(run), blocks, "from_ns", "to_ns", "fault_ns")
     done_ns = rows["done_ns"].where(rows["done_ns"] >= 0)
     rows = rows.assign(start_ns=rows["intent_ns"], latency_ns=done_ns - rows["intent_ns"])
     if blocks["fault_ns"].isna().all():
@@ -157,7 +157,7 @@ def per_second(run: Run) -> pd.DataFrame:
         return load_per_second(run)
     blocks = {block.block: block for block in iter_rows(block_timeline.tabulate_block_times(run).reset_index())}
     bins: list[dict[str, Any]] = []
-    for (number, workload), rows in requests(run).groupby(["block", "workload"], observed=True):
+    for (number, workload), rows in tabulate_requests(run).groupby(["block", "workload"], observed=True):
         block = blocks[number]
         bins += [
             {"workload": workload, "arm": block.arm, "round": block.round} | row

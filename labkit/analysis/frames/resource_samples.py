@@ -11,9 +11,9 @@ from labkit.analysis.frames.measured_blocks import (
     BoolArray,
     choose_time_bin_widths,
     compute_block_offsets,
-    counted_blocks,
+    list_result_blocks,
 )
-from labkit.analysis.frames.per_run_cache import cache_per_run, once_a_run
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
 
@@ -45,7 +45,7 @@ _MAX_BUFFERED_BATCHES = 32  # row groups that are held in memory before they are
 _COLUMNS = ["workload", "arm", "round", "second", "node", "metric", "value"]
 
 
-@once_a_run
+@cache_frame_per_run
 def resources(run: Run) -> pd.DataFrame:
     """Return the sampled metrics on the time axis of their arm, with the rounds joined end to end.
 
@@ -60,7 +60,7 @@ def resources(run: Run) -> pd.DataFrame:
     gives no rate for that interval. An arm that ran for more than ten minutes is divided into 600 bins, and one sample
     per bin is kept.
     """
-    return resources_during(run, counted_blocks(run))
+    return resources_during(run, list_result_blocks(run))
 
 
 def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
@@ -194,7 +194,7 @@ def _list_metrics_missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
     in_docker = run.record.provider == "docker"
     interval_s = max(run.record.sampler.interval_s, _DOCKER_STATS_INTERVAL_S * in_docker)
     enough_s = _INTERVALS_FOR_A_RATE * interval_s
-    short = {(b.workload, b.arm): b.measured_s for b in counted_blocks(run) if b.measured_s < enough_s}
+    short = {(b.workload, b.arm): b.measured_s for b in list_result_blocks(run) if b.measured_s < enough_s}
     if not short:
         return []
     source = "samples were taken every"

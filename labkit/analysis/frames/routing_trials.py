@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.results.schema import RouteBlock
 from labkit.results.store import Run
 
@@ -13,7 +13,7 @@ _MIN_OBSERVATION_NS = 1_500_000_000
 """The minimum time for which a recovered node is observed before deciding whether the load is balanced again."""
 
 
-@once_a_run
+@cache_frame_per_run
 def trials(run: Run) -> pd.DataFrame:
     """Return one row per trial and route, in the order they ran.
 

@@ -82,4 +82,4 @@ __all__ = [
     "side_by_side",
 ]
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

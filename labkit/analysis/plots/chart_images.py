@@ -17,14 +17,14 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from labkit.analysis.answers import formatting
 from labkit.analysis.charts.bars import BarChart, Segment
-from labkit.analysis.charts.change_chart import ChangeChart, format_change_tick, metric_title, row_colour
+from labkit.analysis.charts.change_chart import ChangeChart, choose_row_colour, format_change_tick, get_metric_title
 from labkit.analysis.charts.markup import COLOURS
 from labkit.analysis.charts.notebook_output import CellOutput
 from labkit.analysis.charts.scales import format_tick
 from labkit.analysis.charts.xy_plot import Annotation, Plot, Series, stack_labels
 from labkit.analysis.plots.style import style_context
+from labkit.analysis.summaries import formatting
 
 Drawable = BarChart | ChangeChart | Plot
 _WIDTH_IN, _COLUMN_IN = 6.4, 3.7
@@ -73,8 +73,13 @@ def _build_alt_text(chart: Drawable) -> str:
     if isinstance(chart, Plot):
         return f"{chart.title} by {chart.x.label}"
     if isinstance(chart, BarChart):
-        return f"{chart.title}: {', '.join(f'{b.label} {b.text or formatting.number(b.value)}' for b in chart.bars)}"
-    return ", ".join(f"{row.label}, {row.measure}: {formatting.change(row.change)}" for row in chart.rows)
+        return (
+            f"{chart.title}: "
+            f"{', '.join(f'{b.label} {b.text or formatting.format_number(b.value)}' for b in chart.bars)}"
+        )
+    return ", ".join(
+        f"{row.label}, {row.measure}: {formatting.format_relative_change(row.change)}" for row in chart.rows
+    )
 
 
 def _set_title(ax: Axes, title: str, hint: str, line_chars: int) -> None:
@@ -95,7 +100,7 @@ def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
             left += part.value
         if low is not None and high is not None:
             ax.plot([low, high], [place, place], color="black", linewidth=1, marker="|")
-        label = ": ".join(filter(None, [bar.label, bar.text or formatting.number(bar.value)]))
+        label = ": ".join(filter(None, [bar.label, bar.text or formatting.format_number(bar.value)]))
         label += f" ({bar.small})" if bar.small else ""
         ax.text(0, place - 0.22, textwrap.fill(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
     ax.set(xlim=(0, chart.scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
@@ -109,7 +114,7 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
     scale = chart.scale()
     handles: dict[str, Artist] = {}
     for place, row in enumerate(chart.rows):
-        colour = COLOURS[row_colour(row)]
+        colour = COLOURS[choose_row_colour(row)]
         if row.low is not None and row.high is not None:
             limits = [row.low, row.high]
             (handles["95 % CI"],) = ax.plot(limits, [place] * 2, color=colour, lw=8, alpha=0.4, solid_capstyle="butt")
@@ -121,10 +126,10 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
             ax.plot(row.change, place, color=colour, marker="|", markersize=14, markeredgewidth=2.5)
         interval = f" ({formatting.format_row_interval(row)})" if formatting.format_row_interval(row) else ""
         values = (
-            f"{formatting.number(row.before)} → {formatting.number(row.value)}, "
-            f"{formatting.change(row.change)}{interval}"
+            f"{formatting.format_number(row.before)} → {formatting.format_number(row.value)}, "
+            f"{formatting.format_relative_change(row.change)}{interval}"
         )
-        label = textwrap.fill(f"{metric_title(row.measure)}: {row.label}", line_chars * 9 // 8) + f"\n{values}"
+        label = textwrap.fill(f"{get_metric_title(row.measure)}: {row.label}", line_chars * 9 // 8) + f"\n{values}"
         ax.text(scale.low, place - 0.2, label, va="bottom", size=_SMALL_PT, bbox={"color": "white", "pad": 0})
     ax.axvline(0, color="black", linewidth=0.8, zorder=1)
     ax.set_xticks(scale.ticks(6), map(format_change_tick, scale.ticks(6)))

@@ -14,7 +14,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from labkit._internal.units import MIB
+from labkit._internal.number_formatting import MIB
 from labkit.analysis import frames
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
 from labkit.analysis.frames import request_table

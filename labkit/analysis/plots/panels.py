@@ -10,8 +10,8 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
-from labkit._internal.units import MIB
-from labkit.analysis.formatting import number
+from labkit._internal.number_formatting import MIB
+from labkit.analysis.formatting import format_measurement
 from labkit.analysis.plots.panel_grid import DrawFunction, Panel
 from labkit.analysis.plots.style import (
     PLAIN_FORMATTER,
@@ -110,7 +110,7 @@ def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     marks = [float(frame.loc[np.isclose(frame["share"], q), "latency_ms"].iloc[0]) for q in (0.5, 0.99)]
     ax.plot(marks, [0.5, 0.99], "o", color=colour, markersize=5)
     # The percentiles go in the title: in a narrow panel a label could cover the curve.
-    words = "\n".join(f"p{q} {number(value)} ms" for q, value in zip((50, 99), marks, strict=True))
+    words = "\n".join(f"p{q} {format_measurement(value)} ms" for q, value in zip((50, 99), marks, strict=True))
     ax.set_title(f"{ax.get_title()}\n{words}".strip(), color=darken_for_text(colour))
     drawn = [other.dataLim for other in ax.get_shared_x_axes().get_siblings(ax) if other.has_data()]
     decades = np.log10(max(limits.x1 for limits in drawn) / min(limits.x0 for limits in drawn))

@@ -17,7 +17,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter, LogLocator, NullFormatter
 
 from labkit._internal import names
-from labkit._internal.replication import ASYNC, Level
+from labkit._internal.sync_replication_setting import ASYNC, SyncCommitLevel
 from labkit.analysis.formatting import SMALL_FONT_PT
 
 # M. Okabe, K. Ito, "Color Universal Design" (2008): safe for colour-blind readers. Dashes help in greyscale.
@@ -28,8 +28,8 @@ _ARM_COLOURS = {
     names.PRIMARY_ONLY: BLUE,
     names.REPLICAS: VERMILLION,
     names.ALL_NODES: BLACK,
-    names.PRIMARY_ONLY_MORE: GREEN,
-    names.REPLICAS_MORE: PURPLE,
+    names.PRIMARY_ONLY_MORE_CONNECTIONS: GREEN,
+    names.REPLICAS_MORE_CONNECTIONS: PURPLE,
     names.direct_arm_name(names.PRIMARY_ONLY): SKY,
     names.direct_arm_name(names.REPLICAS): ORANGE,
 }
@@ -44,14 +44,20 @@ _NON_SERVER_STYLES = {
 _SERVER_STYLES = [(BLUE, "-"), (VERMILLION, "--"), (GREEN, ":"), (ORANGE, "-."), (SKY, "--"), (PURPLE, ":")]
 _OTHER_ARM_COLOURS = [GREEN, PURPLE, ORANGE, SKY, BLACK]
 _MODE_COLOURS = {ASYNC: VERMILLION, "FIRST 1": ORANGE, "ANY 1": BLUE, "ANY 2": GREEN}
-_LEVEL_STYLES: dict[Level, tuple[str, str]] = {
+_LEVEL_STYLES: dict[SyncCommitLevel, tuple[str, str]] = {
     "off": (GREY, ":"),
     "local": (ORANGE, "-."),
     "remote_write": (SKY, "--"),
     "on": (BLUE, "-"),
     "remote_apply": (GREEN, "--"),
 }
-_LEVEL_MARKERS: dict[Level, str] = {"off": "x", "local": "v", "remote_write": "s", "on": "o", "remote_apply": "D"}
+_LEVEL_MARKERS: dict[SyncCommitLevel, str] = {
+    "off": "x",
+    "local": "v",
+    "remote_write": "s",
+    "on": "o",
+    "remote_apply": "D",
+}
 
 _RC_PARAMS: Any = {
     "font.family": "DejaVu Sans",
@@ -192,12 +198,12 @@ def mode_colour(mode: str) -> str:
     return _MODE_COLOURS.get(mode, PURPLE)
 
 
-def level_style(level: Level) -> dict[str, Any]:
+def level_style(level: SyncCommitLevel) -> dict[str, Any]:
     """Return the colour and line style of a `synchronous_commit` level."""
     colour, dashes = _LEVEL_STYLES[level]
     return {"color": colour, "linestyle": dashes}
 
 
-def level_marker(level: Level) -> str:
+def level_marker(level: SyncCommitLevel) -> str:
     """Return the marker of a `synchronous_commit` level."""
     return _LEVEL_MARKERS[level]

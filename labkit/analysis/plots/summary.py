@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit.analysis.formatting import arm_label, percent, percent_interval, wrap_arm_label
+from labkit.analysis.formatting import arm_label, format_percent_interval, format_percent_one_decimal, wrap_arm_label
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
@@ -101,7 +101,9 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
         label = "this run" if "this run" not in ax.get_legend_handles_labels()[1] and not np.isnan(low) else None
         (point,) = ax.plot(estimate, place, "o", color=colour, markersize=7, label=label)
         set_tooltip(
-            point, f"{percent(row.relative)} ({percent_interval(row.relative_low, row.relative_high)}), n = {row.n}"
+            point,
+            f"{format_percent_one_decimal(row.relative)} "
+            f"({format_percent_interval(row.relative_low, row.relative_high)}), n = {row.n}",
         )
         labels.append(f"{row.workload}\n{METRIC_LABELS.get(row.metric, row.metric)}")
         if original is not None and len(original):

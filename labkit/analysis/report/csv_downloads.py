@@ -38,7 +38,7 @@ def build_run_downloads(run: Run, summary: Summary) -> list[Download]:
     csv_files += _frame_to_download(
         "differences", "the differences with their confidence intervals", pd.DataFrame(summary.differences)
     )
-    for name in export.table_formats(run) if run.blocks else ():
+    for name in export.list_csv_formats(run) if run.blocks else ():
         file = io.StringIO()
         export.FORMATS[name][1](run, file)
         csv_files.append(Download(f"{name}.csv", _ROW_DESCRIPTIONS[name], file.getvalue()))

@@ -24,7 +24,9 @@ from labkit.results.store import Run, RunStore, read_run
 _COMPARABLE_EXPERIMENTS = ("service", "read-scaling")
 
 
-def collect_results(tests: Mapping[str, GeneratorSummary], workload: str, runs: Sequence[Run]) -> pd.DataFrame:
+def collect_k6_and_run_results(
+    tests: Mapping[str, GeneratorSummary], workload: str, runs: Sequence[Run]
+) -> pd.DataFrame:
     """Return one workload's results: a row per k6 test, per arm of each run, and per arm of the reference report.
 
     A `service` run contributes only its two main arms; its others vary the pool size or policy, or bypass the service.
@@ -59,12 +61,12 @@ def format_table(results: pd.DataFrame) -> pd.DataFrame:
     )
 
 
-def newest_comparable_run(workload: str) -> Run | None:
+def find_newest_comparable_run(workload: str) -> Run | None:
     """Return the newest complete `service` or `read-scaling` run of a workload, or None.
 
     The user's own runs take precedence over the samples.
     """
-    for root in (paths.runs(), paths.sample_runs()):
+    for root in (paths.runs_folder(), paths.sample_runs_folder()):
         for path in reversed(list(RunStore(root).paths())):
             if path.parent.name in _COMPARABLE_EXPERIMENTS:
                 with contextlib.suppress(RunUnreadable):  # `labkit runs` reports unreadable runs
@@ -93,5 +95,5 @@ def _compute_k6_test_metrics(test: GeneratorSummary) -> dict[str, Any]:
     )
     block = MeasuredBlock(load_block, begins_s=0.0)
     block.report(test)
-    metrics = request_stats.figures([block])
+    metrics = request_stats.compute_request_stats([block])
     return {name: metrics[name] for name in tables.FIGURES}

@@ -23,7 +23,7 @@ class ExecutedNotebook:
     run: Run | None
 
 
-def read(path: Path) -> dict[str, Any]:
+def read_notebook(path: Path) -> dict[str, Any]:
     document: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
     return document
 
@@ -37,20 +37,20 @@ def cell_tags(cell: Document) -> list[str]:
     return list(cell["metadata"].get("tags", []))
 
 
-def all_outputs(document: Document) -> Iterator[Document]:
+def iter_cell_outputs(document: Document) -> Iterator[Document]:
     for cell in document["cells"]:
         yield from cell.get("outputs", [])
 
 
-def displayed_run(document: Document) -> Run | None:
+def find_displayed_run(document: Document) -> Run | None:
     """Return the run that a notebook displayed, found by the MIME type RUN_MIME in its outputs, or None."""
-    for output in all_outputs(document):
+    for output in iter_cell_outputs(document):
         if RUN_MIME in output.get("data", {}):
             return read_run(Path(output["data"][RUN_MIME]["path"]))
     return None
 
 
-def write(document: Document, path: Path) -> None:
+def write_notebook(document: Document, path: Path) -> None:
     """Write a notebook that only this user can read."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     files.write_atomically(path, json.dumps(document, indent=1) + "\n", mode=0o600, durable=False)

@@ -12,21 +12,21 @@ from pathlib import Path
 from markupsafe import Markup
 
 from labkit.analysis import animation
-from labkit.analysis.answers import html
-from labkit.analysis.charts import Chart, style_sheet
+from labkit.analysis.charts import Chart, read_style_sheet
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.panels import TABS_OPENING_TAG
-from labkit.analysis.replay import Replay
+from labkit.analysis.failover_playback import Replay
 from labkit.analysis.report.csv_downloads import Download
 from labkit.analysis.report.notebook_json import Document
-from labkit.analysis.report.sections import INTRODUCTION, REPLAY_HTML_PREFIX, Section, render_sections
+from labkit.analysis.report.sections import INTRODUCTION_HEADING, REPLAY_HTML_PREFIX, Section, render_sections
+from labkit.analysis.summaries import html
 from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.results.schema.answer import Answer
 
 _HERE = Path(__file__).parent
 _CONCLUSION_HEADING = "What we learned"
 _OVER_TIME, _NOTES, _DATA = "All metrics over time", "Notes and warnings", "Raw data (CSV)"
-_METHOD_HEADINGS = (INTRODUCTION, "The run", "What you need", "Parameters", "Where this was measured", "Terms")
+_METHOD_HEADINGS = (INTRODUCTION_HEADING, "The run", "What you need", "Parameters", "Where this was measured", "Terms")
 _RESERVED_IDS = ("made", "replay", "over-time", "details", "method")  # ids of the page's own parts
 
 
@@ -96,7 +96,7 @@ def render_page(notebook: Document, front: FrontMatter) -> str:
 
 def _render_html_document(title: str, body: Markup) -> str:
     css, script = ((_HERE / name).read_text(encoding="utf-8") for name in ("page.css", "page.js"))
-    scripts = [script, *([animation.build_script()] if REPLAY_HTML_PREFIX in body else [])]
+    scripts = [script, *([animation.build_animation_script()] if REPLAY_HTML_PREFIX in body else [])]
     digests = (base64.b64encode(hashlib.sha256(each.encode()).digest()).decode() for each in scripts)
     allowed = " ".join(f"'sha256-{digest}'" for digest in digests)
     policy = f"default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src {allowed}"
@@ -108,7 +108,7 @@ def _render_html_document(title: str, body: Markup) -> str:
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <meta name="color-scheme" content="light dark">
 {tag("title", title)}
-<style>{css}{style_sheet()}</style>
+<style>{css}{read_style_sheet()}</style>
 </head>
 <body>
 {body}

@@ -8,18 +8,18 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from labkit._internal import files
-from labkit._internal.units import count
-from labkit.analysis.answers import run_comparison
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Chart
-from labkit.analysis.charts.over_time import has_time_series, over_time, overview_chart
-from labkit.analysis.replay import Replay, replay
+from labkit.analysis.charts.over_time import build_overview_chart, has_time_series, over_time
+from labkit.analysis.failover_playback import Replay, replay
 from labkit.analysis.report import csv_downloads, page
 from labkit.analysis.report.notebook_json import ExecutedNotebook as ExecutedNotebook
-from labkit.analysis.report.notebook_json import read
+from labkit.analysis.report.notebook_json import read_notebook
 from labkit.analysis.report.page import FrontMatter
 from labkit.analysis.report.template import build_comparison_notebook
-from labkit.analysis.report.template import execute as execute
-from labkit.analysis.statistics.compare import label_of
+from labkit.analysis.report.template import execute_notebook as execute_notebook
+from labkit.analysis.statistics.compare import get_shared_label
+from labkit.analysis.summaries import run_comparison
 from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.errors import RunUnreadable
 from labkit.results.schema import Summary
@@ -32,11 +32,11 @@ _MAIN_METRICS = ("throughput", "latency")
 def export_notebook(executed: Path, html: Path, front: FrontMatter | None = None) -> Path:
     """Write an executed notebook as one self-contained HTML file, with the content of `front` at the top."""
     html.parent.mkdir(parents=True, exist_ok=True)
-    files.write_atomically(html, page.render_page(read(executed), front or FrontMatter()), durable=False)
+    files.write_atomically(html, page.render_page(read_notebook(executed), front or FrontMatter()), durable=False)
     return html
 
 
-def publish(
+def save_summary_and_report(
     executed: ExecutedNotebook,
     run: Run,
     summary: Summary,
@@ -46,10 +46,10 @@ def publish(
 ) -> Path:
     """Store a run's summary and write its report. Return the report's path. `command` repeats the run."""
     run.keep_summary(summary)
-    return export_run(executed.path, run.page, run, summary, picture, command, judged=judged)
+    return write_run_report(executed.path, run.page, run, summary, picture, command, judged=judged)
 
 
-def export_run(
+def write_run_report(
     executed: Path,
     html: Path,
     run: Run,
@@ -66,7 +66,7 @@ def export_run(
         picture=picture,
         facts=[*filter(None, [run.label]), *_collect_header_facts([run]), *filter(None, [run.record.note])],
         command=command,
-        over_time=overview_chart(run) if timed else None,
+        over_time=build_overview_chart(run) if timed else None,
         every_metric=(lambda: over_time(run)) if timed else None,
         downloads=csv_downloads.build_run_downloads(run, summary),
         footer=f"Recorded with labkit as {run.id} ({run.state})",
@@ -87,10 +87,10 @@ def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged:
     """Write the report that compares the runs `b` with the runs `a` next to the last run of `b`. Return its path."""
     notebook, html = b[-1].comparison(a)
     ids = [",".join(run.id for run in side) for side in (a, b)]
-    executed = execute(build_comparison_notebook(), {"runs_a": [*a], "runs_b": [*b]}, notebook)
+    executed = execute_notebook(build_comparison_notebook(), {"runs_a": [*a], "runs_b": [*b]}, notebook)
     front = FrontMatter(
         answer=answer,
-        picture=run_comparison.build_chart(answer),
+        picture=run_comparison.build_comparison_chart(answer),
         facts=[
             *_collect_header_facts([*a, *b]),
             *(f"{name} is {_format_short_run_ids(side)}" for name, side in (("A", a), ("B", b))),
@@ -107,7 +107,7 @@ def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged:
 def _format_short_run_ids(side: Sequence[Run]) -> str:
     """Return the runs' short ids, as `labkit runs` lists them, with their label if they have one."""
     ids = ", ".join(run.path.name.rpartition("-")[2] for run in side)
-    return f"“{label}” ({ids})" if (label := label_of(side)) else ids
+    return f"“{label}” ({ids})" if (label := get_shared_label(side)) else ids
 
 
 def _collect_header_facts(runs: Sequence[Run]) -> list[str]:
@@ -118,6 +118,6 @@ def _collect_header_facts(runs: Sequence[Run]) -> list[str]:
         [run.experiment for run in runs],
         [f"{day.day} {day:%b %Y}" for day in days],
         [f"PostgreSQL {record.postgresql.version.partition(' ')[0]}" for record in records if record.postgresql],
-        [count(record.host.cores, "core") for record in records if record.host],
+        [format_quantity(record.host.cores, "core") for record in records if record.host],
     )
     return [", ".join(dict.fromkeys(values)) for values in facts if values]

@@ -6,9 +6,9 @@ from typing import Any, Protocol, runtime_checkable
 
 import pandas as pd
 
-from labkit.analysis.answers import caveats, paired_changes, plain_text
 from labkit.analysis.charts import Chart
 from labkit.analysis.frames import disturbed_blocks, node_outages, search_hit_ratio, unaccounted
+from labkit.analysis.summaries import caveats, paired_changes, plain_text
 from labkit.results.checkers import completeness
 from labkit.results.schema import IMPORTED, Summary
 from labkit.results.schema.answer import Answer
@@ -40,14 +40,14 @@ class FindingsWithDifferences(Protocol):
         ...
 
 
-class AnswerModule(Protocol):
+class SummaryModule(Protocol):
     """The summary text and main chart of one experiment."""
 
-    def answer(self, run: Run, /) -> Answer:
+    def summarize_run(self, run: Run, /) -> Answer:
         """Return the run's summary. `add_run_warnings` adds the problems and warnings common to all experiments."""
         ...
 
-    def picture(self, run: Run, /) -> Chart | None:
+    def build_summary_chart(self, run: Run, /) -> Chart | None:
         """Return the main chart, or None if there is nothing to plot."""
         ...
 
@@ -75,7 +75,7 @@ def add_run_warnings(run: Run, findings: Findings, answer: Answer) -> Answer:
         answer = answer.changed(says=says, adds=answer.heading, short=f"{down}; {answer.short}")
     has_timings = any(isinstance(row.value, float) for row in answer.rows)  # CPU noise does not affect counts
     updates = {
-        "short": paired_changes.truncate_short_answer(answer.short),
+        "short": paired_changes.truncate_short_summary(answer.short),
         "problems": validity_problems(run, findings),
         "doubts": [
             *caveats.add_cpu_warnings(run, answer.doubts),

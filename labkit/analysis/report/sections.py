@@ -18,7 +18,7 @@ from labkit.analysis.report import html_embedding, notebook_json
 from labkit.analysis.report.notebook_json import Document
 from labkit.results.store import RUN_MIME
 
-INTRODUCTION = "About this experiment"
+INTRODUCTION_HEADING = "About this experiment"
 """The heading for content that precedes a notebook's first section."""
 REPLAY_HTML_PREFIX = "<div data-labkit-replay"
 """The prefix that identifies the HTML of a failover replay."""
@@ -48,7 +48,7 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
 
     The last section is a glossary of the terms used.
     """
-    title, ordered = "", [Section(INTRODUCTION)]  # a repeated heading continues its earlier section
+    title, ordered = "", [Section(INTRODUCTION_HEADING)]  # a repeated heading continues its earlier section
     cells = [cell for cell in document["cells"] if not _OMITTED_TAGS.intersection(notebook_json.cell_tags(cell))]
     cells = _without_empty_tables(cells)
     texts, glossary = _rewrite_links(
@@ -141,7 +141,7 @@ def _render_output(output: Document, embed_svg: Callable[[str, str], str]) -> Ma
 
 def _render_html(fragment: str) -> Markup:
     if fragment.startswith(REPLAY_HTML_PREFIX):  # the page includes the script only once
-        return Markup(fragment.removesuffix(f"<script>{animation.build_script()}</script>"))
+        return Markup(fragment.removesuffix(f"<script>{animation.build_animation_script()}</script>"))
     if (chart := strip_style_sheet(fragment)) != fragment:
         return Markup(chart)
     min_width = html_embedding.min_table_width(fragment)
@@ -179,7 +179,7 @@ def _rewrite_links(texts: list[str]) -> tuple[list[str], str]:
 
 def read_glossary() -> dict[str, tuple[str, str]]:
     """Parse docs/glossary.md into anchor -> (term, definition). Local links in definitions become plain text."""
-    page = (paths.docs() / _GLOSSARY).read_text(encoding="utf-8")
+    page = (paths.docs_folder() / _GLOSSARY).read_text(encoding="utf-8")
     glossary = {}
     for section in re.split(r"(?m)^## ", page)[1:]:
         name, definition = section.split("\n", 1)

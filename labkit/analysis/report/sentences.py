@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from labkit._internal import deprecation
-from labkit.analysis.answers import plain_text
-from labkit.analysis.answers.run_comparison import build_answer
 from labkit.analysis.formatting import Sentences
-from labkit.analysis.statistics.compare import Side
+from labkit.analysis.statistics.compare import RunGroup
+from labkit.analysis.summaries import plain_text
+from labkit.analysis.summaries.run_comparison import summarize_comparison
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)
 
 
-def two_runs(a: Side, b: Side, metrics: Sequence[str] = ()) -> Sentences:
+def two_runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) -> Sentences:
     """Describe whether the runs B differ from the runs A. `metrics` is a subset of `compare.METRICS`."""
-    return plain_text.list_all_sentences(build_answer(a, b, metrics))
+    return plain_text.list_all_sentences(summarize_comparison(a, b, metrics))

@@ -11,29 +11,29 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.units import MIB, count, format_gib
+from labkit._internal.number_formatting import MIB, format_gib, format_quantity
 from labkit.analysis import frames
-from labkit.analysis.answers import paired_changes
 from labkit.analysis.formatting import (
     UNKNOWN,
     OmittedTable,
     Table,
     TextTable,
     arm_label,
-    cores,
-    number,
-    percent,
-    percent_interval,
-    placeholder_table,
+    build_placeholder_table,
+    format_cores,
+    format_measurement,
+    format_percent_interval,
+    format_percent_one_decimal,
 )
 from labkit.analysis.frames.diagnostics import MAX_DEVIATION_PERCENT
-from labkit.analysis.frames.interleaved_turns import paired_rates
+from labkit.analysis.frames.interleaved_time_slices import get_paired_throughputs
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, interventions, more_connections
 from labkit.analysis.statistics.bottleneck import UNKNOWN as UNKNOWN_LIMIT
 from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
-from labkit.analysis.statistics.compare import Side
+from labkit.analysis.statistics.compare import RunGroup
+from labkit.analysis.summaries import paired_changes
 from labkit.results.checkers import completeness
 from labkit.results.store import Run
 
@@ -59,7 +59,7 @@ _OPEN_LOOP_FIGURES = {
 
 def figures(frame: pd.DataFrame, *names: str) -> dict[str, pd.Series[str]]:
     """Format metric columns, such as `requests_per_s` and `p99_ms`. Return label -> column of text."""
-    return {(FIGURES | _OPEN_LOOP_FIGURES)[name]: frame[name].map(number) for name in names}
+    return {(FIGURES | _OPEN_LOOP_FIGURES)[name]: frame[name].map(format_measurement) for name in names}
 
 
 def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.DataFrame:
@@ -90,13 +90,15 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
         by_arm_name = measured[measured["workload"] == workload].set_index("arm")
         original = reference[reference["workload"] == workload].set_index("arm")
         for figure, label in labels.items():
-            row = {arm_label(arm): number(value) for arm, value in by_arm_name[figure].items()}
+            row = {arm_label(arm): format_measurement(value) for arm, value in by_arm_name[figure].items()}
             for comparison in iter_rows(filter_rows(compared, workload=workload, metric=figure)):
                 row |= _format_difference_cells(comparison, _format_typical_round(run, rounds, comparison), alone=alone)
             if figure in original:
-                row |= {f"original: {arm_label(arm)}": number(value) for arm, value in original[figure].items()}
+                row |= {
+                    f"original: {arm_label(arm)}": format_measurement(value) for arm, value in original[figure].items()
+                }
             if figure in compare.METRICS and set(compare.ARMS) <= set(original.index):
-                row["original: difference"] = percent(
+                row["original: difference"] = format_percent_one_decimal(
                     _relative_change(*(original[figure][arm] for arm in compare.ARMS))
                 )
             rows[workload, label] = row
@@ -138,20 +140,23 @@ def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> st
     if comparison.metric == "errors":
         return ""
     if comparison.metric == "requests_per_s" and (
-        rates := paired_rates(run, comparison.workload, comparison.arm, comparison.against)
+        rates := get_paired_throughputs(run, comparison.workload, comparison.arm, comparison.against)
     ):
-        return " → ".join(number(paired_changes.geometric_mean(side)) for side in rates)
+        return " → ".join(format_measurement(paired_changes.geometric_mean(side)) for side in rates)
     if run.record.interleaved and comparison.n == 1:  # One round would repeat the arms' own columns.
         return ""
     sides = paired_changes.pair_values_by_round(
         rounds[rounds["workload"] == comparison.workload], comparison.arm, comparison.against, comparison.metric
     )
-    return " → ".join(number(paired_changes.geometric_mean(side)) for side in sides)
+    return " → ".join(format_measurement(paired_changes.geometric_mean(side)) for side in sides)
 
 
 def _format_difference_cells(comparison: Any, typical: str, *, alone: bool) -> dict[str, str]:
     """Return the cells of one comparison: three columns if it is the only one, else one column named after it."""
-    size, limits = percent(comparison.relative), percent_interval(comparison.relative_low, comparison.relative_high)
+    size, limits = (
+        format_percent_one_decimal(comparison.relative),
+        format_percent_interval(comparison.relative_low, comparison.relative_high),
+    )
     if alone:
         return {"typical round": typical, "paired difference": size, "95 % interval": limits}
     which = f"{arm_label(comparison.arm)} against {arm_label(comparison.against)} (95 % interval)"
@@ -165,10 +170,10 @@ def turns(run: Run) -> pd.DataFrame:
         (result.workload, arm_label(name)): {
             "nodes": ", ".join(arm.nodes),
             "connections": str(arm.connections),
-            "turn, ms": number(1000 * result.turn_s),
-            "measured, s": number(sum(arm.seconds)),
-            "requests/s in turns": number(sum(arm.responses) / sum(arm.seconds)),
-            "errors": number(arm.errors),
+            "turn, ms": format_measurement(1000 * result.turn_s),
+            "measured, s": format_measurement(sum(arm.seconds)),
+            "requests/s in turns": format_measurement(sum(arm.responses) / sum(arm.seconds)),
+            "errors": format_measurement(arm.errors),
         }
         for result in run.record.interleaved
         for name, arm in result.arms.items()
@@ -176,7 +181,7 @@ def turns(run: Run) -> pd.DataFrame:
     return (
         Table(pd.DataFrame.from_dict(rows, orient="index"))
         if rows
-        else OmittedTable(placeholder_table("turns", "the arms were not interleaved"))
+        else OmittedTable(build_placeholder_table("turns", "the arms were not interleaved"))
     )
 
 
@@ -184,15 +189,15 @@ def comparisons(run: Run) -> pd.DataFrame:
     """List the pairs of arms that are compared and how they differ, or a placeholder if there are none."""
     found = compare.comparisons(run)
     if not found:
-        return placeholder_table("comparisons", "no arms are compared")
+        return build_placeholder_table("comparisons", "no arms are compared")
     rows = {
         (arm_label(each.arm), arm_label(each.against)): {"what differs": each.in_words or "nothing"} for each in found
     }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index").rename_axis(["arm", "against"]))
 
 
-@compare.of_sides
-def two_runs(a: Side, b: Side) -> pd.DataFrame:
+@compare.accept_single_runs
+def two_runs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """Tabulate the pooled requests of the baseline runs A and the candidate runs B, by workload, arm and metric.
 
     `difference` and `95 % interval` compare the mean of B's runs with the mean of A's, as in `compare.runs`. There is a
@@ -202,24 +207,24 @@ def two_runs(a: Side, b: Side) -> pd.DataFrame:
     rows, names = {}, _name_baseline_and_candidate(a, b)
     for key in (tuple(row) for row in compared[["workload", "arm"]].drop_duplicates().itertuples(index=False)):
         for figure, label in FIGURES.items():
-            row = {name: number(float(figures.loc[(side, *key), figure])) for side, name in names.items()}
+            row = {name: format_measurement(float(figures.loc[(side, *key), figure])) for side, name in names.items()}
             for found in iter_rows(filter_rows(compared, workload=key[0], arm=key[1], metric=figure)):
-                row["difference"] = percent(found.relative)
-                row["95 % interval"] = percent_interval(found.relative_low, found.relative_high)
+                row["difference"] = format_percent_one_decimal(found.relative)
+                row["95 % interval"] = format_percent_interval(found.relative_low, found.relative_high)
             rows[key[0], arm_label(key[1]), label] = row
     return pd.DataFrame.from_dict(rows, orient="index").fillna("")
 
 
-def parameters(a: Side, b: Side) -> pd.DataFrame:
+def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """List the parameters that differ between A and B, one per row, or a placeholder if there are none."""
     found = compare.parameters(a, b)
     if found.empty:
-        return placeholder_table("parameters that differ", "none")
+        return build_placeholder_table("parameters that differ", "none")
     return TextTable(found.set_index("parameter").rename_axis(None).rename(columns=_name_baseline_and_candidate(a, b)))
 
 
-def _name_baseline_and_candidate(a: Side, b: Side) -> dict[str, str]:
-    return {letter: name for letter, (name, _) in zip("AB", compare.called(a, b), strict=True)}
+def _name_baseline_and_candidate(a: RunGroup, b: RunGroup) -> dict[str, str]:
+    return {letter: name for letter, (name, _) in zip("AB", compare.pair_display_names_with_runs(a, b), strict=True)}
 
 
 def bottleneck(run: Run) -> pd.DataFrame:
@@ -236,7 +241,10 @@ def bottleneck(run: Run) -> pd.DataFrame:
             effects[change.intervention] = _format_change(change)
         if len(in_arms):
             wider = iter_rows(filter_rows(in_arms, workload=row.workload, arm=row.arm))
-            cells = [f"{number(change.before)} → {number(change.after)}: {_format_change(change)}" for change in wider]
+            cells = [
+                f"{format_measurement(change.before)} → {format_measurement(change.after)}: {_format_change(change)}"
+                for change in wider
+            ]
             effects[_MORE_CONNECTIONS_COLUMN] = "; ".join(cells) or "not measured"
         rows[row.workload, arm_label(row.arm)] = effects | {
             "limit": LIMIT_DESCRIPTIONS[row.limit],
@@ -250,7 +258,7 @@ _MORE_CONNECTIONS_COLUMN = "more connections, in the measured rounds"
 
 
 def _format_change(change: Any) -> str:
-    return f"{percent(change.relative)} ({percent_interval(change.low, change.high)})"
+    return f"{format_percent_one_decimal(change.relative)} ({format_percent_interval(change.low, change.high)})"
 
 
 def utilisation(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
@@ -262,10 +270,12 @@ def utilisation(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     parts = [name for name in _CPU_CONSUMERS if name in usage]
     servers = [name for name in usage.columns if name.endswith("_cores") and name not in _CPU_CONSUMERS]
     columns = {
-        **{f"{name.removesuffix('_cores')}, cores": usage[name].map(cores) for name in servers},
-        **{f"{_CPU_CONSUMERS[name]}, cores": usage[name].map(cores) for name in parts},
-        "connections in use": usage["pool_busy"].map(lambda share: percent(share, signed=False)),
-        "wait, share of latency": usage["wait_share"].map(lambda share: percent(share, signed=False)),
+        **{f"{name.removesuffix('_cores')}, cores": usage[name].map(format_cores) for name in servers},
+        **{f"{_CPU_CONSUMERS[name]}, cores": usage[name].map(format_cores) for name in parts},
+        "connections in use": usage["pool_busy"].map(lambda share: format_percent_one_decimal(share, signed=False)),
+        "wait, share of latency": usage["wait_share"].map(
+            lambda share: format_percent_one_decimal(share, signed=False)
+        ),
     }
     return by_arm(usage, columns)
 
@@ -285,13 +295,13 @@ def littles_law(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     """Check Little's law (users = throughput × mean latency) by workload and arm, optionally only for `arms`."""
     found = _filter_arms(frames.littles_law(run), arms)
     if found.empty:
-        return OmittedTable(placeholder_table("users", "open-loop workload: there is no fixed number of users"))
+        return OmittedTable(build_placeholder_table("users", "open-loop workload: there is no fixed number of users"))
     columns = {
-        "users": found["vus"].map(number),
-        "answers/s": found["answers_per_s"].map(number),
-        "mean time, s": found["mean_s"].map(number),
-        "answers/s × mean time": found["in_flight"].map(number),
-        "deviation": (found["deviation_percent"] / 100).map(percent),
+        "users": found["vus"].map(format_measurement),
+        "answers/s": found["answers_per_s"].map(format_measurement),
+        "mean time, s": found["mean_s"].map(format_measurement),
+        "answers/s × mean time": found["in_flight"].map(format_measurement),
+        "deviation": (found["deviation_percent"] / 100).map(format_percent_one_decimal),
         f"within {MAX_DEVIATION_PERCENT:g} %": found["ok"].map({True: "yes", False: "no"}),
     }
     return by_arm(found, columns)
@@ -301,7 +311,7 @@ def errors(run: Run) -> pd.DataFrame:
     """Tabulate failed requests by SQLSTATE, or return a placeholder if there were none."""
     found = frames.errors(run)
     if found.empty:
-        return OmittedTable(placeholder_table("errors", "none"))
+        return OmittedTable(build_placeholder_table("errors", "none"))
     return TextTable(by_arm(found, {name: found[name] for name in ("sqlstate", "requests", "message")}))
 
 
@@ -310,11 +320,13 @@ def disk_space(run: Run) -> pd.DataFrame:
     found = frames.disk_space(run)
     words = {"data_directory_bytes": "data directory", "pg_wal_bytes": "of it pg_wal"}
     columns = {
-        f"{words[str(metric)]}, {moment}, MiB": rows.set_index("node")[moment].map(lambda size: number(size / MIB))
+        f"{words[str(metric)]}, {moment}, MiB": rows.set_index("node")[moment].map(
+            lambda size: format_measurement(size / MIB)
+        )
         for metric, rows in found.groupby("metric")
         for moment in ("first", "last")
     }
-    return pd.DataFrame(columns).rename_axis(None) if columns else placeholder_table("servers", "not measured")
+    return pd.DataFrame(columns).rename_axis(None) if columns else build_placeholder_table("servers", "not measured")
 
 
 _REPLICATION_COLUMNS = ("application_name", "state", "sync_state", "sent_lsn", "write_lsn", "flush_lsn", "replay_lsn")
@@ -335,11 +347,11 @@ def conditions(run: Run) -> pd.DataFrame:
     return TextTable({"value": pd.Series(_collect_run_conditions(run))})
 
 
-def conditions_of(a: Side, b: Side) -> pd.DataFrame:
+def conditions_of(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """Tabulate `conditions` for all runs of A and B, one column per run: A, or A 1, A 2 … for several runs."""
     columns = {
         f"{side} {place}" if len(runs) > 1 else side: pd.Series(_collect_run_conditions(run))
-        for side, runs in compare.called(a, b)
+        for side, runs in compare.pair_display_names_with_runs(a, b)
         for place, run in enumerate(runs, start=1)
     }
     facts = list(dict.fromkeys(name for column in columns.values() for name in column.index))
@@ -350,7 +362,7 @@ def _describe_checksums(run: Run) -> str:
     """Describe which of a run's files have checksums. Older runs have them only for their tables, or not at all."""
     if completeness.lacks_digests(run):
         return "none: the run was recorded before labkit stored checksums"
-    files, more = count(len(run.record.digests or {}), "file"), ("events.jsonl", "run.json")
+    files, more = format_quantity(len(run.record.digests or {}), "file"), ("events.jsonl", "run.json")
     lacking = [
         name for name, checksum in zip(more, (run.record.events, run.record.seal), strict=True) if checksum is None
     ]
@@ -365,15 +377,16 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
         "run": run.id,
         "status": run.state,
         "when": record.epoch.utc,
-        "host": host and f"{count(host.cores, 'core')} ({host.cpu}), {format_gib(host.memory_bytes)}, {host.os}",
+        "host": host
+        and f"{format_quantity(host.cores, 'core')} ({host.cpu}), {format_gib(host.memory_bytes)}, {host.os}",
         "PostgreSQL": record.postgresql and record.postgresql.version,
         "labkit": f"{version}, commit {git.commit[:10]}{' + changes' * git.dirty}" if git else version,
         "servers": f"{servers}, {record.provider}",
         "checksums": _describe_checksums(run),
-        "sampling cost": record.sampler and f"{number(100 * record.sampler.cost_fraction)} % of a core",
+        "sampling cost": record.sampler and f"{format_measurement(100 * record.sampler.cost_fraction)} % of a core",
     }
     facts |= {name: value for name, value in run.parameters.items() if name != "run_id"}
     return {name: UNKNOWN if value is None else str(value) for name, value in facts.items()}
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -29,7 +29,7 @@ from labkit.results.store import Run
 
 NotebookCell = dict[str, Any]
 
-COMPARISON = Path(__file__).with_name("comparison.md")
+COMPARISON_TEMPLATE = Path(__file__).with_name("comparison.md")
 """The template that compares the runs `a` with the runs `b`."""
 _CODE_BLOCK = re.compile(r"(?ms)^```python\n(.*?)\n```$")
 _KERNEL = {"name": "python3", "display_name": "Python 3", "language": "python"}
@@ -58,10 +58,10 @@ def build_run_notebook(template: Path, question: str, parameters: Sequence[Mappi
 def build_comparison_notebook() -> dict[str, Any]:
     """Build the notebook that compares `runs_a` with `runs_b`."""
     setup = "a, b = labkit.compare.sides(runs_a, runs_b)"
-    return _build_notebook("What differs between two runs?", setup, read_cells(COMPARISON))
+    return _build_notebook("What differs between two runs?", setup, read_cells(COMPARISON_TEMPLATE))
 
 
-def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Path) -> ExecutedNotebook:
+def execute_notebook(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Path) -> ExecutedNotebook:
     """Execute a notebook in place and write it to `output`. A parameter may be a Run or a list of runs.
 
     Raises the LabkitError that a cell raised, and RunError for any other exception in a cell. The notebook is written
@@ -77,7 +77,7 @@ def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Pat
             raise
         remedies = []
         with contextlib.suppress(OSError, RunError):  # If writing fails too, report the cell's error.
-            notebook_json.write(notebook, output)
+            notebook_json.write_notebook(notebook, output)
             remedies.append(make_text_remedy(f"see the executed notebook, {output}"))
         if isinstance(error, LabkitError):
             error.remedies = (*error.remedies, *remedies)
@@ -85,8 +85,8 @@ def execute(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Pat
         reason = f"cell {cells.number} of the report: {type(error).__name__}: {error}"
         traceback = [] if remedies else cells.failed["traceback"]
         raise RunError("\n".join([reason, *traceback]), remedy=remedies) from error
-    notebook_json.write(notebook, output)
-    return ExecutedNotebook(notebook, output, notebook_json.displayed_run(notebook))
+    notebook_json.write_notebook(notebook, output)
+    return ExecutedNotebook(notebook, output, notebook_json.find_displayed_run(notebook))
 
 
 def _build_notebook(title: str, setup: str, body: Sequence[NotebookCell]) -> dict[str, Any]:

@@ -32,22 +32,28 @@ from typing import Any, Literal, get_args
 import numpy as np
 import pandas as pd
 
-from labkit._internal.units import join_and
-from labkit.analysis.formatting import cores, count, number, percent, percent_interval
+from labkit._internal.number_formatting import join_with_and
+from labkit.analysis.formatting import (
+    format_cores,
+    format_measurement,
+    format_percent_interval,
+    format_percent_one_decimal,
+    format_quantity,
+)
 from labkit.analysis.frames import node_outages
-from labkit.analysis.frames.diagnostics import utilisation_percent
+from labkit.analysis.frames.diagnostics import tabulate_utilisation_percent
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import (
     MeasuredBlock,
-    counted_blocks,
-    intervention_blocks,
+    list_intervention_blocks,
+    list_result_blocks,
     read_intervention_blocks,
 )
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.row_helpers import filter_rows, group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.results.checkers import offered_load
-from labkit.results.checkers.comparisons import CONNECTIONS
+from labkit.results.checkers.arm_comparisons import CONNECTIONS
 from labkit.results.schema import SIGNIFICANT_CPU_SHARE, HostCpu, Intervention, LoadBlock
 from labkit.results.store import Run
 
@@ -75,7 +81,7 @@ _COLUMNS = ["workload", "arm", "intervention", "before_per_s", "after_per_s", "r
 _ARM_COLUMNS = ["workload", "arm", "other", "before", "after", *_COLUMNS[3:]]
 
 
-@once_a_run
+@cache_frame_per_run
 def interventions(run: Run) -> pd.DataFrame:
     """Return one row per workload, arm and change tried in the short rounds; empty if nothing was changed.
 
@@ -112,7 +118,7 @@ def interventions(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=_COLUMNS)
 
 
-@once_a_run
+@cache_frame_per_run
 def more_connections(run: Run) -> pd.DataFrame:
     """Return one row per workload and pair of arms that differ only in their number of connections.
 
@@ -123,7 +129,7 @@ def more_connections(run: Run) -> pd.DataFrame:
 
     The frame is empty for a sweep, whose rounds have one block per number of users.
     """
-    blocks = counted_blocks(run)
+    blocks = list_result_blocks(run)
     one_block_per_round = len({(block.workload, block.arm, block.round) for block in blocks}) == len(blocks)
     pools = {_workload_and_arm(block): sum(block.connections.values()) for block in blocks}
     pairs = {
@@ -149,7 +155,7 @@ def _compute_throughput(*blocks: MeasuredBlock | None) -> float:
     return sum(block.answers for block in known) / sum(block.measured_s for block in known) if known else np.nan
 
 
-@once_a_run
+@cache_frame_per_run
 def bottleneck(run: Run) -> pd.DataFrame:
     """Return what limited the throughput of each workload and arm, with the evidence.
 
@@ -158,8 +164,8 @@ def bottleneck(run: Run) -> pd.DataFrame:
     """
     tried, in_arms = interventions(run), more_connections(run)
     tried_in, measured_in = (
-        group_by(intervention_blocks(run), _workload_and_arm),
-        group_by(counted_blocks(run), _workload_and_arm),
+        group_by(list_intervention_blocks(run), _workload_and_arm),
+        group_by(list_result_blocks(run), _workload_and_arm),
     )
     rows = []
     for (workload, arm), blocks in measured_in.items():
@@ -178,7 +184,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
         limit, reason = _identify_bottleneck(run, evidence, bool(short_blocks), changes)
         rows.append({"workload": workload, "arm": arm, "limit": limit, "reason": reason})
     limits = pd.DataFrame(rows, columns=["workload", "arm", "limit", "reason"])
-    return limits.merge(utilisation_percent(run), how="left", on=["workload", "arm"])
+    return limits.merge(tabulate_utilisation_percent(run), how="left", on=["workload", "arm"])
 
 
 def _workload_and_arm(block: LoadBlock) -> tuple[str, str]:
@@ -212,19 +218,23 @@ class _InterventionEffect:
     def __str__(self) -> str:
         rounds = "" if self.kind == "short" else f", {self.rounds}"
         known = (
-            "" if np.isnan(self.low) else f" {percent(self.relative)} ({percent_interval(self.low, self.high)}{rounds})"
+            ""
+            if np.isnan(self.low)
+            else (
+                f" {format_percent_one_decimal(self.relative)} ({format_percent_interval(self.low, self.high)}{rounds})"
+            )
         )
         return f"{self.words}{known}"
 
     @property
     def rounds(self) -> str:
-        return count(self.n, f"{self.kind} round")
+        return format_quantity(self.n, f"{self.kind} round")
 
     @property
     def raised(self) -> str:
         """The description of a change that raised throughput, with its confidence interval."""
-        limits = f"95 % interval {percent_interval(self.low, self.high)}, {self.rounds}"
-        return f"{self.words} ({percent(self.relative)}, {limits})"
+        limits = f"95 % interval {format_percent_interval(self.low, self.high)}, {self.rounds}"
+        return f"{self.words} ({format_percent_one_decimal(self.relative)}, {limits})"
 
 
 def _collect_intervention_effects(short: Sequence[Any], larger_pools: Sequence[Any]) -> list[_InterventionEffect]:
@@ -242,7 +252,7 @@ def _collect_intervention_effects(short: Sequence[Any], larger_pools: Sequence[A
 
 
 def _describe_connections(row: Any) -> str:
-    return f"{count(row.after, 'connection')} instead of {number(row.before)}"
+    return f"{format_quantity(row.after, 'connection')} instead of {format_measurement(row.before)}"
 
 
 def _identify_bottleneck(
@@ -266,14 +276,15 @@ def _identify_bottleneck(
         if period_usage is not None and period_usage.disturbed:
             return (
                 UNKNOWN,
-                f"other programs used {cores(period_usage.taken)} of {count(period_usage.cores, 'core')} {when}",
+                f"other programs used {format_cores(period_usage.taken)} of "
+                f"{format_quantity(period_usage.cores, 'core')} {when}",
             )
     if raised := sorted(
         (change for change in changes if classify_gain(change.low, change.high) == "gain"),
         key=lambda change: -change.low,
     ):
         busy = "" if usage is None else f", with {_describe_cpu_usage(usage)} busy"
-        return raised[0].limit, f"{join_and(change.raised for change in raised)} raised throughput{busy}"
+        return raised[0].limit, f"{join_with_and(change.raised for change in raised)} raised throughput{busy}"
     if not tried:
         return UNKNOWN, _explain_missing_interventions(run, "nothing but connections" if changes else "nothing")
     if not changes:
@@ -311,7 +322,7 @@ def _explain_missing_interventions(run: Run, what: str) -> str:
         return f"{what} was changed to find the bottleneck"
     if not run.parameter("interventions_s", float):
         return f"{what} was changed to find the bottleneck, as `interventions_s` was 0"
-    if run.state != "complete" and not intervention_blocks(run):
+    if run.state != "complete" and not list_intervention_blocks(run):
         return "the run did not reach the short rounds that identify the bottleneck"
     return f"{what} was changed here to find the bottleneck; raise `interventions_s`"
 
@@ -327,5 +338,5 @@ def _describe_cpu_usage(usage: HostCpu) -> str:
         "other programs": usage.others,
         "stolen": usage.stolen,
     }
-    consumers = ", ".join(f"{name} {cores(value)}" for name, value in parts.items() if value and value >= 0.005)
-    return f"{cores(usage.cores - usage.idle)} of {count(usage.cores, 'core')} ({consumers})"
+    consumers = ", ".join(f"{name} {format_cores(value)}" for name, value in parts.items() if value and value >= 0.005)
+    return f"{format_cores(usage.cores - usage.idle)} of {format_quantity(usage.cores, 'core')} ({consumers})"

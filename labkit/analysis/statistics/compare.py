@@ -24,13 +24,13 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
-from labkit.analysis.frames import interleaved_turns
-from labkit.analysis.frames.measured_blocks import MeasuredBlock, groups
-from labkit.analysis.frames.per_run_cache import once_a_run
-from labkit.analysis.frames.request_stats import distribution, figures
+from labkit.analysis.frames import interleaved_time_slices
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
+from labkit.analysis.frames.request_stats import compute_latency_distribution, compute_request_stats
 from labkit.analysis.statistics import intervals
 from labkit.errors import BadInput, RunUnreadable
-from labkit.results.checkers.comparisons import list_comparisons as of_blocks
+from labkit.results.checkers.arm_comparisons import list_comparisons as of_blocks
 from labkit.results.labels import PREVIOUS
 from labkit.results.run_selection import open_labelled_runs
 from labkit.results.schema import Comparison, LoadBlock, ServerConfiguration
@@ -38,18 +38,28 @@ from labkit.results.schema.run_record import BLOCKS
 from labkit.results.store import Run, open_run
 from labkit.results.store import runs as recorded
 
-FEWEST = intervals.MIN_ROUNDS  # the minimum number of rounds or runs for a confidence interval
+MIN_SAMPLES_FOR_INTERVAL = intervals.MIN_ROUNDS  # the minimum number of rounds or runs for a confidence interval
 ARMS = (PRIMARY_ONLY, REPLICAS)  # the arms of the reference report, baseline first
 METRICS = ("requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms", "errors")
-FIELDS = ["baseline", "other", "difference", "low", "high", "relative", "relative_low", "relative_high", "n"]
-COMPARABLE = tuple(name for name, kind in BLOCKS.items() if issubclass(kind, LoadBlock))
+COMPARISON_COLUMNS = [
+    "baseline",
+    "other",
+    "difference",
+    "low",
+    "high",
+    "relative",
+    "relative_low",
+    "relative_high",
+    "n",
+]
+COMPARABLE_EXPERIMENTS = tuple(name for name, kind in BLOCKS.items() if issubclass(kind, LoadBlock))
 """The experiments whose runs can be compared: those that measure throughput and latency."""
 
-Side = Sequence[Run]
+RunGroup = Sequence[Run]
 P = ParamSpec("P")
 R = TypeVar("R")
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)
 
 VERSION, NO_INDEX = "PostgreSQL", "none"
 
@@ -62,7 +72,7 @@ class ServerDifference(NamedTuple):
     b: tuple[str, ...]
 
 
-def differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDifference]:
+def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDifference]:
     """List the differences in properties that all runs recorded. Older runs recorded only the version."""
     records = [run.record for run in (*a, *b)]
     nodes = [name for name in records[0].configured if all(name in record.configured for record in records)]
@@ -116,7 +126,7 @@ def have_server_details(runs: Sequence[Run]) -> bool:
     return all(_get_recorded_indexes(run) is not None for run in runs)
 
 
-def of_sides(function: Callable[P, R]) -> Callable[P, R]:
+def accept_single_runs(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function that compares two lists of runs, so that it also accepts a single Run for either."""
 
     def wrap_single_run(given: Any) -> Any:
@@ -138,18 +148,18 @@ def _compare_metrics(
     ratio: Callable[[Any, Any], intervals.Interval],
 ) -> list[dict[str, Any]]:
     """Compare `after` with `before`, one row per metric. Each element holds the blocks of one round or one run."""
-    parts = [[figures(unit) for unit in side] for side in (before, after)]
-    pooled = [figures([block for unit in side for block in unit]) for side in (before, after)]
+    parts = [[compute_request_stats(unit) for unit in side] for side in (before, after)]
+    pooled = [compute_request_stats([block for unit in side for block in unit]) for side in (before, after)]
     n = min(len(before), len(after))
     rows = []
     for metric in metrics:
         values = (np.array([unit[metric] for unit in part], np.float64) for part in parts)
         relative = [float(limit) - 1 for limit in ratio(*values)]
-        if n < FEWEST:
+        if n < MIN_SAMPLES_FOR_INTERVAL:
             relative[0] = np.nan  # a change without a confidence interval would mislead
         baseline, other = (float(side[metric]) for side in pooled)
         fields = [baseline, other, other - baseline, *(baseline * limit for limit in relative[1:]), *relative, n]
-        rows.append({"metric": metric} | dict(zip(FIELDS, fields, strict=True)))
+        rows.append({"metric": metric} | dict(zip(COMPARISON_COLUMNS, fields, strict=True)))
     return rows
 
 
@@ -160,7 +170,7 @@ def paired(
     units_before, units_after = ([[block] for block in side] for side in (before, after))
     factor = max((block.facts.widening for block in (*before, *after)), default=1.0)
     return _compare_metrics(
-        units_before, units_after, metrics, lambda a, b: intervals.widen(intervals.paired_ratio(a, b), factor)
+        units_before, units_after, metrics, lambda a, b: intervals.widen_interval(intervals.paired_ratio(a, b), factor)
     )
 
 
@@ -188,29 +198,29 @@ def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     return wanted.reset_index(drop=True)
 
 
-@once_a_run
+@cache_frame_per_run
 def _compare_all_arms(run: Run) -> pd.DataFrame:
-    blocks_by_arm = {(workload, arm): blocks for workload, arm, blocks in groups(run)}
+    blocks_by_arm = {(workload, arm): blocks for workload, arm, blocks in group_blocks_by_workload_and_arm(run)}
     workloads = dict.fromkeys(workload for workload, _ in blocks_by_arm)
     rows = []
     for workload, pair in itertools.product(workloads, comparisons(run)):
         before, after = _pair_by_round(*(blocks_by_arm.get((workload, arm), []) for arm in (pair.against, pair.arm)))
         if before:
             names = {"workload": workload, "arm": pair.arm, "against": pair.against}
-            rates = interleaved_turns.paired_rates(run, workload, pair.arm, pair.against)
+            rates = interleaved_time_slices.get_paired_throughputs(run, workload, pair.arm, pair.against)
             rows += [names | (_use_interleaved_turns(row, *rates) if rates else row) for row in paired(before, after)]
     for result, pair in itertools.product(run.record.interleaved, comparisons(run)):
-        rates = interleaved_turns.paired_rates(run, result.workload, pair.arm, pair.against)
+        rates = interleaved_time_slices.get_paired_throughputs(run, result.workload, pair.arm, pair.against)
         if rates and result.workload not in workloads:
             names = {"workload": result.workload, "arm": pair.arm, "against": pair.against}
             means = {"metric": "requests_per_s", "baseline": np.mean(rates[0]), "other": np.mean(rates[1])}
             rows.append(names | _use_interleaved_turns(means, *rates))
-    return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *FIELDS])
+    return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *COMPARISON_COLUMNS])
 
 
 def _use_interleaved_turns(row: dict[str, Any], before: list[float], after: list[float]) -> dict[str, Any]:
     """Replace the throughput change in a row of `paired` with the one measured in alternating time slices."""
-    if row["metric"] != "requests_per_s" or len(before) < FEWEST:
+    if row["metric"] != "requests_per_s" or len(before) < MIN_SAMPLES_FOR_INTERVAL:
         return row
     relative, low, high = (float(limit) - 1 for limit in intervals.paired_ratio(before, after))
     absolute = {"difference": row["baseline"] * relative, "low": row["baseline"] * low, "high": row["baseline"] * high}
@@ -231,12 +241,14 @@ def sides(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
     A label selects all runs that have it. As the baseline, `previous` is the newest run of the same experiment before
     the candidates. Raises BadInput, RunNotFound or RunUnreadable.
     """
-    a, b = named(runs_a, runs_b)
+    a, b = open_baseline_and_candidate(runs_a, runs_b)
     comparable(a, b)
     return a, b
 
 
-def named(runs_a: str, runs_b: str, opened: Callable[[str], Run] = open_run) -> tuple[list[Run], list[Run]]:
+def open_baseline_and_candidate(
+    runs_a: str, runs_b: str, opened: Callable[[str], Run] = open_run
+) -> tuple[list[Run], list[Run]]:
     """Open the baseline and candidate runs like `sides`, but do not check that they are comparable."""
     b = _open_by_names(runs_b, opened)
     return [_find_previous_run(b)] if runs_a.strip() == PREVIOUS and b else _open_by_names(runs_a, opened), b
@@ -249,24 +261,24 @@ def _open_by_names(names: str, opened: Callable[[str], Run]) -> list[Run]:
     ]
 
 
-def label_of(side: Side) -> str:
+def get_shared_label(side: RunGroup) -> str:
     """Return the label that all these runs share, or "" if there is none."""
     return side[0].label if len({run.label for run in side}) == 1 else ""
 
 
-def side_names(a: Side, b: Side) -> tuple[str, str]:
+def name_baseline_and_candidate(a: RunGroup, b: RunGroup) -> tuple[str, str]:
     """Return the names of baseline and candidate: their labels, or A and B if the labels are missing or equal."""
-    names = label_of(a) or "A", label_of(b) or "B"
+    names = get_shared_label(a) or "A", get_shared_label(b) or "B"
     return names if names[0] != names[1] else ("A", "B")
 
 
-def called(a: Side, b: Side) -> tuple[tuple[str, Side], tuple[str, Side]]:
+def pair_display_names_with_runs(a: RunGroup, b: RunGroup) -> tuple[tuple[str, RunGroup], tuple[str, RunGroup]]:
     """Return (display name, runs) for baseline and candidate, with labels quoted for use in sentences."""
-    first, second = (name if name in ("A", "B") else f"“{name}”" for name in side_names(a, b))
+    first, second = (name if name in ("A", "B") else f"“{name}”" for name in name_baseline_and_candidate(a, b))
     return (first, a), (second, b)
 
 
-def _find_previous_run(side: Side) -> Run:
+def _find_previous_run(side: RunGroup) -> Run:
     first = min(run.path.name for run in side)
     earlier = [path for path in recorded() if path.parent.name == side[0].path.parent.name and path.name < first]
     if not earlier:
@@ -274,8 +286,8 @@ def _find_previous_run(side: Side) -> Run:
     return open_run(earlier[-1])
 
 
-@of_sides
-def runs(a: Side, b: Side, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
+@accept_single_runs
+def runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     """Compare the runs `b` with the runs `a`, for each workload and arm that all have. The columns are as in `arms`.
 
     `against` is "run A". Each run counts as one observation, because its rounds share that run's noise. n (int) is the
@@ -290,28 +302,29 @@ def runs(a: Side, b: Side, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
             blocks[0][workload, arm], blocks[1][workload, arm], metrics, intervals.unpaired_ratio
         )
     ]
-    return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *FIELDS])
+    return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *COMPARISON_COLUMNS])
 
 
-def _group_blocks_by_arm(side: Side) -> dict[tuple[str, str], list[list[MeasuredBlock]]]:
+def _group_blocks_by_arm(side: RunGroup) -> dict[tuple[str, str], list[list[MeasuredBlock]]]:
     blocks_by_arm: dict[tuple[str, str], list[list[MeasuredBlock]]] = {}
     for run in side:
-        for workload, arm, blocks in groups(run):
+        for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
             blocks_by_arm.setdefault((workload, arm), []).append(blocks)
     return blocks_by_arm
 
 
-def _find_common_arms(all_runs: Side) -> list[tuple[str, str]]:
+def _find_common_arms(all_runs: RunGroup) -> list[tuple[str, str]]:
     """Return the (workload, arm) pairs that all these runs have, in the order of the first run."""
-    measured = [[(workload, arm) for workload, arm, _ in groups(run)] for run in all_runs]
+    measured = [[(workload, arm) for workload, arm, _ in group_blocks_by_workload_and_arm(run)] for run in all_runs]
     return [key for key in measured[0] if all(key in other for other in measured[1:])]
 
 
-def pooled(a: Side, b: Side) -> pd.DataFrame:
+def pooled(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """Return the `headline` statistics by workload and arm, pooled separately for baseline and candidate."""
     return pd.DataFrame(
         [
-            {"side": name, "workload": key[0], "arm": key[1]} | figures([block for run in blocks for block in run])
+            {"side": name, "workload": key[0], "arm": key[1]}
+            | compute_request_stats([block for run in blocks for block in run])
             for name, side in (("A", a), ("B", b))
             for key, blocks in _group_blocks_by_arm(side).items()
             if key in _find_common_arms([*a, *b])
@@ -319,11 +332,11 @@ def pooled(a: Side, b: Side) -> pd.DataFrame:
     )
 
 
-def disturbances(a: Side, b: Side) -> list[str]:
+def disturbances(a: RunGroup, b: RunGroup) -> list[str]:
     """Return a warning for each run that other programs disturbed, or for which this is unknown."""
     return [
         f"{name} ({run.id}): {warning[0].lower()}{warning[1:]}"
-        for name, side in called(a, b)
+        for name, side in pair_display_names_with_runs(a, b)
         for run in side
         for warning in (*frames.disturbances(run), *frames.unaccounted(run))
     ]
@@ -344,8 +357,8 @@ def _parameter_value(run: Run, name: str) -> object:
     return run.parameters.get(name, _LEGACY_DEFAULTS.get(name))
 
 
-@of_sides
-def parameters(a: Side, b: Side) -> pd.DataFrame:
+@accept_single_runs
+def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """List the parameters and server settings that differ between the runs. Columns: parameter, A and B.
 
     A holds the baseline's value and B the candidate's. If runs within a group disagree, the cell lists all values.
@@ -357,12 +370,13 @@ def parameters(a: Side, b: Side) -> pd.DataFrame:
             shown = [entry[0] if len(entry) == 1 else " or ".join(map(str, entry)) for entry in values]
             rows.append({"parameter": name, "A": shown[0], "B": shown[1]})
     rows += [
-        {"parameter": entry.thing, "A": " or ".join(entry.a), "B": " or ".join(entry.b)} for entry in differences(a, b)
+        {"parameter": entry.thing, "A": " or ".join(entry.a), "B": " or ".join(entry.b)}
+        for entry in list_server_differences(a, b)
     ]
     return pd.DataFrame([*rows, *_list_connection_differences(a, b)], columns=["parameter", "A", "B"], dtype=object)
 
 
-def _list_connection_differences(a: Side, b: Side) -> list[dict[str, Any]]:
+def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any]]:
     """List the arms whose connection counts differ although the parameter `connections` is equal.
 
     This happens with older runs, which applied that parameter to each node.
@@ -385,17 +399,21 @@ def _list_connection_differences(a: Side, b: Side) -> list[dict[str, Any]]:
     ]
 
 
-def mixed(a: Side, b: Side) -> list[str]:
+def mixed(a: RunGroup, b: RunGroup) -> list[str]:
     """List the parameters that vary within the baseline or the candidate runs, which are then not repetitions."""
     return [
         name
         for name in parameters(a, b)["parameter"]
         if name != "seed" and any(len({_parameter_value(run, name) for run in side}) > 1 for side in (a, b))
-    ] + [difference.thing for difference in differences(a, b) if len(difference.a) > 1 or len(difference.b) > 1]
+    ] + [
+        difference.thing
+        for difference in list_server_differences(a, b)
+        if len(difference.a) > 1 or len(difference.b) > 1
+    ]
 
 
-@of_sides
-def together(frame_of: Callable[[Run], pd.DataFrame], a: Side, b: Side) -> pd.DataFrame:
+@accept_single_runs
+def together(frame_of: Callable[[Run], pd.DataFrame], a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """Join the time series of the baseline runs end to end, and likewise the candidates. Column run is A or B.
 
     `frame_of` must return the columns workload, arm, round and second, as `per_second` and `resources` do. With only
@@ -412,16 +430,20 @@ def together(frame_of: Callable[[Run], pd.DataFrame], a: Side, b: Side) -> pd.Da
                 continue
             begins = [ends.get(key, 0.0) for key in zip(frame["workload"], frame["arm"], strict=True)]
             frames.append(frame.assign(second=frame["second"] + begins, round=frame["round"] + rounds, run=name))
-            for workload, arm, blocks in groups(run):
+            for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
                 ends[workload, arm] = ends.get((workload, arm), 0.0) + sum(block.measured_s for block in blocks)
-            rounds += 1 + max(block.facts.round for _, _, blocks in groups(run) for block in blocks)
+            rounds += 1 + max(
+                block.facts.round for _, _, blocks in group_blocks_by_workload_and_arm(run) for block in blocks
+            )
     return pd.concat(frames, ignore_index=True)
 
 
-def latencies(a: Side, b: Side) -> pd.DataFrame:
+def latencies(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """Return `frames.ecdf` of the pooled baseline runs and the pooled candidate runs. The column run is A or B."""
     curves = [
-        distribution([block for run in blocks for block in run]).assign(workload=key[0], arm=key[1], run=name)
+        compute_latency_distribution([block for run in blocks for block in run]).assign(
+            workload=key[0], arm=key[1], run=name
+        )
         for name, side in (("A", a), ("B", b))
         for key, blocks in _group_blocks_by_arm(side).items()
         if any(block.right for run in blocks for block in run)
@@ -429,8 +451,8 @@ def latencies(a: Side, b: Side) -> pd.DataFrame:
     return pd.concat(curves, ignore_index=True)
 
 
-@of_sides
-def comparable(a: Side, b: Side) -> None:
+@accept_single_runs
+def comparable(a: RunGroup, b: RunGroup) -> None:
     """Check that the baseline and the candidate runs can be compared.
 
     Raises BadInput if A or B is empty, if a run appears twice among more than two (even as a copy in another folder),
@@ -440,7 +462,9 @@ def comparable(a: Side, b: Side) -> None:
     all_runs = [*a, *b]
     if not a or not b:
         raise BadInput("a comparison needs a baseline and a candidate: specify at least one run for A and one for B")
-    problems = [problem for one, other in itertools.combinations(all_runs, 2) if (problem := one_run(one, other))]
+    problems = [
+        problem for one, other in itertools.combinations(all_runs, 2) if (problem := explain_duplicate_run(one, other))
+    ]
     if problems and len(all_runs) > 2:  # comparing a single run with itself is harmless
         raise BadInput(problems, subject="comparison")
     for other in all_runs[1:]:
@@ -448,16 +472,16 @@ def comparable(a: Side, b: Side) -> None:
             raise BadInput(
                 f"{all_runs[0].id} and {other.id} are runs of different experiments; they cannot be compared"
             )
-    if (kind := all_runs[0].experiment) in BLOCKS and kind not in COMPARABLE:
+    if (kind := all_runs[0].experiment) in BLOCKS and kind not in COMPARABLE_EXPERIMENTS:
         raise RunUnreadable(
             f"runs of {kind} cannot be compared. A comparison needs throughput and latency, which these experiments "
-            f"measure: {', '.join(COMPARABLE)}"
+            f"measure: {', '.join(COMPARABLE_EXPERIMENTS)}"
         )
     if not _find_common_arms(all_runs):
         raise BadInput(f"{', '.join(run.id for run in all_runs)} have no workload and arm in common")
 
 
-def one_run(one: Run, other: Run) -> str | None:
+def explain_duplicate_run(one: Run, other: Run) -> str | None:
     """Return an error message if both arguments are the same run, else None.
 
     A copy in another directory counts as the same run. It is recognised by its start time or its table digests.

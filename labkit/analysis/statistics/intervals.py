@@ -81,7 +81,7 @@ def clustered_proportion_interval(found: Sequence[int], trials: Sequence[int]) -
     return proportion_interval(proportion * effective_size, effective_size)
 
 
-def trials_needed(share: float) -> int:
+def count_trials_needed(share: float) -> int:
     """Return how many trials without an event it takes for `proportion_interval` to end below `share`."""
     return math.ceil(math.log(1 - _QUANTILE) / math.log1p(-share))
 
@@ -201,7 +201,7 @@ def unpaired_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
     return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
 
 
-def widen(limits: Interval, factor: float) -> Interval:
+def widen_interval(limits: Interval, factor: float) -> Interval:
     """Widen a confidence interval by `factor` on the log scale, to allow for rounds that are not independent."""
     middle, low, high = limits
     if factor == 1:
@@ -217,7 +217,7 @@ def bonferroni_factor(intervals: int, values: int) -> float:
 
 def early_stopping_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
     """Return `paired_ratio`, widened for rounds that end by the rule of `can_stop_early`."""
-    return widen(paired_ratio(before, after), EARLY_STOP_WIDENING)
+    return widen_interval(paired_ratio(before, after), EARLY_STOP_WIDENING)
 
 
 def can_stop_early(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -> npt.NDArray[np.bool_]:

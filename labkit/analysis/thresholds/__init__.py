@@ -1,6 +1,6 @@
 """Pass/fail thresholds such as `p99 < 50 ms`; see docs/thresholds.md.
 
-`parser` parses them, `subjects` finds the workloads, arms or trials that they apply to, and `measurements` and
+`parser` parses them, `targets` finds the workloads, arms or trials that they apply to, and `measurements` and
 `estimates` compute each metric with its confidence interval. `evaluation` decides the verdicts, and `results` formats
 them.
 """

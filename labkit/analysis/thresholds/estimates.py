@@ -50,7 +50,7 @@ def _make_unbounded_estimate(value: float, unit: str = "rounds", low: float = 0.
     return Estimate(value, low, high, f"a confidence interval needs {MIN_ROUNDS} {unit}")
 
 
-def mean(value: float, rounds: Values, unit: str = "rounds") -> Estimate:
+def estimate_mean(value: float, rounds: Values, unit: str = "rounds") -> Estimate:
     """Return the pooled `value` with the confidence interval of the rounds' mean.
 
     If `value` differs from that mean, the interval is extended towards `value` by their ratio.
@@ -64,20 +64,20 @@ def mean(value: float, rounds: Values, unit: str = "rounds") -> Estimate:
     return Estimate(value, low * min(1, value / middle), high * max(1, value / middle))
 
 
-def rate(answers: Values, seconds: Values) -> Estimate:
+def estimate_throughput(answers: Values, seconds: Values) -> Estimate:
     """Estimate responses per second.
 
     At a constant offered rate all rounds have the same count, which gives no t interval. The interval is then ± one
     response per round.
     """
     value = sum(answers) / sum(seconds)
-    estimate = mean(value, [count / time for count, time in zip(answers, seconds, strict=True)])
+    estimate = estimate_mean(value, [count / time for count, time in zip(answers, seconds, strict=True)])
     if estimate.why and len(answers) >= MIN_ROUNDS:
         return Estimate(value, max(0.0, value - 1 / min(seconds)), value + 1 / min(seconds))
     return estimate
 
 
-def percentile(
+def estimate_percentile(
     percent: float,
     rounds: Values,
     counts: Sequence[int],
@@ -97,7 +97,7 @@ def percentile(
     (value,) = pooled([percent])
     if sum(count > 0 for count in counts) < MIN_ROUNDS or math.isnan(value):
         return _make_unbounded_estimate(value)
-    estimate = mean(value, rounds)
+    estimate = estimate_mean(value, rounds)
     low, high = (value, value) if estimate.why and slower else (estimate.low, estimate.high)
     if percent >= 90 and value > 0:
         high = value * (high / value) ** _TAIL_STRETCH
@@ -106,12 +106,12 @@ def percentile(
         below, above = pooled([100 * (1 - max_share), 100 * (1 - min_share)])
         low, high = min(low, below), max(high, above)
     # With too few requests, even the slowest one may be below the true percentile.
-    if sum(counts) < (needed := intervals.trials_needed(1 - percent / 100)):
+    if sum(counts) < (needed := intervals.count_trials_needed(1 - percent / 100)):
         return Estimate(value, low, math.inf, f"an upper limit needs {needed:,} responses")
     return Estimate(value, low, high)
 
 
-def proportion(found: Sequence[int], counts: Sequence[int]) -> Estimate:
+def estimate_proportion(found: Sequence[int], counts: Sequence[int]) -> Estimate:
     """Estimate a proportion of requests. Errors come in bursts, so the interval uses the variance between rounds."""
     if not sum(counts):
         return Estimate(math.nan, 0.0, 1.0, "there were no requests")
@@ -129,19 +129,19 @@ def _ratio_to_change(limits: intervals.Interval, enough: bool, unit: str) -> Est
     return Estimate(middle, low, high)
 
 
-def paired_change(before: Values, after: Values) -> Estimate:
+def estimate_paired_change(before: Values, after: Values) -> Estimate:
     """Estimate after ÷ before − 1 from paired rounds, in the same way as a run's summary does."""
     return _ratio_to_change(intervals.paired_ratio(before, after), len(before) >= MIN_ROUNDS, "rounds")
 
 
-def unpaired_change(before: Values, after: Values, unit: str) -> Estimate:
+def estimate_unpaired_change(before: Values, after: Values, unit: str) -> Estimate:
     """Estimate after ÷ before − 1 from unpaired runs or trials."""
     return _ratio_to_change(
         intervals.unpaired_ratio(before, after), min(len(before), len(after)) >= MIN_ROUNDS, f"{unit} per side"
     )
 
 
-def change_with_few_runs(before: Sequence[Values], after: Sequence[Values]) -> Estimate:
+def estimate_change_from_few_runs(before: Sequence[Values], after: Sequence[Values]) -> Estimate:
     """Estimate after ÷ before − 1 from each run's rounds, when there are too few runs to estimate run-to-run noise.
 
     That noise is assumed to be the largest of the noise between rounds, the noise observed between runs, and

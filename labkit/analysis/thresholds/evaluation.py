@@ -6,25 +6,25 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.answers import formatting
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.diagnostics import ERROR_LIMIT, find_error_rate_problems
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
-from labkit.analysis.thresholds import estimates, measurements, subjects
+from labkit.analysis.summaries import formatting
+from labkit.analysis.thresholds import estimates, measurements, targets
 from labkit.analysis.thresholds.estimates import Estimate
 from labkit.analysis.thresholds.measurements import Blocks
 from labkit.analysis.thresholds.parser import Threshold
 from labkit.analysis.thresholds.results import ThresholdReport, ThresholdResult, ThresholdVerdict
-from labkit.analysis.thresholds.subjects import ThresholdSubject
+from labkit.analysis.thresholds.targets import ThresholdTarget
 from labkit.errors import BadInput
 from labkit.results.checkers import completeness
 from labkit.results.store import Run
 
 T = TypeVar("T")
-Side = Sequence[Run]
+RunGroup = Sequence[Run]
 Measurement = tuple[str, Estimate, str]
 """The title of the measured load or kind of trial, the estimate, and a remark."""
 
@@ -41,7 +41,7 @@ def decide_verdict(threshold: Threshold, estimate: Estimate) -> ThresholdVerdict
 
 
 def evaluate_thresholds(
-    thresholds: Sequence[Threshold], runs: Side, against: Side = (), *, strict: bool = False
+    thresholds: Sequence[Threshold], runs: RunGroup, against: RunGroup = (), *, strict: bool = False
 ) -> ThresholdReport:
     """Evaluate thresholds on `runs`.
 
@@ -52,7 +52,7 @@ def evaluate_thresholds(
     for run in all_runs:
         if error := completeness.make_no_results_error(run):
             raise error
-    if problems := find_inapplicable(thresholds, runs, against):
+    if problems := list_unmatched_threshold_errors(thresholds, runs, against):
         raise BadInput(problems, subject="thresholds")
     excused = {run: _find_waived_problems(thresholds, run) for run in all_runs}
     invalid: list[str] = []
@@ -60,7 +60,7 @@ def evaluate_thresholds(
     for run in all_runs:
         for why in run.answer.problems:
             (allowed if why in excused[run] else invalid).append(f"{run.id}: {why}" if len(all_runs) > 1 else why)
-    measure = _measure_trials if subjects.has_trials(runs[0].experiment) else _measure_loads
+    measure = _measure_trials if targets.has_failover_trials(runs[0].experiment) else _measure_loads
     rows = [
         _build_result(threshold, measurement, runs, against, is_valid=not invalid)
         for threshold in thresholds
@@ -71,43 +71,47 @@ def evaluate_thresholds(
         notes.append(f"Your threshold on errors replaces labkit's limit of {100 * ERROR_LIMIT:g} %.")
         notes.append("Latencies are those of the requests that succeeded.")
     notes += _describe_rare_event_risk(rows, runs)
-    if not subjects.has_trials(runs[0].experiment):
+    if not targets.has_failover_trials(runs[0].experiment):
         notes += _collect_warnings(thresholds, runs, against)
-    name = compare.label_of(runs) or ",".join(run.id for run in runs)
+    name = compare.get_shared_label(runs) or ",".join(run.id for run in runs)
     return ThresholdReport(runs[0].experiment, name, tuple(rows), tuple(invalid), tuple(notes), strict, tuple(allowed))
 
 
-def find_inapplicable(thresholds: Sequence[Threshold], runs: Side, against: Side = ()) -> list[str]:
+def list_unmatched_threshold_errors(
+    thresholds: Sequence[Threshold], runs: RunGroup, against: RunGroup = ()
+) -> list[str]:
     """Return an error message for each threshold that applies to nothing in these runs."""
     experiment = runs[0].experiment
-    if not subjects.has_trials(experiment) and not subjects.has_loads(experiment):
-        return subjects.find_inapplicable(thresholds, experiment, None, None)
+    if not targets.has_failover_trials(experiment) and not targets.repeats_one_load_per_round(experiment):
+        return targets.list_unmatched_threshold_errors(thresholds, experiment, None, None)
     candidates, baselines = _list_measured_subjects(runs), _list_measured_subjects(against)
     if against:
-        return subjects.find_inapplicable(
+        return targets.list_unmatched_threshold_errors(
             thresholds,
             experiment,
             candidates,
             list(_match_subjects(candidates, baselines)),
-            subjects.ONE_SIDE_ONLY_MESSAGE,
+            targets.NO_COUNTERPART_MESSAGE,
         )
-    return subjects.find_inapplicable(thresholds, experiment, candidates, list(_match_arms(runs, candidates)))
+    return targets.list_unmatched_threshold_errors(
+        thresholds, experiment, candidates, list(_match_arms(runs, candidates))
+    )
 
 
-def _list_measured_subjects(side: Side) -> list[ThresholdSubject]:
+def _list_measured_subjects(side: RunGroup) -> list[ThresholdTarget]:
     by_run = (
-        measurements.trials_by_subject(run)
-        if subjects.has_trials(run.experiment)
-        else measurements.blocks_by_subject(run)
+        measurements.group_trials_by_target(run)
+        if targets.has_failover_trials(run.experiment)
+        else measurements.group_blocks_by_target(run)
         for run in side
     )
     return list(dict.fromkeys(subject for of_run in by_run for subject in of_run))
 
 
 def _collect_by_subject(
-    of_run: Callable[[Run], Mapping[ThresholdSubject, T]], side: Side
-) -> dict[ThresholdSubject, list[T]]:
-    by_subject: dict[ThresholdSubject, list[T]] = {}
+    of_run: Callable[[Run], Mapping[ThresholdTarget, T]], side: RunGroup
+) -> dict[ThresholdTarget, list[T]]:
+    by_subject: dict[ThresholdTarget, list[T]] = {}
     for run in side:
         for subject, blocks in of_run(run).items():
             by_subject.setdefault(subject, []).append(blocks)
@@ -115,17 +119,17 @@ def _collect_by_subject(
 
 
 def _match_subjects(
-    candidates: Sequence[ThresholdSubject], baselines: Sequence[ThresholdSubject]
-) -> dict[ThresholdSubject, ThresholdSubject]:
+    candidates: Sequence[ThresholdTarget], baselines: Sequence[ThresholdTarget]
+) -> dict[ThresholdTarget, ThresholdTarget]:
     """Map each candidate target to its baseline. One candidate and one baseline match even if names differ."""
     if len(candidates) == len(baselines) == 1:
         return {candidates[0]: baselines[0]}
     return {subject: subject for subject in candidates if subject in baselines}
 
 
-def _match_arms(runs: Side, candidates: Sequence[ThresholdSubject]) -> dict[ThresholdSubject, ThresholdSubject]:
+def _match_arms(runs: RunGroup, candidates: Sequence[ThresholdTarget]) -> dict[ThresholdTarget, ThresholdTarget]:
     """Map each target of a single run to the same load on its baseline arm."""
-    if len(runs) > 1 or subjects.has_trials(runs[0].experiment):
+    if len(runs) > 1 or targets.has_failover_trials(runs[0].experiment):
         return {}
     against = {pair.arm: pair.against for pair in reversed(compare.comparisons(runs[0]))}
     pairs = (
@@ -136,10 +140,10 @@ def _match_arms(runs: Side, candidates: Sequence[ThresholdSubject]) -> dict[Thre
     return {subject: other for subject, other in pairs if other in candidates}
 
 
-def _measure_loads(threshold: Threshold, runs: Side, against: Side) -> Iterator[Measurement]:
+def _measure_loads(threshold: Threshold, runs: RunGroup, against: RunGroup) -> Iterator[Measurement]:
     candidates, baselines = (
-        _collect_by_subject(measurements.blocks_by_subject, runs),
-        _collect_by_subject(measurements.blocks_by_subject, against),
+        _collect_by_subject(measurements.group_blocks_by_target, runs),
+        _collect_by_subject(measurements.group_blocks_by_target, against),
     )
     baseline_of = _match_subjects(list(candidates), list(baselines)) if against else _match_arms(runs, list(candidates))
     for subject in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
@@ -181,14 +185,14 @@ def _choose_observation_units(of_runs: Sequence[Blocks]) -> Sequence[Blocks]:
     return (
         of_runs
         if len(of_runs) >= MIN_ROUNDS
-        else [blocks for run in of_runs for blocks in measurements.blocks_by_round(run).values()]
+        else [blocks for run in of_runs for blocks in measurements.group_blocks_by_round(run).values()]
     )
 
 
-def _measure_trials(threshold: Threshold, runs: Side, against: Side) -> Iterator[Measurement]:
+def _measure_trials(threshold: Threshold, runs: RunGroup, against: RunGroup) -> Iterator[Measurement]:
     candidates, baselines = (
-        _collect_by_subject(measurements.trials_by_subject, runs),
-        _collect_by_subject(measurements.trials_by_subject, against),
+        _collect_by_subject(measurements.group_trials_by_target, runs),
+        _collect_by_subject(measurements.group_trials_by_target, against),
     )
     baseline_of = _match_subjects(list(candidates), list(baselines))
     for subject in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
@@ -196,18 +200,22 @@ def _measure_trials(threshold: Threshold, runs: Side, against: Side) -> Iterator
         if threshold.of != "change":
             estimate = measurements.estimate_trial_metric(threshold, trials)
             is_worst = threshold.is_exact and threshold.metric != "losing" and len(trials) > 1
-            yield title, estimate, "the worst of " * is_worst + count(len(trials), "trial")
+            yield title, estimate, "the worst of " * is_worst + format_quantity(len(trials), "trial")
         elif subject in baseline_of:
             before = measurements.outage_durations_ms(
                 [trial for run in baselines[baseline_of[subject]] for trial in run]
             )
-            yield title, estimates.unpaired_change(before, measurements.outage_durations_ms(trials), "trials"), ""
+            yield (
+                title,
+                estimates.estimate_unpaired_change(before, measurements.outage_durations_ms(trials), "trials"),
+                "",
+            )
         else:
             yield title, Estimate(math.nan, -1.0, math.inf, "the baseline has no such trials"), ""
 
 
 def _build_result(
-    threshold: Threshold, measurement: Measurement, runs: Side, against: Side, *, is_valid: bool
+    threshold: Threshold, measurement: Measurement, runs: RunGroup, against: RunGroup, *, is_valid: bool
 ) -> ThresholdResult:
     title, estimate, remark = measurement
     verdict = decide_verdict(threshold, estimate)
@@ -225,10 +233,10 @@ def _build_result(
 def _find_waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]:
     """Return the run's error-rate problems that are waived because the user's thresholds allow that many errors."""
     limits = [limit for limit in thresholds if limit.metric == "errors" and limit.comparison.startswith("<")]
-    if not limits or not subjects.has_loads(run.experiment):
+    if not limits or not targets.repeats_one_load_per_round(run.experiment):
         return set()
     not_waived = set()
-    for subject, blocks in measurements.blocks_by_subject(run).items():
+    for subject, blocks in measurements.group_blocks_by_target(run).items():
         applicable = [limit for limit in limits if subject.is_selected_by(limit)]
         if not applicable or not all(
             limit.allows(measurements.estimate_load_metric(limit, [blocks]).value) for limit in applicable
@@ -237,30 +245,32 @@ def _find_waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]
     return {why for load, why in find_error_rate_problems(run).items() if load not in not_waived}
 
 
-def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: Side) -> list[str]:
+def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: RunGroup) -> list[str]:
     """Return a note on how often a threshold that held could still be violated.
 
     The note gives the upper confidence bound on the rate of an event that occurred in none of the rounds or trials.
     """
     held = [row.threshold for row in rows if row.verdict == "held" and row.threshold.of != "change"]
-    if subjects.has_trials(runs[0].experiment):
-        tried = min(sum(map(len, item)) for item in _collect_by_subject(measurements.trials_by_subject, runs).values())
+    if targets.has_failover_trials(runs[0].experiment):
+        tried = min(
+            sum(map(len, item)) for item in _collect_by_subject(measurements.group_trials_by_target, runs).values()
+        )
         template = "A threshold that held in {n} may still be violated in up to {share} of failovers."
-        n, is_relevant = count(tried, "trial"), any(item.is_exact for item in held)
+        n, is_relevant = format_quantity(tried, "trial"), any(item.is_exact for item in held)
     else:
-        loads = _collect_by_subject(measurements.blocks_by_subject, runs).values()
-        tried = min(sum(len(measurements.blocks_by_round(blocks)) for blocks in item) for item in loads)
+        loads = _collect_by_subject(measurements.group_blocks_by_target, runs).values()
+        tried = min(sum(len(measurements.group_blocks_by_round(blocks)) for blocks in item) for item in loads)
         template = "{n} can miss stalls or bursts of errors that affect up to {share} of rounds."
         n, is_relevant = (
-            count(tried, "round"),
+            format_quantity(tried, "round"),
             any(item.metric in ("errors", "max") or item.percent >= 90 for item in held),
         )
     return [
-        template.format(n=n, share=formatting.percent(intervals.proportion_upper_bound(0, tried), math.ceil))
+        template.format(n=n, share=formatting.format_percent(intervals.proportion_upper_bound(0, tried), math.ceil))
     ] * is_relevant
 
 
-def _collect_warnings(thresholds: Sequence[Threshold], runs: Side, against: Side) -> list[str]:
+def _collect_warnings(thresholds: Sequence[Threshold], runs: RunGroup, against: RunGroup) -> list[str]:
     notes = []
     if against and (mixed := compare.mixed(against, runs)):
         notes.append(f"Runs within A or B differ in {', '.join(mixed)}: they are not repetitions.")

@@ -6,8 +6,8 @@ import math
 from collections.abc import Sequence
 
 from labkit._internal.names import LOAD_TEST
-from labkit._internal.units import count
-from labkit.analysis.frames import block_timeline, interleaved_turns, measured_blocks
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.frames import block_timeline, interleaved_time_slices, measured_blocks
 from labkit.analysis.frames.measured_blocks import MeasuredBlock
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import group_by
@@ -16,41 +16,41 @@ from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.thresholds import estimates
 from labkit.analysis.thresholds.estimates import Estimate
 from labkit.analysis.thresholds.parser import Threshold
-from labkit.analysis.thresholds.subjects import ThresholdSubject
-from labkit.results.schema import AuditedBlock, ManagedBlock
+from labkit.analysis.thresholds.targets import ThresholdTarget
+from labkit.results.schema import AuditedBlock, ManagedFailoverBlock
 from labkit.results.store import Run
 
 Blocks = Sequence[MeasuredBlock]
 
 
 @cache_per_run
-def blocks_by_subject(run: Run) -> dict[ThresholdSubject, list[MeasuredBlock]]:
+def group_blocks_by_target(run: Run) -> dict[ThresholdTarget, list[MeasuredBlock]]:
     """Group blocks by workload, arm and, in a sweep, user count. A load test's single block is split into segments."""
     if run.experiment == LOAD_TEST and len(all_blocks := measured_blocks.read_measured_blocks(run)) == 1:
         return {
-            ThresholdSubject.for_load(
+            ThresholdTarget.for_load(
                 all_blocks[0].facts.workload, all_blocks[0].facts.arm
             ): measured_blocks.split_into_segments(run, all_blocks[0])
         }
     in_steps = block_timeline.is_sweep(run)
     return {
-        ThresholdSubject.for_load(workload, arm, vus): step_blocks
-        for workload, arm, blocks in measured_blocks.groups(run)
+        ThresholdTarget.for_load(workload, arm, vus): step_blocks
+        for workload, arm, blocks in measured_blocks.group_blocks_by_workload_and_arm(run)
         for vus, step_blocks in group_by(blocks, lambda block: block.facts.vus if in_steps else None).items()
     }
 
 
-def trials_by_subject(run: Run) -> dict[ThresholdSubject, list[AuditedBlock]]:
+def group_trials_by_target(run: Run) -> dict[ThresholdTarget, list[AuditedBlock]]:
     """Group the run's trials by manager and preset (if any), mode, level and fault."""
 
-    def identify_subject(trial: AuditedBlock) -> ThresholdSubject:
-        manager = (trial.manager, trial.preset) if isinstance(trial, ManagedBlock) else ()
-        return ThresholdSubject((*manager, trial.mode, trial.level, trial.fault))
+    def identify_subject(trial: AuditedBlock) -> ThresholdTarget:
+        manager = (trial.manager, trial.preset) if isinstance(trial, ManagedFailoverBlock) else ()
+        return ThresholdTarget((*manager, trial.mode, trial.level, trial.fault))
 
     return group_by(run.trials, identify_subject)
 
 
-def blocks_by_round(blocks: Blocks) -> dict[int, list[MeasuredBlock]]:
+def group_blocks_by_round(blocks: Blocks) -> dict[int, list[MeasuredBlock]]:
     return group_by(blocks, lambda block: block.facts.round)
 
 
@@ -101,15 +101,15 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
         failed = [sum(block.requests - block.right for block in unit) for unit in units]
         if threshold.is_exact:
             return estimates.exact_estimate(sum(failed))
-        estimate = estimates.proportion(failed, [sum(block.requests for block in unit) for unit in units])
+        estimate = estimates.estimate_proportion(failed, [sum(block.requests for block in unit) for unit in units])
         if not estimate.value and threshold.limit < 1:
             return estimate._replace(
-                why=f"this limit needs {intervals.trials_needed(threshold.limit):,} requests without an error"
+                why=f"this limit needs {intervals.count_trials_needed(threshold.limit):,} requests without an error"
             )
         return estimate
     if threshold.metric == "requests/s":
         responses = [sum(block.answers for block in unit) for unit in units]
-        return estimates.rate(responses, [sum(block.measured_s for block in unit) for unit in units])
+        return estimates.estimate_throughput(responses, [sum(block.measured_s for block in unit) for unit in units])
     if math.isnan(value := compute_pooled_metric(threshold, all_blocks)):
         why = "the metric was not recorded" if any(block.right for block in all_blocks) else "no request succeeded"
         return Estimate(value, 0.0, math.inf, why)
@@ -117,7 +117,7 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
         return estimates.exact_estimate(value)
     unit_values = [compute_pooled_metric(threshold, unit) for unit in units]
     if threshold.metric == "mean":
-        return estimates.mean(value, unit_values)
+        return estimates.estimate_mean(value, unit_values)
 
     def count_slower_requests(ms: float) -> list[int]:
         return [
@@ -128,7 +128,7 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
         [sum(block.right for block in unit) for unit in units],
         not measured_blocks.generator_summaries(all_blocks),
     )
-    return estimates.percentile(
+    return estimates.estimate_percentile(
         threshold.percent,
         unit_values,
         counts,
@@ -145,11 +145,13 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
     """Estimate the change between two arms from their common rounds. Throughput uses time slices, if recorded."""
     if run is not None and threshold.metric == "requests/s":
         baseline, candidate = before[0].facts, after[0].facts
-        if rates := interleaved_turns.paired_rates(run, candidate.workload, candidate.arm, baseline.arm):
-            return estimates.paired_change(*rates)
-    sides = blocks_by_round(before), blocks_by_round(after)
+        if rates := interleaved_time_slices.get_paired_throughputs(
+            run, candidate.workload, candidate.arm, baseline.arm
+        ):
+            return estimates.estimate_paired_change(*rates)
+    sides = group_blocks_by_round(before), group_blocks_by_round(after)
     both = [number for number in sides[0] if number in sides[1]]
-    estimate = estimates.paired_change(
+    estimate = estimates.estimate_paired_change(
         *([compute_pooled_metric(threshold, side[number]) for number in both] for side in sides)
     )
     return _widen_for_segments(estimate, max(block.facts.widening for block in (*before, *after)), zero=-1.0)
@@ -159,8 +161,8 @@ def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: S
     """Estimate the change between two groups of runs. Each element holds the blocks of one run."""
     if min(len(before), len(after)) >= MIN_ROUNDS:
         a, b = ([compute_pooled_metric(threshold, run) for run in side] for side in (before, after))
-        return estimates.unpaired_change(a, b, "runs")
-    return estimates.change_with_few_runs(
+        return estimates.estimate_unpaired_change(a, b, "runs")
+    return estimates.estimate_change_from_few_runs(
         *([_compute_metric_per_round(threshold, run) for run in side] for side in (before, after))
     )
 
@@ -168,7 +170,7 @@ def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: S
 def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
     """Return the metric of each round. For segments of one recording, inflate the variance for autocorrelation."""
     values, factor = (
-        [compute_pooled_metric(threshold, item) for item in blocks_by_round(run).values()],
+        [compute_pooled_metric(threshold, item) for item in group_blocks_by_round(run).values()],
         run[0].facts.widening,
     )
     if factor == 1 or not all(item > 0 for item in values):
@@ -192,7 +194,7 @@ def estimate_trial_metric(threshold: Threshold, audited: Sequence[AuditedBlock])
     )
     known = [value for value in values if not math.isnan(value)]
     unknown = len(values) - len(known)
-    why = f"the value is unknown in {unknown} of {count(len(values), 'trial')}" if unknown else ""
+    why = f"the value is unknown in {unknown} of {format_quantity(len(values), 'trial')}" if unknown else ""
     if threshold.metric == "losing":
         losing = sum(value > 0 for value in known)
         if threshold.is_exact:
@@ -202,13 +204,13 @@ def estimate_trial_metric(threshold: Threshold, audited: Sequence[AuditedBlock])
             intervals.proportion_interval(losing + unknown, len(values))[1],
         )
         if not why and not losing and 0 < threshold.limit < high:
-            why = f"this limit needs {intervals.trials_needed(threshold.limit):,} trials without a loss"
+            why = f"this limit needs {intervals.count_trials_needed(threshold.limit):,} trials without a loss"
         return Estimate(losing / len(values), low, high, why)
     worst = max(known, default=math.nan)
     if threshold.is_exact or worst == math.inf:
         return Estimate(worst, worst if known else 0.0, math.inf if unknown else worst, why)
     value = sum(known) / len(known) if known else math.nan
-    return Estimate(value, 0.0, math.inf, why) if unknown else estimates.mean(value, known, "trials")
+    return Estimate(value, 0.0, math.inf, why) if unknown else estimates.estimate_mean(value, known, "trials")
 
 
 def _count_lost_rows(trial: AuditedBlock) -> float:

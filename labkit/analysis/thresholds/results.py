@@ -14,8 +14,8 @@ import pandas as pd
 
 from labkit._internal import files
 from labkit._internal.error_text import escape_controls
-from labkit._internal.units import UNKNOWN
-from labkit.analysis.answers import formatting
+from labkit._internal.number_formatting import UNKNOWN
+from labkit.analysis.summaries import formatting
 from labkit.analysis.thresholds.parser import Threshold
 from labkit.results.schema.answer import Answer, Caveat
 
@@ -55,12 +55,12 @@ class ThresholdResult:
         of, metric = self.threshold.of, self.threshold.metric
         if of != "value":
             plain = 0.0 if abs(number) < 1e-7 else 100 * number
-            return "+" * (of == "change" and plain > 0) + formatting.number(plain, 3, rounding), " %"
+            return "+" * (of == "change" and plain > 0) + formatting.format_number(plain, 3, rounding), " %"
         if metric in ("errors", "lost", "losing"):
             return f"{number:,.0f}", ""
         if metric != "requests/s" and self.value >= 1000:
-            return formatting.number(number / 1000, 3, rounding), " s"
-        return formatting.number(float(number), 3, rounding), "" if metric == "requests/s" else " ms"
+            return formatting.format_number(number / 1000, 3, rounding), " s"
+        return formatting.format_number(float(number), 3, rounding), "" if metric == "requests/s" else " ms"
 
     def __str__(self) -> str:
         return f"{self.verdict}: {self.threshold.text}; {self.subject}: {self.measured}" + (

@@ -52,7 +52,7 @@ class ProviderDeclaration:
 
 EMBEDDED = ProviderDeclaration(
     "embedded",
-    root=paths.clusters,
+    root=paths.clusters_folder,
     powers=frozenset(
         {
             SupportsServerControl,
@@ -66,10 +66,12 @@ EMBEDDED = ProviderDeclaration(
     ),
     without="its servers have no network of their own",
 )
-DOCKER = ProviderDeclaration("docker", root=lambda: paths.data() / "docker", powers=EMBEDDED.powers | {Isolatable})
+DOCKER = ProviderDeclaration(
+    "docker", root=lambda: paths.data_folder() / "docker", powers=EMBEDDED.powers | {Isolatable}
+)
 ATTACH = ProviderDeclaration(
     "attach",
-    root=lambda: paths.data() / "attach",
+    root=lambda: paths.data_folder() / "attach",
     powers=frozenset(),
     without="attached servers are neither killed nor damaged",
 )

@@ -35,7 +35,7 @@ def _find_via_proc(folder: Path, connections: Collection[ConnectionEnds]) -> dic
 
     Speed matters: during a partition, the relay holds back each new connection until its client is identified.
     """
-    inodes = {ends: query_sock_diag(*ends)[1] or _inode_from_proc(*ends) for ends in connections}
+    inodes = {ends: query_sock_diag(*ends)[1] or _read_inode_from_proc(*ends) for ends in connections}
     sockets = {f"socket:[{inode}]": ends for ends, inode in inodes.items() if inode}
     clients: dict[ConnectionEnds, str] = {}
     pids = sorted((int(name) for name in os.listdir("/proc") if name.isdigit()), reverse=True)  # noqa: PTH208
@@ -78,7 +78,7 @@ def query_sock_diag(local: Address, remote: Address = ("0.0.0.0", 0)) -> tuple[i
     return uid, inode
 
 
-def _inode_from_proc(local: Address, remote: Address) -> int:
+def _read_inode_from_proc(local: Address, remote: Address) -> int:
     """Return a socket's inode from /proc/net/tcp, for kernels without sock_diag; 12 ms with thousands of sockets."""
     table = _PROC_NET_TCP.read_text(encoding="ascii")
     offset = table.find(f" {_format_proc_address(local)} {_format_proc_address(remote)} ")

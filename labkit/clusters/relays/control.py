@@ -32,7 +32,7 @@ from labkit.clusters.relays.relay import (
     read_routes,
     read_rules,
 )
-from labkit.clusters.system import account, local_ports
+from labkit.clusters.system import local_ports, server_account
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
@@ -188,7 +188,7 @@ def start_relays(
         listen = [(local_ports.HOST, port) for port in free]
     if primary:
         listen[-1] = local_ports.HOST, primary
-    uid = account.choose_server_account().uid
+    uid = server_account.choose_server_account().uid
     routes = [
         RelayRoute(owner, kind, address, target, uid)
         for (owner, kind, target), address in zip(targets, listen, strict=True)
@@ -198,7 +198,9 @@ def start_relays(
     (folder / APPLIED_RULES_FILE).unlink(missing_ok=True)
     relays = Relays(folder, routes)
     # Run as the user who runs labkit: the servers' user may have no access to this Python interpreter.
-    relays.agent.start([sys.executable, "-P", "-m", "labkit.clusters.relays.relay"], account.get_current_account())
+    relays.agent.start(
+        [sys.executable, "-P", "-m", "labkit.clusters.relays.relay"], server_account.get_current_account()
+    )
     relays.wait_applied(number, _START_TIMEOUT_S)
     return relays
 

@@ -104,7 +104,7 @@ class RelayRoute:
     """The user that servers and agents run as. The relay never forwards to another user's process."""
 
     def has_foreign_target(self) -> bool:
-        return self.uid is not None and port_owner.belongs_to_other_user(self.target, self.uid)
+        return self.uid is not None and port_owner.is_port_owned_by_other_user(self.target, self.uid)
 
 
 @dataclass(frozen=True)

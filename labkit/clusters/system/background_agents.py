@@ -24,7 +24,7 @@ import psutil
 
 from labkit._internal import files
 from labkit.clusters.system import processes, procfs, shared_memory
-from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ClusterError
 
 _RECORD_SUFFIX = ".agent"
@@ -113,8 +113,8 @@ class BackgroundAgent:
         processes.signal_all(members, signal.SIGKILL)
         processes.wait_for_exit(members, deadline_s, self.name)
         if members:
-            shared_memory.release(self.folder / "data")  # pg_auto_failover's monitor is a server itself
-            shared_memory.release_semaphore(self.folder, members[0].pid)
+            shared_memory.release_server_segments(self.folder / "data")  # pg_auto_failover's monitor is a server itself
+            shared_memory.release_pg_autoctl_semaphore(self.folder, members[0].pid)
             shared_memory.remove_ipc_private_segments({member.pid for member in members})
 
     def stop(self, deadline_s: float = 60.0, asked: signal.Signals = signal.SIGTERM) -> None:
@@ -143,7 +143,7 @@ def _read_start_time(process: psutil.Process) -> float:
     """Return a process's start time. Use the time since boot if /proc exists, because the wall clock can jump."""
     starttime_index = 19  # field 22 of proc_pid_stat(5)
     with contextlib.suppress(FileNotFoundError):
-        return float(procfs.stat(process.pid)[1][starttime_index]) if procfs.AVAILABLE else process.create_time()
+        return float(procfs.read_stat(process.pid)[1][starttime_index]) if procfs.AVAILABLE else process.create_time()
     raise psutil.NoSuchProcess(process.pid)
 
 

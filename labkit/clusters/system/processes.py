@@ -22,8 +22,8 @@ import psutil
 
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.system import procfs, shared_memory
-from labkit.clusters.system.account import ServerAccount
 from labkit.clusters.system.external_commands import FIXED_LOCALE
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import WaitTimeout
 
 _PROGRAMS = {"postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_ctl", "patroni", "etcd", "pg_autoctl", "repmgrd"}
@@ -54,7 +54,7 @@ def launch_detached(
         process = subprocess.Popen(
             **account.subprocess_arguments(argv),
             cwd=folder,
-            env=server_environment(extra),
+            env=build_server_environment(extra),
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -64,7 +64,7 @@ def launch_detached(
     return process.pid
 
 
-def run(
+def run_as_server_account(
     argv: Sequence[str],
     account: ServerAccount,
     folder: Path,
@@ -75,7 +75,7 @@ def run(
     return subprocess.run(
         **account.subprocess_arguments(argv),
         cwd=folder,
-        env=server_environment(extra),
+        env=build_server_environment(extra),
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
@@ -84,7 +84,7 @@ def run(
     )
 
 
-def server_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
+def build_server_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
     """Return a minimal environment for PostgreSQL's programs.
 
     labkit's own environment may contain secrets, or PG* variables that would change the programs' behaviour.
@@ -97,7 +97,7 @@ def server_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]
     return variables | {"PGREQUIREAUTH": "scram-sha-256"} | dict(extra or {})
 
 
-def lacks_require_auth(data: Path) -> bool:
+def was_started_without_require_auth(data: Path) -> bool:
     """Return whether a running server was started without PGREQUIREAUTH; False if that cannot be determined."""
     with contextlib.suppress(psutil.Error, OSError):
         process = find_postmaster(data)
@@ -158,7 +158,7 @@ def _is_stopped(process: psutil.Process) -> bool:
     return True
 
 
-def find_in_folder(folder: Path) -> list[psutil.Process]:
+def find_processes_in_folder(folder: Path) -> list[psutil.Process]:
     """Return the PostgreSQL-related processes whose working directory is inside `folder`.
 
     These are servers, backends of a dead postmaster, and programs that a killed labkit process had started there.
@@ -167,7 +167,7 @@ def find_in_folder(folder: Path) -> list[psutil.Process]:
     for pid in psutil.pids():
         with contextlib.suppress(psutil.Error, OSError):
             # Filter through /proc first, which is ten times faster than psutil.
-            if procfs.AVAILABLE and not procfs.cwd(pid).startswith(str(folder)):
+            if procfs.AVAILABLE and not procfs.read_cwd(pid).startswith(str(folder)):
                 continue
             process = psutil.Process(pid)
             if not _is_labkit_program(process) or process.status() == psutil.STATUS_ZOMBIE:
@@ -184,7 +184,7 @@ def _is_labkit_program(process: psutil.Process) -> bool:
     return name in _PROGRAMS
 
 
-def kill_in_folder(folder: Path, deadline_s: float = 10.0) -> bool:
+def kill_processes_in_folder(folder: Path, deadline_s: float = 10.0) -> bool:
     """Send SIGKILL to all PostgreSQL-related processes in `folder` until none is left; return whether there were any.
 
     Also free the shared memory of the dead servers there. `folder` is a data directory, a node's folder or a cluster's.
@@ -192,14 +192,14 @@ def kill_in_folder(folder: Path, deadline_s: float = 10.0) -> bool:
     """
     deadline, killed_any = time.monotonic() + deadline_s, False
     # Repeat: a process may have forked between being listed and being killed.
-    while remaining := find_in_folder(folder):
+    while remaining := find_processes_in_folder(folder):
         killed_any = True
         remaining += _freeze_children_of_initdb(remaining)
         with shared_memory.release_after_kill({process.pid for process in remaining}):
             signal_all(remaining, signal.SIGKILL)
             wait_for_exit(remaining, deadline - time.monotonic(), f"the processes in {folder}")
     for data in (folder, folder / "data", *folder.glob("*/data")):
-        shared_memory.release(data)
+        shared_memory.release_server_segments(data)
     return killed_any
 
 
@@ -263,7 +263,7 @@ def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Si
     processes share no process group, and a cgroup would need privileges. So on Linux, `_prepare_signal_trigger` sends
     all signals in one unprivileged system call.
     """
-    pids = [process.pid for process in balanced_signal_order(processes)]
+    pids = [process.pid for process in order_for_unbiased_kill(processes)]
     with _prepare_signal_trigger(pids, number) as send, _use_realtime_priority():
         time.sleep(_PAUSE_BEFORE_SIGNAL_S)
         first_ns = time.monotonic_ns()
@@ -307,7 +307,7 @@ def _signal_sequentially(pids: Sequence[int], number: signal.Signals) -> None:
             return
 
 
-def balanced_signal_order(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
+def order_for_unbiased_kill(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
     """Order processes so that signalling them does not bias data loss: WAL senders go in the middle.
 
     Killing the WAL senders first would overstate the loss, because backends would keep acknowledging commits. Killing

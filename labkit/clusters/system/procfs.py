@@ -11,7 +11,7 @@ AVAILABLE = sys.platform == "linux"
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
-def read(path: str) -> bytes:
+def read_proc_file(path: str) -> bytes:
     """Read a small /proc file with a single read(2), which gives a consistent snapshot. Raises OSError.
 
     The longest such file is a busy server's list of children.
@@ -23,19 +23,19 @@ def read(path: str) -> bytes:
         os.close(descriptor)
 
 
-def stat(pid: int) -> tuple[str, list[bytes]]:
+def read_stat(pid: int) -> tuple[str, list[bytes]]:
     """Return a process's command name and the later fields of /proc/PID/stat, from field 3 on. Raises OSError."""
     # The command name may hold spaces and brackets.
-    before, _, after = read(f"/proc/{pid}/stat").rpartition(b")")
+    before, _, after = read_proc_file(f"/proc/{pid}/stat").rpartition(b")")
     return before.partition(b"(")[2].decode(errors="replace"), after.split()
 
 
 def count_runnable_tasks() -> int:
     """Return how many tasks are running or waiting for a CPU at this moment, apart from the caller."""
-    return max(int(read("/proc/loadavg").split()[3].partition(b"/")[0]) - 1, 0)
+    return max(int(read_proc_file("/proc/loadavg").split()[3].partition(b"/")[0]) - 1, 0)
 
 
-def cwd(pid: int) -> str:
+def read_cwd(pid: int) -> str:
     """Return a process's working directory, followed by ` (deleted)` if it has been removed. Raises OSError."""
     return os.readlink(f"/proc/{pid}/cwd")  # noqa: PTH115  (building a Path is slower than the call)
 
@@ -52,9 +52,9 @@ def read_exact_cpu_s(pid: int) -> float:
     hundred new processes.
     """
     try:
-        return int(read(f"/proc/{pid}/schedstat").split()[0]) / 1e9
+        return int(read_proc_file(f"/proc/{pid}/schedstat").split()[0]) / 1e9
     except FileNotFoundError:
-        return sum_own_cpu_ticks(stat(pid)[1]) / TICKS_PER_S
+        return sum_own_cpu_ticks(read_stat(pid)[1]) / TICKS_PER_S
 
 
 def sum_children_cpu_ticks(fields: list[bytes]) -> int:
@@ -67,7 +67,7 @@ def can_list_children() -> bool:
     return AVAILABLE and os.access(f"/proc/self/task/{os.getpid()}/children", os.R_OK)
 
 
-def children(pid: int) -> list[int]:
+def list_children(pid: int) -> list[int]:
     """Return the child pids of a single-threaded process. Raises OSError if it has exited."""
     return _read_thread_children(pid, pid)
 
@@ -80,6 +80,6 @@ def list_children_of_all_threads(pid: int) -> list[int]:
 
 def _read_thread_children(pid: int, thread: int) -> list[int]:
     try:
-        return [int(child) for child in read(f"/proc/{pid}/task/{thread}/children").split()]
+        return [int(child) for child in read_proc_file(f"/proc/{pid}/task/{thread}/children").split()]
     except FileNotFoundError:  # the kernel does not provide this file, or the thread has ended
         return [child.pid for child in psutil.Process(pid).children()] if thread == pid else []

@@ -13,7 +13,7 @@ from labkit.clusters.system import external_commands
 from labkit.errors import ProviderUnavailable
 
 
-def check_all(checks: Sequence[Callable[[], str]]) -> str:
+def check_all_programs(checks: Sequence[Callable[[], str]]) -> str:
     """Run all checks and join their results with commas. Raises ProviderUnavailable, listing all missing programs."""
     versions, missing = [], []
     for check in checks:
@@ -53,6 +53,7 @@ def check_version(
     match = re.search(r"(\d+)\.(\d+)[^\s/]*", output.replace(str(program), ""))
     if match is None or (int(match[1]), int(match[2])) < minimum:
         wanted = ".".join(map(str, minimum))
-        reported = output.strip().partition("\n")[0] or f"{program} reports no version;"
-        raise ProviderUnavailable(f"{reported} is too old, {wanted} or later is needed", remedy=install)
+        reported = output.strip().partition("\n")[0]
+        problem = f"{reported} is too old" if reported else f"{program} reports no version"
+        raise ProviderUnavailable(f"{problem}, {wanted} or later is needed", remedy=install)
     return match[0]

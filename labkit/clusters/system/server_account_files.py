@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from labkit.clusters.system import background_agents, processes
-from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system.server_account import ServerAccount
 
 
 def make_folder(folder: Path, account: ServerAccount) -> None:
@@ -27,10 +27,10 @@ def write_secret(file: Path, text: str, account: ServerAccount) -> None:
     account.chown(file)
 
 
-def kill_and_remove(folder: Path) -> None:
+def kill_processes_and_delete_folder(folder: Path) -> None:
     """Kill all agents and PostgreSQL processes in `folder`, which may hold several servers, and then delete it."""
     if not folder.exists():
         return
     background_agents.kill_all_agents(folder)
-    processes.kill_in_folder(folder)
+    processes.kill_processes_in_folder(folder)
     shutil.rmtree(folder)

@@ -41,7 +41,7 @@ class _SysVSegment(NamedTuple):
     attached: int
 
 
-def release(data: Path) -> None:
+def release_server_segments(data: Path) -> None:
     """Free the shared memory of the dead server of a data directory.
 
     Ids and pids are reused. So the segment must have the key, the id and the creator that postmaster.pid records, and
@@ -51,7 +51,7 @@ def release(data: Path) -> None:
         _remove_segment(segment.id)
 
 
-def in_use(data: Path) -> bool:
+def is_segment_in_use(data: Path) -> bool:
     """Return whether a process is attached to the segment in postmaster.pid, as PostgreSQL checks before it starts.
 
     Return True on a system whose segments cannot be inspected.
@@ -152,7 +152,7 @@ def _read_posix_object(name: str) -> bytes:
         os.close(descriptor)
 
 
-def release_semaphore(folder: Path, pid: int) -> None:
+def release_pg_autoctl_semaphore(folder: Path, pid: int) -> None:
     """Remove the semaphore and pid file of a pg_autoctl that was killed in `folder`; ignore any other program.
 
     A stale pid file would keep the next pg_autoctl from starting once its pid is reused.

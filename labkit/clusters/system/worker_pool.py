@@ -65,7 +65,7 @@ class _WorkerSpawnContext(context.SpawnContext):
     Process = _WorkerProcess
 
 
-CONTEXT = _WorkerSpawnContext()
+MULTIPROCESSING_CONTEXT = _WorkerSpawnContext()
 """The multiprocessing context for creating the barriers and values that workers share."""
 
 
@@ -73,7 +73,7 @@ class WorkerPool(ProcessPoolExecutor):
     """A pool of `processes` workers, each of which first calls `initializer(*arguments)`."""
 
     def __init__(self, processes: int, initializer: Callable[..., object] | None = None, *arguments: object) -> None:
-        super().__init__(processes, CONTEXT, initializer, arguments)  # type: ignore[arg-type]
+        super().__init__(processes, MULTIPROCESSING_CONTEXT, initializer, arguments)  # type: ignore[arg-type]
 
     def submit(self, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> Future[R]:
         task: Any = _PickledByValue(functools.partial(function, *arguments, **keywords))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.summaries import formatting
 from labkit.course.demos.base import DemoView
 from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolMeasurement
 from labkit.loadgen.generator.arrivals import ClosedLoop
@@ -22,7 +22,7 @@ class PoolSaturationDemo(PoolDemo):
         return ClosedLoop(self.load)
 
     def format_load(self, load: int) -> str:
-        return count(load, "user")
+        return format_quantity(load, "user")
 
     def current_view(self) -> DemoView:
         users, connections, step = self.load, self.connections, self.measure_step()
@@ -32,7 +32,9 @@ class PoolSaturationDemo(PoolDemo):
         setup = f"{self.format_load(users)} on {connections} connections"
         if step is None:
             return DemoView(f"{setup}: counting responses …", "", self.chart(), buttons)
-        status = f"{setup}: {step.per_s:,.0f} responses a second, latency {formatting.duration(step.latency_ms)}."
+        status = (
+            f"{setup}: {step.per_s:,.0f} responses a second, latency {formatting.format_duration(step.latency_ms)}."
+        )
         return DemoView(status, _choose_hint(step), self.chart(), buttons)
 
 
@@ -41,7 +43,7 @@ def _choose_hint(step: PoolMeasurement) -> str:
         return "Every user has a connection. Double the users: does the throughput double too?"
     if step.load == step.connections:
         return "The pool is full: each user has a connection. What throughput will twice as many users get?"
-    share = formatting.percent(step.wait_ms / step.latency_ms)
+    share = formatting.format_percent(step.wait_ms / step.latency_ms)
     return (
         f"The extra users only queue: {share} of a request's time is waiting. A larger pool helps here because this "
         "query only sleeps. If queries saturate the CPU, a larger pool only moves the queue into the database."

@@ -7,10 +7,10 @@ from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from labkit.analysis.answers import formatting
 from labkit.analysis.charts import Bar, BarChart, Chart, Segment
+from labkit.analysis.summaries import formatting
 from labkit.course.demos.base import Button, Demo
-from labkit.course.demos.read_load import open_readers
+from labkit.course.demos.read_load import open_demo_readers
 from labkit.ha.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.routing import ServingNodes
@@ -62,7 +62,7 @@ class PoolDemo(Demo):
     def running(self) -> Iterator[None]:
         self.steps: dict[tuple[int, int], PoolMeasurement] = {}
         statement = f"SELECT pg_sleep({QUERY_MS / 1e3});"
-        with cluster(replicas=0) as servers, open_readers(servers, statement, _TIMEOUT_S) as self._readers:
+        with cluster(replicas=0) as servers, open_demo_readers(servers, statement, _TIMEOUT_S) as self._readers:
             self._server = servers.primary()
             self._set_load(self.first_load, 4)
             yield
@@ -93,11 +93,11 @@ class PoolDemo(Demo):
             Bar(
                 f"{self.format_load(step.load)}, pool of {step.connections}",
                 step.latency_ms,
-                formatting.duration(step.latency_ms),
+                formatting.format_duration(step.latency_ms),
                 f"{step.per_s:,.0f} responses/s",
                 parts=[
-                    Segment("in the database", step.query_ms, formatting.duration(step.query_ms), "blue"),
-                    Segment("waiting for a connection", step.wait_ms, formatting.duration(step.wait_ms), "red"),
+                    Segment("in the database", step.query_ms, formatting.format_duration(step.query_ms), "blue"),
+                    Segment("waiting for a connection", step.wait_ms, formatting.format_duration(step.wait_ms), "red"),
                 ],
             )
             for step in list(self.steps.values())[-_MAX_BARS:]

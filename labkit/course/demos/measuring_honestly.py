@@ -6,10 +6,10 @@ import contextlib
 import time
 from collections.abc import Iterator
 
-from labkit.analysis.answers import formatting
 from labkit.analysis.charts import Bar, BarChart, SideBySide
+from labkit.analysis.summaries import formatting
 from labkit.course.demos.base import Button, Demo, DemoView
-from labkit.course.demos.read_load import open_readers
+from labkit.course.demos.read_load import open_demo_readers
 from labkit.ha.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.live_stats import PerSecondStats
@@ -29,7 +29,7 @@ class ServerStallDemo(Demo):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        with cluster(replicas=0) as servers, open_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
+        with cluster(replicas=0) as servers, open_demo_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
             self._server = servers.primary()
             route = ServingNodes([self._server], _USERS)
             self._readers.start_loads(
@@ -71,7 +71,8 @@ class ServerStallDemo(Demo):
             for name in tests
         ]
         p99_bars = [
-            Bar(bar.label, p99[bar.label], formatting.duration(p99[bar.label]), tone=bar.tone) for bar in slow_bars
+            Bar(bar.label, p99[bar.label], formatting.format_duration(p99[bar.label]), tone=bar.tone)
+            for bar in slow_bars
         ]
         window = f"last {_WINDOW_S} s"
         chart = SideBySide(

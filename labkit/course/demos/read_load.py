@@ -11,8 +11,8 @@ from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.course.demos.base import MAX_DURATION_S
 from labkit.loadgen.generator.arrivals import Arrivals
-from labkit.loadgen.generator.background import BackgroundJob
-from labkit.loadgen.generator.blocks import RoutingStrategy, TargetProvider
+from labkit.loadgen.generator.background_job import BackgroundJob
+from labkit.loadgen.generator.block_runner import RoutingStrategy, TargetProvider
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.live_stats import LiveStatsReader, PerSecondStats
 from labkit.loadgen.generator.spec import LoadSpec
@@ -65,9 +65,9 @@ class DemoReaders:
 
 
 @contextlib.contextmanager
-def open_readers(cluster: Cluster, statement: str, timeout_s: float) -> Iterator[DemoReaders]:
+def open_demo_readers(cluster: Cluster, statement: str, timeout_s: float) -> Iterator[DemoReaders]:
     """Yield the readers for a temporary cluster. They are idle until `start_loads`, and stop on exit."""
-    folder = paths.clusters() / cluster.name / "readers"
+    folder = paths.clusters_folder() / cluster.name / "readers"
     folder.mkdir()
     with GeneratorPool() as generators:
         readers = DemoReaders(generators, folder, statement, timeout_s)

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.answers.explain_diagnosis import Explanation, list_scan_types
 from labkit.analysis.charts import Chart, Stacked
-from labkit.analysis.charts.markup import tag, titled_figure
+from labkit.analysis.charts.markup import render_titled_figure, tag
+from labkit.analysis.summaries.explain_diagnosis import Explanation, list_scan_types
 from labkit.course.demos.base import Button, Demo, DemoView
 from labkit.experiments import user_scripts
 from labkit.experiments.explain_statements import explain
@@ -31,7 +31,7 @@ class _QueryPlansChart(Chart):
     def html(self) -> Markup:
         caveat = "one extra execution: a single timing is unreliable"
         plans = [
-            titled_figure("plan", server, tag("pre", text, style=_PLAN_STYLE), hint=caveat)
+            render_titled_figure("plan", server, tag("pre", text, style=_PLAN_STYLE), hint=caveat)
             for server, text in self.texts.items()
         ]
         return tag("div.beside", plans)

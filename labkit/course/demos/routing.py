@@ -10,10 +10,10 @@ from typing import Literal
 from labkit._internal import names
 from labkit.analysis.charts import Annotation, Axis, Plot, Series, SideBySide
 from labkit.course.demos.base import Button, Demo, DemoView
-from labkit.course.demos.read_load import open_readers
+from labkit.course.demos.read_load import open_demo_readers
 from labkit.ha.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
-from labkit.loadgen.generator.blocks import TargetProvider
+from labkit.loadgen.generator.block_runner import TargetProvider
 from labkit.loadgen.generator.live_stats import PerSecondStats
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.load_targets import HealthCheckedNodes, route_to_replicas_via_libpq
@@ -43,7 +43,7 @@ class ReplicaFailureDemo(Demo):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        with cluster(replicas=2) as servers, open_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
+        with cluster(replicas=2) as servers, open_demo_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
             replicas, health_file = servers.replicas(), self._readers.folder / "fit"
             self._replica = replicas[-1]
             self._state: _ReplicaState = "up"

@@ -6,15 +6,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from labkit._internal.names import PRIMARY_ONLY
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress, is_interactive_notebook
-from labkit._internal.units import count
 from labkit.analysis import frames
-from labkit.analysis.answers import formatting, run_comparison
 from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.statistics.compare import FEWEST, Side
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
+from labkit.analysis.summaries import formatting, run_comparison
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.errors import BadInput
 from labkit.experiments import notebook_parameters, run_by_name
 from labkit.experiments.paired_rounds import order_in_round
@@ -58,8 +58,13 @@ def sides(namespace: Mapping[str, Any]) -> tuple[list[Run], list[Run]]:
 
 def _record_runs(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
     runs: tuple[list[Run], list[Run]] = [], []
-    with Progress(f"recording {2 * FEWEST} runs, alternating A and B", 2 * FEWEST, "runs", about_s=_RECORDING_S) as bar:
-        for number in range(FEWEST):
+    with Progress(
+        f"recording {2 * MIN_SAMPLES_FOR_INTERVAL} runs, alternating A and B",
+        2 * MIN_SAMPLES_FOR_INTERVAL,
+        "runs",
+        about_s=_RECORDING_S,
+    ) as bar:
+        for number in range(MIN_SAMPLES_FOR_INTERVAL):
             for group in order_in_round(number, (0, 1)):
                 runs[group].append(run_by_name.run((a, b)[group]))
                 bar.update(bar.done + 1)
@@ -71,7 +76,7 @@ def _record_runs(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
     return runs
 
 
-def _read_throughput_per_run(a: Side, b: Side) -> tuple[str, list[float], list[float]]:
+def _read_throughput_per_run(a: RunGroup, b: RunGroup) -> tuple[str, list[float], list[float]]:
     """Return the label of the first workload and arm common to all runs, and its throughput per run of A and B."""
     load = next(iter_rows(compare.runs(a, b, ["requests_per_s"])))
     key = load.workload, load.arm
@@ -82,52 +87,55 @@ def _read_throughput_per_run(a: Side, b: Side) -> tuple[str, list[float], list[f
     return ", ".join(key), rates[0], rates[1]
 
 
-def _list_changed_parameters(a: Side, b: Side) -> list[str]:
+def _list_changed_parameters(a: RunGroup, b: RunGroup) -> list[str]:
     return [str(name) for name in compare.parameters(a, b)["parameter"]]
 
 
-def _answer_run_to_run_spread(a: Side, b: Side) -> RunAnswer:
+def _answer_run_to_run_spread(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
     _, rates_a, rates_b = _read_throughput_per_run(a, b)
     alike = max([rates_a, rates_b], key=len) if _list_changed_parameters(a, b) else rates_a + rates_b
     if len(alike) < 2 or not min(alike) or compare.mixed(a, b):
-        return RunAnswer(None, "No two runs have the same parameters.")
+        return MeasuredAnswer(None, "No two runs have the same parameters.")
     extremes = (
-        f"the slowest served {formatting.number(min(alike))} a second and the fastest {formatting.number(max(alike))}"
+        f"the slowest served {formatting.format_number(min(alike))} a second and "
+        f"the fastest {formatting.format_number(max(alike))}"
     )
     text = f"Of {len(alike)} runs with the same parameters, {extremes}. Only the start time differed."
-    return RunAnswer(100 * (max(alike) / min(alike) - 1), text)
+    return MeasuredAnswer(100 * (max(alike) / min(alike) - 1), text)
 
 
-def _answer_first_pair_difference(a: Side, b: Side) -> RunAnswer:
+def _answer_first_pair_difference(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
     _, (before, *_), (after, *_) = _read_throughput_per_run(a, b)
     if not before:
-        return RunAnswer(None, "The first run of A served no requests.")
+        return MeasuredAnswer(None, "The first run of A served no requests.")
     changed = _list_changed_parameters(a, b)
-    text = f'Comparing only these two runs would suggest "{formatting.change(after / before - 1)} with B".'
-    why = f" {count(len(changed), 'parameter differs', 'parameters differ')}, but so does the start time."
-    return RunAnswer(100 * abs(after / before - 1), text + (why if changed else " But no parameter differs."))
+    text = (
+        f'Comparing only these two runs would suggest "{formatting.format_relative_change(after / before - 1)} with B".'
+    )
+    why = f" {format_quantity(len(changed), 'parameter differs', 'parameters differ')}, but so does the start time."
+    return MeasuredAnswer(100 * abs(after / before - 1), text + (why if changed else " But no parameter differs."))
 
 
-def _answer_whether_difference_is_significant(a: Side, b: Side) -> RunAnswer:
-    comparison = run_comparison.build_answer(a, b)
+def _answer_whether_difference_is_significant(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
+    comparison = run_comparison.summarize_comparison(a, b)
     if comparison.short == "cannot tell":
-        return RunAnswer(_NO, f"{comparison.heading} That is no proof that A and B are the same.")
+        return MeasuredAnswer(_NO, f"{comparison.heading} That is no proof that A and B are the same.")
     if all(row.shows == "nothing" for row in comparison.rows):
-        return RunAnswer(
+        return MeasuredAnswer(
             _NO,
             f"{comparison.heading} A difference counts only if it stands out from the noise between identical runs.",
         )
     alarm = " No parameter differs: a 95 % confidence interval misses once in 20, and machines drift." * (
         not _list_changed_parameters(a, b)
     )
-    return RunAnswer(_YES, comparison.heading + alarm)
+    return MeasuredAnswer(_YES, comparison.heading + alarm)
 
 
-def _build_chart(a: Side, b: Side) -> Chart | None:
+def _build_chart(a: RunGroup, b: RunGroup) -> Chart | None:
     try:
         load, rates_a, rates_b = _read_throughput_per_run(a, b)
     except (LookupError, StopIteration):
-        return run_comparison.build_chart(run_comparison.build_answer(a, b))
+        return run_comparison.build_comparison_chart(run_comparison.summarize_comparison(a, b))
     both: list[tuple[str, list[float], Tone]] = [("A", rates_a, "blue"), ("B", rates_b, "purple")]
     bars = [
         Bar(f"{name}, run {number}", rate, tone=tone)

@@ -7,12 +7,12 @@ import math
 import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySide
 from labkit.analysis.charts.markup import assign_arm_colours
 from labkit.analysis.formatting import arm_label
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.analysis.summaries import formatting
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.concurrency_sweep import findings
 from labkit.experiments.concurrency_sweep.answer import PLATEAU_SHARE
 from labkit.results.store import Run
@@ -32,39 +32,44 @@ def _find_users_at_plateau(levels: pd.DataFrame) -> int:
     return int(rates.index[rates >= PLATEAU_SHARE * rates.max()].min())
 
 
-def _answer_users_at_plateau(run: Run) -> RunAnswer:
+def _answer_users_at_plateau(run: Run) -> MeasuredAnswer:
     levels = _read_first_arm_results(run)
     rates, enough, most = levels["requests_per_s"], _find_users_at_plateau(levels), int(levels.index.max())
     if enough == most:
-        return RunAnswer(None, f"Throughput was still rising at {count(most, 'user')}, the most that were tried.")
-    got = [f"{formatting.number(float(rates.loc[users]))} requests a second" for users in (enough, most)]
-    return RunAnswer(
-        enough, f"The plateau began at {count(enough, 'user')}, with {got[0]}. {most:,} users got {got[1]}."
+        return MeasuredAnswer(
+            None, f"Throughput was still rising at {format_quantity(most, 'user')}, the most that were tried."
+        )
+    got = [f"{formatting.format_number(float(rates.loc[users]))} requests a second" for users in (enough, most)]
+    return MeasuredAnswer(
+        enough, f"The plateau began at {format_quantity(enough, 'user')}, with {got[0]}. {most:,} users got {got[1]}."
     )
 
 
-def _answer_latency_growth(run: Run) -> RunAnswer:
+def _answer_latency_growth(run: Run) -> MeasuredAnswer:
     levels = _read_first_arm_results(run)
     fewer, most = map(int, levels.index[-2:])
     if _find_users_at_plateau(levels) > fewer:
-        return RunAnswer(None, "Too few concurrency levels were measured on the plateau.")
+        return MeasuredAnswer(None, "Too few concurrency levels were measured on the plateau.")
     before, after = map(float, levels["mean_ms"].iloc[-2:])
     text = (
-        f"From {fewer:,} to {most:,} users the mean latency went from {formatting.duration(before)} "
-        f"to {formatting.duration(after)}."
+        f"From {fewer:,} to {most:,} users the mean latency went from {formatting.format_duration(before)} "
+        f"to {formatting.format_duration(after)}."
     )
     law = "Little's law: users = throughput × latency. If throughput stays flat, latency grows with the users."
-    return RunAnswer((after / before) ** (1 / math.log2(most / fewer)), f"{text} {law}")
+    return MeasuredAnswer((after / before) ** (1 / math.log2(most / fewer)), f"{text} {law}")
 
 
-def _answer_throughput_at_max_users(run: Run) -> RunAnswer:
+def _answer_throughput_at_max_users(run: Run) -> MeasuredAnswer:
     rates = _read_first_arm_results(run)["requests_per_s"]
     most, connections = int(rates.index.max()), run.parameter("connections", int)
     best = int(rates.index[int(rates.argmax())])
-    text = f"Peak throughput was {formatting.number(float(rates.max()))} a second, with {count(best, 'user')}."
+    text = (
+        f"Peak throughput was {formatting.format_number(float(rates.max()))} a "
+        f"second, with {format_quantity(best, 'user')}."
+    )
     if most > connections:
         text += f" Of {most:,} users, no more than {connections} are in the database at once: the others queue."
-    return RunAnswer(100 * float(rates.iloc[-1] / rates.max()), text)
+    return MeasuredAnswer(100 * float(rates.iloc[-1] / rates.max()), text)
 
 
 def _build_chart(run: Run) -> Chart:
@@ -77,7 +82,8 @@ def _build_chart(run: Run) -> Chart:
         times.append(Series(name, x, rows["mean_ms"].tolist(), tone, "line and dots"))
     marks = [
         Annotation(
-            f"{formatting.percent(PLATEAU_SHARE)} of the best", x=_find_users_at_plateau(_read_first_arm_results(run))
+            f"{formatting.format_percent(PLATEAU_SHARE)} of the best",
+            x=_find_users_at_plateau(_read_first_arm_results(run)),
         )
     ]
     return SideBySide(

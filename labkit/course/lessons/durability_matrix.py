@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import itertools
 
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.analysis.summaries import formatting
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.durability_matrix import findings
 from labkit.experiments.durability_matrix.findings import WAITING_LABELS
 from labkit.results.store import Run
@@ -16,52 +16,54 @@ from labkit.results.store import Run
 _NONE, _ONLY_ASYNC, _ALSO_SYNC = "none", "only those that wait for no replica", "also those that wait for one"
 
 
-def _answer_which_commits_lose_rows(run: Run) -> RunAnswer:
-    results = findings.cells(run)
+def _answer_which_commits_lose_rows(run: Run) -> MeasuredAnswer:
+    results = findings.summarize_by_mode_level_and_fault(run)
     if not results["judged"].any():
-        return RunAnswer(None, "No trial could be checked.")
+        return MeasuredAnswer(None, "No trial could be checked.")
     waits = is_synchronous(results)
     kinds = {True: results[waits], False: results[~waits]}
     text = " ".join(
         f"Commits that {WAITING_LABELS[waited]} lost rows in {group['losing'].sum()} of "
-        f"{count(int(group['judged'].sum()), 'trial')}."
+        f"{format_quantity(int(group['judged'].sum()), 'trial')}."
         for waited, group in kinds.items()
         if group["judged"].any()
     )
     if kinds[True]["losing"].any():
-        return RunAnswer(_ALSO_SYNC, text)
+        return MeasuredAnswer(_ALSO_SYNC, text)
     if not all(group["judged"].any() for group in kinds.values()):
-        return RunAnswer(None, f"{text} The comparison needs trials of synchronous and asynchronous commits.")
+        return MeasuredAnswer(None, f"{text} The comparison needs trials of synchronous and asynchronous commits.")
     if not results["losing"].any():
-        return RunAnswer(None, f"{text} Asynchronous commits have no such guarantee: try `kill-all-behind`.")
-    return RunAnswer(_ONLY_ASYNC, text)
+        return MeasuredAnswer(None, f"{text} Asynchronous commits have no such guarantee: try `kill-all-behind`.")
+    return MeasuredAnswer(_ONLY_ASYNC, text)
 
 
-def _answer_sync_commit_cost(run: Run) -> RunAnswer:
-    undisturbed = findings.undisturbed_trials(run).dropna(subset="commit_p50_ms")
+def _answer_sync_commit_cost(run: Run) -> MeasuredAnswer:
+    undisturbed = findings.select_undisturbed_trials(run).dropna(subset="commit_p50_ms")
     waits = is_synchronous(undisturbed)
     if waits.all() or not waits.any():
-        return RunAnswer(None, "The comparison needs undisturbed trials of synchronous and asynchronous commits.")
+        return MeasuredAnswer(None, "The comparison needs undisturbed trials of synchronous and asynchronous commits.")
     with_ms, without_ms = (
         float(group["commit_p50_ms"].median()) for group in (undisturbed[waits], undisturbed[~waits])
     )
-    return RunAnswer(
+    return MeasuredAnswer(
         with_ms / without_ms,
-        f"{formatting.duration(with_ms)} instead of {formatting.duration(without_ms)}, the medians of the trials. "
+        f"{formatting.format_duration(with_ms)} instead of {formatting.format_duration(without_ms)}, "
+        "the medians of the trials. "
         "Lesson 10 measures it with a confidence interval.",
     )
 
 
-def _answer_loss_upper_bound(run: Run) -> RunAnswer:
-    results = findings.cells(run)
+def _answer_loss_upper_bound(run: Run) -> MeasuredAnswer:
+    results = findings.summarize_by_mode_level_and_fault(run)
     clean = results[(results["judged"] > 0) & (results["losing"] == 0)]
     if clean.empty:
-        return RunAnswer(None, "Every setting lost rows.")
+        return MeasuredAnswer(None, "Every setting lost rows.")
     fewest = int(clean["judged"].min())
     enough = next(trials for trials in itertools.count(1) if proportion_upper_bound(0, trials) < 0.01)
-    return RunAnswer(
+    return MeasuredAnswer(
         100 * proportion_upper_bound(0, fewest),
-        f"This is the 95 % upper confidence bound from {count(fewest, 'clean trial')} of one setting and fault. To "
+        f"This is the 95 % upper confidence bound from {format_quantity(fewest, 'clean trial')} "
+        "of one setting and fault. To "
         f"get below 1 % takes {enough:,}. So rely on a setting because of how it works, and test it under faults.",
     )
 

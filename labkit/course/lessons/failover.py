@@ -2,43 +2,49 @@
 
 from __future__ import annotations
 
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.summaries import formatting
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.failover import findings
 from labkit.results.store import Run
 
 
-def measure_outage(run: Run) -> RunAnswer:
+def measure_outage(run: Run) -> MeasuredAnswer:
     """Return the outage in milliseconds. For a manual failover, the time between the steps is excluded."""
     rto_ms = findings.read_trial(run).rto_ms
     if rto_ms is None:
-        return RunAnswer(None, "The outage cannot be measured: it needs acknowledged rows before and after the fault.")
+        return MeasuredAnswer(
+            None, "The outage cannot be measured: it needs acknowledged rows before and after the fault."
+        )
     if run.parameters.get("by_hand"):
-        steps_ms = float(findings.steps(run)["took_ms"].sum())
-        return RunAnswer(
+        steps_ms = float(findings.load_step_times(run)["took_ms"].sum())
+        return MeasuredAnswer(
             steps_ms,
             "This covers only the failover steps, not failure detection or reconnection. Including your own time, "
-            f"nobody could write for {formatting.duration(rto_ms)}.",
+            f"nobody could write for {formatting.format_duration(rto_ms)}.",
         )
-    return RunAnswer(
+    return MeasuredAnswer(
         rto_ms,
         "The outage lasts from the old primary's last row to the new one's first. In production it is longer: "
         "the HA manager must first be sure that the primary is dead (lesson 14).",
     )
 
 
-def count_lost_rows(run: Run) -> RunAnswer:
+def count_lost_rows(run: Run) -> MeasuredAnswer:
     """Return the number of acknowledged rows that the new primary lacks."""
-    trial, audit = findings.read_trial(run), findings.audits(run)["promoted"]
+    trial, audit = findings.read_trial(run), findings.audit_all_servers(run)["promoted"]
     if audit.verdict == "unknown":
-        return RunAnswer(None, f"The number of lost rows is unknown, because {audit.reason}.")
+        return MeasuredAnswer(None, f"The number of lost rows is unknown, because {audit.reason}.")
     waited, lost_rows = trial.replication.guaranteed_replicas, len(audit.lost)
     text = (
-        f"{count(audit.acknowledged or 0, 'acknowledged row was', 'acknowledged rows were')} looked up on {trial.new}. "
+        f"{format_quantity(audit.acknowledged or 0, 'acknowledged row was', 'acknowledged rows were')} "
+        f"looked up on {trial.new}. "
     )
-    if lost_rows and (better := findings.skipped_better_replica(trial)):
-        text += f"{better} had received more WAL, and {count(lost_rows, 'row')} never reached the replica you chose."
+    if lost_rows and (better := findings.find_skipped_better_replica(trial)):
+        text += (
+            f"{better} had received more WAL, and {format_quantity(lost_rows, 'row')} "
+            "never reached the replica you chose."
+        )
     elif lost_rows:
         text += (
             "Commits were configured to wait for a replica, yet " if waited else "No commit waited for a replica, and "
@@ -52,37 +58,42 @@ def count_lost_rows(run: Run) -> RunAnswer:
         text += "That was luck: no commit waited for a replica."
     if indeterminate := len(audit.recovered) + len(audit.gone):
         survived = f"{len(audit.recovered):,}" if len(audit.recovered) else "none"
-        text += f" For {count(indeterminate, 'row')} the writer got no response, and {survived} of them survived."
+        text += (
+            f" For {format_quantity(indeterminate, 'row')} the writer got no response, and {survived} of them survived."
+        )
         text += " Without a response, a writer has to check: the row may be there or not."
-    return RunAnswer(lost_rows, text)
+    return MeasuredAnswer(lost_rows, text)
 
 
-def _count_rows_lost_on_best_replica(run: Run) -> RunAnswer:
+def _count_rows_lost_on_best_replica(run: Run) -> MeasuredAnswer:
     """Return the number of acknowledged rows missing on the replica with the most WAL, promoted or not."""
-    trial, other = findings.read_trial(run), findings.audits(run).get("other")
-    if not (better := findings.skipped_better_replica(trial)):
+    trial, other = findings.read_trial(run), findings.audit_all_servers(run).get("other")
+    if not (better := findings.find_skipped_better_replica(trial)):
         return count_lost_rows(run)
     if other is None or other.verdict == "unknown":
-        return RunAnswer(None, f"You chose {trial.new}, and {better} could not be read.")
+        return MeasuredAnswer(None, f"You chose {trial.new}, and {better} could not be read.")
     text = f"The better replica was {better}, but you chose {trial.new}."
-    return RunAnswer(
+    return MeasuredAnswer(
         len(other.lost), f"{text} The rows that {trial.old} had acknowledged were looked up on {better} too."
     )
 
 
-def _count_rows_lost_on_other_replica(run: Run) -> RunAnswer:
+def _count_rows_lost_on_other_replica(run: Run) -> MeasuredAnswer:
     """Return the number of acknowledged rows missing on the replica with less WAL, promoted or not."""
-    trial, other = findings.read_trial(run), findings.audits(run).get("other")
-    if findings.skipped_better_replica(trial):
+    trial, other = findings.read_trial(run), findings.audit_all_servers(run).get("other")
+    if findings.find_skipped_better_replica(trial):
         return count_lost_rows(run)
     if other is None or other.verdict == "unknown":
-        return RunAnswer(None, "No other replica could be read.")
-    more = len(other.lost) - len(findings.audits(run)["promoted"].lost)
+        return MeasuredAnswer(None, "No other replica could be read.")
+    more = len(other.lost) - len(findings.audit_all_servers(run)["promoted"].lost)
     if more > 0:
-        return RunAnswer(
-            len(other.lost), f"Choosing {trial.new} saved {count(more, 'row')}. So compare WAL positions first."
+        return MeasuredAnswer(
+            len(other.lost),
+            f"Choosing {trial.new} saved {format_quantity(more, 'row')}. So compare WAL positions first.",
         )
-    return RunAnswer(len(other.lost), f"This time the other replica was as good as {trial.new}. Always check both.")
+    return MeasuredAnswer(
+        len(other.lost), f"This time the other replica was as good as {trial.new}. Always check both."
+    )
 
 
 LESSON = Lesson(

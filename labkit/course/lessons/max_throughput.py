@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.analysis.summaries import formatting
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.results.store import Run
 
 _QUERY, _WAIT = "the time of a query", "the wait before it is sent"
 _ALWAYS, _NOT_ALWAYS = "every time", "not every time"
 
 
-def _answer_max_sustainable_rate(run: Run) -> RunAnswer:
+def _answer_max_sustainable_rate(run: Run) -> MeasuredAnswer:
     rate, trials = run.record.found_per_s, blocks(run)
     if rate is None:
-        return RunAnswer(None, run.answer.heading)
+        return MeasuredAnswer(None, run.answer.heading)
     above = trials.loc[~trials["holds"] & (trials["offered_per_s"] > 1.001 * rate), "offered_per_s"]
     if above.empty:
-        return RunAnswer(rate, "No higher rate failed, so the true limit may be higher.")
-    failed = f"At {formatting.number(float(above.min()))} a second a trial failed."
-    return RunAnswer(rate, f"{failed} The result holds only for this query, machine and load test.")
+        return MeasuredAnswer(rate, "No higher rate failed, so the true limit may be higher.")
+    failed = f"At {formatting.format_number(float(above.min()))} a second a trial failed."
+    return MeasuredAnswer(rate, f"{failed} The result holds only for this query, machine and load test.")
 
 
-def _answer_latency_growth_source(run: Run) -> RunAnswer:
+def _answer_latency_growth_source(run: Run) -> MeasuredAnswer:
     """Answer whether query time or queueing time grew more between the highest passing rate and the slowest trial.
 
     The slowest trial is used because a failure just above the limit may be noise.
@@ -33,33 +33,35 @@ def _answer_latency_growth_source(run: Run) -> RunAnswer:
     passed = next(iter_rows(trials[trials["holds"]].sort_values("offered_per_s", ascending=False)))
     worst = next(iter_rows(trials.sort_values("p99_ms", ascending=False)))
     if worst.holds:
-        return RunAnswer(None, "No trial was too slow.")
+        return MeasuredAnswer(None, "No trial was too slow.")
     query_ms = worst.service_p99_ms - passed.service_p99_ms
     total_change, query_change = (
-        " to ".join(formatting.duration(getattr(trial, figure)) for trial in (passed, worst))
+        " to ".join(formatting.format_duration(getattr(trial, figure)) for trial in (passed, worst))
         for figure in ("p99_ms", "service_p99_ms")
     )
     text = (
-        f"In the slowest trial, at {formatting.number(worst.offered_per_s)} a second, the p99 went from {total_change}."
+        f"In the slowest trial, at {formatting.format_number(worst.offered_per_s)} "
+        f"a second, the p99 went from {total_change}."
     )
     text += f" Without the queueing time, the p99 went from {query_change}."
     if query_ms > (worst.p99_ms - passed.p99_ms) / 2:
-        return RunAnswer(_QUERY, f"{text} The queries themselves became slower.")
-    return RunAnswer(_WAIT, f"{text} The rest was spent in the queue.")
+        return MeasuredAnswer(_QUERY, f"{text} The queries themselves became slower.")
+    return MeasuredAnswer(_WAIT, f"{text} The rest was spent in the queue.")
 
 
-def _answer_whether_rate_passes_again(run: Run) -> RunAnswer:
+def _answer_whether_rate_passes_again(run: Run) -> MeasuredAnswer:
     trials = blocks(run)
     rates = trials["offered_per_s"].round(3)
     repeats = trials.loc[trials["holds"].groupby(rates).cumsum() - trials["holds"] > 0, "holds"]
     if repeats.empty:
-        return RunAnswer(None, "No rate that passed was tried again.")
+        return MeasuredAnswer(None, "No rate that passed was tried again.")
     text = (
-        f"A rate that had passed was tried again in {count(len(repeats), 'trial')}, and passed in {int(repeats.sum())}."
+        f"A rate that had passed was tried again in {format_quantity(len(repeats), 'trial')}, "
+        f"and passed in {int(repeats.sum())}."
     )
     if repeats.all():
-        return RunAnswer(_ALWAYS, f"{text} Still leave headroom: a longer trial hits more rare stalls.")
-    return RunAnswer(_NOT_ALWAYS, f"{text} Near the limit one short stall fails a trial, so leave headroom.")
+        return MeasuredAnswer(_ALWAYS, f"{text} Still leave headroom: a longer trial hits more rare stalls.")
+    return MeasuredAnswer(_NOT_ALWAYS, f"{text} Near the limit one short stall fails a trial, so leave headroom.")
 
 
 LESSON = Lesson(

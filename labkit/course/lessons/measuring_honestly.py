@@ -2,40 +2,42 @@
 
 from __future__ import annotations
 
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.statistics.intervals import max_count_by_chance
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.analysis.summaries import formatting
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.measuring_honestly import answer, findings
-from labkit.results.checkers.comparisons import CLOSED, OPEN
+from labkit.results.checkers.arm_comparisons import CLOSED, OPEN
 from labkit.results.store import Run
 
 
-def _answer_reported_p99(run: Run, arm: str) -> RunAnswer:
+def _answer_reported_p99(run: Run, arm: str) -> MeasuredAnswer:
     if (stall := findings.stall(run, arm)) is None:
-        return RunAnswer(None, "The stall was outside the measurement window.")
+        return MeasuredAnswer(None, "The stall was outside the measurement window.")
     load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (stall[1] - stall[0])
     slow, total = findings.count_slower_than(run, arm, answer.SLOW_SHARE_OF_STALL * stall_ms), int(load["requests"])
-    text = f"The server stalled for {formatting.duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
-    text += f": {formatting.percent(slow / total)}."
+    text = (
+        f"The server stalled for {formatting.format_duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
+    )
+    text += f": {formatting.format_percent(slow / total)}."
     if slow < total / 100:
         why = " A user who waits sends nothing." * (arm == CLOSED)
-        return RunAnswer(load["p99_ms"], f"{text}{why} The p99 ignores the slowest 1 %, and with them the stall.")
+        return MeasuredAnswer(load["p99_ms"], f"{text}{why} The p99 ignores the slowest 1 %, and with them the stall.")
     why = " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
-    return RunAnswer(load["p99_ms"], f"{text}{why} At least 1 % were slow, so the p99 shows the stall.")
+    return MeasuredAnswer(load["p99_ms"], f"{text}{why} At least 1 % were slow, so the p99 shows the stall.")
 
 
-def _answer_false_positive_rate(run: Run) -> RunAnswer:
+def _answer_false_positive_rate(run: Run) -> MeasuredAnswer:
     comparisons = findings.self_comparisons(run)
     if comparisons.empty:
-        return RunAnswer(None, "No comparison of the server with itself was finished.")
+        return MeasuredAnswer(None, "No comparison of the server with itself was finished.")
     wrong = int(comparisons["differs"].sum())
-    text = f"A difference appeared in {wrong} of {count(len(comparisons), 'comparison')}."
+    text = f"A difference appeared in {wrong} of {format_quantity(len(comparisons), 'comparison')}."
     if wrong > max_count_by_chance(len(comparisons)):
-        return RunAnswer(
+        return MeasuredAnswer(
             100 * wrong / len(comparisons), f"{text} That is more than chance explains. Was the machine steady?"
         )
-    return RunAnswer(
+    return MeasuredAnswer(
         100 * wrong / len(comparisons),
         f"{text} A 95 % confidence interval misses once in 20: many comparisons yield false positives.",
     )

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from labkit._internal.units import join_and
-from labkit.analysis.answers import formatting, paired_changes
+from labkit._internal.number_formatting import join_with_and
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.analysis.summaries import formatting, paired_changes
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.quorum_commit import findings
 from labkit.experiments.quorum_commit.findings import BASELINE_SETTING
 from labkit.results.store import Run
@@ -14,7 +14,7 @@ _MODES, _ALL, _NONE = ("FIRST 1", "ANY 1", "ANY 2"), "all three", "none"
 _YES, _NO = "yes", "no"
 
 
-def _answer_sync_latency_ratio(run: Run) -> RunAnswer:
+def _answer_sync_latency_ratio(run: Run) -> MeasuredAnswer:
     step = next(
         (
             row
@@ -24,44 +24,46 @@ def _answer_sync_latency_ratio(run: Run) -> RunAnswer:
         None,
     )
     if step is None:
-        return RunAnswer(None, f"Too little data: run three rounds of `{BASELINE_SETTING}` and a synchronous mode.")
+        return MeasuredAnswer(
+            None, f"Too little data: run three rounds of `{BASELINE_SETTING}` and a synchronous mode."
+        )
     interval = formatting.format_value_interval(step.low, step.high)
     if step.low <= 1 <= step.high:
-        return RunAnswer(None, f"The rounds vary too much: synchronous commits took {interval} times as long.")
+        return MeasuredAnswer(None, f"The rounds vary too much: synchronous commits took {interval} times as long.")
     alone, waiting = (
-        formatting.duration(paired_changes.geometric_mean(findings.latency_by_round(run)[name]))
+        formatting.format_duration(paired_changes.geometric_mean(findings.latency_by_round(run)[name]))
         for name in (BASELINE_SETTING, step.after)
     )
-    return RunAnswer(
+    return MeasuredAnswer(
         step.ratio,
         f"Commit latency went from {alone} to {waiting} with `{step.after}` (95 % CI: {interval} times). "
         "A network would add its round-trip time.",
     )
 
 
-def _answer_which_modes_hang(run: Run) -> RunAnswer:
+def _answer_which_modes_hang(run: Run) -> MeasuredAnswer:
     one_stopped = [commit for commit in run.record.demonstrations if len(commit.stopped) == 1]
     if not one_stopped:
-        return RunAnswer(None, "The run ended before a replica was stopped.")
+        return MeasuredAnswer(None, "The run ended before a replica was stopped.")
     hung, went_on = ([c.mode for c in one_stopped if (c.commit_ms is None) == hangs] for hangs in (True, False))
-    deadline = formatting.duration(1e3 * run.parameter("deadline_s", float))
-    sentences = [f"With {join_and(hung)} a commit still waited after {deadline}."] if hung else []
-    sentences += [f"With {join_and(went_on)} the other replica acknowledged the commit."] if went_on else []
+    deadline = formatting.format_duration(1e3 * run.parameter("deadline_s", float))
+    sentences = [f"With {join_with_and(hung)} a commit still waited after {deadline}."] if hung else []
+    sentences += [f"With {join_with_and(went_on)} the other replica acknowledged the commit."] if went_on else []
     if "FIRST 1" in went_on:
         sentences += [
             "Had the first replica hung instead, `FIRST 1` would have waited until the primary dropped it, by default "
             "after a minute (`wal_sender_timeout`)."
         ]
-    return RunAnswer(join_and(hung) if hung and went_on else _ALL if hung else _NONE, " ".join(sentences))
+    return MeasuredAnswer(join_with_and(hung) if hung and went_on else _ALL if hung else _NONE, " ".join(sentences))
 
 
-def _answer_cancelled_commit_outcome(run: Run) -> RunAnswer:
+def _answer_cancelled_commit_outcome(run: Run) -> MeasuredAnswer:
     commit = next((commit for commit in run.record.demonstrations if commit.cancelled is not None), None)
     if commit is None:
-        return RunAnswer(None, "No waiting commit was cancelled in this run.")
+        return MeasuredAnswer(None, "No waiting commit was cancelled in this run.")
     if not commit.on_primary:
-        return RunAnswer(_NO, "The primary did not have the row afterwards.")
-    return RunAnswer(
+        return MeasuredAnswer(_NO, "The primary did not have the row afterwards.")
+    return MeasuredAnswer(
         _YES,
         "The primary commits first, and then waits. The cancel ended only the wait: the client got a warning, and the "
         "row was on one server.",

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.answers import formatting, paired_changes
 from labkit.analysis.charts import Bar, BarChart, Chart, Stacked
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
-from labkit.analysis.frames.measured_blocks import counted_blocks
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.summaries import formatting, paired_changes
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
 
@@ -20,48 +20,58 @@ _WAITING, _WORKING = "waiting for a connection", "being answered"
 
 def _read_throughput_changes(run: Run) -> list[KeyFigure]:
     """Return the throughput comparisons. Raises LookupError if there are none, as at a fixed request rate."""
-    rows = [] if frames.is_open(run) else paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    rows = (
+        []
+        if frames.is_open(run)
+        else paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    )
     if not rows:
         raise LookupError(REPLICAS)
     return rows
 
 
-def _answer_replica_speedup(run: Run) -> RunAnswer:
+def _answer_replica_speedup(run: Run) -> MeasuredAnswer:
     row = _read_throughput_changes(run)[0]
     if row.change is None or row.low is None or row.high is None:
-        return RunAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
+        return MeasuredAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
     between = (
-        f"between {formatting.number(1 + row.low, 3, math.floor)} and {formatting.number(1 + row.high, 3, math.ceil)}"
+        f"between {formatting.format_number(1 + row.low, 3, math.floor)} and "
+        f"{formatting.format_number(1 + row.high, 3, math.ceil)}"
     )
     if paired_changes.assess_gain([row]).shown == "nothing":
-        return RunAnswer(None, f"The measurements vary too much: the replicas served anywhere {between} times as much.")
-    rates = f"The primary alone served {formatting.number(row.before)} reads a second"
-    rates += "" if row.interleaved else f", the replicas {formatting.number(row.value)}"
-    return RunAnswer(1 + row.change, f"{rates}. The true factor is probably {between}.")
+        return MeasuredAnswer(
+            None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
+        )
+    rates = f"The primary alone served {formatting.format_number(row.before)} reads a second"
+    rates += "" if row.interleaved else f", the replicas {formatting.format_number(row.value)}"
+    return MeasuredAnswer(1 + row.change, f"{rates}. The true factor is probably {between}.")
 
 
-def _answer_largest_latency_part(run: Run) -> RunAnswer:
+def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
     share = float(frames.utilisation(run).set_index("arm").loc[[PRIMARY_ONLY], "wait_share"].iloc[0])
     if math.isnan(share):
-        return RunAnswer(None, "The wait for a connection was not recorded.")
+        return MeasuredAnswer(None, "The wait for a connection was not recorded.")
     users, connections = (int(run.parameters[name] or 0) for name in ("vus", "connections"))
-    spent = f"With the primary alone, {formatting.percent(share)} of a read's time was spent in the queue."
-    sharing = f" {count(users, 'user')} share {count(connections, 'connection')}, and each carries one read at a time."
-    return RunAnswer(_WORKING if share < 0.5 else _WAITING, spent + sharing * (users > connections))
+    spent = f"With the primary alone, {formatting.format_percent(share)} of a read's time was spent in the queue."
+    sharing = (
+        f" {format_quantity(users, 'user')} share {format_quantity(connections, 'connection')}, "
+        "and each carries one read at a time."
+    )
+    return MeasuredAnswer(_WORKING if share < 0.5 else _WAITING, spent + sharing * (users > connections))
 
 
-def _answer_idle_cpu_share(run: Run) -> RunAnswer:
-    account = pooled_cpu_usage(run, [block for block in counted_blocks(run) if block.arm == PRIMARY_ONLY])
+def _answer_idle_cpu_share(run: Run) -> MeasuredAnswer:
+    account = pooled_cpu_usage(run, [block for block in list_result_blocks(run) if block.arm == PRIMARY_ONLY])
     if account is None or not account.servers:
-        return RunAnswer(None, "The run did not record the servers' CPU use.")
-    idle, cores = account.idle / account.cores, count(account.cores, "core")
+        return MeasuredAnswer(None, "The run did not record the servers' CPU use.")
+    idle, cores = account.idle / account.cores, format_quantity(account.cores, "core")
     used = f"Of {cores}, the servers used {formatting.format_two_significant_digits(sum(account.servers.values()))}"
     used += f" and the load generator {formatting.format_two_significant_digits(account.generator)}."
     if account.disturbed:
         used += f" Other programs used {formatting.format_two_significant_digits(account.taken)}."
     if account.is_saturated:
-        return RunAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
-    return RunAnswer(
+        return MeasuredAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
+    return MeasuredAnswer(
         100 * idle, f"{used} The primary could have used the idle CPU, so a replica here has no CPU to add."
     )
 
@@ -75,10 +85,10 @@ def build_speedup_chart(run: Run, *, promise: bool = True) -> Chart:
 
 def _build_bars(row: KeyFigure, replicas: int, most: float, promise: bool) -> BarChart:
     times, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
-    text = "no CI" if times is None else f"{formatting.number(times)} ×"
+    text = "no CI" if times is None else f"{formatting.format_number(times)} ×"
     bars = [
-        Bar("the primary alone", 1.0, "1 ×", f"{formatting.number(row.before)}/s", tone="blue"),
-        Bar(count(replicas, "replica"), times, text, paired_changes.format_rate(row), low, high, "red"),
+        Bar("the primary alone", 1.0, "1 ×", f"{formatting.format_number(row.before)}/s", tone="blue"),
+        Bar(format_quantity(replicas, "replica"), times, text, paired_changes.format_rate(row), low, high, "red"),
     ]
     if promise:
         bars.append(Bar("linear scaling", float(replicas), f"{replicas} ×", tone="grey"))

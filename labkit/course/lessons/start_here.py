@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.course.lessons.failover import count_lost_rows, measure_outage
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.failover import findings
 from labkit.results.store import Run
 
 _BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first by name", "the one that has received most", "the least busy one"
 
 
-def _answer_which_replica_is_promoted(run: Run) -> RunAnswer:
+def _answer_which_replica_is_promoted(run: Run) -> MeasuredAnswer:
     """Explain which replica was promoted, by comparing the WAL that each had received."""
     trial = findings.read_trial(run)
     behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
-    others = [f"{name} had {count(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()]
+    others = [
+        f"{name} had {format_quantity(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()
+    ]
     how = f"; {', '.join(others)}" if others else ", the only one that responded"
-    return RunAnswer(_MOST_WAL, f"WAL that had not reached the new primary is lost. {trial.new} took over{how}.")
+    return MeasuredAnswer(_MOST_WAL, f"WAL that had not reached the new primary is lost. {trial.new} took over{how}.")
 
 
 LESSON = Lesson(

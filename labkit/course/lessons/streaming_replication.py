@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from labkit._internal.units import MIB
-from labkit.analysis.answers import formatting
+from labkit._internal.number_formatting import MIB
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.analysis.summaries import formatting
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.streaming_replication import findings
 from labkit.results.schema.events import ReplicaRebuilt, SlotSample
 from labkit.results.store import Run
@@ -14,7 +14,7 @@ _DEFAULT, _APPLY, _NONE = "on", "remote_apply", "none of them"
 _STOPS, _LOST, _KEPT = "the primary stops", "the replica cannot catch up", "the slot keeps it all the same"
 
 
-def _answer_stale_read_share(run: Run) -> RunAnswer:
+def _answer_stale_read_share(run: Run) -> MeasuredAnswer:
     visibility = findings.differences(run)
     level = _DEFAULT if (visibility["level"] == _DEFAULT).any() else visibility["level"].iloc[0]
     rows = visibility[visibility["level"] == level]
@@ -22,34 +22,38 @@ def _answer_stale_read_share(run: Run) -> RunAnswer:
     missed = reads - round(float((rows["visible_share"] * rows["commits"]).sum()))
     text = f"At the level `{level}`, {missed:,} of {reads:,} reads missed the row"
     if not missed:
-        return RunAnswer(0, f"{text}. Only `{_APPLY}` guarantees that, and only on the replica that commits wait for.")
-    return RunAnswer(100 * missed / reads, f"{text}, for {formatting.duration(float(rows['max_ms'].max()))} at most.")
+        return MeasuredAnswer(
+            0, f"{text}. Only `{_APPLY}` guarantees that, and only on the replica that commits wait for."
+        )
+    return MeasuredAnswer(
+        100 * missed / reads, f"{text}, for {formatting.format_duration(float(rows['max_ms'].max()))} at most."
+    )
 
 
-def _answer_which_level_guarantees_visibility(run: Run) -> RunAnswer:
+def _answer_which_level_guarantees_visibility(run: Run) -> MeasuredAnswer:
     visibility = findings.differences(run)
     waited_for = visibility[(visibility["level"] == _APPLY) & visibility["synchronous"]]
     if waited_for.empty:
-        return RunAnswer(None, f"This run did not try `{_APPLY}`.")
+        return MeasuredAnswer(None, f"This run did not try `{_APPLY}`.")
     row = next(iter_rows(waited_for))
     text = f"On {row.node}, {round(row.visible_share * row.commits):,} of {row.commits:,} rows were found at once."
     if row.visible_share < 1:
-        return RunAnswer(_NONE, text)
-    return RunAnswer(
+        return MeasuredAnswer(_NONE, text)
+    return MeasuredAnswer(
         _APPLY, f"`{_APPLY}` waits for replay, `on` only for the flush. {text} Other replicas give no guarantee."
     )
 
 
-def _answer_slot_limit_outcome(run: Run) -> RunAnswer:
+def _answer_slot_limit_outcome(run: Run) -> MeasuredAnswer:
     steps = findings.require_events(run, SlotSample)
-    kept = f"The slot kept {formatting.number(max(step.retained_bytes or 0 for step in steps) / MIB)} MiB"
+    kept = f"The slot kept {formatting.format_number(max(step.retained_bytes or 0 for step in steps) / MIB)} MiB"
     if steps[-1].wal_status != "lost":
-        return RunAnswer(None, f"{kept}, and the run ended before the slot was invalidated.")
+        return MeasuredAnswer(None, f"{kept}, and the run ended before the slot was invalidated.")
     rebuilt = findings.require_events(run, ReplicaRebuilt)[0]
-    return RunAnswer(
+    return MeasuredAnswer(
         _LOST,
         f"{kept}, then the primary deleted that WAL. {rebuilt.node} needed a new base backup, which took "
-        f"{formatting.duration(1e3 * rebuilt.seconds)}; an archive of the "
+        f"{formatting.format_duration(1e3 * rebuilt.seconds)}; an archive of the "
         "WAL would have avoided that. By default a slot "
         "has no limit, and the primary's disk fills up instead.",
     )

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from labkit._internal.units import count
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit._internal.number_formatting import format_quantity
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.promotion_crash import findings
 from labkit.results.schema import PromotionAttemptBlock
 from labkit.results.store import Run
@@ -15,41 +15,42 @@ _NEITHER, _YES, _NO = "neither", "yes", "no"
 
 
 def _list_crashed_promotions(run: Run) -> list[PromotionAttemptBlock]:
-    return [block for block in findings.tried_setups(run) if block.crashed]
+    return [block for block in findings.list_tried_setups(run) if block.crashed]
 
 
-def _answer_promotion_outcome(run: Run) -> RunAnswer:
-    tried = _list_crashed_promotions(run) or findings.tried_setups(run)
+def _answer_promotion_outcome(run: Run) -> MeasuredAnswer:
+    tried = _list_crashed_promotions(run) or findings.list_tried_setups(run)
     if not tried:
-        return RunAnswer(None, "None of the requested `causes` can be set up on this machine by this user.")
+        return MeasuredAnswer(None, "None of the requested `causes` can be set up on this machine by this user.")
     block = tried[0]
     where = f"Here {findings.CAUSE_DESCRIPTIONS[block.cause]}."
     if block.crashed:
-        return RunAnswer(
+        return MeasuredAnswer(
             _CRASHES, f"{where} A promotion ends by deleting that file, and stops the server if it cannot."
         )
-    return RunAnswer(_PROMOTES if block.promoted else _REFUSES, f"{where} The server kept running.")
+    return MeasuredAnswer(_PROMOTES if block.promoted else _REFUSES, f"{where} The server kept running.")
 
 
-def _answer_which_message_names_file(run: Run) -> RunAnswer:
+def _answer_which_message_names_file(run: Run) -> MeasuredAnswer:
     if not (crashes := _list_crashed_promotions(run)):
-        return RunAnswer(None, "Nothing crashed in this run.")
+        return MeasuredAnswer(None, "Nothing crashed in this run.")
     block = crashes[0]
     line = next((line.split("  ")[-1] for line in block.log if _FILE in line), "")
     quote = f"The log says: `{line}`. " if line else ""
-    return RunAnswer(
+    return MeasuredAnswer(
         _SOURCES.get((_FILE in block.client, bool(line)), _NEITHER),
         f"{quote}The client is only told that some other process has died.",
     )
 
 
-def _answer_whether_preflight_warns(run: Run) -> RunAnswer:
+def _answer_whether_preflight_warns(run: Run) -> MeasuredAnswer:
     if not (crashes := _list_crashed_promotions(run)):
-        return RunAnswer(None, "Nothing crashed in this run.")
+        return MeasuredAnswer(None, "Nothing crashed in this run.")
     warned = sum(bool(block.preflight) for block in crashes)
-    return RunAnswer(
+    return MeasuredAnswer(
         _YES if warned == len(crashes) else _NO,
-        f"The preflight check predicted {warned} of {count(len(crashes), 'crash', 'crashes')}. It looks for the "
+        f"The preflight check predicted {warned} of "
+        f"{format_quantity(len(crashes), 'crash', 'crashes')}. It looks for the "
         "file and tries to replace it, which needs the same permission as deleting it.",
     )
 

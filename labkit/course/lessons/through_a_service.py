@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
-from labkit.analysis.answers import formatting, paired_changes
 from labkit.analysis.charts import Chart
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.analysis.summaries import formatting, paired_changes
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.service import answer, attribution, mutex
 from labkit.experiments.service.findings import PRIMARY, REPLICAS
 from labkit.results.store import Run
@@ -14,47 +14,49 @@ from labkit.results.store import Run
 _POOL, _QUERY, _HTTP = "waiting for a connection", "in the query", "in HTTP and on the way"
 
 
-def _answer_largest_latency_part(run: Run) -> RunAnswer:
+def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
     if answer.build_latency_bar_chart(run) is None:
-        return RunAnswer(None, "The latency breakdown is missing, or its parts do not add up to the total latency.")
-    parts = attribution.latency_breakdown(run)
+        return MeasuredAnswer(
+            None, "The latency breakdown is missing, or its parts do not add up to the total latency."
+        )
+    parts = attribution.compute_latency_breakdown(run)
     part_ms = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)].set_index("part")[
         "ms"
     ]
     total, pool, query = float(part_ms.sum()), float(part_ms["pool"]), float(part_ms["query"])
     durations_ms = {_POOL: pool, _QUERY: query, _HTTP: total - pool - query}
-    text = ", ".join(f"{formatting.duration(ms)} {where}" for where, ms in durations_ms.items())
+    text = ", ".join(f"{formatting.format_duration(ms)} {where}" for where, ms in durations_ms.items())
     longest = max(durations_ms, key=durations_ms.__getitem__)
     caveat = " The database may still be the cause: slow queries keep the pool's connections busy."
-    return RunAnswer(longest, f"With the primary alone a request spent {text}.{caveat * (longest == _POOL)}")
+    return MeasuredAnswer(longest, f"With the primary alone a request spent {text}.{caveat * (longest == _POOL)}")
 
 
-def _answer_replica_throughput_gain(run: Run) -> RunAnswer:
-    row = paired_changes.arm_rows(run, REPLICAS, PRIMARY, "requests_per_s")[0]
+def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
+    row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, "requests_per_s")[0]
     if row.change is None or paired_changes.assess_gain([row]).shown == "nothing":
-        return RunAnswer(None, "The rounds vary too much.")
+        return MeasuredAnswer(None, "The rounds vary too much.")
     text = (
-        f"The primary alone served {formatting.number(row.before)} requests a second, "
-        f"the replicas {formatting.number(row.value)}"
+        f"The primary alone served {formatting.format_number(row.before)} requests a second, "
+        f"the replicas {formatting.format_number(row.value)}"
     )
     same = " Every request still passes through the same single service process." * (row.shows != "better")
-    return RunAnswer(100 * row.change, f"{text} (95 % CI: {formatting.format_row_interval(row)} %).{same}")
+    return MeasuredAnswer(100 * row.change, f"{text} (95 % CI: {formatting.format_row_interval(row)} %).{same}")
 
 
-def _answer_slowdown_explained_by_lock(run: Run) -> RunAnswer:
-    if (pick_ns := mutex.slowest_pick_ns(run)) is None:
-        return RunAnswer(None, "Replica selection under a lock was not timed.")
-    needed_ns = mutex.original_report_rates().needed_ns
+def _answer_slowdown_explained_by_lock(run: Run) -> MeasuredAnswer:
+    if (pick_ns := mutex.estimate_max_locked_pick_ns(run)) is None:
+        return MeasuredAnswer(None, "Replica selection under a lock was not timed.")
+    needed_ns = mutex.read_reference_report_rates().needed_ns
     pick, needed = (
-        formatting.number(pick_ns / 1e3, 2, math.ceil),
+        formatting.format_number(pick_ns / 1e3, 2, math.ceil),
         formatting.format_two_significant_digits(needed_ns / 1e3),
     )
     text = f"This is an upper bound: the lock takes up to {pick} µs per request, and the loss equals {needed} µs."
-    return RunAnswer(100 * min(pick_ns / needed_ns, 1), f"{text} Measure a suspected cause before you blame it.")
+    return MeasuredAnswer(100 * min(pick_ns / needed_ns, 1), f"{text} Measure a suspected cause before you blame it.")
 
 
 def _build_chart(run: Run) -> Chart | None:
-    return answer.build_latency_bar_chart(run) or answer.picture(run)
+    return answer.build_latency_bar_chart(run) or answer.build_summary_chart(run)
 
 
 LESSON = Lesson(

@@ -5,12 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from labkit._internal.names import Anomaly
-from labkit.analysis.answers import formatting
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
-from labkit.experiments.read_consistency.policy_frames import anomalies, costs, filter_first_scenario
-from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.analysis.summaries import formatting
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
+from labkit.experiments.read_consistency.policy_stats import (
+    compute_anomaly_rates,
+    compute_policy_costs,
+    filter_first_scenario,
+)
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
 _STALE_OWN_WRITE: Anomaly = "stale-own-write"
@@ -19,48 +23,53 @@ _YES, _NO = "yes", "no"
 
 
 def _index_anomaly_by_policy(run: Run, anomaly: Anomaly) -> dict[str, Any]:
-    return {row.policy: row for row in iter_rows(filter_first_scenario(anomalies(run))) if row.anomaly == anomaly}
+    return {
+        row.policy: row
+        for row in iter_rows(filter_first_scenario(compute_anomaly_rates(run)))
+        if row.anomaly == anomaly
+    }
 
 
 def _primary_share_by_policy(run: Run) -> dict[str, float]:
-    return {row.policy: row.on_primary for row in iter_rows(filter_first_scenario(costs(run)))}
+    return {row.policy: row.on_primary for row in iter_rows(filter_first_scenario(compute_policy_costs(run)))}
 
 
-def _explain_no_reads_counted(policy: str) -> RunAnswer:
-    return RunAnswer(None, f"This run counted no reads with `{policy}`.")
+def _explain_no_reads_counted(policy: str) -> MeasuredAnswer:
+    return MeasuredAnswer(None, f"This run counted no reads with `{policy}`.")
 
 
-def _answer_read_your_writes_violations(run: Run) -> RunAnswer:
+def _answer_read_your_writes_violations(run: Run) -> MeasuredAnswer:
     row = _index_anomaly_by_policy(run, _STALE_OWN_WRITE).get(ROUND_ROBIN)
     if row is None or not row.chances:
         return _explain_no_reads_counted(ROUND_ROBIN)
     text = f"With `{ROUND_ROBIN}`, {row.count:,} of {row.chances:,} reads missed the user's own write"
     if not row.count:
-        return RunAnswer(0, f"{text}. That is no guarantee: a lagging replica would serve stale reads.")
-    return RunAnswer(100 * row.share, f"{text}, on healthy servers without a network between them.")
+        return MeasuredAnswer(0, f"{text}. That is no guarantee: a lagging replica would serve stale reads.")
+    return MeasuredAnswer(100 * row.share, f"{text}, on healthy servers without a network between them.")
 
 
-def _answer_violations_with_token_wait(run: Run) -> RunAnswer:
+def _answer_violations_with_token_wait(run: Run) -> MeasuredAnswer:
     row = _index_anomaly_by_policy(run, _STALE_OWN_WRITE).get(_TOKEN_WAIT)
     if row is None or not row.chances:
         return _explain_no_reads_counted(_TOKEN_WAIT)
-    return RunAnswer(
+    return MeasuredAnswer(
         _YES if row.count else _NO,
         f"With `{_TOKEN_WAIT}`, {row.count:,} of {row.chances:,} reads missed the write. The primary served "
-        f"{formatting.percent(_primary_share_by_policy(run)[_TOKEN_WAIT])} of the reads. The price is that some reads "
+        f"{formatting.format_percent(_primary_share_by_policy(run)[_TOKEN_WAIT])} "
+        "of the reads. The price is that some reads "
         "wait.",
     )
 
 
-def _answer_whether_commit_order_agrees(run: Run) -> RunAnswer:
+def _answer_whether_commit_order_agrees(run: Run) -> MeasuredAnswer:
     rows = _index_anomaly_by_policy(run, "long-fork").values()
     forks, looks = sum(row.count for row in rows), sum(row.chances for row in rows)
     if not forks:
-        return RunAnswer(
+        return MeasuredAnswer(
             None,
             f"None of {looks:,} reads contradicted another one. A long fork is rare, so that does not rule it out.",
         )
-    return RunAnswer(
+    return MeasuredAnswer(
         _NO,
         f"Readers looked {looks:,} times at two rows that were being written. In {forks:,} of these reads, one reader "
         "saw only the first change, and another only the second. A replica shows commits in the order in which the "
@@ -70,12 +79,14 @@ def _answer_whether_commit_order_agrees(run: Run) -> RunAnswer:
 
 def _build_chart(run: Run) -> Chart:
     missed = [
-        Bar(policy, row.share, formatting.percent(row.share), f"{row.count:,} of {row.chances:,}", tone="red")
+        Bar(policy, row.share, formatting.format_percent(row.share), f"{row.count:,} of {row.chances:,}", tone="red")
         if row.chances
         else Bar(policy, None, "not counted")
         for policy, row in _index_anomaly_by_policy(run, _STALE_OWN_WRITE).items()
     ]
-    left = [Bar(policy, share, formatting.percent(share)) for policy, share in _primary_share_by_policy(run).items()]
+    left = [
+        Bar(policy, share, formatting.format_percent(share)) for policy, share in _primary_share_by_policy(run).items()
+    ]
     return SideBySide(
         [
             BarChart("Reads that missed the user's own write", missed),

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting, paired_changes
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
-from labkit.analysis.frames.measured_blocks import counted_blocks
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.summaries import formatting, paired_changes
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
@@ -19,62 +19,65 @@ _SHARED, _LIMITED = "when they share it", "when each has a budget"
 
 def _select_load_blocks(run: Run, budget: str, arm: str) -> list[LoadBlock]:
     """Return the first workload's blocks for this budget and arm. Raises IndexError if there are none."""
-    blocks = [block for block in counted_blocks(run) if (block.budget, block.arm) == (budget, arm)]
+    blocks = [block for block in list_result_blocks(run) if (block.budget, block.arm) == (budget, arm)]
     first = blocks[0].workload
     return [block for block in blocks if block.workload == first]
 
 
 def _read_throughput_change(run: Run, budget: str) -> KeyFigure:
     workload = _select_load_blocks(run, budget, REPLICAS)[0].workload
-    rows = paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    rows = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
     return next(row for row in rows if row.label.startswith(workload))
 
 
-def _describe_speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> RunAnswer:
+def _describe_speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> MeasuredAnswer:
     if row.change is None or row.low is None or row.high is None:
-        return RunAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
+        return MeasuredAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
     between = (
-        f"between {formatting.number(1 + row.low, 2, math.floor)} and {formatting.number(1 + row.high, 2, math.ceil)}"
+        f"between {formatting.format_number(1 + row.low, 2, math.floor)} and "
+        f"{formatting.format_number(1 + row.high, 2, math.ceil)}"
     )
     if paired_changes.assess_gain([row]).shown == "nothing":
-        return RunAnswer(None, f"The measurements vary too much: the replicas served anywhere {between} times as much.")
-    rates = f"From {formatting.number(row.before)} to {formatting.number(row.value)} reads a second"
+        return MeasuredAnswer(
+            None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
+        )
+    rates = f"From {formatting.format_number(row.before)} to {formatting.format_number(row.value)} reads a second"
     if row.interleaved:
-        rates = f"The primary alone served {formatting.number(row.before)} reads a second"
+        rates = f"The primary alone served {formatting.format_number(row.before)} reads a second"
     why = if_gain if row.shows == "better" else if_no_gain
-    return RunAnswer(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
+    return MeasuredAnswer(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
 
 
-def _answer_limited_cpu_speedup(run: Run) -> RunAnswer:
+def _answer_limited_cpu_speedup(run: Run) -> MeasuredAnswer:
     block = _select_load_blocks(run, "limited", REPLICAS)[0]
     cpus = block.node_cpus or 0.0
     budgets = f"In cores, the budget was {cpus:g} for the primary alone, and {cpus * len(block.nodes):g} for"
-    budgets += f" {count(len(block.nodes), 'replica')}."
+    budgets += f" {format_quantity(len(block.nodes), 'replica')}."
     return _describe_speedup(
         _read_throughput_change(run, "limited"), budgets, f"{budgets} Extra CPU helps only if CPU is the limit."
     )
 
 
-def _answer_shared_cpu_speedup(run: Run) -> RunAnswer:
+def _answer_shared_cpu_speedup(run: Run) -> MeasuredAnswer:
     gain = "The primary alone could have used every core too, so this gain did not come from more CPU."
     return _describe_speedup(
         _read_throughput_change(run, "shared"), gain, "The replicas share the same cores, so they add no CPU."
     )
 
 
-def _answer_which_budget_leaves_cpu_idle(run: Run) -> RunAnswer:
+def _answer_which_budget_leaves_cpu_idle(run: Run) -> MeasuredAnswer:
     shared, limited = (
         pooled_cpu_usage(run, _select_load_blocks(run, budget, PRIMARY_ONLY)) for budget in ("shared", "limited")
     )
     if shared is None or limited is None:
-        return RunAnswer(None, "The run did not record the machine's CPU use.")
-    idle = [formatting.percent(account.idle / account.cores) for account in (shared, limited)]
+        return MeasuredAnswer(None, "The run did not record the machine's CPU use.")
+    idle = [formatting.format_percent(account.idle / account.cores) for account in (shared, limited)]
     text = f"With the primary alone, {idle[0]} of the CPU was idle when it was shared, and {idle[1]} under a budget."
     if abs(limited.idle - shared.idle) < 0.05 * shared.cores:
-        return RunAnswer(None, f"{text} The difference is too close to call.")
+        return MeasuredAnswer(None, f"{text} The difference is too close to call.")
     if limited.idle < shared.idle:
-        return RunAnswer(_SHARED, text)
-    return RunAnswer(_LIMITED, f"{text} A replica can use the CPU that the primary's budget leaves idle.")
+        return MeasuredAnswer(_SHARED, text)
+    return MeasuredAnswer(_LIMITED, f"{text} A replica can use the CPU that the primary's budget leaves idle.")
 
 
 LESSON = Lesson(

@@ -6,63 +6,66 @@ import math
 from typing import Any
 
 from labkit._internal import names
-from labkit.analysis.answers import formatting, paired_changes
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
-from labkit.experiments.routing.failure_stats import describe_failure, failure_summary
+from labkit.analysis.summaries import formatting, paired_changes
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
+from labkit.experiments.routing.failure_stats import describe_failure, summarize_failure_trials
 from labkit.experiments.routing.route_costs import cost_per_route, is_balancer
-from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
 _YES, _NO = "yes, soon", "no"
 
 
 def _index_replica_kill_results_by_route(run: Run) -> dict[str, Any]:
-    failures = failure_summary(run)
+    failures = summarize_failure_trials(run)
     return {row.route: row for row in iter_rows(failures[failures["trouble"] == "killed"])}
 
 
-def _answer_round_robin_outage(run: Run) -> RunAnswer:
+def _answer_round_robin_outage(run: Run) -> MeasuredAnswer:
     routes = _index_replica_kill_results_by_route(run)
     round_robin, best = routes[ROUND_ROBIN], min(routes.values(), key=lambda row: row.bad_s)
     text = f"Round-robin kept sending reads to the dead replica, and {round_robin.errors:,.0f} reads failed."
     if best.bad_s < round_robin.bad_s:
         text += f" On the best route, {best.route}, {best.errors:,.0f} failed."
-    return RunAnswer(round_robin.bad_s, text)
+    return MeasuredAnswer(round_robin.bad_s, text)
 
 
-def _answer_whether_libpq_rebalances(run: Run) -> RunAnswer:
+def _answer_whether_libpq_rebalances(run: Run) -> MeasuredAnswer:
     row = _index_replica_kill_results_by_route(run)[names.LIBPQ]
     if math.isnan(row.even_s):
-        return RunAnswer(None, "The trial ended too soon after the replica was restarted.")
+        return MeasuredAnswer(None, "The trial ended too soon after the replica was restarted.")
     if math.isinf(row.even_s):
         why = "libpq chooses a host when it opens a connection. Connections that moved to the other replica stay there"
-        return RunAnswer(_NO, f"{why}: give pooled connections a limited lifetime.")
-    return RunAnswer(
+        return MeasuredAnswer(_NO, f"{why}: give pooled connections a limited lifetime.")
+    return MeasuredAnswer(
         _YES,
         f"After {formatting.format_two_significant_digits(row.even_s)} s the replica served half "
         "of its normal share of reads again, because new connections were opened to it.",
     )
 
 
-def _answer_balancer_throughput(run: Run) -> RunAnswer:
+def _answer_balancer_throughput(run: Run) -> MeasuredAnswer:
     route_costs = cost_per_route(run)
     alike = route_costs[route_costs["condition"] == "alike"]
     if (row := next((row for row in iter_rows(alike) if is_balancer(row.route)), None)) is None:
-        return RunAnswer(None, "The run tested no balancer. `labkit doctor` says how to install one.")
+        return MeasuredAnswer(None, "The run tested no balancer. `labkit doctor` says how to install one.")
     low, high = row.relative_low, row.relative_high
     if math.isnan(low) or (low < 0 < high and max(-low, high) > paired_changes.INCONCLUSIVE_GAIN):
-        return RunAnswer(None, "The rounds vary too much.")
+        return MeasuredAnswer(None, "The rounds vary too much.")
     interval = formatting.format_change_interval(low, high)
-    text = f"{row.route} changed the reads per second by {formatting.change(row.relative)} (95 % CI: {interval} %)."
+    text = (
+        f"{row.route} changed the reads per second by {formatting.format_relative_change(row.relative)} "
+        f"(95 % CI: {interval} %)."
+    )
     why = " Each request passes through one more program, which needs CPU too." * (high < 0)
-    return RunAnswer(100 * (1 + row.relative), text + why)
+    return MeasuredAnswer(100 * (1 + row.relative), text + why)
 
 
 def _build_chart(run: Run) -> Chart:
-    failures = failure_summary(run)
+    failures = summarize_failure_trials(run)
     failures = failures[failures["trouble"].isin(("killed", "paused"))]
     if failures.empty:
         raise LookupError("troubles")

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
-from labkit.experiments.managed_failover.findings import cells
+from labkit.analysis.summaries import formatting
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
+from labkit.experiments.managed_failover.findings import summarize_by_manager_and_fault
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET
 from labkit.results.store import Run
 
@@ -21,7 +21,9 @@ _YES, _NO = "yes", "no"
 
 def _list_measured_outages(run: Run) -> list[Any]:
     """Return the results with a measured outage, with the lesson's example (Patroni, node-killed, ANY 1) first."""
-    rows = [row for row in iter_rows(cells(run)) if row.timed and math.isfinite(row.net_p50_ms)]
+    rows = [
+        row for row in iter_rows(summarize_by_manager_and_fault(run)) if row.timed and math.isfinite(row.net_p50_ms)
+    ]
     return sorted(rows, key=lambda row: (row.manager != "patroni", row.fault != "node-killed", row.mode != "ANY 1"))
 
 
@@ -29,28 +31,31 @@ def _format_manager_label(row: Any) -> str:
     return str(row.arm).removesuffix(f" {FASTEST_PRESET}")
 
 
-def _explain_missing_outage(run: Run) -> RunAnswer:
-    results = cells(run)
+def _explain_missing_outage(run: Run) -> MeasuredAnswer:
+    results = summarize_by_manager_and_fault(run)
     managers = results[results["manager"] != BUILTIN_MANAGER]
     if managers.empty:
-        return RunAnswer(None, "No manager was tried. `labkit doctor` says how to install one.")
+        return MeasuredAnswer(None, "No manager was tried. `labkit doctor` says how to install one.")
     if managers["timed"].any():
-        return RunAnswer(None, "Writes did not resume.")
-    return RunAnswer(None, "Other programs disturbed every trial of a manager, so none was timed.")
+        return MeasuredAnswer(None, "Writes did not resume.")
+    return MeasuredAnswer(None, "Other programs disturbed every trial of a manager, so none was timed.")
 
 
-def _answer_outage_duration(run: Run) -> RunAnswer:
+def _answer_outage_duration(run: Run) -> MeasuredAnswer:
     rows = _list_measured_outages(run)
     if (row := next((row for row in rows if row.manager != BUILTIN_MANAGER), None)) is None:
         return _explain_missing_outage(run)
-    text = f"Measured with {_format_manager_label(row)} after `{row.fault}`, in {count(row.timed, 'trial')}."
+    text = f"Measured with {_format_manager_label(row)} after `{row.fault}`, in {format_quantity(row.timed, 'trial')}."
     for builtin in rows:
         if (builtin.manager, builtin.fault, builtin.mode) == (BUILTIN_MANAGER, row.fault, row.mode):
-            text += f" The built-in failover, which waits for no lease, took {formatting.duration(builtin.net_p50_ms)}."
-    return RunAnswer(row.net_p50_ms / 1e3, text)
+            text += (
+                " The built-in failover, which waits for no lease, took "
+                f"{formatting.format_duration(builtin.net_p50_ms)}."
+            )
+    return MeasuredAnswer(row.net_p50_ms / 1e3, text)
 
 
-def _answer_longest_failover_phase(run: Run) -> RunAnswer:
+def _answer_longest_failover_phase(run: Run) -> MeasuredAnswer:
     if (row := next((row for row in _list_measured_outages(run) if row.manager != BUILTIN_MANAGER), None)) is None:
         return _explain_missing_outage(run)
     durations_ms = {
@@ -59,26 +64,35 @@ def _answer_longest_failover_phase(run: Run) -> RunAnswer:
         _PROMOTE: row.promoted_ms - row.elected_ms,
     }
     if not all(map(math.isfinite, durations_ms.values())):
-        return RunAnswer(None, f"The log of {_format_manager_label(row)} does not show all three phases in this run.")
-    parts = ", ".join(f"{formatting.duration(max(ms, 0.0))} on {name}" for name, ms in durations_ms.items())
-    return RunAnswer(max(durations_ms, key=durations_ms.__getitem__), f"{_format_manager_label(row)} spent {parts}.")
+        return MeasuredAnswer(
+            None, f"The log of {_format_manager_label(row)} does not show all three phases in this run."
+        )
+    parts = ", ".join(f"{formatting.format_duration(max(ms, 0.0))} on {name}" for name, ms in durations_ms.items())
+    return MeasuredAnswer(
+        max(durations_ms, key=durations_ms.__getitem__), f"{_format_manager_label(row)} spent {parts}."
+    )
 
 
-def _answer_whether_sync_commits_lose_rows(run: Run) -> RunAnswer:
-    results = cells(run)
+def _answer_whether_sync_commits_lose_rows(run: Run) -> MeasuredAnswer:
+    results = summarize_by_manager_and_fault(run)
     waited = results[is_synchronous(results)]
     unwaited, others = results[~is_synchronous(results)], ""
     if tried := int(unwaited["judged"].sum()):
-        others = f" Where no commit waited, rows were lost in {unwaited['losing'].sum()} of {count(tried, 'trial')}."
+        others = (
+            f" Where no commit waited, rows were lost in {unwaited['losing'].sum()} "
+            f"of {format_quantity(tried, 'trial')}."
+        )
     if not (judged := int(waited["judged"].sum())):
-        return RunAnswer(None, f"No trial was checked in which commits waited for a replica.{others}")
+        return MeasuredAnswer(None, f"No trial was checked in which commits waited for a replica.{others}")
     losing = int(waited["losing"].sum())
-    text = f"Every acknowledged row was looked up. Rows were lost in {losing} of {count(judged, 'such trial')}."
+    text = (
+        f"Every acknowledged row was looked up. Rows were lost in {losing} of {format_quantity(judged, 'such trial')}."
+    )
     for row in list(iter_rows(waited[waited["losing"] > 0]))[:1]:
         text += f" Rows were lost with {_format_manager_label(row)}, after `{row.fault}`."
     if not losing:
         text += " Rows are safe only if the manager promotes a replica that has them all."
-    return RunAnswer(_YES if losing else _NO, text + others)
+    return MeasuredAnswer(_YES if losing else _NO, text + others)
 
 
 LESSON = Lesson(

@@ -6,29 +6,29 @@ import functools
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
-from labkit.analysis.answers import formatting, paired_changes
-from labkit.analysis.answers.explain_diagnosis import Explanation, list_scan_types
+from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries.explain_diagnosis import Explanation, list_scan_types
 from labkit.course.lessons.read_scaling import build_speedup_chart
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.read_scaling.findings import diagnose_explained_statements
 from labkit.loadgen.workloads.script import builtin_scripts
 from labkit.results.store import Run
 
 _SAME, _OTHER = "the same plan", "another plan"
-_UNEXPLAINED = RunAnswer(None, "No statement was run with EXPLAIN on both servers.")
+_UNEXPLAINED = MeasuredAnswer(None, "No statement was run with EXPLAIN on both servers.")
 
 
-def _answer_relative_throughput(run: Run) -> RunAnswer:
+def _answer_relative_throughput(run: Run) -> MeasuredAnswer:
     if frames.is_open(run):
-        return RunAnswer(None, "At a fixed rate both arms have the same throughput: compare their latencies.")
-    row = paired_changes.arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
+        return MeasuredAnswer(None, "At a fixed rate both arms have the same throughput: compare their latencies.")
+    row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
     if row.change is None or paired_changes.assess_gain([row]).shown == "nothing":
-        return RunAnswer(None, "The rounds vary too much.")
-    rates = f"The primary alone served {formatting.number(row.before)} a second, the replicas"
-    rates += "" if row.interleaved else f" {formatting.number(row.value)}"
-    return RunAnswer(
+        return MeasuredAnswer(None, "The rounds vary too much.")
+    rates = f"The primary alone served {formatting.format_number(row.before)} a second, the replicas"
+    rates += "" if row.interleaved else f" {formatting.format_number(row.value)}"
+    return MeasuredAnswer(
         100 * (1 + row.change),
-        f"{rates}: {formatting.change(row.change)} (95 % CI: {formatting.format_row_interval(row)} %).",
+        f"{rates}: {formatting.format_relative_change(row.change)} (95 % CI: {formatting.format_row_interval(row)} %).",
     )
 
 
@@ -40,7 +40,7 @@ def _find_slowest_statement(run: Run) -> Explanation | None:
     )
 
 
-def _compare_plans(run: Run) -> RunAnswer:
+def _compare_plans(run: Run) -> MeasuredAnswer:
     if (explanation := _find_slowest_statement(run)) is None:
         return _UNEXPLAINED
     servers = explanation.measured.primary, explanation.measured.replica
@@ -49,14 +49,14 @@ def _compare_plans(run: Run) -> RunAnswer:
         f"On the {role}: {list_scan_types(server)}, {server.hit + server.read:,} pages." for role, server in named
     )
     if servers[0].plan == servers[1].plan:
-        return RunAnswer(_SAME, f"{text} A replica has the primary's tables, indexes and statistics.")
-    return RunAnswer(_OTHER, f"{text} Compare the settings of the two servers.")
+        return MeasuredAnswer(_SAME, f"{text} A replica has the primary's tables, indexes and statistics.")
+    return MeasuredAnswer(_OTHER, f"{text} Compare the settings of the two servers.")
 
 
-def _answer_execution_time_ratio(run: Run) -> RunAnswer:
+def _answer_execution_time_ratio(run: Run) -> MeasuredAnswer:
     if (explanation := _find_slowest_statement(run)) is None:
         return _UNEXPLAINED
-    return RunAnswer(explanation.ratio if explanation.is_ratio_known else None, str(explanation))
+    return MeasuredAnswer(explanation.ratio if explanation.is_ratio_known else None, str(explanation))
 
 
 LESSON = Lesson(

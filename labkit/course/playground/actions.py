@@ -192,12 +192,12 @@ ACTIONS = {
 }
 
 
-def refusal_reason(now: ClusterState, verb: str, server: str) -> str:
+def explain_action_refusal(now: ClusterState, verb: str, server: str) -> str:
     """Return the reason why the action is unavailable for the server, or an empty string."""
     return ACTIONS[verb].why_not(now, now.server(server)).format(server)
 
 
-def switch_refusal_reason(now: ClusterState, switch: str) -> str:
+def explain_setting_change_refusal(now: ClusterState, switch: str) -> str:
     """Return the reason why this UI setting cannot be changed now, or an empty string.
 
     An HA manager passes settings through its DCS, so it cannot reconfigure a frozen or partitioned primary.
@@ -212,4 +212,4 @@ def switch_refusal_reason(now: ClusterState, switch: str) -> str:
 
 def list_available_actions(now: ClusterState, server: str) -> list[ActionSpec]:
     """Return the actions that are currently available for the server."""
-    return [action for action in ACTIONS.values() if not refusal_reason(now, action.name, server)]
+    return [action for action in ACTIONS.values() if not explain_action_refusal(now, action.name, server)]

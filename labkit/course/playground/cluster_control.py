@@ -12,7 +12,7 @@ from typing import Literal
 import psutil
 
 from labkit._internal.progress import log
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.analysis.animation import LeaderLease
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -130,7 +130,7 @@ class ClusterControl:
 
     def kill_all(self) -> None:
         """Kill all servers and their helper processes, so that a running action fails immediately."""
-        processes.kill_in_folder(self.links.folder)
+        processes.kill_processes_in_folder(self.links.folder)
 
 
 class UnmanagedClusterControl(ClusterControl):

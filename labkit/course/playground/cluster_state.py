@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from labkit.analysis.animation import AuditListing, ReaderStats, WriterStats
+from labkit.analysis.animation import LostOrDivergedRows, ReaderStats, WriterStats
 from labkit.course.playground.orders import WRITERS
 
 _MAX_ORDERS_IN_FLIGHT = 150
@@ -66,7 +66,7 @@ class AuditResult:
     old_died: bool = False
     took_s: float = 0.0
     lost: int | None = None
-    listings: tuple[AuditListing, ...] = ()
+    listings: tuple[LostOrDivergedRows, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class ClusterState:
     manager: str = ""
     reckoning: AuditResult | None = None
     news: bool = False
-    listings: tuple[AuditListing, ...] = ()
+    listings: tuple[LostOrDivergedRows, ...] = ()
     full: bool = False
     returning: str = ""
     vacant_s: float = 0.0

@@ -147,8 +147,8 @@ class PlaygroundEngine:
         if self._action is not None:
             return f"One thing at a time. {_describe_running_action(self._action).words}."
         if verb in _SWITCHES:
-            return actions.switch_refusal_reason(self.situation, verb)
-        return actions.refusal_reason(self.situation, verb, target)
+            return actions.explain_setting_change_refusal(self.situation, verb)
+        return actions.explain_action_refusal(self.situation, verb, target)
 
     def _run_in_worker(self, action: RunningAction, now: ClusterState) -> None:
         failed = None

@@ -8,11 +8,11 @@ from labkit.analysis.animation import (
     ActionButton,
     Frame,
     Icon,
+    OptionSelector,
     PotentialLoss,
     RichText,
+    SelectorOption,
     ServerView,
-    Switch,
-    SwitchOption,
     Tone,
     failure_span,
     format_count,
@@ -126,20 +126,20 @@ def _build_button(
 
 
 @cache
-def _build_switches(values: tuple[tuple[str, str], ...], click: tuple[str, str] | None) -> tuple[Switch, ...]:
+def _build_switches(values: tuple[tuple[str, str], ...], click: tuple[str, str] | None) -> tuple[OptionSelector, ...]:
     """Build the UI's option selectors, followed by a caption with the PostgreSQL settings that they select."""
     sync = derive_sync_replication_setting(dict(values))
     caption = f"synchronous_standby_names = '{sync.standby_names(['…'])}', synchronous_commit = {sync.level}"
     switches = tuple(
-        Switch(
+        OptionSelector(
             switch.name,
             switch.label,
             tuple(
-                SwitchOption(value, label, click == (switch.name, value), _TOOLTIPS[switch.name, value])
+                SelectorOption(value, label, click == (switch.name, value), _TOOLTIPS[switch.name, value])
                 for value, label in switch.values.items()
             ),
             dict(values)[switch.name],
         )
         for switch in SWITCHES
     )
-    return (*switches, Switch("settings", caption, (), ""))  # a switch without options shows only its label
+    return (*switches, OptionSelector("settings", caption, (), ""))  # a switch without options shows only its label

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import psycopg
 
-from labkit.analysis.animation import AuditListing, ReaderStats, Tone, WriterStats
+from labkit.analysis.animation import LostOrDivergedRows, ReaderStats, Tone, WriterStats
 from labkit.clusters import sql
 from labkit.clusters.node import Node, find_upstream
 from labkit.course.playground import orders
@@ -30,7 +30,7 @@ from labkit.errors import ClusterError
 from labkit.ha.failover import readback
 from labkit.ha.failover.liveness import enforce_timeout
 from labkit.results.checkers import audit
-from labkit.results.ledger import Keys
+from labkit.results.client_write_log import Keys
 
 KEPT_ORDERS = 20_000
 """The table is pruned to this many orders once it has twice as many and every server has the older ones."""
@@ -172,9 +172,11 @@ def _audit_orders(primary: Node, confirmed: Keys, failed: Keys, unanswered: Keys
     return _AuditedKeys(present, classes["lost"], classes["recovered"])
 
 
-def _build_order_listing(title: str, number: int, keys: Sequence[int], tone: Tone = "bad") -> AuditListing:
+def _build_order_listing(title: str, number: int, keys: Sequence[int], tone: Tone = "bad") -> LostOrDivergedRows:
     """Build the list of orders that the page shows. `number` is the total; only the first keys are listed."""
-    return AuditListing(title, number, tuple(orders.describe_order(key) for key in keys[:_MAX_LISTED_ORDERS]), tone)
+    return LostOrDivergedRows(
+        title, number, tuple(orders.describe_order(key) for key in keys[:_MAX_LISTED_ORDERS]), tone
+    )
 
 
 def _delete_old_orders(primary: Node, floor: int) -> None:
@@ -454,7 +456,7 @@ class ClusterMonitor:
         shown = tuple(listing for listing in listings if listing.count)[:1]
         self._audit_result, self._audit_due = replace(self._audit_result, lost=len(self._lost), listings=shown), False
 
-    def _build_order_listings(self) -> tuple[AuditListing, ...]:
+    def _build_order_listings(self) -> tuple[LostOrDivergedRows, ...]:
         if len(self._primaries) > 1:
             only = {
                 name: self._tracker.find_orders_only_on(name, set(self._primaries) - {name}) for name in self._primaries

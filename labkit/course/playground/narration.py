@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from labkit._internal.units import count, join_and
+from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit.analysis.animation import RichText, bold_span, failure_span, success_span
 from labkit.course.playground import actions
 from labkit.course.playground.cluster_state import AuditResult, ClusterState, ServerState
@@ -49,7 +49,7 @@ def describe_state(now: ClusterState) -> RichText:
         return f"{primary.name} is partitioned, and ", failure_span("acknowledges orders that no replica gets.")
     replicas = " ".join(_describe_replica(now, server) for server in now.replicas)
     if len(now.streaming_replicas) == len(now.replicas):
-        replicas = f"{join_and(server.name for server in now.replicas)} replicate them."
+        replicas = f"{join_with_and(server.name for server in now.replicas)} replicate them."
     return (f"{primary.name} takes the orders. {replicas}",)
 
 
@@ -88,7 +88,9 @@ def _describe_audit(audit: AuditResult) -> RichText:
     if audit.lost is None:
         return event, "Checking for lost orders."
     if audit.lost:
-        return event, failure_span(f"{count(audit.lost, 'acknowledged order is', 'acknowledged orders are')} gone.")
+        return event, failure_span(
+            f"{format_quantity(audit.lost, 'acknowledged order is', 'acknowledged orders are')} gone."
+        )
     return event, success_span("No acknowledged order is lost.")
 
 
@@ -101,7 +103,7 @@ def suggest_repair_step(now: ClusterState) -> SuggestedStep:
     if not now.reachable_primaries:
         return _suggest_step_to_restore_primary(now)
     for replica in now.replicas:
-        if replica.astray and not actions.refusal_reason(now, "rejoin", replica.name):
+        if replica.astray and not actions.explain_action_refusal(now, "rejoin", replica.name):
             why = "is dead" if replica.state == "dead" else f"does not follow {now.primary.name}"
             hint = f"{replica.name} {why}. ", bold_span("Make it a replica.")
             return SuggestedStep(hint, ("rejoin", replica.name))
@@ -175,7 +177,7 @@ def _suggest_step_to_end_split_brain(now: ClusterState) -> SuggestedStep:
     if now.manager:
         return SuggestedStep((f"Only one primary holds the leader lease. {now.manager} will stop the other.",))
     for server in (old, new):
-        if not actions.refusal_reason(now, "rejoin", server.name):
+        if not actions.explain_action_refusal(now, "rejoin", server.name):
             return SuggestedStep(
                 ("One primary must discard its orders. ", bold_span(f"Make {server.name} a replica.")),
                 ("rejoin", server.name),

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from labkit.results.ledger import FAIL, OK, Keys, LedgerEntry
+from labkit.results.client_write_log import FAIL, OK, Keys, LedgerEntry
 
 
 class OrderTracker:

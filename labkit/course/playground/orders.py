@@ -18,10 +18,10 @@ from labkit.clusters.cluster import Cluster
 from labkit.loadgen.generator import target_selection, write_load
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.generator.threaded_loads import ENDLESS_S, EndlessLoad
+from labkit.loadgen.generator.threaded_loads import ENDLESS_DURATION_S, EndlessLoad
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.loadgen.workloads.base import Parameters, Rng
-from labkit.results.ledger import INTENT, OK, LedgerEntry, LedgerTail
+from labkit.results.client_write_log import INTENT, OK, LedgerEntry, LedgerTail
 
 TABLE = "orders"
 _NAMES = "Ada Bo Chen Dara Emil Fatma Goran Hana Ivo Jamila Kofi Lena Mateo Nia Omar Priya Rui Sami Tove Yuki".split()  # noqa: SIM905
@@ -80,7 +80,7 @@ class OrderWriters:
     """
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:
-        write_load.create_table(cluster, OrderWorkload())
+        write_load.recreate_append_table(cluster, OrderWorkload())
         self.to: tuple[str, ...] = ()
         self.confirmed = 0
         self._route, ledger = folder / "customers.route", folder / "customers.ledger"
@@ -94,9 +94,9 @@ class OrderWriters:
             OrderWorkload(),
             (*targets, Target(_PAUSE_TARGET, "", 0)),
             ClosedLoop(WRITERS, _THINK_S),
-            duration_s=ENDLESS_S,
+            duration_s=ENDLESS_DURATION_S,
             warmup_s=0.0,
-            timeout_s=ENDLESS_S,
+            timeout_s=ENDLESS_DURATION_S,
             seed=0,
             part=folder,
             ledger=ledger,

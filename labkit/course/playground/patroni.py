@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.analysis.animation import LeaderLease
 from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
@@ -99,7 +99,7 @@ class PatroniClusterControl(ClusterControl):
 
         def has_applied_sync_setting(node: Node) -> bool:
             with node.session() as connection:
-                current = sync_replication.read_setting(connection)
+                current = sync_replication.read_sync_setting(connection)
             return (current.mode, current.level) == (replication.mode, replication.level)
 
         cut = self.links.partitioned()

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from labkit._internal.replication import Level, Mode, Replication
+from labkit._internal.sync_replication_setting import Replication, StandbySelectionMode, SyncCommitLevel
 from labkit.errors import BadInput
 
 MANAGERS = ("patroni",)
 
 
 @dataclass(frozen=True)
-class SwitchSpec:
+class OptionSelectorSpec:
     """A multiple-choice setting in the UI. `label` begins a sentence, and `values` maps each value to its ending."""
 
     name: str
@@ -25,28 +25,30 @@ class SwitchSpec:
 
 
 SWITCHES = (
-    SwitchSpec(
+    OptionSelectorSpec(
         "confirm",
         "An order is acknowledged by",
         {"primary": "the primary", "any": "primary + any replica", "first": "primary + first replica"},
         "primary",
     ),
-    SwitchSpec("stored", "once it is", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"),
-    SwitchSpec(
+    OptionSelectorSpec(
+        "stored", "once it is", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"
+    ),
+    OptionSelectorSpec(
         "distance",
         "The replicas are in",
         {"room": "the same room", "country": "the same country", "continent": "another continent"},
         "continent",
     ),
-    SwitchSpec("readers", "Readers query", {"copies": "the replicas", "primary": "the primary"}, "copies"),
+    OptionSelectorSpec("readers", "Readers query", {"copies": "the replicas", "primary": "the primary"}, "copies"),
 )
 DELAY_MS = {"room": 0.0, "country": 8.0, "continent": 100.0}
 """The network delay in each direction, for each value of the distance switch."""
 DEFAULT_QUESTS = ("lose", "keep", "wait", "split", "mend")
 QUESTS = (*DEFAULT_QUESTS, "behind", "past", "fresh")
 
-_MODES: Mapping[str, Mode] = {"primary": "off", "any": "ANY", "first": "FIRST"}
-_SYNC_COMMIT_LEVELS: Mapping[str, Level] = {"memory": "remote_write", "disk": "on", "visible": "remote_apply"}
+_MODES: Mapping[str, StandbySelectionMode] = {"primary": "off", "any": "ANY", "first": "FIRST"}
+_SYNC_COMMIT_LEVELS: Mapping[str, SyncCommitLevel] = {"memory": "remote_write", "disk": "on", "visible": "remote_apply"}
 
 
 @dataclass(frozen=True)

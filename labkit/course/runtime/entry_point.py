@@ -20,8 +20,8 @@ def lesson(number: str, namespace: Mapping[str, Any]) -> LessonSession:
     """
     is_loaded = f"{__package__}.session" in sys.modules
     with contextlib.nullcontext() if is_loaded else show_waiting("loading the lesson", about_s=3):
-        from labkit.course.runtime.lesson_spec import load_lesson, notebook_for_number
+        from labkit.course.runtime.lesson_spec import find_lesson_notebook, load_lesson
         from labkit.course.runtime.session import LessonSession
 
-        load_lesson(notebook := notebook_for_number(number))
+        load_lesson(notebook := find_lesson_notebook(number))
     return LessonSession(notebook, namespace)

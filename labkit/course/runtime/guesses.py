@@ -9,12 +9,12 @@ from typing import Any
 
 from markupsafe import Markup
 
-from labkit.analysis.answers import formatting
-from labkit.analysis.answers.html import render_inline_code
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput
-from labkit.course.runtime.lesson_spec import Question, RunAnswer
+from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.html import render_inline_code
+from labkit.course.runtime.lesson_spec import MeasuredAnswer, Question
 from labkit.course.runtime.widget_card import build_card
 
 _CLOSE_GUESS_TOLERANCE = 0.25
@@ -62,8 +62,8 @@ class GuessResult:
 
     question: Question
     guess: str
-    seen: RunAnswer
-    recorded: RunAnswer | None = None
+    seen: MeasuredAnswer
+    recorded: MeasuredAnswer | None = None
 
     @property
     def heading(self) -> str:
@@ -100,11 +100,11 @@ class GuessResult:
         if isinstance(value, str):
             return f"“{value}”"
         if self.question.unit == "ms" and value >= 0:
-            return formatting.duration(value)
+            return formatting.format_duration(value)
         figure = (
-            formatting.number(int(value))
+            formatting.format_number(int(value))
             if value == int(value)
-            else formatting.number(value, 2 if abs(value) < 100 else 3)
+            else formatting.format_number(value, 2 if abs(value) < 100 else 3)
         )
         return f"{figure} {self.question.unit}".strip()
 

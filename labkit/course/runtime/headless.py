@@ -16,9 +16,9 @@ _INTERACTIVE_TAGS = {"hands-on", "exercises"}
 """Tags of cells to skip: the site omits them, and their imports fail in the slim distribution and on Windows."""
 
 
-def execute(lesson: Path, parameters: Mapping[str, Any], output: Path) -> notebook_json.ExecutedNotebook:
+def execute_lesson(lesson: Path, parameters: Mapping[str, Any], output: Path) -> notebook_json.ExecutedNotebook:
     """Execute a lesson followed by the cells of `lesson.more()`, and write it to `output`. Raises LabkitError."""
-    notebook = notebook_json.read(lesson)
+    notebook = notebook_json.read_notebook(lesson)
     kept = [cell for cell in notebook["cells"] if _INTERACTIVE_TAGS.isdisjoint(notebook_json.cell_tags(cell))]
     notebook["cells"] = [*kept, *template.read_cells(outline.extra_sections_template(lesson.name))]
-    return template.execute(notebook, parameters, output)
+    return template.execute_notebook(notebook, parameters, output)

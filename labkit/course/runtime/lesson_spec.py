@@ -15,7 +15,7 @@ from labkit.results.schema import Scalar
 
 
 @dataclass(frozen=True)
-class RunAnswer:
+class MeasuredAnswer:
     """A run's answer to a question: a number in the question's unit or one of its choices, with an explanation.
 
     If `value` is None, the run is inconclusive and `says` explains why.
@@ -30,7 +30,7 @@ class Question:
     """A question whose answer the student guesses before the run: a number in `unit`, or one of `choices`."""
 
     asks: str
-    find: Callable[..., RunAnswer]
+    find: Callable[..., MeasuredAnswer]
     """Computes the answer from the run or, in a lesson without an experiment, from the notebook's arguments."""
     unit: str = ""
     choices: tuple[str, ...] = ()
@@ -98,7 +98,7 @@ class Lesson:
         return {"quick": True} | {name: values[name] for name in self.shown}
 
 
-def notebook_for_number(number: str) -> str:
+def find_lesson_notebook(number: str) -> str:
     """Return the notebook's file name for a lesson number. Raises BadInput."""
     known = {notebook.partition("_")[0]: notebook for notebook in outline.LESSONS}
     if (filename := known.get(str(number).zfill(2))) is None:

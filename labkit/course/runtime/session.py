@@ -13,16 +13,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal import paths, progress
-from labkit.analysis.answers.html import add_no_break_spaces, build_summary_output, render_inline_code
 from labkit.analysis.charts import Chart, with_style_sheet
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.analysis.report.run_summary import was_disturbed
 from labkit.analysis.report.template import CellExecutor, NotebookCell, read_cells
+from labkit.analysis.summaries.html import add_no_break_spaces, build_summary_output, render_inline_code
 from labkit.course import outline
 from labkit.course.runtime import guesses
-from labkit.course.runtime.lesson_spec import Lesson, Question, RunAnswer, load_lesson
+from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, load_lesson
 from labkit.course.runtime.widget_card import build_card
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.experiments import catalogue, notebook_parameters, quick_preset, run_by_name, sensitive_parameters
@@ -32,7 +32,7 @@ from labkit.results.store import Run, RunStore, read_run
 _RECORDED_RUN_NOTICE = "This lesson reads a recorded run, which has its own parameters."
 # These tags mark the warnings that are caused by the machine and not by the experiment.
 _NOISE_TAGS = ("shared CPU", "noisy", "CPU quota")
-_NOT_MEASURED = RunAnswer(None, "The run did not measure this quantity with these parameters.")
+_NOT_MEASURED = MeasuredAnswer(None, "The run did not measure this quantity with these parameters.")
 _GUESSES: dict[str, dict[int, str]] = {}
 """Guesses by notebook and question number. They are global so that they survive rerunning the lesson's cell."""
 
@@ -141,7 +141,7 @@ class LessonSession:
     def __init__(self, notebook: str, namespace: Mapping[str, Any]) -> None:
         self._notebook, self._namespace, self._lesson = notebook, namespace, load_lesson(notebook)
         self._guesses = _GUESSES.setdefault(notebook, {})
-        self._displayed_answers: tuple[Any, list[tuple[RunAnswer, RunAnswer | None]]] | None = None
+        self._displayed_answers: tuple[Any, list[tuple[MeasuredAnswer, MeasuredAnswer | None]]] | None = None
         self._run: Run | None = None
         self._note = ""
         self.p: Any = read_parameters(self._lesson, namespace) if self._lesson.experiment else None
@@ -242,15 +242,15 @@ class LessonSession:
                 return self._lesson.picture(run)
         return catalogue.build_answer_chart(run)
 
-    def _find_answer(self, question: Question, *subject: Any) -> RunAnswer:
+    def _find_answer(self, question: Question, *subject: Any) -> MeasuredAnswer:
         try:
             if self._lesson.experiment and (problems := subject[0].answer.problems):
-                return RunAnswer(None, f"The run is not valid: {problems[0]}.")
+                return MeasuredAnswer(None, f"The run is not valid: {problems[0]}.")
             return question.find(*subject)
         except (LookupError, StopIteration):  # parameters can leave out the arm or mode in question
             return _NOT_MEASURED
         except LabkitError as error:
-            return RunAnswer(None, f"{error.reason[:1].upper()}{error.reason[1:]}.")
+            return MeasuredAnswer(None, f"{error.reason[:1].upper()}{error.reason[1:]}.")
 
     def _choose_sample_run(self, run: Run) -> Run | None:
         """Return the sample run, unless the notebook is not interactive or `run` is that sample."""
@@ -259,11 +259,13 @@ class LessonSession:
 
     @functools.cached_property
     def _sample_run(self) -> Run | None:
-        store = RunStore(paths.sample_runs())
+        store = RunStore(paths.sample_runs_folder())
         names = [name for name in store.ids(self._lesson.experiment) if self._lesson.sample in name]
         return read_run(store.root / names[-1]) if names else None
 
-    def _build_guess_results(self, findings: list[tuple[RunAnswer, RunAnswer | None]]) -> guesses.GuessResults:
+    def _build_guess_results(
+        self, findings: list[tuple[MeasuredAnswer, MeasuredAnswer | None]]
+    ) -> guesses.GuessResults:
         replies = []
         for number, (question, pair) in enumerate(zip(self._lesson.questions, findings, strict=True), start=1):
             expected = getattr(self.p, question.parameter) if question.parameter else None

@@ -15,12 +15,12 @@ from pydantic import BaseModel
 
 from labkit._internal import files, paths, progress
 from labkit._internal.remedies import Remedy
-from labkit.analysis.charts import style_sheet
-from labkit.course.outline import labs, notebooks
+from labkit.analysis.charts import read_style_sheet
+from labkit.course.outline import list_lab_notebooks, list_lesson_notebooks
 from labkit.course.site import api_reference, doc_pages, gallery, lessons, notebook_cache
-from labkit.course.site.collect import LOCAL_MACHINE, SAMPLES, CollectedRun, UnreadableRun
 from labkit.course.site.gallery import RunCard
 from labkit.course.site.notebook_cache import NotebookJob
+from labkit.course.site.run_collection import LOCAL_MACHINE, SAMPLES_MACHINE, CollectedRun, UnreadableRun
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.results.store import Run
@@ -52,7 +52,7 @@ _SPHINX_SETTINGS: dict[str, Any] = {
 }
 
 
-def build(
+def build_site(
     collected: Sequence[CollectedRun | UnreadableRun], output: Path, own: str = LOCAL_MACHINE
 ) -> tuple[Path, list[str]]:
     """Build a site of these runs in `output`, replacing any site there. `own` is the machine to highlight.
@@ -69,27 +69,31 @@ def build(
     if output.exists() and (not output.is_dir() or (any(output.iterdir()) and not (output / _SPHINX_MARKER).exists())):
         raise BadInput(f"{output} contains something other than a site: specify a new folder", subject="command")
     runs = [entry for entry in collected if isinstance(entry, CollectedRun)]
-    samples = [entry.run for entry in runs if entry.machine == SAMPLES]
-    course = {each: lessons.choose_sample_runs(each, samples) for each in notebooks()} | {lab: {} for lab in labs()}
+    samples = [entry.run for entry in runs if entry.machine == SAMPLES_MACHINE]
+    course = {each: lessons.choose_sample_runs(each, samples) for each in list_lesson_notebooks()} | {
+        lab: {} for lab in list_lab_notebooks()
+    }
     output.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{output.name}-", dir=output.parent) as folder:
         source, extra, new_site, old = (Path(folder) / name for name in ("source", "extra", "site", "old"))
         source.mkdir()
         extra.mkdir()
-        outputs = notebook_cache.execute_all(
+        outputs = notebook_cache.execute_notebooks(
             [*map(_make_report_job, runs), *(notebook_cache.make_job(*each) for each in course.items() if each[1])]
         )
         cards = _write_reports(runs, outputs, extra / "runs")
         cards += [gallery.build_unreadable_run_card(entry) for entry in collected if isinstance(entry, UnreadableRun)]
         problems = [f"{each.machine}, {each.id}: {each.heading}" for each in cards if not each.page]
         pages = doc_pages.copy_pages(source)
-        doc_pages.link_reports(source, {each.id: each.page for each in cards if each.machine == SAMPLES and each.page})
+        doc_pages.link_reports(
+            source, {each.id: each.page for each in cards if each.machine == SAMPLES_MACHINE and each.page}
+        )
         problems += _write_lessons(source, course, outputs)
         _write_index(source, pages)
         gallery.write_page(source / "runs.md", cards, own)
         warnings = io.StringIO()
         charts = Path(folder) / "charts.css"
-        charts.write_text(style_sheet(), encoding="utf-8")
+        charts.write_text(read_style_sheet(), encoding="utf-8")
         settings = _SPHINX_SETTINGS | {
             "html_extra_path": [str(extra)],
             "html_static_path": [str(_HERE / "static"), str(charts)],
@@ -119,7 +123,7 @@ def _preserve_pydantic_annotations() -> Iterator[None]:
 def _swap(new_site: Path, output: Path, old: Path) -> None:
     """Move the new site to `output` and the previous one to `old`. If interrupted, restore the previous site."""
     busy = LabkitError(f"{output} is being replaced by another process")
-    with files.hold_lock(paths.data() / "site" / "swap.lock", lambda _: busy, _SWAP_LOCK_TIMEOUT_S):
+    with files.hold_lock(paths.data_folder() / "site" / "swap.lock", lambda _: busy, _SWAP_LOCK_TIMEOUT_S):
         try:
             if output.exists():
                 output.rename(old)
@@ -153,10 +157,10 @@ def _write_lessons(
     """
     problems: list[str] = []
     for notebook, runs in course.items():
-        page = source / notebook.relative_to(paths.home())
+        page = source / notebook.relative_to(paths.project_folder())
         executed = outputs.get(notebook_cache.make_job(notebook, runs))
         if isinstance(executed, Path):
-            reports = ((run.id, gallery.report_path(CollectedRun(run, SAMPLES))) for run in runs.values())
+            reports = ((run.id, gallery.report_path(CollectedRun(run, SAMPLES_MACHINE))) for run in runs.values())
             shown = [lessons.LessonRunLink(run, quote(f"../runs/{report}", safe="/.")) for run, report in reports]
             lessons.write_page(executed, page, shown)
         else:

@@ -21,8 +21,13 @@ def copy_pages(source: Path) -> list[str]:
 
     Notebooks are listed but not copied. The README becomes `index.md`.
     """
-    docs = sorted(path.relative_to(paths.home()).as_posix() for path in (paths.home() / "docs").glob("*.md"))
-    notebooks = [path.relative_to(paths.home()).as_posix() for path in (*outline.labs(), *outline.notebooks())]
+    docs = sorted(
+        path.relative_to(paths.project_folder()).as_posix() for path in (paths.project_folder() / "docs").glob("*.md")
+    )
+    notebooks = [
+        path.relative_to(paths.project_folder()).as_posix()
+        for path in (*outline.list_lab_notebooks(), *outline.list_lesson_notebooks())
+    ]
     pending, pages = [_README, *docs, *notebooks], []
     while pending:
         name = pending.pop(0)
@@ -56,7 +61,7 @@ def link_reports(source: Path, reports: Mapping[str, str]) -> None:
         page.write_text(_INLINE_CODE.sub(link_if_sample_run, page.read_text(encoding="utf-8")), encoding="utf-8")
 
 
-def raw_html(content: str) -> str:
+def wrap_in_raw_html_block(content: str) -> str:
     """Wrap HTML in a MyST raw block whose fence is longer than any run of backticks in the HTML."""
     fence = "`" * max([3, *(len(each) + 1 for each in re.findall("`+", content))])
     return f"\n{fence}{{raw}} html\n{content.strip()}\n{fence}\n"
@@ -67,11 +72,13 @@ def _find_project_file(name: str) -> Path | None:
 
     Two places are searched, because an installed labkit keeps its code outside the project folder.
     """
-    places = [paths.home() / name, paths.PACKAGE.parent / name]
+    places = [paths.project_folder() / name, paths.PACKAGE.parent / name]
     return next((place for place in places if place.is_file()), None)
 
 
 def _resolve_link(page: Path, link: str) -> str:
     """Resolve a page's link to a path relative to the project root. Return an empty string if it points outside."""
     target = (page.parent / link).resolve()
-    return target.relative_to(paths.home()).as_posix() if target.is_relative_to(paths.home()) else ""
+    return (
+        target.relative_to(paths.project_folder()).as_posix() if target.is_relative_to(paths.project_folder()) else ""
+    )

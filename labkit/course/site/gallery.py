@@ -12,10 +12,10 @@ import jinja2
 from pydantic_core import to_json
 
 from labkit._internal.error_text import escape_controls
-from labkit.analysis.answers.html import render_inline_code
 from labkit.analysis.formatting import arm_label
+from labkit.analysis.summaries.html import render_inline_code
 from labkit.course.site import doc_pages
-from labkit.course.site.collect import CollectedRun, UnreadableRun, describe_error
+from labkit.course.site.run_collection import CollectedRun, UnreadableRun, describe_error
 from labkit.errors import LabkitError
 from labkit.experiments import catalogue
 
@@ -98,7 +98,7 @@ def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: st
     run, name = entry.run, report_path(entry)
     summary = catalogue.build_summary(run)
     answer, picture = summary.answer or run.answer, catalogue.build_answer_chart(run)
-    report.export_run(notebook, folder / name, run, summary, picture, command, home="../../runs.html")
+    report.write_run_report(notebook, folder / name, run, summary, picture, command, home="../../runs.html")
     return {
         "state": "not valid" if run.state == "complete" and answer.problems else run.state,
         "question": answer.question,
@@ -140,7 +140,7 @@ def write_page(page: Path, cards: list[RunCard], own: str) -> None:
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent / "templates"), autoescape=True, trim_blocks=True
     )
-    environment.filters |= {"raw_html": doc_pages.raw_html, "with_code": render_inline_code}
+    environment.filters |= {"raw_html": doc_pages.wrap_in_raw_html_block, "with_code": render_inline_code}
     # Keep the JSON ASCII, because MyST treats several other characters as line breaks. Escape `<`, which could close
     # the script element.
     plain = [{name: value for name, value in vars(each).items() if name != "picture"} for each in cards]

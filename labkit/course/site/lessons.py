@@ -43,7 +43,7 @@ def choose_sample_runs(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]
     A lesson gets the run of its experiment whose parameters are closest to the notebook's. A notebook that compares
     runs gets two runs of the same load.
     """
-    parameters = outline.parameter_defaults(notebook)
+    parameters = outline.read_parameter_defaults(notebook)
     if "run_id" not in parameters:
         return dict(zip(("runs_a", "runs_b"), _find_most_similar_run_pair(samples), strict=False))
     lesson = load_lesson(notebook.name)
@@ -104,7 +104,7 @@ def _fix_heading_links(chart: str, headings: Sequence[str]) -> str:
 def _get_markdown_exporter() -> Any:
     """Return the shared exporter. Creating one and compiling its template takes longer than exporting a page."""
     filters = {
-        "raw_html": doc_pages.raw_html,
+        "raw_html": doc_pages.wrap_in_raw_html_block,
         "least_width": html_embedding.min_figure_width,
         "table_width": html_embedding.min_table_width,
         "with_sentences": html_embedding.mark_sentence_cells,

@@ -13,7 +13,7 @@ from pathlib import Path
 from labkit._internal import paths, progress
 from labkit.clusters import private_folders
 from labkit.clusters.system.worker_pool import WorkerPool
-from labkit.course.site.collect import describe_error
+from labkit.course.site.run_collection import describe_error
 from labkit.results.layout import RECORD
 from labkit.results.store import Run, read_run
 
@@ -31,7 +31,7 @@ def make_job(notebook: Path, runs: Mapping[str, Run]) -> NotebookJob:
     return notebook, tuple((name, run.path) for name, run in runs.items())
 
 
-def execute_all(jobs: Iterable[NotebookJob]) -> dict[NotebookJob, Path | str]:
+def execute_notebooks(jobs: Iterable[NotebookJob]) -> dict[NotebookJob, Path | str]:
     """Return the path of each job's executed notebook, or the error message if the job failed.
 
     Results are cached in `data/site` by digest. Missing ones are executed in parallel, one per core.
@@ -44,7 +44,7 @@ def execute_all(jobs: Iterable[NotebookJob]) -> dict[NotebookJob, Path | str]:
     }
     if missing:
         workers = min(len(missing), os.cpu_count() or 1)
-        private_folders.make_private(paths.data() / "site")
+        private_folders.create_private_folder(paths.data_folder() / "site")
         with (
             _set_python_safe_path(),
             WorkerPool(workers) as pool,
@@ -82,10 +82,10 @@ def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path: Pat
     unfinished = cache_path.with_suffix(f".{os.getpid()}.tmp")
     try:
         if notebook.suffix == ".ipynb":
-            headless.execute(notebook, {name: str(run) for name, run in runs}, unfinished)
+            headless.execute_lesson(notebook, {name: str(run) for name, run in runs}, unfinished)
         else:
             run = read_run(dict(runs)["run_id"])
-            template.execute(catalogue.build_report_notebook(run), {"run_id": run}, unfinished)
+            template.execute_notebook(catalogue.build_report_notebook(run), {"run_id": run}, unfinished)
     except Exception as error:
         unfinished.unlink(missing_ok=True)
         return describe_error(error)
@@ -100,7 +100,7 @@ def _compute_cache_path(notebook: Path, runs: tuple[tuple[str, Path], ...]) -> P
     for name, run in runs:
         digest.update((run / RECORD).read_bytes())  # the record contains the digests of all tables
         digest.update(os.fsencode(f"{name}={run}"))
-    return paths.data() / "site" / f"{digest.hexdigest()[:32]}.ipynb"
+    return paths.data_folder() / "site" / f"{digest.hexdigest()[:32]}.ipynb"
 
 
 @cache

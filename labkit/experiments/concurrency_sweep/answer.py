@@ -8,14 +8,14 @@ from dataclasses import dataclass
 
 import pandas as pd
 
-from labkit._internal.units import count
-from labkit.analysis.answers import caveats, formatting, read_load_summary
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Axis, Chart, Plot, Series
 from labkit.analysis.charts.markup import TONES
 from labkit.analysis.formatting import arm_label, arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.statistics import intervals, scalability_law
+from labkit.analysis.summaries import caveats, formatting, read_load_summary
 from labkit.experiments.concurrency_sweep import findings
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
@@ -56,11 +56,11 @@ class _ThroughputCurve:
 
 
 @read_load_summary.inconclusive_on_failure
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the measured peaks. Report a knee (where throughput falls) only if the fit and the data agree."""
     curves = _build_throughput_curves(run)
     first = curves[0]
-    named = [f"{formatting.number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
+    named = [f"{formatting.format_number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
     says = f"Peak: {' and '.join(named)}."
     if len(curves) > 2 or len(says) > _MAX_HEADING_CHARS:
         says = (
@@ -80,20 +80,22 @@ def answer(run: Run) -> Answer:
         doubts=(
             *caveats.warn_about_confounded_arms(run),
             *caveats.warn_about_failed_requests(run),
-            *caveats.generator_busy(run),
+            *caveats.warn_about_busy_generator(run),
             *few_rounds,
         ),
         next=(
             *_build_latency_follow_ups(first),
-            read_load_summary.build_bottleneck_follow_up(
-                run, first.arm, f"What limited {arm_with_article(first.arm)} at {count(first.max_users, 'user')}?"
+            read_load_summary.build_bottleneck_question(
+                run,
+                first.arm,
+                f"What limited {arm_with_article(first.arm)} at {format_quantity(first.max_users, 'user')}?",
             ),
             _build_more_nodes_follow_up(run),
         ),
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart throughput against the number of users, with a line for each arm."""
     curves = _build_throughput_curves(run)
     series = [
@@ -130,7 +132,7 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
     if any(len(curve.levels) < 2 for curve in curves):
         return "Too few levels of concurrency were measured to show a trend."
     if dead := [curve for curve in curves if not curve.value_at(curve.max_users, "requests_per_s")]:
-        return f"With {count(dead[0].max_users, 'user')}, {arm_with_article(dead[0].arm)} served no requests."
+        return f"With {format_quantity(dead[0].max_users, 'user')}, {arm_with_article(dead[0].arm)} served no requests."
     laws = findings.fit_usl_per_arm(run)
     fell = [curve for curve in curves if _has_throughput_fallen(run, curve)]
     if fell:
@@ -142,10 +144,10 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
         return f"{subject} was lower with {_format_users([curve.max_users for curve in fell])}."
     if rising := [curve for curve in curves if curve.plateau_users == curve.max_users]:
         where = "" if len(rising) == len(curves) else f" on {arm_with_article(rising[0].arm)}"
-        return f"More than {count(rising[0].max_users, 'user')} may raise throughput{where}."
+        return f"More than {format_quantity(rising[0].max_users, 'user')} may raise throughput{where}."
     return (
         f"It took {_format_users([curve.plateau_users for curve in curves])} to "
-        f"reach {formatting.percent(PLATEAU_SHARE)} of the peak."
+        f"reach {formatting.format_percent(PLATEAU_SHARE)} of the peak."
     )
 
 
@@ -164,19 +166,21 @@ def _build_peak_row(curve: _ThroughputCurve) -> KeyFigure:
         low=curve.value_at(curve.peak_users, "low"),
         high=curve.value_at(curve.peak_users, "high"),
         better="more",
-        remark=f"with {count(curve.peak_users, 'user')}",
+        remark=f"with {format_quantity(curve.peak_users, 'user')}",
     )
 
 
 def _build_p99_at_max_users_row(curve: _ThroughputCurve) -> KeyFigure:
-    label = f"{arm_label(curve.arm)}, {count(curve.max_users, 'user')}"
+    label = f"{arm_label(curve.arm)}, {format_quantity(curve.max_users, 'user')}"
     return KeyFigure(label=label, measure="p99, ms", value=curve.value_at(curve.max_users, "p99_ms"), better="less")
 
 
 def _build_latency_follow_ups(curve: _ThroughputCurve) -> list[FollowUp]:
     fewer = curve.plateau_users if curve.plateau_users < curve.max_users else int(curve.levels.index.min())
     p99 = {users: curve.value_at(users, "p99_ms") for users in (fewer, curve.max_users)}
-    text = " and ".join(f"{formatting.duration(ms)} with {count(users, 'user')}" for users, ms in p99.items() if ms)
+    text = " and ".join(
+        f"{formatting.format_duration(ms)} with {format_quantity(users, 'user')}" for users, ms in p99.items() if ms
+    )
     text = f"On {arm_with_article(curve.arm)} the p99 was {text}." if text else ""
     question = FollowUp(question="What happens to latency?", answer=text, section="Where does throughput stop growing?")
     return [question] if text else []
@@ -188,8 +192,8 @@ def _build_more_nodes_follow_up(run: Run) -> FollowUp:
         text = f"Not estimated: {estimate}."
     else:
         limits = (
-            formatting.number(float(estimate.low[-1]), 2, math.floor),
-            formatting.number(float(estimate.high[-1]), 2, math.ceil),
+            formatting.format_number(float(estimate.low[-1]), 2, math.floor),
+            formatting.format_number(float(estimate.high[-1]), 2, math.ceil),
         )
         text = (
             f"Not measured. Extrapolated, {estimate.nodes[-1]:.0f} nodes would give "

@@ -7,7 +7,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit._internal import deprecation
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.plots.style import (
     BLACK,
@@ -63,7 +63,7 @@ def _draw_usl_fit(ax: Axes, law: scalability_law.UslFit, max_users: float, colou
     if 1 <= law.knee <= max_users:
         peak = float(law.throughput([law.knee])[0])
         ax.plot(law.knee, peak, "*", color=colour, markersize=13, markeredgecolor=BLACK, zorder=4)
-        return f"; star: its knee, {count(round(law.knee), 'user')}"
+        return f"; star: its knee, {format_quantity(round(law.knee), 'user')}"
     return ""
 
 
@@ -100,4 +100,4 @@ def plot_throughput_by_node_count(found: scalability_law.NodeExtrapolation) -> S
     return sheet
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

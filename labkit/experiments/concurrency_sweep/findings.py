@@ -12,18 +12,18 @@ from labkit.analysis.formatting import (
     TextTable,
     arm_label,
     arm_with_article,
-    count,
     format_interval,
-    number,
-    percent,
+    format_measurement,
+    format_percent_one_decimal,
+    format_quantity,
 )
 from labkit.analysis.frames.block_stats import blocks
-from labkit.analysis.frames.measured_blocks import groups
-from labkit.analysis.frames.request_stats import figures
+from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
+from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare, intervals, scalability_law
-from labkit.results.checkers.comparisons import NODES
+from labkit.results.checkers.arm_comparisons import NODES
 from labkit.results.store import Run
 
 headline = frames.headline
@@ -36,7 +36,7 @@ def table(run: Run) -> pd.DataFrame:
     return pd.DataFrame(
         {
             "arm": frame["arm"].map(arm_label),
-            "users": frame["vus"].map(number),
+            "users": frame["vus"].map(format_measurement),
             **tables.figures(frame, "requests_per_s", "p50_ms", "p99_ms", "errors"),
         }
     ).set_index(["arm", "users"])
@@ -47,16 +47,22 @@ def scalability_table(run: Run) -> pd.DataFrame:
     rows = {}
     for row in iter_rows(scalability(run)):
         law = {
-            "λ, requests/s of one user": f"{number(row.lam)} ({format_interval(row.lam_low, row.lam_high)})",
+            "λ, requests/s of one user": (
+                f"{format_measurement(row.lam)} ({format_interval(row.lam_low, row.lam_high)})"
+            ),
             "σ, contention": _format_coefficient(row.sigma, row.sigma_low, row.sigma_high, ".4f"),
             "κ, coherency": _format_coefficient(row.kappa, row.kappa_low, row.kappa_high, ".1e"),
-            "knee, users": "none" if row.knee > row.most_users else number(row.knee),
-            "highest requests/s by the law": number(row.peak_per_s),
+            "knee, users": "none" if row.knee > row.most_users else format_measurement(row.knee),
+            "highest requests/s by the law": format_measurement(row.peak_per_s),
         }
         rows[arm_label(row.arm)] = {
-            "highest requests/s measured": f"{number(row.highest_per_s)} at {count(row.highest_at, 'user')}",
-            "the law misses most": f"by {percent(row.missed)} at {count(row.missed_at, 'user')}",
-            "it may miss": f"by {percent(row.allowed, signed=False)}",
+            "highest requests/s measured": (
+                f"{format_measurement(row.highest_per_s)} at {format_quantity(row.highest_at, 'user')}"
+            ),
+            "the law misses most": (
+                f"by {format_percent_one_decimal(row.missed)} at {format_quantity(row.missed_at, 'user')}"
+            ),
+            "it may miss": f"by {format_percent_one_decimal(row.allowed, signed=False)}",
             "the law fits": "yes" if row.fits else "no" if row.determined else "no: its parameters are undetermined",
         } | (law if row.fits else dict.fromkeys(law, UNKNOWN))
     return TextTable(rows)
@@ -70,10 +76,12 @@ def _format_coefficient(value: float, low: float, high: float, digits: str) -> s
 def stats_by_user_count(run: Run) -> pd.DataFrame:
     """Return one row per arm and number of users, all rounds pooled: the columns of `headline`, and vus: int."""
     rows = []
-    for workload, arm, measured in groups(run):
+    for workload, arm, measured in group_blocks_by_workload_and_arm(run):
         by_users = group_by(measured, lambda block: block.facts.vus)
         for users in sorted(users for users in by_users if users is not None):
-            rows.append({"workload": workload, "arm": arm, "vus": round(users), **figures(by_users[users])})
+            rows.append(
+                {"workload": workload, "arm": arm, "vus": round(users), **compute_request_stats(by_users[users])}
+            )
     return pd.DataFrame(rows)
 
 
@@ -180,4 +188,4 @@ def _collect_peak_rates_by_round(run: Run, arm: str) -> tuple[int, pd.Series[flo
     ]
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

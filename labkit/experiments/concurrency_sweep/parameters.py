@@ -6,7 +6,8 @@ import itertools
 from collections.abc import Iterator
 
 from labkit._internal import deprecation
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import (
     InterventionParameters,
     MultiProcessParameters,
@@ -15,12 +16,13 @@ from labkit.experiments.load_parameters import (
     UserCount,
 )
 from labkit.experiments.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
-from labkit.experiments.parameters import Adjustment, param
-from labkit.experiments.spec import Experiment
+from labkit.experiments.parameters import DefaultAdjustment, param
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 
 
-class ConcurrencySweep(deprecation.Members, SingleWorkloadParameters, MultiProcessParameters, InterventionParameters):
+class ConcurrencySweep(
+    deprecation.LegacyAttributeSupport, SingleWorkloadParameters, MultiProcessParameters, InterventionParameters
+):
     """Throughput and latency from one user to a thousand, on each arm."""
 
     experiment = "concurrency-sweep"
@@ -31,7 +33,7 @@ class ConcurrencySweep(deprecation.Members, SingleWorkloadParameters, MultiProce
     step_s: float = param(1.5, "measured seconds of one level in one round", low=0.5, high=3600)
     up_to_nodes: int = param(8, "largest number of nodes to which the model is extrapolated", low=2, high=64)
 
-    def fitting(self) -> Iterator[Adjustment]:
+    def fitting(self) -> Iterator[DefaultAdjustment]:
         yield from super().fitting()
         if len(shared := CommaSeparatedTuple(level for level in self.levels if level >= self.processes)) >= 4:
             yield "levels", shared, "because every load generator needs at least one user"
@@ -44,7 +46,7 @@ class ConcurrencySweep(deprecation.Members, SingleWorkloadParameters, MultiProce
             )
         elif self.processes > min(self.levels):
             problems.append(
-                f"processes: {self.processes} load generators cannot share {count(min(self.levels), 'user')}"
+                f"processes: {self.processes} load generators cannot share {format_quantity(min(self.levels), 'user')}"
             )
         return problems
 

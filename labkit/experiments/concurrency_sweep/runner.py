@@ -6,7 +6,7 @@ import dataclasses
 import functools
 from concurrent.futures import Executor
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.bottleneck_interventions import run_interventions
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
@@ -25,7 +25,7 @@ def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = 
     if p.run_id:
         return open_recorded_run(p)
     seconds = len(p.arms) * len(p.levels) * p.rounds * (p.warmup_s + p.step_s) + p.interventions_s
-    doing = f"measuring {count(len(p.levels), 'concurrency level')} in {count(p.rounds, 'round')}"
+    doing = f"measuring {format_quantity(len(p.levels), 'concurrency level')} in {format_quantity(p.rounds, 'round')}"
     with (
         run_on_cluster(p) as (run, cluster),
         prepare_read_load(p, run, cluster, seconds, executor, doing=doing) as reads,

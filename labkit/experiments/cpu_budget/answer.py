@@ -6,15 +6,15 @@ import math
 from dataclasses import dataclass
 
 from labkit._internal.names import PRIMARY_ONLY
-from labkit._internal.units import count
-from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
-from labkit.analysis.answers.paired_changes import MAX_ROWS
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide, Stacked, Tone
 from labkit.analysis.formatting import arm_label, capitalize_first
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, UNKNOWN, bottleneck
+from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
+from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.cpu_budget import findings
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
@@ -43,7 +43,7 @@ class _BudgetComparison:
 
 
 @read_load_summary.inconclusive_on_failure
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the first workload on the arm with the most nodes, starting with the per-node CPU quota."""
     cases = _list_budget_comparisons(run)
     if not cases:
@@ -63,11 +63,11 @@ def answer(run: Run) -> Answer:
     if all(case.row.low is None for case in reported):
         says, adds, short = "Inconclusive.", paired_changes.explain_no_interval(len(first.row.rounds)), "inconclusive"
     else:
-        says = _describe_result(first, count(first.nodes, "node"), reads)
+        says = _describe_result(first, format_quantity(first.nodes, "node"), reads)
         adds = " ".join(
             _describe_result(case, _choose_sentence_subject(case, first), "") for case in others
         ) or _describe_confidence_bound(first)
-        short = f"{count(first.nodes, 'node')}: " + "; ".join(
+        short = f"{format_quantity(first.nodes, 'node')}: " + "; ".join(
             _describe_result_briefly(case, first) for case in reported
         )
     return Answer(
@@ -78,7 +78,7 @@ def answer(run: Run) -> Answer:
         setup=read_load_summary.describe_load(run),
         rows=tuple(
             _build_labelled_row(case, several)
-            for case in (cases if len(cases) <= MAX_ROWS else largest_arms)[:MAX_ROWS]
+            for case in (cases if len(cases) <= MAX_SUMMARY_ROWS else largest_arms)[:MAX_SUMMARY_ROWS]
         ),
         sides=(arm_label(PRIMARY_ONLY), "this arm"),
         doubts=(*caveats.warn_about_confounded_arms(run), *caveats.collect_load_warnings(run)),
@@ -91,7 +91,7 @@ def answer(run: Run) -> Answer:
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart throughput as a multiple of the primary alone, with one panel per budget and a common scale."""
     cases = _list_budget_comparisons(run)
     if not cases:
@@ -110,7 +110,7 @@ def _list_budget_comparisons(run: Run) -> list[_BudgetComparison]:
     rows = {
         (arm, row.label): row
         for arm in set(speedups["arm"]) - {PRIMARY_ONLY}
-        for row in paired_changes.arm_rows(run, arm, PRIMARY_ONLY, "requests_per_s")
+        for row in paired_changes.build_arm_comparison_rows(run, arm, PRIMARY_ONLY, "requests_per_s")
     }
     return [
         _BudgetComparison(cell.workload, formatting.finite_or_none(cell.node_cpus), cell.arm, cell.nodes, row)
@@ -125,11 +125,11 @@ def _build_labelled_row(case: _BudgetComparison, several: bool) -> KeyFigure:
 
 
 def _choose_sentence_subject(case: _BudgetComparison, first: _BudgetComparison) -> str:
-    return "they" if case.nodes == first.nodes > 1 else count(case.nodes, "node")
+    return "they" if case.nodes == first.nodes > 1 else format_quantity(case.nodes, "node")
 
 
 def _format_ratio(row: KeyFigure) -> str:
-    return formatting.number(1 + (row.change or 0.0))
+    return formatting.format_number(1 + (row.change or 0.0))
 
 
 def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
@@ -156,12 +156,14 @@ def _describe_result_briefly(case: _BudgetComparison, first: _BudgetComparison) 
     result = paired_changes.assess_gain([case.row]).short.partition(" (")[0]
     if case.row.shows != "nothing":
         result = f"{_format_ratio(case.row)} ×"
-    return f"{result} with {case.budget}" + ("" if case.nodes == first.nodes else f" ({count(case.nodes, 'node')})")
+    return f"{result} with {case.budget}" + (
+        "" if case.nodes == first.nodes else f" ({format_quantity(case.nodes, 'node')})"
+    )
 
 
 def _build_budget_bar_chart(cases: list[_BudgetComparison], most: float, *, named: bool) -> BarChart:
     first = cases[0]
-    bars = [Bar(arm_label(PRIMARY_ONLY), 1.0, "1 ×", f"{formatting.number(first.row.before)}/s", tone="grey")]
+    bars = [Bar(arm_label(PRIMARY_ONLY), 1.0, "1 ×", f"{formatting.format_number(first.row.before)}/s", tone="grey")]
     for case in cases:
         row = case.row
         ratio, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
@@ -178,7 +180,7 @@ def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
         f"{formatting.format_row_interval(case.row)} % with {case.budget}" for case in cases if case.row.low is not None
     ]
     in_turns = all(case.row.interleaved for case in cases)
-    method = "The arms alternated in short turns" if in_turns else f"{count(n, 'round')} per arm, interleaved"
+    method = "The arms alternated in short turns" if in_turns else f"{format_quantity(n, 'round')} per arm, interleaved"
     text = f"{method}. 95 % CI: {'; '.join(intervals)}." if intervals else paired_changes.explain_no_interval(n)
     return FollowUp(question="How sure is this?", answer=text, section="How much throughput did more nodes add?")
 
@@ -197,6 +199,6 @@ def _build_original_report_follow_ups(run: Run, cases: list[_BudgetComparison]) 
     differences = original_differences(run).query("metric == 'requests_per_s'")["relative"]
     if not len(differences) or not any(case.cpus is None and case.nodes > 1 for case in cases):
         return []
-    listed = " and ".join(map(formatting.change, differences))
+    listed = " and ".join(map(formatting.format_relative_change, differences))
     text = f"{listed} for two replicas with shared CPU, in one run each. The replicas had more connections."
     return [FollowUp(question="What did the 2023 report find?", answer=text, command="labkit run read-scaling")]

@@ -7,7 +7,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit._internal import deprecation, names
-from labkit.analysis.formatting import SMALL_FONT_PT, number, wrap_arm_label
+from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement, wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
 from labkit.analysis.plots.style import BLACK, BLUE, GREY, Sheet, new_figure, wrap_text
@@ -28,7 +28,7 @@ def draw_throughput_ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
             ax.errorbar(position, row.ratio, [[row.ratio - row.low], [row.high - row.ratio]], color=BLACK, capsize=5)
             top = max(top, row.high)
         known = not np.isnan(row.ratio)
-        label = f"{number(row.ratio)} ×\n" * known + number(row.requests_per_s)
+        label = f"{format_measurement(row.ratio)} ×\n" * known + format_measurement(row.requests_per_s)
         at = (position, max(top, 1.0) if known else 0.0)  # Keep the label above the line at 1.
         ax.annotate(label, at, (0, 3), textcoords="offset points", ha="center", va="bottom", fontsize=SMALL_FONT_PT)
     ax.set_xticks(range(len(frame)), [wrap_arm_label(arm, 8) for arm in frame["arm"]], fontsize=SMALL_FONT_PT)
@@ -53,4 +53,4 @@ def plot_speedup_by_budget(run: Run) -> Sheet:
     return sheet
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -7,8 +7,8 @@ import pandas as pd
 
 from labkit._internal import deprecation, names
 from labkit.analysis import frames
-from labkit.analysis.formatting import arm_label, format_interval, number
-from labkit.analysis.frames.measured_blocks import counted_blocks
+from labkit.analysis.formatting import arm_label, format_interval, format_measurement
+from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run
@@ -28,7 +28,7 @@ def speedup(run: Run) -> pd.DataFrame:
     the same round or batch of turns: the mean and its 95 % confidence interval (see `compare.arms`). They are NaN for
     fewer than three rounds; the primary itself has ratio 1 and no interval. rounds: int.
     """
-    blocks = {(block.workload, block.arm): block for block in counted_blocks(run)}
+    blocks = {(block.workload, block.arm): block for block in list_result_blocks(run)}
     compared = {(row.workload, row.arm): row for row in iter_rows(compare.arms(run, ["requests_per_s"]))}
     rows = []
     for row in iter_rows(frames.headline(run)):
@@ -62,8 +62,8 @@ def table(run: Run) -> pd.DataFrame:
     rows = {
         (row.workload, arm_label(row.arm)): {
             "nodes": str(row.nodes),
-            "requests/s": number(row.requests_per_s),
-            "× primary alone": number(row.ratio),
+            "requests/s": format_measurement(row.requests_per_s),
+            "× primary alone": format_measurement(row.ratio),
             "95 % interval": format_interval(row.low, row.high),
         }
         for row in iter_rows(speedup(run))
@@ -71,4 +71,4 @@ def table(run: Run) -> pd.DataFrame:
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -9,11 +9,11 @@ from typing import Annotated, ClassVar, Literal
 from labkit._internal.names import GET_USER
 from labkit.clusters.capabilities import CpuLimitable
 from labkit.clusters.providers.provider_metadata import EMBEDDED
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import ReadWorkload
 from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
-from labkit.experiments.parameters import Adjustment, param, param_like
+from labkit.experiments.parameters import DefaultAdjustment, param, param_like
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.spec import Experiment
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, make_first_replicas_arm
 
 MAX_REPLICAS = 8
@@ -44,7 +44,7 @@ class CpuBudget(ReadScaling):
     time_limit_s: ClassVar[float] = 0.0  # type: ignore[misc]
     quota_cpus: ClassVar[float] = 0.0  # type: ignore[misc]
 
-    def fitting(self) -> Iterator[Adjustment]:
+    def fitting(self) -> Iterator[DefaultAdjustment]:
         yield from super().fitting()
         if self.provider == EMBEDDED.name and "limited" in self.budgets and sys.platform != "linux":
             yield "provider", "docker", "because embedded servers can be throttled only on Linux"

@@ -6,17 +6,17 @@ import dataclasses
 import functools
 from collections.abc import Callable
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.experiments import cpu_quota
 from labkit.experiments.bottleneck_interventions import run_interventions
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.cpu_quota import format_workload_label as format_workload_label
-from labkit.experiments.interleaved_turns import compare_arms
+from labkit.experiments.interleaved_time_slices import compare_arms_per_workload
 from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
-from labkit.experiments.offered_load import arrivals_of
+from labkit.experiments.offered_load import build_arrival_process
 from labkit.experiments.read_load import ReadLoad, prepare_read_load
 from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
-from labkit.loadgen.generator.blocks import PlannedBlock
+from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing import ServingNodes
 from labkit.results.store import Run
 
@@ -34,19 +34,21 @@ def cpu_budget(parameters: CpuBudget) -> Run:
         return open_recorded_run(p)
     with run_on_cluster(p) as (run, cluster), cpu_quota.adjustable_cpu_limits(cluster) as limit:
         limit(None)
-        with prepare_read_load(p, run, cluster, p.load_s, doing=f"measuring {count(p.rounds, 'round')}") as reads:
+        with prepare_read_load(
+            p, run, cluster, p.load_s, doing=f"measuring {format_quantity(p.rounds, 'round')}"
+        ) as reads:
             quotas = [p.node_cpus if budget == "limited" else None for budget in p.budgets]
             budgets = [functools.partial(_add_cpu_budget_to_block, reads, cpus, limit) for cpus in quotas]
-            plan = plan_rounds(reads, p.rounds, arrivals_of(p), p.block_s, budgets)
+            plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s, budgets)
             measure_rounds(reads, plan, p.repeat_disturbed)
-            compare_arms(reads, plan, p)
+            compare_arms_per_workload(reads, plan, p)
             run_interventions(reads, plan, p)
     return run
 
 
 def _add_cpu_budget_to_block(
-    reads: ReadLoad, cpus: float | None, limit: Callable[[float | None], None], planned: PlannedBlock[ServingNodes]
-) -> PlannedBlock[ServingNodes]:
+    reads: ReadLoad, cpus: float | None, limit: Callable[[float | None], None], planned: ScheduledBlock[ServingNodes]
+) -> ScheduledBlock[ServingNodes]:
     """Return a copy of the planned block that limits each node to `cpus`, or uses shared CPU if `cpus` is None."""
     per_node = cpu_quota.choose_connections_per_node(reads.serving, cpus, reads.generators.shards) if cpus else None
     budget = {"budget": "limited" if cpus else "shared", "node_cpus": cpus, "node_connections": per_node}

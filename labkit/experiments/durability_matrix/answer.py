@@ -6,13 +6,13 @@ import math
 
 import pandas as pd
 
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
-from labkit.analysis.answers.caveats import warn_about_unflushed_commits
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Chart, GridCell, GridChart, SideBySide, Stacked, Tone
 from labkit.analysis.charts.grid_chart import Legend
 from labkit.analysis.frames.failover_trials import is_synchronous, trials
 from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.experiments.durability_matrix import findings
 from labkit.experiments.durability_matrix.findings import WAITING_LABELS
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
@@ -34,13 +34,13 @@ _FAULT_TITLES = {
 }
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Compare the losses of commits that waited for a replica with the others. CPU noise does not affect the counts."""
     results = _load_results_with_sync_flag(run)
     kinds = _split_sync_from_async(results)
     (first, subset), *others = kinds.items()
     largest_loss = int(subset["lost_max"].max())
-    adds = f"The largest loss was {count(largest_loss, 'row')}." if largest_loss else ""
+    adds = f"The largest loss was {format_quantity(largest_loss, 'row')}." if largest_loss else ""
     if not first and not largest_loss and subset["judged"].any():
         adds = "That is no guarantee: another failover may lose some."
     return Answer(
@@ -51,7 +51,8 @@ def answer(run: Run) -> Answer:
             f"{'waiting' if waited else 'not waiting'}: {_describe_losses_briefly(group)}"
             for waited, group in kinds.items()
         ),
-        setup=f"{count(int(results['trials'].sum()), 'failover')}: {', '.join(dict.fromkeys(results['fault']))}",
+        setup=f"{format_quantity(int(results['trials'].sum()), 'failover')}: "
+        f"{', '.join(dict.fromkeys(results['fault']))}",
         rows=tuple(_build_loss_rows(results)),
         doubts=(*_warn_of_slow_kill(run), *warn_about_unflushed_commits(run)),
         next=(
@@ -64,7 +65,7 @@ def answer(run: Run) -> Answer:
 
 
 def _load_results_with_sync_flag(run: Run) -> pd.DataFrame:
-    results = findings.cells(run)
+    results = findings.summarize_by_mode_level_and_fault(run)
     return results.assign(waited=is_synchronous(results))
 
 
@@ -81,11 +82,11 @@ def _count_trials(subset: pd.DataFrame) -> tuple[int, int, int]:
 def _describe_losses(subset: pd.DataFrame) -> str:
     losing, judged, unknown = _count_trials(subset)
     if losing:
-        return f"lost rows in {losing:,} of {count(judged, 'failover')}"
+        return f"lost rows in {losing:,} of {format_quantity(judged, 'failover')}"
     if not judged:
         return "could not be checked"
     rest = f"; {unknown:,} more could not be checked" * bool(unknown)
-    return f"survived {'all ' * (judged > 2 and not unknown)}{count(judged, 'failover')}{rest}"
+    return f"survived {'all ' * (judged > 2 and not unknown)}{format_quantity(judged, 'failover')}{rest}"
 
 
 def _describe_losses_briefly(subset: pd.DataFrame) -> str:
@@ -99,8 +100,8 @@ def _build_loss_rows(results: pd.DataFrame) -> list[KeyFigure]:
         by_fault = subset["fault"] if results["fault"].nunique() <= _MAX_FAULTS else ["all faults"] * len(subset)
         for fault, group in subset.assign(fault=by_fault).groupby("fault", sort=False):
             losing, judged, _ = _count_trials(group)
-            lost = f"up to {count(int(group['lost_max'].max()), 'row')}"
-            kept = f"{count(int(group['acknowledged'].sum()), 'row')} kept"
+            lost = f"up to {format_quantity(int(group['lost_max'].max()), 'row')}"
+            kept = f"{format_quantity(int(group['acknowledged'].sum()), 'row')} kept"
             rows.append(
                 KeyFigure(
                     label=f"{WAITING_LABELS[waited]}, {fault}",
@@ -136,18 +137,19 @@ def _build_confidence_follow_up(results: pd.DataFrame) -> FollowUp:
     text = "Every acknowledged row was looked up by its key on the new primary."
     if len(safe):
         fewest = int(safe["judged"].min())
-        bound = formatting.percent(proportion_upper_bound(0, fewest), math.ceil)
+        bound = formatting.format_percent(proportion_upper_bound(0, fewest), math.ceil)
         text = (
-            f"Rows were looked up by key. But no loss in {count(fewest, 'trial')} of a setting only shows that at most "
+            f"Rows were looked up by key. But no loss in {format_quantity(fewest, 'trial')} "
+            "of a setting only shows that at most "
             f"{bound} of its failovers lose rows (95 % confidence)."
         )
     elif unknown := int(results["unknown"].sum()):
-        text = f"{count(unknown, 'trial has', 'trials have')} no verdict, so more rows may be lost."
+        text = f"{format_quantity(unknown, 'trial has', 'trials have')} no verdict, so more rows may be lost."
     return FollowUp(question="How sure is this?", answer=text, section=_LOSS_SECTION)
 
 
 def _build_latency_follow_up(run: Run) -> FollowUp:
-    undisturbed = findings.undisturbed_trials(run).dropna(subset="commit_p50_ms")
+    undisturbed = findings.select_undisturbed_trials(run).dropna(subset="commit_p50_ms")
     spans = []
     for waited, group in _split_sync_from_async(undisturbed.assign(waited=is_synchronous(undisturbed))).items():
         ms = group.groupby(["mode", "level"])["commit_p50_ms"].median()
@@ -174,13 +176,13 @@ def _build_summary_notes(run: Run, results: pd.DataFrame) -> list[str]:
     notes = []
     if late := int(_find_kill_trials_with_loss(run)["lost_late"].fillna(0).sum()):
         notes.append(
-            f"For {count(late, 'lost row')}, writers read the response after the first signal of the kill. "
+            f"For {format_quantity(late, 'lost row')}, writers read the response after the first signal of the kill. "
             "These responses may already have been in flight."
         )
     if any(fault.endswith("all-behind") for fault in results.loc[results["waited"], "fault"]):
         notes.append(
             "Replicas that are held behind receive no WAL for "
-            f"{formatting.number(run.parameter('behind_s', float))} s "
+            f"{formatting.format_number(run.parameter('behind_s', float))} s "
             "before the kill. Commits that wait for them block, so their outage includes that time."
         )
     if run.parameters.get("hold_writes") and len(_split_sync_from_async(results)) > 1:
@@ -191,7 +193,7 @@ def _build_summary_notes(run: Run, results: pd.DataFrame) -> list[str]:
     return notes
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart the trials that lost rows, as one grid of modes and levels per fault.
 
     With more than two faults, chart a single grid: a column per fault, and rows for synchronous and async commits.
@@ -229,7 +231,7 @@ def _build_loss_grid_cell(subset: pd.DataFrame) -> GridCell:
     if not judged:
         return GridCell("unknown" if unknown else "not tried")
     if losing:
-        most = count(int(subset["lost_max"].max()), "row")
+        most = format_quantity(int(subset["lost_max"].max()), "row")
         return GridCell(f"{losing:,} of {judged:,}", f"≤ {most}" if losing > 1 else most, "red")
     if unknown:
         return GridCell(f"0 of {judged:,}", f"{unknown:,} unknown")

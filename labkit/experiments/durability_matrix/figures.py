@@ -11,7 +11,7 @@ from matplotlib.colors import LogNorm
 from matplotlib.lines import Line2D
 
 from labkit._internal import deprecation
-from labkit.analysis.formatting import SMALL_FONT_PT, percent
+from labkit.analysis.formatting import SMALL_FONT_PT, format_percent_one_decimal
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import BLACK, GREY, Sheet, level_marker, mode_colour, style_context
 
@@ -86,7 +86,7 @@ def _draw_loss_heat_map(ax: Axes, cells: pd.DataFrame, modes: list[str], levels:
             )
             label += _abbreviate_count(row.lost_p50) + spread
         else:
-            label += f"rate\n≤ {percent(row.bound, signed=False)}"
+            label += f"rate\n≤ {format_percent_one_decimal(row.bound, signed=False)}"
         colour = "white" if row.lost_max > max_lost**0.6 else BLACK
         ax.text(j, i, label, ha="center", va="center", fontsize=SMALL_FONT_PT, color=colour)
     ax.imshow(grid, cmap="Oranges", norm=LogNorm(0.5, max_lost), aspect="auto")
@@ -107,4 +107,4 @@ def _list_distinct_values(cells: pd.DataFrame, column: str) -> list[str]:
     return [str(name) for name in dict.fromkeys(cells[column])]
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

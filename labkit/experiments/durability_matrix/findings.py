@@ -8,34 +8,34 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
+from labkit._internal.number_formatting import format_amount
 from labkit._internal.percentiles import percentile
-from labkit._internal.units import format_amount
 from labkit.analysis import frames
-from labkit.analysis.formatting import UNKNOWN, TextTable, number, percent
+from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement, format_percent_one_decimal
 from labkit.analysis.frames.failover_trials import (
     is_synchronous,
     list_trial_validity_problems,
-    summarize_by_cell,
+    summarize_trials_by_settings,
     trials,
     with_headline_columns,
 )
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.results.store import Run
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)
 
 _MIN_TRIALS_FOR_P99 = 30
 """With fewer trials no 99th percentile is reported: it would fall between the two longest outages."""
 WAITING_LABELS = {True: "waited for a replica", False: "waited for no replica"}
 
 
-def cells(run: Run) -> pd.DataFrame:
+def summarize_by_mode_level_and_fault(run: Run) -> pd.DataFrame:
     """Return one row per mode, level and fault.
 
     It has the columns of `failover_trials.summarize_data_loss`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than 30
     trials), rto_max_ms and commit_p50_ms.
     """
-    return summarize_by_cell(trials(run), ["mode", "level", "fault"], _compute_timing_columns)
+    return summarize_trials_by_settings(trials(run), ["mode", "level", "fault"], _compute_timing_columns)
 
 
 def _compute_timing_columns(group: pd.DataFrame) -> dict[str, Any]:
@@ -51,24 +51,24 @@ def _compute_timing_columns(group: pd.DataFrame) -> dict[str, Any]:
 def table(run: Run) -> pd.DataFrame:
     """Return the losses, outages and commit latency of each mode, level and fault, formatted for display."""
     rows = {}
-    for row in iter_rows(cells(run)):
+    for row in iter_rows(summarize_by_mode_level_and_fault(run)):
         rows[f"{row.mode}/{row.level}", row.fault] = {
             "trials": f"{row.trials}",
             "that lost": f"{row.losing}" if row.judged else UNKNOWN,
-            "rate at most": percent(row.bound, signed=False),
+            "rate at most": format_percent_one_decimal(row.bound, signed=False),
             "rows lost, median": format_amount(row.lost_p50) if row.judged else UNKNOWN,
             "most": f"{row.lost_max:,}" if row.judged else UNKNOWN,
             "of rows": f"{row.acknowledged:,}" if row.judged else UNKNOWN,
-            "outage p50, ms": number(row.rto_p50_ms),
-            "longest, ms": number(row.rto_max_ms),
-            "commit p50, ms": number(row.commit_p50_ms),
+            "outage p50, ms": format_measurement(row.rto_p50_ms),
+            "longest, ms": format_measurement(row.rto_max_ms),
+            "commit p50, ms": format_measurement(row.commit_p50_ms),
         }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def outages(run: Run) -> pd.DataFrame:
+def tabulate_outages(run: Run) -> pd.DataFrame:
     """Return the outages of the undisturbed trials, by fault and by whether commits waited for a replica."""
-    all_trials, undisturbed_blocks = trials(run), set(undisturbed_trials(run)["block"])
+    all_trials, undisturbed_blocks = trials(run), set(select_undisturbed_trials(run)["block"])
     rows = {}
     for (fault, waited), group in all_trials.assign(waited=is_synchronous(all_trials)).groupby(
         ["fault", "waited"], sort=False
@@ -78,21 +78,21 @@ def outages(run: Run) -> pd.DataFrame:
         rows[fault, WAITING_LABELS[bool(waited)]] = {
             "trials": f"{len(group)}",
             "timed": f"{len(rto)}",
-            "outage p50, ms": number(percentile(rto, 50)) if len(rto) > 1 else UNKNOWN,
-            "p99, ms": number(percentile(rto, 99)) if len(rto) >= _MIN_TRIALS_FOR_P99 else UNKNOWN,
-            "longest, ms": number(float(rto.max())),
-            "a whole trial, p50, s": number(percentile(timed["took_s"].dropna(), 50)),
+            "outage p50, ms": format_measurement(percentile(rto, 50)) if len(rto) > 1 else UNKNOWN,
+            "p99, ms": format_measurement(percentile(rto, 99)) if len(rto) >= _MIN_TRIALS_FOR_P99 else UNKNOWN,
+            "longest, ms": format_measurement(float(rto.max())),
+            "a whole trial, p50, s": format_measurement(percentile(timed["took_s"].dropna(), 50)),
         }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def headline(run: Run) -> pd.DataFrame:
     """Return one row per mode, level and fault, with the standard columns workload, arm, requests_per_s and p99_ms."""
-    frame = cells(run)
+    frame = summarize_by_mode_level_and_fault(run)
     return with_headline_columns(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
 
 
-def undisturbed_trials(run: Run) -> pd.DataFrame:
+def select_undisturbed_trials(run: Run) -> pd.DataFrame:
     """Return the trials with usable timings, leaving out those during which other programs used the CPU."""
     all_trials = trials(run)
     return all_trials[~all_trials["block"].isin(frames.disturbed_blocks(run))]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from labkit._internal.replication import LEVELS, Level, Replication
+from labkit._internal.sync_replication_setting import LEVELS, Replication, SyncCommitLevel
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
 from labkit.experiments.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
-from labkit.experiments.parameters import Adjustment, param, param_like
+from labkit.experiments.parameters import DefaultAdjustment, param, param_like
 from labkit.experiments.server_parameters import AnyFault, SyncMode, find_sync_mode_problems, list_required_capabilities
-from labkit.experiments.spec import Experiment
 from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.results.schema import TrialBlock
 
@@ -22,7 +22,7 @@ class DurabilityMatrix(PrimaryLossParameters):
     resume: str = param("", "an interrupted run to continue; its recorded parameters are used")
     cluster: str = param("matrix", "name of the cluster that is recreated for every trial")
     modes: OneOrMore[SyncMode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
-    levels: OneOrMore[Level] = param(join_list(LEVELS[1:]), "levels of synchronous_commit")
+    levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS[1:]), "levels of synchronous_commit")
     faults: OneOrMore[AnyFault] = param("kill,kill-all-behind", "how the primary fails")
     kills: int = param(2, "number of trials per mode, level and fault", low=1, high=10_000)
     before_s: float = param(0.7, "seconds of writing before the fault, plus up to 50 % at random", low=0.1)
@@ -30,7 +30,7 @@ class DurabilityMatrix(PrimaryLossParameters):
     after_s: float = param_like(PrimaryLossParameters, "after_s", 0.3, low=0.05)
     timeout_s: float = param_like(PrimaryLossParameters, "timeout_s", 20.0)
 
-    def fitting(self) -> Iterator[Adjustment]:
+    def fitting(self) -> Iterator[DefaultAdjustment]:
         yield from super().fitting()
         possible = CommaSeparatedTuple(
             mode for mode in self.modes if not find_sync_mode_problems("modes", [mode], self.replicas)

@@ -6,9 +6,9 @@ import random
 import time
 from collections import Counter
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress
-from labkit._internal.replication import Replication
-from labkit._internal.units import count
+from labkit._internal.sync_replication_setting import Replication
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.trial import FailoverTrialSettings, run_trial
 from labkit.experiments.run_sampling import sample_host_cpu
@@ -34,7 +34,7 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
     if resumed is not None:
         p = DurabilityMatrix.build(resumed.parameters)
     schedule = [(number, *cell) for number, cell in enumerate(p.cells * p.kills)]
-    doing = f"{count(len(schedule), 'failover')}, each on new servers"
+    doing = f"{format_quantity(len(schedule), 'failover')}, each on new servers"
     with (
         run_on_fresh_clusters(p, resumed) as (run, recreate),
         GeneratorPool() as generators,

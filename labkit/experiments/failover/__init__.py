@@ -5,4 +5,4 @@
 
 from labkit._internal import deprecation
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

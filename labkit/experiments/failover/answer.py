@@ -6,11 +6,11 @@ import itertools
 
 import numpy as np
 
-from labkit._internal.units import count
-from labkit.analysis.answers import caveats, formatting
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Annotation, Axis, Chart, PhaseChart, Plot, Segment, Series, Stacked
+from labkit.analysis.summaries import caveats, formatting
 from labkit.experiments.failover import findings
-from labkit.results import ledger
+from labkit.results import client_write_log
 from labkit.results.checkers import audit
 from labkit.results.failover_steps import FENCE, PROMOTE
 from labkit.results.schema import TrialBlock
@@ -29,11 +29,11 @@ _LOSS_SECTION = "Is anything lost?"
 _CHART_BINS = 70
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the audit and the outage. Row counts do not depend on CPU use by other programs."""
-    trial, audited = findings.read_trial(run), findings.audits(run)["promoted"]
+    trial, audited = findings.read_trial(run), findings.audit_all_servers(run)["promoted"]
     says, short = _describe_loss(audited)
-    outage = formatting.duration(trial.rto_ms)
+    outage = formatting.format_duration(trial.rto_ms)
     has_outage = trial.rto_ms is not None
     # Include synchronous_commit: `ANY 1` alone would suggest durability that `local` and `off` do not provide.
     setting = trial.mode if trial.level == "on" else f"{trial.mode}/{trial.level}"
@@ -41,7 +41,9 @@ def answer(run: Run) -> Answer:
     rows.append(
         KeyFigure(label="lost", measure="rows", value=None if audited.verdict == "unknown" else len(audited.lost))
     )
-    parts = ", ".join(f"{part.name} {formatting.number(part.value, 2)}" for part in _split_outage_into_phases(run))
+    parts = ", ".join(
+        f"{part.name} {formatting.format_number(part.value, 2)}" for part in _split_outage_into_phases(run)
+    )
     rows.append(
         KeyFigure(label="writes stopped", measure="ms", value=formatting.finite_or_none(trial.rto_ms), remark=parts)
     )
@@ -67,7 +69,10 @@ def _describe_loss(audited: audit.Audit) -> tuple[str, str]:
     if audited.verdict == "unknown":
         return "Whether rows are lost is unknown.", "loss unknown"
     if lost := len(audited.lost):
-        return f"{count(lost, 'acknowledged row is', 'acknowledged rows are')} lost.", f"{count(lost, 'row')} lost"
+        return (
+            f"{format_quantity(lost, 'acknowledged row is', 'acknowledged rows are')} lost.",
+            f"{format_quantity(lost, 'row')} lost",
+        )
     if audited.verdict == "false":
         return f"Rows are wrong: {audited.reason}.", "rows are wrong"
     return "No acknowledged row is lost.", "nothing lost"
@@ -76,11 +81,11 @@ def _describe_loss(audited: audit.Audit) -> tuple[str, str]:
 def _build_summary_warnings(run: Run) -> list[Caveat]:
     warnings = []
     if run.parameters.get("by_hand"):
-        steps_duration = formatting.duration(findings.steps(run)["took_ms"].sum())
+        steps_duration = formatting.format_duration(findings.load_step_times(run)["took_ms"].sum())
         phrase = f"The outage includes your time between notebook cells: the steps themselves took {steps_duration}"
         warnings.append(Caveat(phrase=phrase, tag=caveats.MANUAL_RUN_TAG))
     if in_flight := audit.count_in_flight(run):
-        have = count(in_flight, "transaction has", "transactions have")
+        have = format_quantity(in_flight, "transaction has", "transactions have")
         warnings.append(Caveat(phrase=f"{have} no outcome: the load generator was killed", tag="writers killed"))
     return warnings
 
@@ -90,13 +95,16 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp
     if audited.verdict == "unknown":
         return FollowUp(question="Why is the loss unknown?", answer=f"Because {audited.reason}.", section=_LOSS_SECTION)
     if not len(audited.lost):
-        checked = f"All {count(audited.acknowledged or 0, 'acknowledged row')} were looked up by key on {trial.new}."
+        checked = (
+            f"All {format_quantity(audited.acknowledged or 0, 'acknowledged row')} "
+            f"were looked up by key on {trial.new}."
+        )
         caveat = "" if required_acks else " No commit waited for a replica, so another kill may lose some."
         return FollowUp(question="How sure is this?", answer=checked + caveat, section=_LOSS_SECTION)
-    why = f"Commits had to wait for {count(required_acks, 'replica')}, yet {trial.new} lacks them"
+    why = f"Commits had to wait for {format_quantity(required_acks, 'replica')}, yet {trial.new} lacks them"
     why = why if required_acks else "No commit waited for a replica"
     # Blame the disconnection only if it affected every replica; otherwise an up-to-date one could have been promoted.
-    if better := findings.skipped_better_replica(trial):
+    if better := findings.find_skipped_better_replica(trial):
         why += f": {better} had received more WAL but was not promoted"
     elif trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):
         replicas = "the replicas" if len(trial.decision) > 1 else "the replica"
@@ -119,11 +127,11 @@ def _suggest_other_mode(trial: TrialBlock, audited: audit.Audit) -> FollowUp:
 
 
 def _explain_replica_choice(run: Run, trial: TrialBlock) -> FollowUp:
-    audits = findings.audits(run)
+    audits = findings.audit_all_servers(run)
     other = audits.get("other")
     text = f"{trial.new} was promoted."
     if other is not None and other.verdict != "unknown":
-        would_lose = count(len(other.lost), "row") if len(other.lost) else "no row"
+        would_lose = format_quantity(len(other.lost), "row") if len(other.lost) else "no row"
         text += f" With {'another' if len(trial.decision) > 2 else 'the other'} replica {would_lose} would be lost."
     elif len(trial.decision) == 1:
         text += " There was no other replica."
@@ -140,20 +148,22 @@ def _build_summary_notes(run: Run, trial: TrialBlock, audited: audit.Audit) -> l
     notes = [f"Overridden: {reason}." for reason in trial.overridden]
     if (expected := float(run.parameters.get("expect_outage_ms") or 0)) and trial.rto_ms is not None:
         notes.append(
-            f"You expected an outage of {formatting.duration(expected)}; it was {formatting.duration(trial.rto_ms)}."
+            f"You expected an outage of {formatting.format_duration(expected)}; it "
+            f"was {formatting.format_duration(trial.rto_ms)}."
         )
     if unknown := len(audited.recovered) + len(audited.gone):
         notes.append(
-            f"{count(unknown, 'row was', 'rows were')} in flight when the primary died, and {len(audited.recovered):,} "
+            f"{format_quantity(unknown, 'row was', 'rows were')} in flight when the "
+            f"primary died, and {len(audited.recovered):,} "
             "survived. None of them was acknowledged, so none counts as lost."
         )
-    repointed = run.events_of(happened.Repoint)
+    repointed = run.events_of(happened.ReplicasRepointed)
     if repointed and not any(event.followers for event in repointed):
         notes.append(f"No replica was left to follow {trial.new}: until one is back, new rows are on one server only.")
     if trial.ghosts:
         how = "replaced its data" if trial.rejoined == "a copy" else "ran there"
         until = f", until {trial.rejoined} {how}" if trial.rejoined else ""
-        notes.append(f"{count(trial.ghosts, 'row')} existed only on the old primary{until}.")
+        notes.append(f"{format_quantity(trial.ghosts, 'row')} existed only on the old primary{until}.")
     return notes
 
 
@@ -163,17 +173,17 @@ def _split_outage_into_phases(run: Run) -> list[Segment]:
     if trial.last_before_ns is None or trial.first_after_ns is None:
         return []
     begin, end = ((ns - trial.fault_ns) / 1e6 for ns in (trial.last_before_ns, trial.first_after_ns))
-    at = findings.steps(run).set_index("step")["at_ms"]
+    at = findings.load_step_times(run).set_index("step")["at_ms"]
     ends = {name: min(max(float(at[kind]), begin), end) for kind, name in _PHASE_LABELS.items() if kind in at}
     ends["first new row"] = end
     lengths = (after - before for before, after in itertools.pairwise([begin, *ends.values()]))
-    return [Segment(name, ms, formatting.duration(ms)) for name, ms in zip(ends, lengths, strict=True) if ms > 0]
+    return [Segment(name, ms, formatting.format_duration(ms)) for name, ms in zip(ends, lengths, strict=True) if ms > 0]
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart acknowledged rows per second around the fault, with lost rows in red, above the phases of the outage."""
-    trial, audited = findings.read_trial(run), findings.audits(run)["promoted"]
-    writes = ledger.read_writes(run)
+    trial, audited = findings.read_trial(run), findings.audit_all_servers(run)["promoted"]
+    writes = client_write_log.read_writes(run)
     ok = writes[writes["outcome"] == "ok"]
     if not len(ok):
         return None
@@ -205,5 +215,7 @@ def picture(run: Run) -> Chart | None:
     plot = Plot("Acknowledged rows per second", series, time, Axis(unit="rows/s"), marks, height=12)
     phases = _split_outage_into_phases(run)
     return (
-        Stacked([plot, PhaseChart(f"Where the {formatting.duration(trial.rto_ms)} went", phases)]) if phases else plot
+        Stacked([plot, PhaseChart(f"Where the {formatting.format_duration(trial.rto_ms)} went", phases)])
+        if phases
+        else plot
     )

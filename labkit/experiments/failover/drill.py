@@ -21,7 +21,7 @@ from labkit.experiments.recorded_run import open_recorded_run
 from labkit.ha.failover import Policy
 from labkit.results import failover_steps
 from labkit.results.failover_steps import StepDefinition
-from labkit.results.schema.events import ClosingFailed
+from labkit.results.schema.events import DrillCleanupFailed
 from labkit.results.schema.trial_events import CandidateChosen
 from labkit.results.store import Run
 
@@ -89,7 +89,7 @@ class FailoverDrill:
         from labkit.clusters import connection_reuse
         from labkit.experiments.failover.trial import FailoverTrialSteps
         from labkit.experiments.run_sampling import sample_all_metrics
-        from labkit.experiments.run_setup import hold_run_on_cluster, preserve_sync_replication
+        from labkit.experiments.run_setup import preserve_sync_replication, run_on_cluster_without_sigterm_handler
         from labkit.loadgen.generator.generator_pool import GeneratorPool
 
         if parameters.cluster in _open_drills:
@@ -97,7 +97,7 @@ class FailoverDrill:
         with contextlib.ExitStack() as stack:
             start_generators = functools.cache(lambda: stack.enter_context(GeneratorPool(wait=False)))
             self.run, self.cluster = stack.enter_context(
-                hold_run_on_cluster(parameters, by_hand=parameters.by_hand, beside=start_generators)
+                run_on_cluster_without_sigterm_handler(parameters, by_hand=parameters.by_hand, beside=start_generators)
             )
             # Enter the generator pool a second time, so that on exit it stops before the servers do.
             generators = stack.enter_context(start_generators())
@@ -189,7 +189,7 @@ class FailoverDrill:
         try:
             self._release_resources(aborted)
         except LabkitError as error:
-            self.run.note(ClosingFailed(reason=str(error)))
+            self.run.note(DrillCleanupFailed(reason=str(error)))
         self.run.mark("failed", str(aborted))
 
     def __enter__(self) -> Self:

@@ -8,14 +8,14 @@ import time
 import numpy as np
 import psycopg
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.animation import Frame, RichText, ServerView, WriterStats, bold_span, failure_span, success_span
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.experiments.failover.trial import FailoverTrialSteps
 from labkit.ha.failover import readback
-from labkit.results import failover_steps, ledger
+from labkit.results import client_write_log, failover_steps
 from labkit.results.checkers import audit
 from labkit.results.failover_steps import StepDefinition
 from labkit.results.schema import LAB_KILLED
@@ -29,7 +29,7 @@ def build_animation_frame(trial: FailoverTrialSteps, last: StepDefinition) -> Fr
     """Return a frame that shows the servers and writers after the step `last`."""
     since_ns = trial.run.now_ns()
     time.sleep(_OBSERVE_S)
-    writes, now_ns = ledger.read_writes(trial.run), trial.run.now_ns()
+    writes, now_ns = client_write_log.read_writes(trial.run), trial.run.now_ns()
     acknowledged = writes[writes["outcome"] == "ok"]
     per_s = float(acknowledged.loc[acknowledged["done_ns"] > since_ns, "rows"].sum()) * 1e9 / (now_ns - since_ns)
     hanging = (writes["sqlstate"] == LAB_KILLED) & (writes["intent_ns"] < since_ns + _OBSERVE_S * 0.5e9)
@@ -94,7 +94,9 @@ def _build_caption(
         return (f"{old} acknowledges {rate}.",), ("The rows stream to the replicas.",)
     if not _has_reached_step(last, failover_steps.DECIDE):
         behind = [
-            f"{server.name} lacks {count(server.lacks, 'acknowledged row')}" for server in servers if server.lacks
+            f"{server.name} lacks {format_quantity(server.lacks, 'acknowledged row')}"
+            for server in servers
+            if server.lacks
         ]
         hint = f"{', '.join(behind)}." if behind else "No replica lacks an acknowledged row."
         return (failure_span(f"{old} is gone."), " No client can write."), (hint,)
@@ -129,18 +131,22 @@ def _build_caption(
         )
     if trial.facts is None:
         return ("The writers have stopped.",), ()
-    audited = trial.run.events_of(happened.Audited)[-1]
+    audited = trial.run.events_of(happened.WritesAudited)[-1]
     if last is failover_steps.REJOIN and trial.facts.rejoined:
         back = (f"{old} is back, as a replica of {new}.",)
         if not trial.facts.ghosts:
             return back, (f"All rows of the old primary had been replicated to {new}.",)
         harmless = " None had been acknowledged to a writer." if audited.verdict == "true" else ""
-        return back, (f"{old} discarded {count(trial.facts.ghosts, 'row')} never replicated to {new}.{harmless}",)
+        return back, (
+            f"{old} discarded {format_quantity(trial.facts.ghosts, 'row')} never replicated to {new}.{harmless}",
+        )
     if audited.verdict == "unknown":
         return ("Whether rows are lost is unknown.",), (audited.reason,)
-    checked = (f"{count(writers.confirmed, 'row was', 'rows were')} looked up on {new}.",)
+    checked = (f"{format_quantity(writers.confirmed, 'row was', 'rows were')} looked up on {new}.",)
     if audited.lost:
-        return (failure_span(f"{count(audited.lost, 'acknowledged row is', 'acknowledged rows are')} lost."),), checked
+        return (
+            failure_span(f"{format_quantity(audited.lost, 'acknowledged row is', 'acknowledged rows are')} lost."),
+        ), checked
     return (
         success_span("No acknowledged row is lost.") if audited.verdict == "true" else failure_span(audited.reason),
     ), checked
@@ -156,7 +162,9 @@ def _build_replica_choice_caption(trial: FailoverTrialSteps) -> tuple[RichText, 
         s.name: s.has - new.has for s in decision.survivors if s.name != new.name and s.answers and not s.stray
     }
     comparisons = [
-        f"{name} has {count(abs(n), 'byte')} of WAL {'more' if n > 0 else 'less'}." if n else f"{name} has as much."
+        f"{name} has {format_quantity(abs(n), 'byte')} of WAL {'more' if n > 0 else 'less'}."
+        if n
+        else f"{name} has as much."
         for name, n in bytes_ahead.items()
     ]
     is_behind = any(n > 0 for n in bytes_ahead.values())

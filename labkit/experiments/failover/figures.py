@@ -58,4 +58,4 @@ def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
     return sheet
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

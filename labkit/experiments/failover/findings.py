@@ -10,11 +10,11 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit._internal.lsn import format_lsn
 from labkit._internal.names import APPEND_ROWS
-from labkit._internal.replication import Replication
-from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, number
+from labkit._internal.sync_replication_setting import Replication
+from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, format_measurement
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.errors import RunUnreadable
-from labkit.results import ledger
+from labkit.results import client_write_log
 from labkit.results.checkers import audit, completeness
 from labkit.results.failover_steps import (
     DECIDE,
@@ -22,17 +22,17 @@ from labkit.results.failover_steps import (
     READ_BACK,
     REJOIN,
     StepDefinition,
-    event_time_ns,
+    get_event_time_ns,
     list_event_classes,
 )
 from labkit.results.layout import View
-from labkit.results.schema import CANNOT_CONNECT, VERDICT_WORDS, CandidateRow, Event, TrialBlock
+from labkit.results.schema import CANNOT_CONNECT, VERDICT_DESCRIPTIONS, CandidateRow, Event, TrialBlock
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)
 
-VIEW_LABELS: dict[View, str] = {
+AUDITED_SERVER_LABELS: dict[View, str] = {
     "promoted": "the promoted replica",
     "other": "the other replica, had it been promoted",
     "old": "the old primary itself",
@@ -47,7 +47,7 @@ AUDIT_CLASS_LABELS = {
     "duplicated": "there more than once",
     "unexpected": "there, never attempted",
 }
-ORIGINAL_REPORT_COUNTS = {"successful_tx_count": 355_766, "failed_tx_count": 350_209}
+REFERENCE_REPORT_COUNTS = {"successful_tx_count": 355_766, "failed_tx_count": 350_209}
 """Transaction counts from the homework report that labkit reproduces (the reference report).
 
 Its write test ran 10 users for 5 minutes, during which the primary was killed.
@@ -62,7 +62,7 @@ def read_trial(run: Run) -> TrialBlock:
     return trials[0]
 
 
-def skipped_better_replica(trial: TrialBlock) -> str | None:
+def find_skipped_better_replica(trial: TrialBlock) -> str | None:
     """Return the replica that had more WAL than the promoted one and could have been promoted instead, if any."""
     best = trial.choices.get("labkit")
     behind = {row.node: row.behind_best_bytes or 0 for row in trial.decision}
@@ -76,7 +76,7 @@ def _build_step_not_reached_error(run: Run, step: StepDefinition) -> RunUnreadab
     return RunUnreadable(f"{run.id} ended before its failover completed: {completeness.explain_incomplete(run)}")
 
 
-def steps(run: Run) -> pd.DataFrame:
+def load_step_times(run: Run) -> pd.DataFrame:
     """Return one row per step, in time order, with the columns step, words (a description), at_ms and took_ms.
 
     at_ms is the time since the primary was lost. took_ms is the step's duration, NaN if it was not timed. For a
@@ -89,7 +89,7 @@ def steps(run: Run) -> pd.DataFrame:
     for event_class in list_event_classes():
         event = _find_step_event(event_class, events, trial)
         if event is not None and (label := event.label()):
-            at_ms, took_ms = (event_time_ns(event) - fault_ns) / 1e6, getattr(event, "took_ms", np.nan)
+            at_ms, took_ms = (get_event_time_ns(event) - fault_ns) / 1e6, getattr(event, "took_ms", np.nan)
             rows.append({"step": event_class.default_kind(), "words": label, "at_ms": at_ms, "took_ms": took_ms})
     return pd.DataFrame(rows).sort_values("at_ms", ignore_index=True)
 
@@ -109,22 +109,26 @@ def _find_step_event(
 
 def _read_fault_time_ns(run: Run) -> int:
     """Return the time of the fault from the run's events. Raises RunUnreadable if there was no fault yet."""
-    lost = run.events_of(happened.Fault)
+    lost = run.events_of(happened.FaultInjected)
     if not lost:
         raise _build_step_not_reached_error(run, LOSE_PRIMARY)
     return lost[-1].at_ns
 
 
-def timeline(run: Run) -> pd.DataFrame:
+def tabulate_step_times(run: Run) -> pd.DataFrame:
     """Return the failover's steps with their times and durations, formatted for display."""
-    frame = steps(run)
+    frame = load_step_times(run)
     table = TextTable(
-        {"ms after": frame["at_ms"].map(number), "what": frame["words"], "took, ms": frame["took_ms"].map(number)}
+        {
+            "ms after": frame["at_ms"].map(format_measurement),
+            "what": frame["words"],
+            "took, ms": frame["took_ms"].map(format_measurement),
+        }
     )
     return TextTable(table.set_index("ms after"))
 
 
-def decision(run: Run) -> pd.DataFrame:
+def tabulate_promotion_candidates(run: Run) -> pd.DataFrame:
     """Return each surviving replica's WAL positions and the managers that would choose it. Needs the `decide` step."""
     rows = []
     for row in read_trial(run).decision if run.blocks else _read_latest_decision_table(run):
@@ -160,7 +164,7 @@ def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
 
 def writes_by_outcome(run: Run) -> pd.DataFrame:
     """Count transactions and rows by the outcome that the writer saw, next to the reference report's counts."""
-    block, writes = read_trial(run), ledger.read_writes(run)
+    block, writes = read_trial(run), client_write_log.read_writes(run)
     names = {
         "ok": "acknowledged",
         "ok-with-warning": "acknowledged with a warning: local only",
@@ -176,13 +180,16 @@ def writes_by_outcome(run: Run) -> pd.DataFrame:
         }
     not_connected = block.sqlstates.get(CANNOT_CONNECT, 0)
     rows["not sent: no connection"] = {"transactions": format_integer(not_connected), "rows": UNKNOWN}
-    rows["acknowledged rows per second before the fault"] = {"transactions": "", "rows": number(block.rate_per_s)}
+    rows["acknowledged rows per second before the fault"] = {
+        "transactions": "",
+        "rows": format_measurement(block.rate_per_s),
+    }
     rows["original: successful_tx_count"] = {
-        "transactions": format_integer(ORIGINAL_REPORT_COUNTS["successful_tx_count"]),
+        "transactions": format_integer(REFERENCE_REPORT_COUNTS["successful_tx_count"]),
         "rows": "",
     }
     rows["original: failed_tx_count"] = {
-        "transactions": format_integer(ORIGINAL_REPORT_COUNTS["failed_tx_count"]),
+        "transactions": format_integer(REFERENCE_REPORT_COUNTS["failed_tx_count"]),
         "rows": "",
     }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
@@ -195,7 +202,7 @@ def _audit_new_primary(run: Run) -> audit.Audit:
 
 
 @cache_per_run
-def audits(run: Run) -> dict[View, audit.Audit]:
+def audit_all_servers(run: Run) -> dict[View, audit.Audit]:
     """Return the audit of each server read back: `promoted` (new primary), `other` (replica) and `old` (old primary).
 
     The other replica and the old primary are checked only against the writes sent to the old primary, because they
@@ -203,7 +210,7 @@ def audits(run: Run) -> dict[View, audit.Audit]:
     """
     block = read_trial(run)
     by_view: dict[View, audit.Audit] = {"promoted": _audit_new_primary(run)}
-    writes = ledger.read_writes(run)
+    writes = client_write_log.read_writes(run)
     others: tuple[View, ...] = ("other", "old")
     for view in others:
         keys = audit.read_present_keys(run, view, block.block)
@@ -214,20 +221,20 @@ def audits(run: Run) -> dict[View, audit.Audit]:
 
 def table(run: Run) -> pd.DataFrame:
     """Count the rows by audit result (kept, lost and so on), with one column per server that was read back."""
-    by_view = audits(run)
+    by_view = audit_all_servers(run)
     table = {
-        VIEW_LABELS[view]: {AUDIT_CLASS_LABELS[c]: format_integer(n) for c, n in a.counts.items()}
+        AUDITED_SERVER_LABELS[view]: {AUDIT_CLASS_LABELS[c]: format_integer(n) for c, n in a.counts.items()}
         for view, a in by_view.items()
     }
     frame = pd.DataFrame(table)
-    frame.loc["audit"] = {VIEW_LABELS[view]: VERDICT_WORDS[a.verdict] for view, a in by_view.items()}
+    frame.loc["audit"] = {AUDITED_SERVER_LABELS[view]: VERDICT_DESCRIPTIONS[a.verdict] for view, a in by_view.items()}
     return TextTable(frame)
 
 
-def lost_rows(run: Run, most: int = 20) -> pd.DataFrame:
+def list_lost_rows(run: Run, most: int = 20) -> pd.DataFrame:
     """Return the first `most` lost keys with their commits. Times count from the loss of the primary."""
     block, lost_ms = read_trial(run).block, read_trial(run).fault_ns / 1e6
-    rows = audit.lost_rows(run, _audit_new_primary(run), block).head(most)
+    rows = audit.tabulate_lost_rows(run, _audit_new_primary(run), block).head(most)
     if "commit_lsn" in rows:
         rows = rows.assign(commit_lsn=rows["commit_lsn"].map(_format_commit_lsn))
     names = {"intent_ms": "sent, ms after", "acknowledged_ms": "acknowledged, ms after"}
@@ -260,7 +267,7 @@ def unreplicated_transactions(run: Run) -> pd.DataFrame:
 
 def acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
     """Return the write rate around the outage: at_ms (the bin's middle, since the fault), node and rows_per_s."""
-    block, writes = read_trial(run), ledger.read_writes(run)
+    block, writes = read_trial(run), client_write_log.read_writes(run)
     ok = writes[writes["outcome"] == "ok"]
     at = (ok["done_ns"] - block.fault_ns) / 1e6
     near = at.between(-1000, ((block.first_after_ns or block.fault_ns) - block.fault_ns) / 1e6 + 1000)
@@ -301,11 +308,11 @@ def validity(run: Run) -> list[str]:
     """Return a problem if the audit failed or has no verdict. Ignore a loss that the replication mode allows."""
     block = read_trial(run)
     audited = _audit_new_primary(run)
-    other = audits(run).get("other") if skipped_better_replica(block) else None
+    other = audit_all_servers(run).get("other") if find_skipped_better_replica(block) else None
     # If the skipped replica had every row, synchronous replication worked, and the choice of replica caused the loss.
     guarantee = Replication() if other is not None and other.verdict == "true" else block.replication
     is_valid = audited.verdict == "true" or audit.is_loss_allowed(audited, guarantee)
-    return [] if is_valid else [f"the audit {VERDICT_WORDS[audited.verdict]}: {audited.reason}"]
+    return [] if is_valid else [f"the audit {VERDICT_DESCRIPTIONS[audited.verdict]}: {audited.reason}"]
 
 
 def _format_lsn(lsn: int | None) -> str:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated
 
-from labkit._internal.replication import Level, Replication
-from labkit.experiments.parameter_types import Parsed, TextForm
+from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
+from labkit.experiments.experiment_declaration import Experiment
+from labkit.experiments.parameter_types import Parsed, TextConversion
 from labkit.experiments.parameters import param, param_like
 from labkit.experiments.server_parameters import (
     AnyFault,
@@ -15,11 +16,10 @@ from labkit.experiments.server_parameters import (
     find_sync_mode_problems,
     list_required_capabilities,
 )
-from labkit.experiments.spec import Experiment
 from labkit.ha.failover.policy import Policy
 from labkit.results.schema import TrialBlock
 
-AnyMode = Annotated[Replication, TextForm(Replication.parse)]
+AnyMode = Annotated[Replication, TextConversion(Replication.parse)]
 
 
 class PrimaryLossParameters(ServerParameters):
@@ -47,7 +47,7 @@ class Failover(PrimaryLossParameters, ClusterParameters):
     experiment = "failover"
 
     mode: Parsed[AnyMode] = param("ANY 1", "which replicas a commit waits for: async, FIRST k or ANY k")
-    level: Level = param("on", "synchronous_commit: what a commit waits for")
+    level: SyncCommitLevel = param("on", "synchronous_commit: what a commit waits for")
     fault: Parsed[AnyFault] = param("kill", "how the primary fails; switchover is a clean shutdown")
     max_lag_bytes: int = param(Policy.max_lag_bytes, "maximum lag of a replica that may be promoted", low=0)
     accept_data_loss: bool = param(False, "promote even if committed rows may be lost")

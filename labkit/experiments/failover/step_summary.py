@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal import deprecation
-from labkit.analysis.animation import Clip, Frame, replay_html, replay_output, to_plain_text
+from labkit.analysis.animation import Clip, Frame, build_replay_cell_output, render_replay_html, to_plain_text
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
-from labkit.analysis.formatting import number
+from labkit.analysis.formatting import format_measurement
 from labkit.results import failover_steps
 from labkit.results.failover_steps import StepDefinition
 from labkit.results.schema import Event
@@ -32,7 +32,7 @@ class SummaryLine:
 
 
 @dataclass(frozen=True)
-class StepSummary(deprecation.Members):
+class StepSummary(deprecation.LegacyAttributeSupport):
     """The recorded events of one step, displayed as a table."""
 
     step: StepDefinition
@@ -41,7 +41,10 @@ class StepSummary(deprecation.Members):
     """The text to show if there are no lines."""
 
     def __str__(self) -> str:
-        rows = [f"{x.at_s:,.3f} s  {x.words}" + (f"  ({number(x.took_ms)} ms)" if x.took_ms else "") for x in self]
+        rows = [
+            f"{x.at_s:,.3f} s  {x.words}" + (f"  ({format_measurement(x.took_ms)} ms)" if x.took_ms else "")
+            for x in self
+        ]
         return "\n".join([self.step.name, *(f"  {row}" for row in rows or [self.otherwise])])
 
     def __iter__(self) -> Iterator[SummaryLine]:
@@ -52,7 +55,7 @@ class StepSummary(deprecation.Members):
             return f"<p>{html.escape(self.otherwise)}</p>"
         rows = "".join(
             f"<tr><th>{x.at_s:,.3f}</th><td>{html.escape(x.words)}</td>"
-            f"<td>{'' if x.took_ms is None else number(x.took_ms)}</td></tr>"
+            f"<td>{'' if x.took_ms is None else format_measurement(x.took_ms)}</td></tr>"
             for x in self
         )
         head = "<tr><th>at, s</th><th>what</th><th>took, ms</th></tr>"
@@ -79,11 +82,11 @@ class DrillStatus:
         if self.frame is None:
             return table
         details = f"<details><summary>What exactly was done</summary>{table}</details>" if table else ""
-        return replay_html([Clip("", [self.frame])]) + details
+        return render_replay_html([Clip("", [self.frame])]) + details
 
     def _ipython_display_(self) -> None:
         """Show the servers, and below them the events as text, which remains visible without JavaScript."""
-        stills = [CellOutput(replay_output([Clip("", [self.frame])]))] if self.frame else []
+        stills = [CellOutput(build_replay_cell_output([Clip("", [self.frame])]))] if self.frame else []
         done = [tag("li", f"{line.at_s:,.3f} s: {line.words}") for summary in self.summaries for line in summary]
         story = to_plain_text(self.frame.story) if self.frame else ""
         display_outputs([*stills, html_output(tag("ul", done) if done else "", story)])
@@ -112,6 +115,6 @@ def _fill_in_mode_and_level(event: Event, run: Run) -> Event:
 
 
 def _convert_event_to_lines(event: Event) -> list[SummaryLine]:
-    at_s, took_ms = failover_steps.event_time_ns(event) / 1e9, getattr(event, "took_ms", None)
+    at_s, took_ms = failover_steps.get_event_time_ns(event) / 1e9, getattr(event, "took_ms", None)
     first, *more = event.describe().splitlines()
     return [SummaryLine(at_s, first, took_ms), *(SummaryLine(at_s, text) for text in more)]

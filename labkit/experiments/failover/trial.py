@@ -10,7 +10,7 @@ from typing import Any, Self
 
 import psycopg
 
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import connection_reuse
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -125,7 +125,7 @@ class FailoverTrialSteps:
         if self._recorder.done is None:  # An interrupted attempt may have injected the fault already.
             replicas = self.cluster.replicas()
             with FailureDetector(self.old, replicas) as watch:
-                surviving_replicas.connect(replicas, self._readers)
+                surviving_replicas.connect_to_responsive_nodes(replicas, self._readers)
                 self._let_replicas_fall_behind()
                 self._sampler.sample_now()  # A server's resource usage cannot be read after it is killed.
                 watch.probe()
@@ -156,7 +156,9 @@ class FailoverTrialSteps:
         others, snapshot = self._list_unpromoted_replicas(), None
         with contextlib.suppress(ClusterError, psycopg.Error):  # The failover skips a failed replica.
             for node, received in others[:1]:
-                surviving_replicas.connect([node], self._readers)  # Reconnect if the replica was restarted.
+                surviving_replicas.connect_to_responsive_nodes(
+                    [node], self._readers
+                )  # Reconnect if the replica was restarted.
                 snapshot = readback.ReplicaSnapshot(node, received, _DEADLINE_S, self._readers.pop(node.name, None))
         self.failover.repoint()
         self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
@@ -179,7 +181,7 @@ class FailoverTrialSteps:
         assert recorder.done is not None
         recorder.read_primary(self.new)
         facts = recorder.audit_block(self.load, self.old, self.new, read_ns)
-        times_ns = {happened.Fault.default_kind(): recorder.done.first_ns} | self.failover.times_ns
+        times_ns = {happened.FaultInjected.default_kind(): recorder.done.first_ns} | self.failover.times_ns
         times = {f"{step}_ns": at_ns - self.run.epoch_ns for step, at_ns in times_ns.items()}
         self.facts = TrialBlock(
             **facts,
@@ -212,14 +214,14 @@ class FailoverTrialSteps:
         assert decision.chosen is not None
         if "old" not in self._recorder.views:  # An interrupted attempt may have read the rows already.
             old_rows = unreplicated_rows.read_old_primary_rows(self.old, _DEADLINE_S)
-            unreplicated = unreplicated_rows.find(
+            unreplicated = unreplicated_rows.find_unreplicated_rows(
                 self.old, old_rows, self._recorder.views["promoted"][1], decision.chosen.has
             )
             rows, transactions = len(unreplicated.keys), len(set(unreplicated.xids.tolist()))
             self._recorder.record_step(
                 happened.UnreplicatedRowsFound, node=self.old.name, rows=rows, transactions=transactions
             )
-            unreplicated_rows.record(self.run, self.trial.block, unreplicated)
+            unreplicated_rows.record_unreplicated_rows(self.run, self.trial.block, unreplicated)
             self._recorder.views["old"] = (self.old.name, old_rows[0], old_rows[1])
             readback.record_rows(self.run, self.trial.block, "old", *self._recorder.views["old"])
             self.facts = self.facts.changed(views=list(self._recorder.views), ghosts=rows)
@@ -280,7 +282,7 @@ class FailoverTrialSteps:
         everyone = self.trial.fault.behind == "all"
         held = replicas if everyone else [random.Random(self.trial.seed).choice(replicas)]
         for node in held:
-            faults.stop_receiving(node, _DEADLINE_S)
+            faults.stop_wal_receiver(node, _DEADLINE_S)
         self._recorder.record_step(happened.ReplicasHeldBack, nodes=[node.name for node in held])
         time.sleep(self.trial.p.behind_s)
 

@@ -6,22 +6,22 @@ import itertools
 import math
 from collections.abc import Iterator, Sequence
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.answers import caveats, formatting, offered_rates, paired_changes, read_load_summary
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart
-from labkit.analysis.frames.measured_blocks import groups
+from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.row_helpers import filter_rows, group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.summaries import caveats, formatting, offered_rates, paired_changes, read_load_summary
 from labkit.analysis.thresholds import measurements, parser
-from labkit.experiments.imported.findings import imported_blocks
+from labkit.experiments.imported.findings import list_imported_blocks
 from labkit.experiments.imported.recording import DEFAULT_WORKLOAD
 from labkit.results.schema import ImportedBlock
-from labkit.results.schema.answer import Answer, Better, Caveat, FollowUp, KeyFigure
+from labkit.results.schema.answer import Answer, BetterDirection, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 _RATE, _MEAN, _P50, _P99 = "requests/s", "mean, ms", "p50, ms", "p99, ms"
-_MEASURES: dict[str, tuple[str, Better]] = {
+_MEASURES: dict[str, tuple[str, BetterDirection]] = {
     "requests_per_s": (_RATE, "more"),
     "mean_ms": (_MEAN, "less"),
     "p50_ms": (_P50, "less"),
@@ -32,7 +32,7 @@ _AnswerTexts = tuple[str, str, str]
 """The fields `says`, `adds` and `short` of an `Answer`."""
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the run. If several variants are compared, the first is the baseline."""
     return (
         read_load_summary.inconclusive_on_failure(_build_answer)(run)
@@ -42,7 +42,7 @@ def answer(run: Run) -> Answer:
 
 
 def _build_answer(run: Run) -> Answer:
-    all_blocks = imported_blocks(run)
+    all_blocks = list_imported_blocks(run)
     first, *others = dict.fromkeys(block.arm for block in all_blocks)
     changed = list(_build_change_rows(run)) if others else []
     rows = [row for _, row in changed] if others else list(_build_single_variant_rows(run))
@@ -56,7 +56,7 @@ def _build_answer(run: Run) -> Answer:
     rounds = len({block.round for block in all_blocks})
     # If there are too many rows, prefer significant changes, then the median. The mean is dropped first.
     kept = sorted(rows, key=lambda row: (row.shows == "nothing", row.measure == _MEAN, row.measure != _P50))[
-        : paired_changes.MAX_ROWS
+        : paired_changes.MAX_SUMMARY_ROWS
     ]
     return Answer(
         question=f"Does {others[0] if len(others) == 1 else 'a side'} differ from {first}?"
@@ -65,7 +65,8 @@ def _build_answer(run: Run) -> Answer:
         says=says,
         adds=adds,
         short=short,
-        setup=f"{run.parameter('tool', str)}, {count(rounds, 'piece' if all(b.cut for b in all_blocks) else 'round')}",
+        setup=f"{run.parameter('tool', str)}, "
+        f"{format_quantity(rounds, 'piece' if all(b.cut for b in all_blocks) else 'round')}",
         rows=tuple(row for row in rows if row in kept),
         sides=(first, others[0] if len(others) == 1 else "other") if others else ("", ""),
         doubts=tuple(_build_summary_warnings(run, other_loads)),
@@ -74,14 +75,16 @@ def _build_answer(run: Run) -> Answer:
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Plot the changes with their confidence intervals, or the latency percentiles if nothing is compared."""
-    run_answer = answer(run)
+    run_answer = summarize_run(run)
     if any(row.change is not None for row in run_answer.rows):
         return ChangeChart(
-            run_answer.rows, run_answer.sides, "piece" if all(block.cut for block in imported_blocks(run)) else "round"
+            run_answer.rows,
+            run_answer.sides,
+            "piece" if all(block.cut for block in list_imported_blocks(run)) else "round",
         )
-    loads = list(iter_rows(frames.headline(run)))[: paired_changes.MAX_ROWS]
+    loads = list(iter_rows(frames.headline(run)))[: paired_changes.MAX_SUMMARY_ROWS]
     bars = [
         Bar(
             f"{_build_load_label(run, load.workload, load.arm)}, {name}",
@@ -95,7 +98,7 @@ def picture(run: Run) -> Chart | None:
 
 def _build_load_label(run: Run, workload: str, side: str, *, sides_from: int = 2) -> str:
     """Return the shortest label that distinguishes this workload and variant (`side`) from the others in the run."""
-    several = len({block.arm for block in imported_blocks(run)}) >= sides_from
+    several = len({block.arm for block in list_imported_blocks(run)}) >= sides_from
     return ", ".join([side] * several + [workload] * (workload != DEFAULT_WORKLOAD or not several))
 
 
@@ -120,7 +123,7 @@ def _build_single_variant_rows(run: Run) -> Iterator[KeyFigure]:
     """Yield each metric over all requests, with the same confidence interval that a threshold check would use."""
     limits, _ = parser.parse_thresholds(["requests/s > 1", "mean < 1 ms", "p50 < 1 ms", "p99 < 1 ms"])
     for limit, (measure, _) in zip(limits, _MEASURES.values(), strict=True):
-        for workload, _, workload_blocks in groups(run):
+        for workload, _, workload_blocks in group_blocks_by_workload_and_arm(run):
             estimate = measurements.estimate_load_metric(limit, [[block] for block in workload_blocks])
             slowest_ms = max((block.slowest_ms for block in workload_blocks if block.right), default=math.inf)
             is_useful = (
@@ -134,10 +137,10 @@ def _build_single_variant_rows(run: Run) -> Iterator[KeyFigure]:
 
 def _describe_single_variant(run: Run) -> _AnswerTexts:
     loads = frames.headline(run)
-    rate = f"{formatting.number(float(loads['requests_per_s'].sum()))} requests a second"
+    rate = f"{formatting.format_number(float(loads['requests_per_s'].sum()))} requests a second"
     if loads["p99_ms"].isna().all():
         return "No request succeeded.", "", "no request succeeded"
-    p50, p99 = (formatting.duration(loads[name].max()) for name in ("p50_ms", "p99_ms"))
+    p50, p99 = (formatting.format_duration(loads[name].max()) for name in ("p50_ms", "p99_ms"))
     adds = f"Half of the requests took up to {p50}, and 99 % up to {p99}{', in every workload' * (len(loads) > 1)}."
     return f"{rate}.", adds, f"{rate}, p99 {p99}"
 
@@ -207,7 +210,7 @@ def _describe_change(row: KeyFigure, *, named: bool = True) -> str:
 
 
 def _build_summary_warnings(run: Run, other_loads: Sequence[KeyFigure]) -> Iterator[Caveat]:
-    all_blocks = imported_blocks(run)
+    all_blocks = list_imported_blocks(run)
     if other_loads and not frames.validity(run):  # Failed requests would also lower the throughput.
         yield offered_rates.DIFFERENT_LOADS_WARNING
     for phrase in dict.fromkeys(phrase for block in all_blocks for phrase in block.doubts):
@@ -251,4 +254,6 @@ def _build_summary_notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
         yield f"These workloads are not on both sides, so they are not compared: {', '.join(unpaired_workloads)}."
     numbers = [{block.round for block in side} for side in sides]
     if unpaired := set().union(*(numbers[0] ^ other for other in numbers[1:])):
-        yield f"{count(len(unpaired), 'round is', 'rounds are')} not on both sides, and therefore not compared."
+        yield (
+            f"{format_quantity(len(unpaired), 'round is', 'rounds are')} not on both sides, and therefore not compared."
+        )

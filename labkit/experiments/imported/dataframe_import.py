@@ -15,7 +15,7 @@ from pandas.api import types
 from labkit.errors import BadInput
 from labkit.experiments.imported import recording, run_writer
 from labkit.experiments.imported.recording import (
-    DEFAULT_SIDE,
+    DEFAULT_VARIANT_NAME,
     DEFAULT_WORKLOAD,
     SECOND_NS,
     UNKNOWN_NS,
@@ -99,13 +99,13 @@ def from_requests(
         raise BadInput("the table has no requests")
     recording.check_request_limit(len(frame), "the table")
     table = _RequestColumnReader(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
-    table.problems += labels.find_problems(label, note)
+    table.problems += labels.validate_label_and_note(label, note)
     if time_is not in ("start", "end"):
         table.problems.append(f"time_is: {time_is!r} is neither 'start' nor 'end'")
     succeeded = table.read_success_flags()
     time_ns, latency_ns = table.read_times_ns(time_unit, unit), table.read_latencies_ns(unit, succeeded)
     sides, workloads, rounds = (
-        table.read_names("side", DEFAULT_SIDE),
+        table.read_names("side", DEFAULT_VARIANT_NAME),
         table.read_names("workload", DEFAULT_WORKLOAD),
         table.read_round_numbers(),
     )

@@ -6,7 +6,7 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.formatting import Table, number
+from labkit.analysis.formatting import Table, format_measurement
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.schema import ImportedBlock
@@ -16,7 +16,7 @@ differences = compare.arms
 validity = frames.validity
 
 
-def imported_blocks(run: Run) -> list[ImportedBlock]:
+def list_imported_blocks(run: Run) -> list[ImportedBlock]:
     """Return the run's blocks, ordered by variant, workload and round."""
     return run.blocks_of(ImportedBlock)
 
@@ -39,10 +39,10 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def _list_unrecorded_columns(run: Run) -> list[str]:
-    return [] if all(block.errors_recorded for block in imported_blocks(run)) else ["errors", "dropped"]
+    return [] if all(block.errors_recorded for block in list_imported_blocks(run)) else ["errors", "dropped"]
 
 
-def rounds(run: Run) -> pd.DataFrame:
+def tabulate_rounds(run: Run) -> pd.DataFrame:
     """Tabulate each round's metrics and source files."""
     frame = frames.rounds(run).assign(number=lambda rows: rows["round"] + 1)
     shown = [
@@ -50,10 +50,10 @@ def rounds(run: Run) -> pd.DataFrame:
         for name in ("requests_per_s", "mean_ms", "p50_ms", "p99_ms", "errors")
         if name not in _list_unrecorded_columns(run)
     ]
-    columns = {"seconds": frame["measured_s"].map(number), **tables.figures(frame, *shown)}
-    if any(block.files for block in imported_blocks(run)):
-        columns["files"] = pd.Series([", ".join(block.files) for block in imported_blocks(run)])
+    columns = {"seconds": frame["measured_s"].map(format_measurement), **tables.figures(frame, *shown)}
+    if any(block.files for block in list_imported_blocks(run)):
+        columns["files"] = pd.Series([", ".join(block.files) for block in list_imported_blocks(run)])
     return Table(tables.by_arm(frame, columns, "number"))
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -10,13 +10,13 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.imported import log_parsing, recording
 from labkit.experiments.imported.log_parsing import LogColumns
-from labkit.experiments.imported.recording import DEFAULT_WORKLOAD, SECOND_NS, Log, RequestRecording
+from labkit.experiments.imported.recording import DEFAULT_WORKLOAD, SECOND_NS, ParsedLog, RequestRecording
 from labkit.results.schema import UNEXPLAINED
 
-Numbers = npt.NDArray[np.int64]
+Int64Array = npt.NDArray[np.int64]
 _BETWEEN_TESTS_NS = 600 * SECOND_NS
 _PERHAPS_BETWEEN_TESTS_NS = 30 * SECOND_NS
 _MIN_PAUSE_NS = 2 * SECOND_NS
@@ -29,15 +29,15 @@ _MAX_TESTS = 500
 def build_log(
     columns: LogColumns,
     by: str,
-    time_ns: Numbers,
-    latency_ns: Numbers,
+    time_ns: Int64Array,
+    latency_ns: Int64Array,
     succeeded: npt.NDArray[np.bool_],
     cause_columns: Sequence[str],
     *,
     time_is_end: bool = False,
     errors_recorded: bool = True,
     appends: bool = False,
-) -> Log:
+) -> ParsedLog:
     """Build a `Log` from parsed columns, with one recording per test in the file.
 
     `cause_columns` name the columns of the HTTP status, the error message and, optionally, an assertion's message.
@@ -55,8 +55,8 @@ def build_log(
         else [unsplit]
     )
     tests = [test for part in parts for test in _split_at_pauses(part, appends)]
-    remark = f"{columns.name} contains {count(len(tests), 'test')}; the time between them is not counted."
-    return Log(tests, columns.left_out, columns.remarks + (remark,) * (len(tests) > 1))
+    remark = f"{columns.name} contains {format_quantity(len(tests), 'test')}; the time between them is not counted."
+    return ParsedLog(tests, columns.left_out, columns.remarks + (remark,) * (len(tests) > 1))
 
 
 def _build_error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]) -> tuple[pd.Categorical[str], ...]:
@@ -116,7 +116,7 @@ def _split_at_pauses(unsplit: RequestRecording, appends: bool) -> list[RequestRe
     return [_add_pause_warning(test, starts[1:][is_pause], idle_ns[is_pause]) for test in tests]
 
 
-def _add_pause_warning(test: RequestRecording, resumed_ns: Numbers, pauses_ns: Numbers) -> RequestRecording:
+def _add_pause_warning(test: RequestRecording, resumed_ns: Int64Array, pauses_ns: Int64Array) -> RequestRecording:
     """Add a warning if the pauses within this test take a noticeable part of its time."""
     from_ns, to_ns = test.span_ns
     pauses_ns = pauses_ns[(resumed_ns - pauses_ns >= from_ns - test.tick_ns) & (resumed_ns <= to_ns + test.tick_ns)]

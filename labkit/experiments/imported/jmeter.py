@@ -19,7 +19,7 @@ import numpy as np
 from labkit.errors import BadInput
 from labkit.experiments.imported import http_log_recordings, jmeter_duplicates, log_parsing
 from labkit.experiments.imported.log_parsing import ColumnBuilder, LogColumns
-from labkit.experiments.imported.recording import Log
+from labkit.experiments.imported.recording import ParsedLog
 
 _ATTRIBUTES = {
     "ts": "timestamp",
@@ -44,7 +44,7 @@ _CONTROL_CHARACTER = re.compile(r"&#x(?:1?[0-9a-f]|fff[ef]);", re.IGNORECASE)
 _COARSE_LATENCY_NS = 10_000_000
 
 
-def read(file: Path, text: TextIO, by: str = "") -> Log:
+def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     """Read a JTL file. Each sample is a request, timed at its start by default (jmeter.properties). Raises BadInput."""
     lines = log_parsing.read_lines(file, text)
     first = next((line for line in lines if line.strip()), "")

@@ -14,11 +14,11 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.imported.log_parsing import LogColumns
 from labkit.experiments.imported.recording import detect_coarse_clock_resolution_ns
 
-Numbers = npt.NDArray[np.int64]
+Int64Array = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
 _TRANSACTION_MESSAGE = "Number of samples in transaction"
 _NUMBERED_LABEL = re.compile(r"(.*)-\d+")
@@ -38,12 +38,12 @@ class DuplicateRows:
 class _PerThreadTimeline:
     """Each row's start and end in ms, offset by thread so that rows of different threads never overlap."""
 
-    start: Numbers
-    end: Numbers
-    thread: Numbers
+    start: Int64Array
+    end: Int64Array
+    thread: Int64Array
 
 
-def has_end_timestamps(columns: LogColumns, time_ns: Numbers, latency_ns: Numbers) -> bool:
+def has_end_timestamps(columns: LogColumns, time_ns: Int64Array, latency_ns: Int64Array) -> bool:
     """Return whether `timeStamp` is the end of a sample, as with sampleresult.timestamp.start=false.
 
     If end times are mistaken for start times, consecutive rows of a thread partly overlap.
@@ -53,7 +53,7 @@ def has_end_timestamps(columns: LogColumns, time_ns: Numbers, latency_ns: Number
     order = np.argsort(thread := _assign_thread_numbers(columns), kind="stable")
     same_thread = np.diff(thread[order]) == 0
 
-    def count_partial_overlaps(start_ns: Numbers) -> int:
+    def count_partial_overlaps(start_ns: Int64Array) -> int:
         start, end = start_ns[order], (start_ns + latency_ns)[order]
         return int((same_thread & (start[:-1] < start[1:]) & (start[1:] < end[:-1]) & (end[:-1] < end[1:])).sum())
 
@@ -61,7 +61,9 @@ def has_end_timestamps(columns: LogColumns, time_ns: Numbers, latency_ns: Number
     return as_starts > max(2, len(order) // 100) and 10 * count_partial_overlaps(time_ns - latency_ns) < as_starts
 
 
-def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, succeeded: Mask) -> DuplicateRows:
+def find_duplicates(
+    columns: LogColumns, start_ns: Int64Array, latency_ns: Int64Array, succeeded: Mask
+) -> DuplicateRows:
     """Find the rows of a JTL file that would count a request twice."""
     tick_ms = detect_coarse_clock_resolution_ns(start_ns) // _MS
     timeline = _build_timeline(columns, start_ns, latency_ns, tick_ms)
@@ -83,16 +85,21 @@ def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers,
             unclear = f"Without {missing}, the log does not show which samples belong to a transaction"
     elif is_unexplained.any():
         unclear = (
-            f"{count(is_unexplained.sum(), 'transaction')} failed without a failed sample, and count as extra requests"
+            f"{format_quantity(is_unexplained.sum(), 'transaction')} failed without "
+            "a failed sample, and count as extra requests"
         )
     elif lone := (
         is_transaction & ~is_duplicate & ~is_empty & labels.isin(labels[is_duplicate].unique()).to_numpy()
     ).sum():
-        unclear = f"The samples of {count(lone, 'transaction')} were not found, unlike for others of the same name"
+        unclear = (
+            f"The samples of {format_quantity(lone, 'transaction')} were not found, unlike for others of the same name"
+        )
     elif nested := _count_nested_rows(
         columns, timeline, ~is_sub_result & ~is_duplicate, has_no_message | is_transaction.any()
     ):
-        unclear = f"{count(nested, 'row lies', 'rows lie')} within another of the same thread, and may count twice"
+        unclear = (
+            f"{format_quantity(nested, 'row lies', 'rows lie')} within another of the same thread, and may count twice"
+        )
     left_out = {
         "sub-results within a sample that is counted": is_sub_result,
         "transactions whose samples are counted": is_duplicate,
@@ -102,7 +109,7 @@ def find_duplicates(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers,
     return DuplicateRows(left_out, unclear, [remark] * bool((is_transaction & ~is_duplicate & ~is_empty).any()))
 
 
-def read_idle_time_ms(columns: LogColumns) -> Numbers:
+def read_idle_time_ms(columns: LogColumns) -> Int64Array:
     """Return the time that each row excludes from `elapsed`, such as a transaction's timers; 0 if it is unknown."""
     return np.nan_to_num(columns.numbers("idletime")).clip(0, 2**31).astype(np.int64)
 
@@ -111,7 +118,7 @@ def _has_thread_names(columns: LogColumns) -> bool:
     return bool((columns.rows["threadname"] != "").any())
 
 
-def _assign_thread_numbers(columns: LogColumns) -> Numbers:
+def _assign_thread_numbers(columns: LogColumns) -> Int64Array:
     """Return a thread number for each row. A thread name can recur on other hosts, and in concatenated files."""
     hosts, names = (columns.rows[column].cat for column in ("hostname", "threadname"))
     part = np.searchsorted(columns.restarts, columns.rows.index, "right")
@@ -119,7 +126,9 @@ def _assign_thread_numbers(columns: LogColumns) -> Numbers:
     return pd.factorize(source * len(names.categories) + names.codes.to_numpy())[0].astype(np.int64)
 
 
-def _build_timeline(columns: LogColumns, start_ns: Numbers, latency_ns: Numbers, tick_ms: int) -> _PerThreadTimeline:
+def _build_timeline(
+    columns: LogColumns, start_ns: Int64Array, latency_ns: Int64Array, tick_ms: int
+) -> _PerThreadTimeline:
     thread, start = _assign_thread_numbers(columns), (start_ns - start_ns.min()) // _MS
     start += thread * (int(start.max()) + 2**33)  # The offset exceeds any latency plus idle time.
     return _PerThreadTimeline(start, start + latency_ns // _MS + tick_ms, thread)
@@ -134,7 +143,7 @@ def _find_sub_results(columns: LogColumns, timeline: _PerThreadTimeline) -> Mask
     if not len(children := np.flatnonzero(base_codes[codes] >= 0)):
         return is_within
 
-    def key_by_thread_and_label(rows: Numbers, label: npt.NDArray[np.integer]) -> pd.DataFrame:
+    def key_by_thread_and_label(rows: Int64Array, label: npt.NDArray[np.integer]) -> pd.DataFrame:
         return pd.DataFrame({"row": rows, "key": timeline.thread[rows] * len(labels) + label})
 
     parents = np.flatnonzero(np.isin(codes, base_codes))
@@ -164,7 +173,7 @@ def _classify_transactions(
     previous_end *= not idle.any()  # If the log records idle time, ignore the previous row's end.
     start, end = timeline.start[rows], np.maximum(timeline.end[rows] + idle, previous_end)
 
-    def sum_within_transactions(parts: Mask, values: npt.NDArray[np.generic]) -> Numbers:
+    def sum_within_transactions(parts: Mask, values: npt.NDArray[np.generic]) -> Int64Array:
         """Sum `values` over the rows in the mask `parts` that start within each transaction."""
         order = np.flatnonzero(parts)[np.lexsort((timeline.end[parts], timeline.start[parts]))]
         sums = np.r_[0, np.cumsum(values[order])]

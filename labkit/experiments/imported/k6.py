@@ -14,11 +14,11 @@ from typing import TextIO
 
 import numpy as np
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 from labkit.experiments.imported import http_log_recordings, log_parsing
 from labkit.experiments.imported.log_parsing import ColumnBuilder, LogColumns
-from labkit.experiments.imported.recording import Log
+from labkit.experiments.imported.recording import ParsedLog
 
 _REQUEST, _DROPPED = "http_req_duration", "dropped_iterations"
 _REQUIRED_COLUMNS = ["metric_name", "timestamp", "metric_value"]
@@ -33,7 +33,7 @@ def is_json_log(head: str) -> bool:
     return _JSON_LINE.search(head) is not None
 
 
-def read(file: Path, text: TextIO, by: str = "") -> Log:
+def read_k6_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     """Read a k6 log. Each point of `http_req_duration` is a request, timed at its end. Raises BadInput."""
     lines = log_parsing.read_lines(file, text)
     head = list(itertools.islice(lines, _HEAD_LINES))
@@ -67,10 +67,12 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     )
     if dropped:
         log = log.with_warning(
-            f"k6 dropped {count(dropped, 'iteration')} in {columns.name}: latency and errors exclude them"
+            f"k6 dropped {format_quantity(dropped, 'iteration')} in {columns.name}: latency and errors exclude them"
         )
     if failed := int((outside_load & ~succeeded).sum()):
-        warning = f"{count(failed, 'request')} of setup or teardown failed in {columns.name}: errors exclude them"
+        warning = (
+            f"{format_quantity(failed, 'request')} of setup or teardown failed in {columns.name}: errors exclude them"
+        )
         log = log.with_warning(warning, undecided=("errors",))
     return log
 

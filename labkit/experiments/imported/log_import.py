@@ -10,17 +10,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 
-from labkit._internal import paths, text_files
+from labkit._internal import paths, text_decoding
 from labkit.errors import BadInput
 from labkit.experiments.imported import jmeter, k6, pgbench, recording, run_writer
 from labkit.experiments.imported.log_parsing import NotALog
-from labkit.experiments.imported.recording import DEFAULT_SIDE, Log, RequestRecording, sanitize_name
+from labkit.experiments.imported.recording import DEFAULT_VARIANT_NAME, ParsedLog, RequestRecording, sanitize_name
 from labkit.results.store import Run
 
-READERS: dict[str, Callable[[Path, TextIO, str], Log]] = {
-    "pgbench": pgbench.read,
-    "k6": k6.read,
-    "jmeter": jmeter.read,
+READERS: dict[str, Callable[[Path, TextIO, str], ParsedLog]] = {
+    "pgbench": pgbench.read_pgbench_log,
+    "k6": k6.read_k6_log,
+    "jmeter": jmeter.read_jtl_log,
 }
 _MAX_PROBLEMS = 10
 
@@ -75,9 +75,9 @@ def import_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: floa
     return run_writer.store_run(sides, tool, warmup_s, left_out)
 
 
-def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> Log:
+def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> ParsedLog:
     """Read one log file with the reader for `tool`. Raises BadInput."""
-    with text_files.open_text(file, encoding) as opened:
+    with text_decoding.open_text(file, encoding) as opened:
         log = READERS[tool](file, opened.stream, by)
     if not opened.guessed_encoding:
         return log
@@ -85,7 +85,7 @@ def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> Log:
     return replace(log, remarks=(*log.remarks, f"{guessed}; if names look wrong, pass --encoding."))
 
 
-def split_label_and_files(word: str) -> tuple[str | None, str]:
+def split_variant_name_and_files(word: str) -> tuple[str | None, str]:
     """Split `SIDE=FILES` into its two parts. The side is None if the argument is only a path or a pattern."""
     side, equals, files = word.partition("=")
     return (sanitize_name(side), files) if equals and "/" not in side and not _path_exists(word) else (None, word)
@@ -101,9 +101,9 @@ def _path_exists(word: str) -> bool:
 def _group_files_by_variant(words: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bool]]:
     """Return each variant's files, each mapped to whether a glob pattern matched it. Append errors to `problems`."""
     sides: dict[str, dict[Path, bool]] = {}
-    side = DEFAULT_SIDE
+    side = DEFAULT_VARIANT_NAME
     for word in words:
-        name, pattern = split_label_and_files(word)
+        name, pattern = split_variant_name_and_files(word)
         if name == "" or not pattern:
             problems.append(f"{word!r} is not SIDE=FILES, such as before='a.*'")
             continue

@@ -49,7 +49,7 @@ _KNOWN_NON_LOGS = {
 }
 """Files that are often mistaken for a request log: a pattern that detects each, and its description and remedy."""
 
-HeaderlessColumns = Callable[[str, str], list[str] | None]
+HeaderlessColumnDetector = Callable[[str, str], list[str] | None]
 """A function of a line and a separator that returns the column names if the line is a data row of a headerless file."""
 
 
@@ -239,7 +239,7 @@ def read_csv_columns(
     *,
     what: str,
     wanted: tuple[Collection[str], str] | None = None,
-    headless: HeaderlessColumns | None = None,
+    headless: HeaderlessColumnDetector | None = None,
 ) -> LogColumns:
     """Read the `needed` and `optional` columns of a CSV file. Raises BadInput.
 
@@ -281,7 +281,7 @@ def read_csv_columns(
 
 
 def _find_header(
-    file: Path, head: Sequence[str], needed: Sequence[str], what: str, headless: HeaderlessColumns | None
+    file: Path, head: Sequence[str], needed: Sequence[str], what: str, headless: HeaderlessColumnDetector | None
 ) -> tuple[int, str, list[str]]:
     """Find the header, and return the number of lines before the data, the separator and the column names."""
     best: list[str] = []

@@ -18,14 +18,14 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 from labkit.experiments.imported import log_parsing
 from labkit.experiments.imported.recording import (
     DEFAULT_WORKLOAD,
     SECOND_NS,
     UNKNOWN_NS,
-    Log,
+    ParsedLog,
     RequestRecording,
     build_request_rows,
     check_request_limit,
@@ -33,7 +33,7 @@ from labkit.experiments.imported.recording import (
 )
 from labkit.results.schema import DROPPED, UNEXPLAINED
 
-Numbers = npt.NDArray[np.int64]
+Int64Array = npt.NDArray[np.int64]
 _FAILURES = {
     "skipped": (DROPPED, "skipped, as it was later than --latency-limit"),
     "failed": (UNEXPLAINED, "failed; --failures-detailed says why"),
@@ -59,7 +59,7 @@ class EmptyLog(log_parsing.NotALog):
     """A log without transactions, as from a thread whose clients were all aborted in their first transaction."""
 
 
-def read(file: Path, text: TextIO, by: str = "") -> Log:
+def read_pgbench_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     """Read a log of one or more pgbench threads. `by="script"` makes each script a workload. Raises BadInput."""
     if by not in ("", "script"):
         raise BadInput(f"--by: pgbench's log can be grouped only by `script`, not {by!r}")
@@ -72,17 +72,17 @@ def read(file: Path, text: TextIO, by: str = "") -> Log:
     client, number, was_sent = lines[:, 0], lines[:, 1], lines[:, 2] != -1
     # Each client numbers its transactions. Within a run, only a skipped transaction can repeat a number.
     if not pd.DataFrame({"client": client, "number": number})[was_sent].duplicated().any():
-        return Log([_build_recording(file, lines, by)], left_out)
+        return ParsedLog([_build_recording(file, lines, by)], left_out)
     run_of_line = _assign_lines_to_runs(client, number, lines[:, 4] * 1_000_000 + lines[:, 5])
     if not 0 < run_of_line.max() < _MAX_RUNS:
         raise BadInput(f"{file} has a client's transaction twice; give each run as a file of its own")
     runs = [_build_recording(file, lines[run_of_line == run], by) for run in range(run_of_line.max() + 1)]
-    return Log(
+    return ParsedLog(
         runs, left_out, (f"{sanitize_name(file.name)} has {len(runs)} runs; the time between them is not counted.",)
     )
 
 
-def _assign_lines_to_runs(client: Numbers, number: Numbers, end_us: Numbers) -> Numbers:
+def _assign_lines_to_runs(client: Int64Array, number: Int64Array, end_us: Int64Array) -> Int64Array:
     """Return the number of the pgbench run that wrote each line, for a file that holds several runs.
 
     A client's transaction numbers restart in each run. The client with the most restarts took part in every run, so
@@ -104,7 +104,7 @@ def _assign_lines_to_runs(client: Numbers, number: Numbers, end_us: Numbers) -> 
     return np.searchsorted(begins, end_us, "right")
 
 
-def _build_recording(file: Path, lines: Numbers, by: str) -> RequestRecording:
+def _build_recording(file: Path, lines: Int64Array, by: str) -> RequestRecording:
     remarks: list[str] = []
     client, number, latency_us, script, second, us, *extra = lines.T
     failure = (-latency_us).clip(min=0)
@@ -133,7 +133,7 @@ def _build_recording(file: Path, lines: Numbers, by: str) -> RequestRecording:
     )
 
 
-def _summarize_clients(rows: pd.DataFrame, client: Numbers, number: Numbers) -> pd.DataFrame:
+def _summarize_clients(rows: pd.DataFrame, client: Int64Array, number: Int64Array) -> pd.DataFrame:
     """Return one row per client, with its last transaction and its mean idle time between transactions."""
     busy_ns = (rows["latency_ns"] - rows["wait_ns"].clip(lower=0)).clip(lower=0)
     lines = pd.DataFrame({"number": number, "start": rows["end_ns"] - busy_ns, "end": rows["end_ns"], "busy": busy_ns})
@@ -156,11 +156,11 @@ def warn_of_aborted_clients(recording: RequestRecording) -> RequestRecording:
     unlogged = int(clients.index.max()) + 1 - clients.index.nunique() if recording.one_in == 1 else 0
     if not (aborted := int((stopped_early & has_fewer).sum()) + unlogged):
         return recording
-    ended = f"{aborted} of {count(len(clients) + unlogged, 'client')} ended early in {recording.files[0]}"
+    ended = f"{aborted} of {format_quantity(len(clients) + unlogged, 'client')} ended early in {recording.files[0]}"
     return recording.with_warning(f"{ended}: pgbench does not log an error that aborts a client", ("errors",))
 
 
-def _read_chunks(file: Path, text: TextIO, left_out: Counter[str]) -> Iterator[Numbers]:
+def _read_chunks(file: Path, text: TextIO, left_out: Counter[str]) -> Iterator[Int64Array]:
     """Yield the log's lines as integer arrays, in chunks. The words in `_FAILURES` become −1, −2 and so on."""
     invalid_line, lines_read = None, 0
     while part := text.read(_CHUNK_SIZE):
@@ -194,7 +194,9 @@ def _count_columns(file: Path, head: str) -> int:
     return len(first.split())
 
 
-def _estimate_sampling_factor(file: Path, client: Numbers, number: Numbers, skipped: npt.NDArray[np.bool_]) -> float:
+def _estimate_sampling_factor(
+    file: Path, client: Int64Array, number: Int64Array, skipped: npt.NDArray[np.bool_]
+) -> float:
     """Return N if one in N transactions was logged (--sampling-rate), judging by gaps in the transaction numbers."""
     lines = pd.DataFrame({"client": client, "number": number})
     if lines[~skipped].duplicated().any():

@@ -17,7 +17,7 @@ UNKNOWN_NS = -1
 MAX_REQUESTS = 10_000_000
 DEFAULT_WORKLOAD = "all"
 """The workload name for requests that are not grouped by workload."""
-DEFAULT_SIDE = "measured"
+DEFAULT_VARIANT_NAME = "measured"
 _MAX_NAME_LENGTH = 60
 
 
@@ -74,14 +74,14 @@ class RequestRecording:
 
 
 @dataclass(frozen=True)
-class Log:
+class ParsedLog:
     """The contents of one log file: a recording per test, and the number of skipped rows by reason."""
 
     tests: list[RequestRecording]
     left_out: Counter[str] = field(default_factory=Counter)
     remarks: tuple[str, ...] = ()
 
-    def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> Log:
+    def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> ParsedLog:
         """Add a warning to every test."""
         return replace(self, tests=[test.with_warning(warning, undecided) for test in self.tests])
 

@@ -20,12 +20,12 @@ import pandas as pd
 
 from labkit._internal import files, paths
 from labkit._internal.distribution import __version__
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, widening_factor
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.errors import BadInput
 from labkit.experiments.imported.recording import (
-    DEFAULT_SIDE,
+    DEFAULT_VARIANT_NAME,
     SECOND_NS,
     UNKNOWN_NS,
     RequestRecording,
@@ -36,7 +36,7 @@ from labkit.results import layout
 from labkit.results.schema import DROPPED, IMPORTED, Comparison, ImportedBlock, SettingDifference
 from labkit.results.store import Run, RunStore
 
-MAX_SIDES, MAX_WORKLOADS, MAX_BLOCKS = 12, 30, 2000
+MAX_VARIANTS, MAX_WORKLOADS, MAX_BLOCKS = 12, 30, 2000
 _ROW_GROUP_SIZE = 250_000
 _MAX_DURATION_S = 400 * 86_400
 _MIN_PAUSE_SHARE = 0.1
@@ -46,7 +46,7 @@ _MIN_PAUSE_GAPS = 50
 
 RecordingsByRound = Mapping[int, RequestRecording]
 """One variant's recordings by round number. Rounds with the same number are paired across variants."""
-Edges = npt.NDArray[np.int64]
+IntervalEdgesNs = npt.NDArray[np.int64]
 MIN_REQUESTS_PER_WINDOW = 20
 
 
@@ -108,19 +108,19 @@ def _split_variant_into_segments(
         yield from (replace(each, widened_by=min(20.0, math.ceil(100 * factor) / 100)) for each in segments)
 
 
-def _compute_interval_edges(recording: RequestRecording, parts: int) -> Edges:
+def _compute_interval_edges(recording: RequestRecording, parts: int) -> IntervalEdgesNs:
     """Return the boundaries of `parts` equal intervals, rounded to the clock's resolution, which may merge some."""
     from_ns, to_ns = recording.span_ns
     tick = recording.tick_ns or 1
     return from_ns + np.unique(np.linspace(0, (to_ns - from_ns) // tick, parts + 1).round().astype(np.int64)) * tick
 
 
-def _assign_requests_to_intervals(rows: pd.DataFrame, edges: Edges) -> npt.NDArray[np.intp]:
+def _assign_requests_to_intervals(rows: pd.DataFrame, edges: IntervalEdgesNs) -> npt.NDArray[np.intp]:
     """Return the index of the interval in which each request ended, or of the nearest interval."""
     return np.searchsorted(edges[1:-1], rows["end_ns"].to_numpy(), side="right")
 
 
-def _compute_metrics_per_slice(rows: pd.DataFrame, edges: Edges) -> npt.NDArray[np.float64]:
+def _compute_metrics_per_slice(rows: pd.DataFrame, edges: IntervalEdgesNs) -> npt.NDArray[np.float64]:
     """Return each time slice's throughput and mean log latency. These two show a slowdown with the least noise."""
     succeeded = rows[(rows["state"] == "") & rows["end_ns"].between(edges[0], edges[-1] - 1)]
     indexes, n = _assign_requests_to_intervals(succeeded, edges), len(edges) - 1
@@ -148,7 +148,9 @@ def store_run(
     ]
     pauses = {id(each): _warn_of_long_pause(side, each) for side, rounds in sides.items() for each in rounds.values()}
     parameters = {"tool": tool, "warmup_s": float(warmup_s)}
-    run = RunStore(paths.runs()).create(IMPORTED, parameters, comparisons=compared, versions={"labkit": __version__})
+    run = RunStore(paths.runs_folder()).create(
+        IMPORTED, parameters, comparisons=compared, versions={"labkit": __version__}
+    )
     try:
         with run.driven() if files.HAS_LOCKS else contextlib.nullcontext():  # An import needs no file locks.
             blocks = [_build_block(number, each, zero_ns, pauses[id(each.of)]) for number, each in enumerate(stretches)]
@@ -169,7 +171,9 @@ def _count_requests(sides: Mapping[str, RecordingsByRound]) -> int:
 
 def _describe_row_counts(counted: int, left_out: Counter[str]) -> str:
     reasons = "; ".join(f"{number:,}: {reason}" for reason, number in left_out.most_common())
-    rows = f"{count(counted + left_out.total(), 'row')} read, {counted:,} counted, {left_out.total():,} left out"
+    rows = (
+        f"{format_quantity(counted + left_out.total(), 'row')} read, {counted:,} counted, {left_out.total():,} left out"
+    )
     return f"{rows} ({reasons})." if reasons else f"{rows}."
 
 
@@ -178,13 +182,13 @@ def discard_run(run: Run) -> None:
     shutil.rmtree(run.path, ignore_errors=True)
     with contextlib.suppress(OSError):
         (link := run.path.with_name(layout.LATEST)).unlink()
-        if others := [path for path in RunStore(paths.runs()).paths() if path.parent == link.parent]:
+        if others := [path for path in RunStore(paths.runs_folder()).paths() if path.parent == link.parent]:
             link.symlink_to(others[-1].name)
 
 
 def check_import_limits(sides: int, workloads: int, rounds: int) -> None:
     """Raise BadInput if there are too many variants, workloads or blocks. `rounds` is the total of all variants."""
-    counts = {"sides": (sides, MAX_SIDES), "workloads": (workloads, MAX_WORKLOADS)}
+    counts = {"sides": (sides, MAX_VARIANTS), "workloads": (workloads, MAX_WORKLOADS)}
     problems = [f"there are {n:,} {what}; the limit is {limit}" for what, (n, limit) in counts.items() if n > limit]
     if not problems and (n := rounds * workloads) > MAX_BLOCKS:
         problems.append(f"there are {n:,} rounds of all sides and workloads together; the limit is {MAX_BLOCKS:,}")
@@ -245,7 +249,7 @@ def _warn_of_long_pause(side: str, recording: RequestRecording) -> list[str]:
     )
     if not len(gaps) or gaps.max() <= threshold_ns or "requests/s" in recording.undecided:
         return []
-    of_side = "" if side == DEFAULT_SIDE else f" of {side}"
+    of_side = "" if side == DEFAULT_VARIANT_NAME else f" of {side}"
     return [f"No request{of_side} ended for {math.floor(gaps.max() / SECOND_NS):,} s: that counts as measured time"]
 
 

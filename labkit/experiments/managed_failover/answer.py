@@ -13,20 +13,20 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Bar, BarChart, Chart, Segment, SideBySide
 from labkit.analysis.frames.failover_trials import is_synchronous
-from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, manager_declarations, trials
+from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, get_manager_presets, trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.analysis.summaries import formatting
 from labkit.experiments.managed_failover import external_cluster_summary
 from labkit.experiments.managed_failover.findings import (
+    INCONCLUSIVE,
     SHORTEST_OUTAGE_GOAL,
-    UNDECIDED,
-    arms,
-    cells,
     recommend_managers,
+    summarize_by_manager_and_fault,
+    summarize_by_manager_preset,
 )
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
@@ -42,12 +42,12 @@ _MAX_PAUSE_MS = 1000.0
 _MAX_NAMED_ARMS, _MAX_ROWS = 3, 6
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the outage and lost rows for the run's main fault and replication mode.
 
     Lost rows are counted in all trials. Outage times exclude the trials that other programs disturbed.
     """
-    results = _apply_display_names(run, cells(run))
+    results = _apply_display_names(run, summarize_by_manager_and_fault(run))
     shown = _select_rows_of_main_fault(results)[0]
     first, managers = shown.iloc[0], _exclude_builtin_failover(shown)
     fault = str(first["fault"]).replace("-", " ")
@@ -69,12 +69,16 @@ def answer(run: Run) -> Answer:
         ),
         notes=tuple(_build_summary_notes(run, results, managers)),
     )
-    return external_cluster_summary.answer(run, summary) if external_cluster_summary.uses_own_cluster(run) else summary
+    return (
+        external_cluster_summary.adapt_summary_to_own_cluster(run, summary)
+        if external_cluster_summary.uses_own_cluster(run)
+        else summary
+    )
 
 
 def _find_shared_preset(run: Run) -> str:
     """Return the preset that all managers were tested with if there is exactly one, and otherwise an empty string."""
-    tried = _exclude_builtin_failover(cells(run)).groupby("manager")["preset"]
+    tried = _exclude_builtin_failover(summarize_by_manager_and_fault(run)).groupby("manager")["preset"]
     shared = set.intersection(*(set(presets) for _, presets in tried))
     return str(shared.pop()) if len(shared) == 1 else ""
 
@@ -151,20 +155,20 @@ def _group_by_display_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.D
         rows = shared
     if len(rows) <= _MAX_NAMED_ARMS or rows["manager"].is_unique:
         return [(str(arm), group) for arm, group in rows.groupby("arm", sort=False)]
-    titles = {name: known.title for (name, _), known in manager_declarations(run).items()}
+    titles = {name: known.title for (name, _), known in get_manager_presets(run).items()}
     return [(titles.get(str(name), str(name)), group) for name, group in rows.groupby("manager", sort=False)]
 
 
 def _format_duration_range(times: pd.Series[float]) -> str:
-    return formatting.format_min_to_max(times.tolist(), formatting.duration)
+    return formatting.format_min_to_max(times.tolist(), formatting.format_duration)
 
 
 def _describe_split_brain_or_loss(results: pd.DataFrame, shown: pd.DataFrame) -> str:
     """Describe the worst split brain or data loss, preferring the trials that the heading covers."""
     if split_brains := int(shown["divided"].sum()):
-        return f"Two primaries took writes in {split_brains} of {count(int(shown['trials'].sum()), 'trial')}."
+        return f"Two primaries took writes in {split_brains} of {format_quantity(int(shown['trials'].sum()), 'trial')}."
     if losing := int(shown["losing"].sum()):
-        return f"Rows were lost in {losing} of {count(int(shown['judged'].sum()), 'trial')}."
+        return f"Rows were lost in {losing} of {format_quantity(int(shown['judged'].sum()), 'trial')}."
     if shown["unknown"].any():
         return "Whether rows were lost is unknown."
     lost = results[results["losing"] > 0]
@@ -188,7 +192,7 @@ def _format_arm_label(row: Any) -> str:
 
 def _build_outage_row(row: Any) -> KeyFigure:
     value, low, high = (formatting.finite_or_none(ms / 1e3) for ms in (row.net_p50_ms, row.net_low_ms, row.net_high_ms))
-    remarks = [f"{row.timed} of {count(row.trials, 'trial')} timed"]
+    remarks = [f"{row.timed} of {format_quantity(row.trials, 'trial')} timed"]
     remarks += [f"{row.endless} without an end"] * bool(row.endless)
     remarks += [f"{row.losing} with lost rows"] * bool(row.losing)
     low = None if high is None else low
@@ -205,8 +209,8 @@ def _build_outage_row(row: Any) -> KeyFigure:
 def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
     all_trials, timed, warnings = trials(run), shown[shown["timed"] > 0], []
     if len(endless := all_trials[np.isinf(all_trials["rto_ms"])]):
-        least = formatting.duration(float(endless["watched_ms"].min()), math.floor)
-        phrase = f"In {len(endless)} of {count(len(all_trials), 'trial')} writes were not back after {least}"
+        least = formatting.format_duration(float(endless["watched_ms"].min()), math.floor)
+        phrase = f"In {len(endless)} of {format_quantity(len(all_trials), 'trial')} writes were not back after {least}"
         warnings.append(Caveat(phrase=phrase, tag="no end"))
     if (shown["manager"] == BUILTIN_MANAGER).all():
         warnings.append(
@@ -216,15 +220,16 @@ def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
         phrase = "These times include the writers' own timeouts; how much they add is unknown"
         warnings.append(Caveat(phrase=phrase, tag="with timeouts"))
     if (timed["client_ms"] >= _CLIENT_DELAY_MS).any():
-        later = formatting.duration(float(timed["client_ms"].max()))
+        later = formatting.format_duration(float(timed["client_ms"].max()))
         phrase = f"Writers needed up to {later} more to find the new primary: these times exclude that"
         warnings.append(Caveat(phrase=phrase, tag="writers later"))
     if timed["net_low_ms"].isna().any():
-        few = count(int(timed["timed"].min()), "timed trial")
+        few = format_quantity(int(timed["timed"].min()), "timed trial")
         warnings.append(Caveat(phrase=f"Only {few} per manager: a confidence interval needs 6", tag="few trials"))
     if without_writes := int(all_trials["rto_ms"].isna().sum()):
         phrase = (
-            f"No row was acknowledged before the fault in {count(without_writes, 'trial')}: their outage is unknown"
+            f"No row was acknowledged before the fault in {format_quantity(without_writes, 'trial')}: "
+            "their outage is unknown"
         )
         warnings.append(Caveat(phrase=phrase, tag="no writes"))
     return warnings
@@ -244,7 +249,7 @@ def _build_loss_follow_up(results: pd.DataFrame) -> FollowUp:
             losing = int(group["losing"].sum())
             # Name the arm and fault of a loss that synchronous replication should have prevented.
             place = f" ({_name_worst_arm_and_fault(group, 'losing')})" if losing and is_synchronous(group).all() else ""
-            clauses.append(f"in {losing} of {count(judged, 'trial')} where commits {kind}{place}")
+            clauses.append(f"in {losing} of {format_quantity(judged, 'trial')} where commits {kind}{place}")
     text = f"I{'; '.join(clauses)[1:]}." if clauses else "Unknown: no trial has a verdict."
     if clauses and not results["losing"].any():
         text += f" {_describe_loss_bound(results)}"
@@ -256,12 +261,12 @@ def _describe_loss_bound(results: pd.DataFrame) -> str:
     if not results["failovers"].any():
         return "No trial had a failover."
     fewest = int(results.loc[results["failovers"] > 0, "failovers"].min())
-    bound = formatting.percent(proportion_upper_bound(0, fewest), math.ceil)
-    return f"With {count(fewest, 'failover')} per setting, up to {bound} could still lose rows."
+    bound = formatting.format_percent(proportion_upper_bound(0, fewest), math.ceil)
+    return f"With {format_quantity(fewest, 'failover')} per setting, up to {bound} could still lose rows."
 
 
 def _build_split_brain_follow_up(results: pd.DataFrame) -> FollowUp:
-    tried, split_brains = count(int(results["trials"].sum()), "trial"), results[results["divided"] > 0]
+    tried, split_brains = format_quantity(int(results["trials"].sum()), "trial"), results[results["divided"] > 0]
     text = f"In none of {tried} did two nodes acknowledge rows at the same time."
     if len(split_brains):
         survived = float(split_brains["by_two_survived"].sum(skipna=False))
@@ -269,19 +274,19 @@ def _build_split_brain_follow_up(results: pd.DataFrame) -> FollowUp:
         place = f" ({_name_worst_arm_and_fault(split_brains, 'divided')})" * (len(results) > 1)
         text = (
             f"In {split_brains['divided'].sum()} of {tried}{place}. They acknowledged "
-            f"{count(int(split_brains['by_two'].sum()), 'row')} meanwhile; {kept}."
+            f"{format_quantity(int(split_brains['by_two'].sum()), 'row')} meanwhile; {kept}."
         )
     return FollowUp(question="Did writers reach two primaries?", answer=text, section="Were there two primaries?")
 
 
 def _build_fastest_manager_follow_up(run: Run) -> FollowUp:
-    question, all_arms = "Which manager recovers first?", _apply_display_names(run, arms(run))
+    question, all_arms = "Which manager recovers first?", _apply_display_names(run, summarize_by_manager_preset(run))
     soonest = [choice for choice in recommend_managers(all_arms) if choice.want == SHORTEST_OUTAGE_GOAL]
     if not soonest:
         text = "A ranking needs two managers, timed after the same primary failure."
         return FollowUp(question=question, answer=text, command="labkit run managed-failover -p trials=6")
     text = f"Comparing each manager's worst fault: {soonest[0].take}."
-    if soonest[0].take == UNDECIDED:
+    if soonest[0].take == INCONCLUSIVE:
         worst = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0]).sort_values("net_p50_ms").iloc[[0, -1]]
         ends = " to ".join(f"{_format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(worst))
         few = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0])["net_low_ms"].isna().any()
@@ -291,21 +296,21 @@ def _build_fastest_manager_follow_up(run: Run) -> FollowUp:
 
 
 def _format_outage(ms: float) -> str:
-    return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else formatting.duration(ms)
+    return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else formatting.format_duration(ms)
 
 
 def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
     notes = []
     if disturbed := int(results["disturbed"].sum()):
-        notes.append(f"Times exclude the {count(disturbed, 'trial')} that other programs disturbed.")
+        notes.append(f"Times exclude the {format_quantity(disturbed, 'trial')} that other programs disturbed.")
     if (
         results["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS
     ):  # Otherwise the summary already has a warning about this delay.
-        later = formatting.duration(float(results["client_ms"].max()))
+        later = formatting.format_duration(float(results["client_ms"].max()))
         notes.append(f"Writers found the new primary up to {later} later (a median). The times here exclude that.")
     could_serve = results[results["able"]]
     if needless := int(could_serve["false_failovers"].sum()):
-        tried = count(int(could_serve["watched_over"].sum()), "trial")
+        tried = format_quantity(int(could_serve["watched_over"].sum()), "trial")
         notes.append(f"Another node took over in {needless} of the {tried} in which the old primary could still serve.")
     if (results["manager"] == BUILTIN_MANAGER).any():
         notes.append(
@@ -317,11 +322,14 @@ def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -
     return notes
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart each manager's outage after the heading's fault, next to the same chart for a second mode."""
     if external_cluster_summary.uses_own_cluster(run):
-        return external_cluster_summary.picture(run)
-    panels = [list(iter_rows(panel)) for panel in _select_rows_of_main_fault(_apply_display_names(run, cells(run)))[:2]]
+        return external_cluster_summary.build_outage_per_trial_chart(run)
+    panels = [
+        list(iter_rows(panel))
+        for panel in _select_rows_of_main_fault(_apply_display_names(run, summarize_by_manager_and_fault(run)))[:2]
+    ]
     times = [ms for rows in panels for row in rows for ms in (row.net_p50_ms, row.net_high_ms) if np.isfinite(ms)]
     return (
         SideBySide([_build_outage_bar_chart(rows, max(times), _find_shared_preset(run)) for rows in panels])
@@ -361,6 +369,6 @@ def _split_bar_at_failure_detection(row: Any) -> list[Segment]:
     noticed = float(np.clip(row.detected_ms - row.silent_ms, 0, row.net_p50_ms))
     rest = row.net_p50_ms - noticed
     return [
-        Segment("until failure is detected", noticed, formatting.duration(noticed), "blue"),
-        Segment("until a new primary takes writes", rest, formatting.duration(rest), "sky"),
+        Segment("until failure is detected", noticed, formatting.format_duration(noticed), "blue"),
+        Segment("until a new primary takes writes", rest, formatting.format_duration(rest), "sky"),
     ]

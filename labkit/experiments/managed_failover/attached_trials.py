@@ -19,13 +19,13 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.experiments.managed_failover.parameters import COMMAND_FAULT_NAME, EXTERNAL, ManagedFailover
+from labkit.experiments.managed_failover.parameters import COMMAND_FAULT_NAME, EXTERNAL_MANAGER, ManagedFailover
 from labkit.experiments.managed_failover.trial import TrialObserver
 from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import run_on_existing_cluster
 from labkit.ha.managers import client_endpoint
 from labkit.ha.managers.external_cluster import (
-    TABLE,
+    SCRATCH_TABLE,
     attach_cluster,
     check_free_connections,
     create_scratch_table,
@@ -36,8 +36,8 @@ from labkit.ha.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARAT
 from labkit.ha.managers.user_commands import UserShellCommand, build_node_environment
 from labkit.loadgen.generator import server_limits
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.results import layout, ledger
-from labkit.results.schema import FaultKind, ManagedBlock, ManagerPreset, events
+from labkit.results import client_write_log, layout
+from labkit.results.schema import FaultKind, ManagedFailoverBlock, ManagerPreset, events
 from labkit.results.store import Run
 
 _MANUAL_FAULT = FaultKind(
@@ -67,23 +67,25 @@ def run_attached_trials(p: ManagedFailover) -> Run:
     for warning in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
         print_notice(warning)
     with cluster.primary().session() as connection:
-        replication = sync_replication.read_setting(connection)
+        replication = sync_replication.read_sync_setting(connection)
     fault = _COMMAND_FAULT if p.fault_command else _MANUAL_FAULT
     for command in list_user_commands(p):
         command.show()
     with (
-        table_ownership.reserve_table(cluster.nodes, TABLE),
+        table_ownership.reserve_table(cluster.nodes, SCRATCH_TABLE),
         run_on_existing_cluster(p, cluster) as run,
         GeneratorPool() as generators,
         Progress("trials", p.trials, "trials")
         if p.fault_command
         else Progress("watching", p.trials * p.watched_s, "s") as bar,
     ):
-        declared = MANAGER_DECLARATIONS[EXTERNAL]
+        declared = MANAGER_DECLARATIONS[EXTERNAL_MANAGER]
         run.update(
-            planned={f"{EXTERNAL} {DEFAULT_PRESET} {fault.fault} {replication}/{replication.level}": p.trials},
+            planned={f"{EXTERNAL_MANAGER} {DEFAULT_PRESET} {fault.fault} {replication}/{replication.level}": p.trials},
             managers=[
-                ManagerPreset(manager=EXTERNAL, preset=DEFAULT_PRESET, title=declared.title, store=declared.store)
+                ManagerPreset(
+                    manager=EXTERNAL_MANAGER, preset=DEFAULT_PRESET, title=declared.title, store=declared.store
+                )
             ],
             faults=[fault],
         )
@@ -92,7 +94,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
             observer = TrialObserver(p, run, number, replication, fault.fault, seed)
             with create_scratch_table(cluster) as workload, sample_host_cpu(run, cluster, generators.pids):
                 if p.through and not number:
-                    client_endpoint.check_reaches_primary(p.through, cluster.primary(), TABLE)
+                    client_endpoint.check_reaches_primary(p.through, cluster.primary(), SCRATCH_TABLE)
                 with observer.writing(cluster, generators, workload):
                     (_run_command_trial if p.fault_command else _run_manual_trial)(observer, cluster, bar)
     return run
@@ -105,7 +107,7 @@ def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) 
     observer.record_fault(old, SignalTiming(time.monotonic_ns()))
     print_notice(
         f"now: cause the fault that you want to test. {old.name} ({old.host}:{old.port}) is primary; labkit "
-        f"writes to {TABLE} and watches for {p.watched_s:g} s"
+        f"writes to {SCRATCH_TABLE} and watches for {p.watched_s:g} s"
     )
     observer.keep_writing(p.watched_s, lambda waited_s: bar.update(observer.block * p.watched_s + waited_s))
     print_notice("done: stopping the writers and reading the rows back")
@@ -128,14 +130,14 @@ def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress)
         raise trial.error
 
 
-def _stop_and_audit(observer: TrialObserver, cluster: Cluster) -> ManagedBlock:
+def _stop_and_audit(observer: TrialObserver, cluster: Cluster) -> ManagedFailoverBlock:
     """Stop the writers, read their rows back, and return the audited trial."""
     observer.stop_writers(observer.load)
     last, why_none = _wait_for_primary(cluster)
     for node in map(cluster.node, observer.claims.current_primaries()):
         if node is not last:
             observer.read_other_primary(node)
-    return observer.read_back(last, why_none, manager=EXTERNAL, preset=DEFAULT_PRESET, timings={}, phases=[])
+    return observer.read_back(last, why_none, manager=EXTERNAL_MANAGER, preset=DEFAULT_PRESET, timings={}, phases=[])
 
 
 def _wait_for_primary(cluster: Cluster) -> tuple[Node | None, str]:
@@ -180,7 +182,9 @@ class UserCommandTrial:
         if wait_healthy(self._cluster, observer.replication, p.return_s) is not observer.old:
             raise ClusterError(f"{observer.old.name} is no longer the primary, though fault_command was not run yet")
         print_notice(f"trial {observer.block}: running fault_command, with {observer.old.name} as primary")
-        with contextlib.closing(ledger.LedgerTail(layout.ledger_path(observer.run.path, observer.block))) as tail:
+        with contextlib.closing(
+            client_write_log.LedgerTail(layout.ledger_path(observer.run.path, observer.block))
+        ) as tail:
             tail.read_new()
             observer.record_fault(observer.old, SignalTiming(time.monotonic_ns()))
             try:
@@ -206,7 +210,7 @@ class UserCommandTrial:
             **build_node_environment("LABKIT_OLD_PRIMARY", self._observer.old),
         }
 
-    def _keep_writing_during_fault(self, tail: ledger.LedgerTail) -> None:
+    def _keep_writing_during_fault(self, tail: client_write_log.LedgerTail) -> None:
         """Keep writing while the fault lasts, which is `watch_s` if that is set.
 
         Otherwise wait until the fault has had an effect and writes have then succeeded for `after_s`, but at most for
@@ -220,14 +224,19 @@ class UserCommandTrial:
         deadline, rows, claims = time.monotonic() + p.command_s, 0, (1, [observer.old.name])
         acknowledged_ns = [observer.fault_ns]
         while (now := time.monotonic()) < deadline:
-            now_ns, ended = observer.run.now_ns(), [entry for entry in tail.read_new() if entry.kind != ledger.INTENT]
+            now_ns, ended = (
+                observer.run.now_ns(),
+                [entry for entry in tail.read_new() if entry.kind != client_write_log.INTENT],
+            )
             # Use the writers' timestamps, because a stall may have begun and ended while fault_command was running.
-            acknowledged_ns = sorted([acknowledged_ns[-1], *(entry.t_ns for entry in ended if entry.kind == ledger.OK)])
+            acknowledged_ns = sorted(
+                [acknowledged_ns[-1], *(entry.t_ns for entry in ended if entry.kind == client_write_log.OK)]
+            )
             pause_ns = max(later - earlier for earlier, later in itertools.pairwise([*acknowledged_ns, now_ns]))
             rows += len(acknowledged_ns) - 1
             new_claims = sum(claim.from_ns > observer.fault_ns for claim in observer.claims.list_claims())
             before, claims = claims, (1 + new_claims, observer.claims.current_primaries())
-            stopped = pause_ns / 1e9 > _STALL_S + p.think_s or any(entry.kind != ledger.OK for entry in ended)
+            stopped = pause_ns / 1e9 > _STALL_S + p.think_s or any(entry.kind != client_write_log.OK for entry in ended)
             if stopped or claims != before or not claims[1]:
                 deadline = now + p.outage_s if last_disruption is None else deadline
                 last_disruption, rows = now, 0

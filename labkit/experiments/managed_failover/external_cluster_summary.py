@@ -10,15 +10,15 @@ from typing import Any
 
 import numpy as np
 
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Bar, BarChart, Chart, Segment
 from labkit.analysis.frames.managed_trials import trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.experiments.managed_failover.findings import cells
+from labkit.analysis.summaries import formatting
+from labkit.experiments.managed_failover.findings import summarize_by_manager_and_fault
 from labkit.results.checkers.outages import PAUSE_NS
-from labkit.results.schema import ManagedBlock
+from labkit.results.schema import ManagedFailoverBlock
 from labkit.results.schema.answer import Answer, Caveat, FollowUp
 from labkit.results.store import Run
 
@@ -31,9 +31,9 @@ def uses_own_cluster(run: Run) -> bool:
     return bool(run.parameters.get("fault_command") or run.parameters.get("through"))
 
 
-def answer(run: Run, general: Answer) -> Answer:
+def adapt_summary_to_own_cluster(run: Run, general: Answer) -> Answer:
     """Adapt `general`, the summary that any manager would get, to the user's own cluster."""
-    (result,), through = iter_rows(cells(run)), run.parameters.get("through")
+    (result,), through = iter_rows(summarize_by_manager_and_fault(run)), run.parameters.get("through")
     outage = _format_outage(result.rto_p50_ms)
     if not result.timed or math.isinf(result.rto_p50_ms):
         says = "Writes did not come back." if result.timed else "How long writes stopped is unknown."
@@ -56,7 +56,7 @@ def answer(run: Run, general: Answer) -> Answer:
             *(each for each in general.doubts if each.tag in ("no end", "no writes")),
         ],
         next=(lost, split_brain, _build_longest_outage_follow_up(result)),
-        notes=[f"Times exclude the {count(result.disturbed, 'trial')} that other programs disturbed."]
+        notes=[f"Times exclude the {format_quantity(result.disturbed, 'trial')} that other programs disturbed."]
         * bool(result.disturbed),
     )
 
@@ -69,13 +69,13 @@ def _get_median_outage_with_ci(result: Any) -> dict[str, float | None]:
 
 
 def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
-    warnings, tried = [], count(result.trials, "trial")
+    warnings, tried = [], format_quantity(result.trials, "trial")
     if stayed := int((~trials(run)["failed_over"]).sum()):
         warnings.append(Caveat(phrase=f"In {stayed} of {tried} no other server became primary", tag="no failover"))
     # For each outage that ended after the repair began, record whether it also started after that time.
     late = [
         (block.last_before_ns or 0) > block.healed_ns
-        for block in run.blocks_of(ManagedBlock)
+        for block in run.blocks_of(ManagedFailoverBlock)
         if block.healed_ns is not None and block.healed_ns < (block.first_after_ns or 0)
     ]
     if lasted := late.count(False):
@@ -86,7 +86,10 @@ def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
         warnings.append(Caveat(phrase=phrase, tag="in repair"))
     if result.timed and math.isnan(result.rto_low_ms):
         warnings.append(
-            Caveat(phrase=f"Only {count(result.timed, 'timed trial')}: a confidence interval needs 6", tag="few trials")
+            Caveat(
+                phrase=f"Only {format_quantity(result.timed, 'timed trial')}: a confidence interval needs 6",
+                tag="few trials",
+            )
         )
     return warnings
 
@@ -95,19 +98,21 @@ def _build_longest_outage_follow_up(result: Any) -> FollowUp:
     text = "Unknown: no trial was timed."
     if result.timed:
         # None of the n trials had a longer outage, so use the upper confidence bound for 0 events in n trials.
-        longer = formatting.percent(proportion_upper_bound(0, result.timed), math.ceil)
+        longer = formatting.format_percent(proportion_upper_bound(0, result.timed), math.ceil)
         text = f"The shortest outage took {_format_outage(result.rto_min_ms)}."
         if math.isfinite(result.rto_max_ms):
-            longest = f"The longest of {count(result.timed, 'outage')} took {_format_outage(result.rto_max_ms)}."
+            longest = (
+                f"The longest of {format_quantity(result.timed, 'outage')} took {_format_outage(result.rto_max_ms)}."
+            )
             text = f"{longest} Up to {longer} of such outages could take longer."
     return FollowUp(question="How long can an outage last?", answer=text, section="How long could nobody write?")
 
 
 def _format_outage(ms: float) -> str:
-    return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else formatting.duration(ms)
+    return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else formatting.format_duration(ms)
 
 
-def picture(run: Run) -> Chart | None:
+def build_outage_per_trial_chart(run: Run) -> Chart | None:
     """Chart each trial's outage, shortest first. If there are many trials, show an evenly spaced selection."""
     all_trials = trials(run)
     timed = list(
@@ -130,5 +135,5 @@ def _build_trial_bar(trial: Any) -> Bar:
             Segment("until a primary takes writes", first, _format_outage(first), "blue"),
             Segment(reach, later, _format_outage(later), "sky"),
         ]
-    lost = f"{count(trial.lost, 'row')} lost" * bool(trial.lost)
+    lost = f"{format_quantity(trial.lost, 'row')} lost" * bool(trial.lost)
     return Bar(f"trial {trial.block}", trial.rto_ms, _format_outage(trial.rto_ms), lost, parts=parts)

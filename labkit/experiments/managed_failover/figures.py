@@ -11,9 +11,9 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
 from labkit._internal import deprecation
-from labkit._internal.replication import ASYNC
-from labkit._internal.units import count
-from labkit.analysis.formatting import SMALL_FONT_PT, UNKNOWN, format_integer, number
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.sync_replication_setting import ASYNC
+from labkit.analysis.formatting import SMALL_FONT_PT, UNKNOWN, format_integer, format_measurement
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, PHASES, longest_overlap_ns
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
@@ -31,8 +31,8 @@ from labkit.analysis.plots.style import (
     style_context,
     wrap_text,
 )
-from labkit.experiments.managed_failover.findings import format_seconds_with_unit, outcomes
-from labkit.results.schema import AcknowledgementSpan, ManagedBlock, PrimaryClaim, SplitBrain
+from labkit.experiments.managed_failover.findings import classify_recovery_actions, format_seconds_with_unit
+from labkit.results.schema import AcknowledgementSpan, ManagedFailoverBlock, PrimaryClaim, SplitBrain
 
 _ROW_HEIGHT_IN = 0.28
 _PALE_ALPHA = 0.35
@@ -57,7 +57,7 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
     shown = cells[(cells["fatal"] == fatal) & cells["stopped"] & (cells["timed"] > 0)]
     timed = trials[~trials["disturbed"] & trials["rto_ms"].notna()]
     timed = shown[["arm", "fault", "mode", "level"]].merge(timed)
-    timed["note"] = np.where(timed["restarted"], [f" ({outcome})" for outcome in outcomes(timed)], "")
+    timed["note"] = np.where(timed["restarted"], [f" ({outcome})" for outcome in classify_recovery_actions(timed)], "")
     panels = {
         str(fault): sorted((lane for _, lane in group.groupby(["arm", "note"], sort=False)), key=_rank_by_median_outage)
         for fault, group in timed.groupby("fault", sort=False)
@@ -215,7 +215,7 @@ def _draw_proportion_bar(ax: Axes, lane: float, hits: int, total: int, colour: s
     )
 
 
-def plot_split_brain(block: ManagedBlock) -> Sheet:
+def plot_split_brain(block: ManagedFailoverBlock) -> Sheet:
     """Plot when each node reported itself as primary, and when it acknowledged rows, in one trial.
 
     `block` is usually `findings.worst_split_brain_trial(run)`.
@@ -266,26 +266,28 @@ def _draw_spans(
 
 
 def _convert_span_to_seconds_since_fault(
-    block: ManagedBlock, span: PrimaryClaim | AcknowledgementSpan | SplitBrain | ManagedBlock
+    block: ManagedFailoverBlock, span: PrimaryClaim | AcknowledgementSpan | SplitBrain | ManagedFailoverBlock
 ) -> tuple[float, float]:
     """Return the start and end of a span, in seconds since the fault."""
     return (span.from_ns - block.fault_ns) / 1e9, (span.to_ns - block.fault_ns) / 1e9
 
 
-def _format_node_label(block: ManagedBlock, node: str) -> str:
+def _format_node_label(block: ManagedFailoverBlock, node: str) -> str:
     spans = [span for span in block.acknowledged if span.node == node]
     rows, survived = sum(span.rows for span in spans), [span.survived for span in spans]
     lost = None if None in survived else rows - sum(rows_kept or 0 for rows_kept in survived)
-    return f"{node}: {count(rows, 'row')}" + (f"\n{format_integer(lost)} lost" if rows and lost is not None else "")
+    return f"{node}: {format_quantity(rows, 'row')}" + (
+        f"\n{format_integer(lost)} lost" if rows and lost is not None else ""
+    )
 
 
-def _describe_primaries(block: ManagedBlock) -> str:
+def _describe_primaries(block: ManagedFailoverBlock) -> str:
     """Describe briefly whether the trial had two primaries."""
     if both := block.split_brain:
         rows = sum(both.acknowledged.values())
-        return f"Two nodes acknowledged {count(rows, 'row')} at the same time"
+        return f"Two nodes acknowledged {format_quantity(rows, 'row')} at the same time"
     if (together := longest_overlap_ns(block.claims)) > 0:
-        seconds = number(together / 1e9)
+        seconds = format_measurement(together / 1e9)
         return f"Two nodes claimed to be primary for {seconds} s, but never both acknowledged rows"
     return "One primary at a time"
 
@@ -297,4 +299,4 @@ def _build_placeholder_figure(text: str) -> Sheet:
     return sheet
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

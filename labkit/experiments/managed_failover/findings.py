@@ -10,37 +10,37 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.units import count
-from labkit.analysis.formatting import UNKNOWN, TextTable, number, percent
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement, format_percent_one_decimal
 from labkit.analysis.frames.failover_trials import (
     is_synchronous,
     list_trial_validity_problems,
-    summarize_by_cell,
     summarize_data_loss,
+    summarize_trials_by_settings,
     with_headline_columns,
 )
 from labkit.analysis.frames.managed_trials import (
     BUILTIN_MANAGER,
     PHASES,
+    get_manager_presets,
     longest_overlap_ns,
-    manager_declarations,
     trials,
 )
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.results.schema import ManagedBlock, ManagerPreset
+from labkit.results.schema import ManagedFailoverBlock, ManagerPreset
 from labkit.results.store import Run
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)
 
 __all__ = [
-    "arms",
-    "cells",
+    "classify_recovery_actions",
     "headline",
-    "outcomes",
-    "restarts",
+    "summarize_by_manager_and_fault",
+    "summarize_by_manager_preset",
+    "summarize_primary_restarts",
     "table",
     "trials",
     "validity",
@@ -58,12 +58,12 @@ _NOT_RECOMMENDED = (BUILTIN_MANAGER, "external")
 """Managers that are never recommended. The built-in failover is only a lower bound, and `external` is not a choice."""
 
 SHORTEST_OUTAGE_GOAL = "Shortest outage"
-UNDECIDED = "inconclusive"
+INCONCLUSIVE = "inconclusive"
 _NOTABLE_DELAY_MS = 50.0
 
 
-@once_a_run
-def cells(run: Run) -> pd.DataFrame:
+@cache_frame_per_run
+def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
     """Return one row per manager, preset, fault, mode and level, in the order in which they were scheduled.
 
     It has the columns of `labkit.analysis.frames.failover_trials.summarize_data_loss`, and the following.
@@ -99,8 +99,8 @@ def cells(run: Run) -> pd.DataFrame:
     Rows acknowledged during split brain: by_two counts them, and by_two_survived those that the final primary has (NaN
     if they were not read back).
     """
-    known = manager_declarations(run)
-    return summarize_by_cell(
+    known = get_manager_presets(run)
+    return summarize_trials_by_settings(
         trials(run).sort_values("block"),
         _GROUPING_COLUMNS,
         lambda group: _compute_trial_counts(group) | _compute_timing_columns(group, known),
@@ -156,8 +156,8 @@ def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str],
     }
 
 
-@once_a_run
-def arms(run: Run) -> pd.DataFrame:
+@cache_frame_per_run
+def summarize_by_manager_preset(run: Run) -> pd.DataFrame:
     """Return one row per manager and preset, in schedule order, with its outage, needless failovers and losses.
 
     manager and arm name the row. fault, mode, level, timed, rto_p50_ms, rto_low_ms, rto_high_ms, net_p50_ms, net_low_ms
@@ -171,7 +171,7 @@ def arms(run: Run) -> pd.DataFrame:
         losing_waiting of judged_waiting: the same for synchronous trials.
         failovers_waiting: synchronous trials in which a failover happened.
     """
-    groups = [group for _, group in cells(run).groupby(["manager", "preset"], sort=False)]
+    groups = [group for _, group in summarize_by_manager_and_fault(run).groupby(["manager", "preset"], sort=False)]
     common = set.intersection(*(_collect_tested_settings(group[group["fatal"]]) for group in groups))
     managers = [group for group in groups if group["manager"].iloc[0] != BUILTIN_MANAGER] or groups
     survived = set.intersection(*(_collect_tested_settings(group[group["able"]]) for group in managers))
@@ -214,14 +214,14 @@ def _find_longest_outage_row(group: pd.DataFrame, common: set[tuple[str, str, st
     return {name: getattr(worst, name) for name in ("fault", "mode", "level", "timed", *_RTO_COLUMNS, *_NET_COLUMNS)}
 
 
-def outcomes(rows: pd.DataFrame) -> list[str]:
+def classify_recovery_actions(rows: pd.DataFrame) -> list[str]:
     """Return, for each trial, whether the manager restarted the old primary, promoted a replica, both, or neither."""
     labels = {(True, True): "restart, then promotion", (True, False): "restart", (False, True): "promotion"}
     return [labels.get((row.restarted, row.failed_over), "neither") for row in iter_rows(rows)]
 
 
-@once_a_run
-def restarts(run: Run) -> pd.DataFrame:
+@cache_frame_per_run
+def summarize_primary_restarts(run: Run) -> pd.DataFrame:
     """Return one row per outcome, for each arm and fault in which the manager restarted the old primary.
 
     Columns: arm, fault, outcome; trials, judged and losing (numbers of trials); lost_max (rows); rto_min_ms and
@@ -229,7 +229,7 @@ def restarts(run: Run) -> pd.DataFrame:
     """
     all_trials = trials(run)
     all_trials = all_trials.assign(
-        outcome=outcomes(all_trials),
+        outcome=classify_recovery_actions(all_trials),
         judged=all_trials["verdict"] != "unknown",
         losing=all_trials["lost"] > 0,
         rto_ms=all_trials["rto_ms"].mask(all_trials["disturbed"]),
@@ -245,24 +245,24 @@ def restarts(run: Run) -> pd.DataFrame:
     )
 
 
-def worst_split_brain_trial(run: Run) -> ManagedBlock:
+def worst_split_brain_trial(run: Run) -> ManagedFailoverBlock:
     """Return the trial with the worst split brain: the most rows acknowledged by two nodes at the same time.
 
     If there are no such rows, return the trial in which two nodes claimed to be primary for longest. Raises
     RunUnreadable if the run has no trial.
     """
 
-    def rank_split_brain_severity(block: ManagedBlock) -> tuple[int, int]:
+    def rank_split_brain_severity(block: ManagedFailoverBlock) -> tuple[int, int]:
         both = block.split_brain.acknowledged.values() if block.split_brain else ()
         return sum(both), longest_overlap_ns(block.claims)
 
     trials(run)
-    return max(run.blocks_of(ManagedBlock), key=rank_split_brain_severity)
+    return max(run.blocks_of(ManagedFailoverBlock), key=rank_split_brain_severity)
 
 
 def table(run: Run) -> pd.DataFrame:
     """Return the outage and the number of trials that lost rows, for each manager, preset, fault and mode."""
-    return build_cell_table(
+    return build_table_by_manager_and_fault(
         run,
         lambda row: {
             "trials": f"{row.trials}",
@@ -275,15 +275,18 @@ def table(run: Run) -> pd.DataFrame:
     )
 
 
-def build_cell_table(run: Run, format_row: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
+def build_table_by_manager_and_fault(run: Run, format_row: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
     """Build a table with one row per manager, preset, fault and mode. `format_row` returns each row's columns."""
-    rows = {(row.arm, row.fault, f"{row.mode}/{row.level}"): format_row(row) for row in iter_rows(cells(run))}
+    rows = {
+        (row.arm, row.fault, f"{row.mode}/{row.level}"): format_row(row)
+        for row in iter_rows(summarize_by_manager_and_fault(run))
+    }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def format_seconds(ms: float) -> str:
     """Format milliseconds as seconds, with a dash for NaN and `no end` for infinity."""
-    return "no end" if np.isinf(ms) else number(ms / 1e3)
+    return "no end" if np.isinf(ms) else format_measurement(ms / 1e3)
 
 
 def format_seconds_with_unit(ms: float) -> str:
@@ -306,7 +309,7 @@ def headline(run: Run) -> pd.DataFrame:
 
     An outage whose end was not seen is NaN.
     """
-    frame = cells(run)
+    frame = summarize_by_manager_and_fault(run)
     labels = frame["arm"] + " " + frame["fault"] + " " + frame["mode"] + "/" + frame["level"]
     return with_headline_columns(frame, labels).replace(np.inf, np.nan)
 
@@ -363,9 +366,10 @@ def _recommend_lossless(candidates: pd.DataFrame) -> list[ManagerRecommendation]
     if not safe:
         return [ManagerRecommendation(want, "none of them", "each lost rows, although commits waited for a replica")]
     fewest = min(row.failovers_waiting for row in safe)
-    bound = percent(proportion_upper_bound(0, fewest), signed=False)
+    bound = format_percent_one_decimal(proportion_upper_bound(0, fewest), signed=False)
     because = (
-        f"where commits waited for a replica, in {count(fewest, 'failover')} or more of each: at most {bound} lose any"
+        f"where commits waited for a replica, in {format_quantity(fewest, 'failover')} "
+        f"or more of each: at most {bound} lose any"
     )
     return [
         ManagerRecommendation(want, "any of them" if len(safe) == len(candidates) else _join_arm_names(safe), because)
@@ -396,7 +400,7 @@ def _compute_proportion_lower_bound(hits: int, total: int) -> float:
 def _name_best_arms(tied: Sequence[Any], tried: Sequence[Any], candidates: pd.DataFrame) -> str:
     """Name the arms that are not significantly worse than the best. Untested arms are never recommended."""
     if len(tied) == len(tried):
-        return UNDECIDED
+        return INCONCLUSIVE
     others = [row for row in tried if row not in tied]
     name_the_others = len(others) < len(tied) and len(tried) == len(candidates)
     return f"any but {_join_arm_names(others, 'and')}" if name_the_others else _join_arm_names(tied)

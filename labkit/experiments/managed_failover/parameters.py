@@ -11,19 +11,19 @@ from typing import Annotated
 from pydantic import Field, PlainSerializer
 
 from labkit._internal import names
-from labkit._internal.replication import Level, Replication
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
 from labkit.experiments import sensitive_parameters
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.experiments.parameter_types import OneOrMore, TextForm, join_list, one_of
+from labkit.experiments.parameter_types import OneOrMore, TextConversion, join_list, one_of
 from labkit.experiments.parameters import param, param_like
 from labkit.experiments.server_parameters import ServerParameters, SyncMode, find_sync_mode_problems
-from labkit.experiments.spec import Experiment
 from labkit.ha.managers.fault_types import FAULT_TYPES, ManagedFault
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, FENCED_SUFFIX, MANAGER_DECLARATIONS
-from labkit.results.schema import ManagedBlock, SkippedCase
+from labkit.results.schema import ManagedFailoverBlock, SkippedCase
 
-EXTERNAL: names.Manager = "external"
+EXTERNAL_MANAGER: names.Manager = "external"
 COMMAND_FAULT_NAME = "your-command"
 """The name under which a run records the fault that `fault_command` causes."""
 _PRESETS = tuple(dict.fromkeys(preset for each in MANAGER_DECLARATIONS.values() for preset in each.presets))
@@ -31,7 +31,8 @@ _DEFAULT_WATCH_S, _EXTERNAL_WATCH_S = 45.0, 180.0
 
 
 AnyFault = Annotated[
-    ManagedFault, TextForm(ManagedFault.parse, choices=tuple(str(ManagedFault.parse(name)) for name in FAULT_TYPES))
+    ManagedFault,
+    TextConversion(ManagedFault.parse, choices=tuple(str(ManagedFault.parse(name)) for name in FAULT_TYPES)),
 ]
 Preset = Annotated[str, one_of(*_PRESETS)]
 _NOT_FROM_FILE_HINT = "never read from a file or notebook cell"
@@ -90,7 +91,7 @@ class ManagedFailover(ServerParameters):
         "faults to inject; their magnitudes can be changed",
     )
     modes: OneOrMore[SyncMode] = param("async,ANY 1", "which replicas commits wait for")
-    level: Level = param("on", "synchronous_commit: what a commit waits for")
+    level: SyncCommitLevel = param("on", "synchronous_commit: what a commit waits for")
     trials: int = param(1, "number of trials per manager, preset, fault and mode", low=1, high=10_000)
     at_once: int = param(1, "number of clusters to test in parallel; a trial uses little CPU", low=1, high=32)
     replicas: int = param_like(PrimaryLossParameters, "replicas", 2)
@@ -124,7 +125,7 @@ class ManagedFailover(ServerParameters):
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
-        if EXTERNAL in self.manager:
+        if EXTERNAL_MANAGER in self.manager:
             if len(self.manager) > 1:
                 problems.append("manager: external is tested alone, on existing servers")
             if self.at_once > 1:
@@ -172,10 +173,12 @@ class ManagedFailover(ServerParameters):
         return problems
 
     def outlook(self) -> str:
-        if EXTERNAL not in self.manager:
+        if EXTERNAL_MANAGER not in self.manager:
             return ""
         if self.fault_command:
-            return f"Next: {count(self.trials, 'trial')} with your commands, each as long as your cluster needs."
+            return (
+                f"Next: {format_quantity(self.trials, 'trial')} with your commands, each as long as your cluster needs."
+            )
         return f"Next: write to your servers, prompt you to cause the fault, and watch for {self.watched_s:g} s."
 
     def _list_available_presets(self) -> list[str]:
@@ -184,7 +187,7 @@ class ManagedFailover(ServerParameters):
     @property
     def watched_s(self) -> float:
         """The duration of a fault that the primary survives, or with manager=external, of the observation."""
-        return self.watch_s or (_EXTERNAL_WATCH_S if EXTERNAL in self.manager else _DEFAULT_WATCH_S)
+        return self.watch_s or (_EXTERNAL_WATCH_S if EXTERNAL_MANAGER in self.manager else _DEFAULT_WATCH_S)
 
     def drawn(self, number: int, cell: TrialCombination) -> tuple[float, int]:
         """Return the random values of trial `number`: the seconds of writing before its fault, and its seed."""
@@ -239,5 +242,5 @@ EXPERIMENT = Experiment(
     notebook="14_who_should_promote.ipynb",
     duration="ten minutes",
     key_parameters=("manager", "presets", "faults", "modes", "trials"),
-    blocks=ManagedBlock,
+    blocks=ManagedFailoverBlock,
 )

@@ -16,14 +16,14 @@ from functools import partial
 
 from labkit._internal import interrupts, paths
 from labkit._internal.names import Manager
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress, print_notice
-from labkit._internal.units import count
 from labkit.clusters import providers
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.system import processes
 from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
 from labkit.experiments.managed_failover.attached_trials import run_attached_trials
-from labkit.experiments.managed_failover.parameters import EXTERNAL, ManagedFailover, TrialCombination
+from labkit.experiments.managed_failover.parameters import EXTERNAL_MANAGER, ManagedFailover, TrialCombination
 from labkit.experiments.managed_failover.trial import ManagedTrial
 from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_interrupted_run, open_recorded_run, run_on_custom_clusters, save_logs
@@ -40,9 +40,9 @@ _CPU_SAMPLE_INTERVAL_S = 1.0
 _TRIAL_S, _BUILTIN_TRIAL_S = 50.0, 10.0
 """Approximate duration of a trial with a manager's fastest preset, and with the built-in failover."""
 RecreateCluster = Callable[[TrialCombination, str], ManagedCluster]
-Arm = tuple[Manager, str]
+ManagerAndPreset = tuple[Manager, str]
 """A manager and its preset. Each cluster is created for one arm."""
-Plan = Sequence[tuple[int, TrialCombination]]
+TrialSchedule = Sequence[tuple[int, TrialCombination]]
 """Each trial's number and its combination of manager, preset, fault and mode."""
 
 
@@ -57,10 +57,10 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         return open_recorded_run(p)
     resumed = open_interrupted_run(p.resume, p.experiment) if p.resume else None
     if resumed is not None:
-        if resumed.parameters.get("manager") == EXTERNAL:
+        if resumed.parameters.get("manager") == EXTERNAL_MANAGER:
             raise BadInput(f"resume: {resumed.id} watched attached servers, and their fault cannot be resumed")
         p = ManagedFailover.build(resumed.parameters)
-    elif EXTERNAL in p.manager:
+    elif EXTERNAL_MANAGER in p.manager:
         return run_attached_trials(p)
     versions, missing = _check_managers_installed(p)
     schedule = [
@@ -69,7 +69,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         if combination.manager in versions
     ]
     names = list_parallel_cluster_names(p)
-    doing = f"{count(len(schedule), 'trial')}: a fault, then waiting for the manager"
+    doing = f"{format_quantity(len(schedule), 'trial')}: a fault, then waiting for the manager"
     about_s = sum(
         _BUILTIN_TRIAL_S if combination.manager == "labkit" else _TRIAL_S for _, combination in schedule
     ) / len(names)
@@ -171,7 +171,11 @@ def _check_managers_installed(p: ManagedFailover) -> tuple[dict[Manager, str], l
 
 
 def _record_schedule(
-    run: Run, p: ManagedFailover, schedule: Plan, versions: Mapping[Manager, str], missing: Sequence[SkippedCase]
+    run: Run,
+    p: ManagedFailover,
+    schedule: TrialSchedule,
+    versions: Mapping[Manager, str],
+    missing: Sequence[SkippedCase],
 ) -> None:
     """Record the planned trials and the skipped combinations in the run, and print the skipped ones."""
     left_out = [*missing, *p.left_out]
@@ -209,14 +213,17 @@ class TrialQueue:
     clusters would only take CPU from the other workers' failovers.
     """
 
-    def __init__(self, schedule: Plan, cells: int, lanes: int = 1) -> None:
+    def __init__(self, schedule: TrialSchedule, cells: int, lanes: int = 1) -> None:
         self._sticky_arms = lanes >= len({combination.arm for _, combination in schedule})
-        self._lock, self._remaining = threading.Lock(), dict[tuple[int, Arm], list[tuple[int, TrialCombination]]]()
+        self._lock, self._remaining = (
+            threading.Lock(),
+            dict[tuple[int, ManagerAndPreset], list[tuple[int, TrialCombination]]](),
+        )
         for number, combination in schedule:
             self._remaining.setdefault((number // cells, combination.arm), []).append((number, combination))
         self.closed = False
 
-    def take(self, arm: Arm | None) -> Plan:
+    def take(self, arm: ManagerAndPreset | None) -> TrialSchedule:
         """Return the next trials, preferring those of `arm`. Return none if the queue is empty or closed."""
         with self._lock:
             if self.closed or not self._remaining:
@@ -240,7 +247,7 @@ class TrialWorker:
     name: str
     generators: GeneratorPool
     cluster: ManagedCluster | None = None  # If this is None, the next trial creates a new cluster.
-    arm: Arm | None = None
+    arm: ManagerAndPreset | None = None
     others: list[TrialWorker] = field(default_factory=list)
     ended: bool = False
     """True once another worker has failed or the run was interrupted. The cluster is then removed and not recreated."""
@@ -254,7 +261,7 @@ class OtherWorkerPids(Sequence[int]):
 
     def _iter_postmaster_pids(self) -> Iterator[int]:
         for other in self._lane.others:
-            known = state.read(paths.clusters(), other.name)
+            known = state.read_cluster_state(paths.clusters_folder(), other.name)
             for node in known.nodes if known else ():
                 if running := processes.find_postmaster(node.data):
                     yield running.pid

@@ -8,25 +8,31 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, number, percent
-from labkit.analysis.frames.managed_trials import PHASES, manager_declarations, trials
+from labkit.analysis.formatting import (
+    UNKNOWN,
+    TextTable,
+    format_integer,
+    format_measurement,
+    format_percent_one_decimal,
+)
+from labkit.analysis.frames.managed_trials import PHASES, get_manager_presets, trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.experiments.managed_failover.findings import (
-    arms,
-    build_cell_table,
+    build_table_by_manager_and_fault,
     format_count_of_total,
     format_median_outage,
     format_seconds,
     recommend_managers,
+    summarize_by_manager_preset,
 )
-from labkit.experiments.managed_failover.findings import restarts as restarted
+from labkit.experiments.managed_failover.findings import summarize_primary_restarts as restarted
 from labkit.results.store import Run
 
 
-def outages(run: Run) -> pd.DataFrame:
+def tabulate_outages(run: Run) -> pd.DataFrame:
     """Return the outage of each manager, preset, fault and mode, next to the range that the manager documents."""
-    return build_cell_table(
+    return build_table_by_manager_and_fault(
         run,
         lambda row: {
             "trials": f"{row.trials}",
@@ -36,15 +42,17 @@ def outages(run: Run) -> pd.DataFrame:
             "longest, s": format_seconds(row.rto_max_ms),
             "without an end": f"{row.endless}" if row.timed else UNKNOWN,
             "writers add, s": format_seconds(row.client_ms),
-            "promised, s": _format_range(number(row.promised_low_s), number(row.promised_high_s)),
+            "promised, s": _format_range(
+                format_measurement(row.promised_low_s), format_measurement(row.promised_high_s)
+            ),
             "outside": _describe_outages_outside_range(row) or "none" if _has_documented_range(row) else UNKNOWN,
         },
     )
 
 
-def losses(run: Run) -> pd.DataFrame:
+def tabulate_lost_rows(run: Run) -> pd.DataFrame:
     """Return how many trials lost acknowledged rows, the largest loss, and the upper bound of the loss rate."""
-    return build_cell_table(
+    return build_table_by_manager_and_fault(
         run,
         lambda row: {
             "that lost rows": format_count_of_total(row.losing, row.judged),
@@ -56,7 +64,7 @@ def losses(run: Run) -> pd.DataFrame:
     )
 
 
-def restarts(run: Run) -> pd.DataFrame:
+def tabulate_primary_restarts(run: Run) -> pd.DataFrame:
     """Return restarts and promotions separately, for the cases in which a manager restarted the old primary."""
     rows = {
         (row.arm, row.fault, row.outcome): {
@@ -72,19 +80,19 @@ def restarts(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def phases(run: Run) -> pd.DataFrame:
+def tabulate_failover_phases(run: Run) -> pd.DataFrame:
     """Return when writes stopped, when each logged phase ended, and when writes resumed.
 
     Times are medians in seconds since the fault, with the documented range in brackets.
     """
-    known = manager_declarations(run)
+    known = get_manager_presets(run)
 
     def format_phase_times(row: Any) -> dict[str, str]:
         declaration = known.get((row.manager, row.preset))
         documented = declaration.phases.get(row.fault, {}) if declaration else {}
         reached: dict[str, str] = {phase: format_seconds(getattr(row, f"{phase}_ms")) for phase in PHASES}
         for phase, (low, high) in documented.items():
-            reached[phase] += f" ({number(low)} … {number(high)})"
+            reached[phase] += f" ({format_measurement(low)} … {format_measurement(high)})"
         reached["takes writes"] = format_seconds(row.writable_ms)
         if row.timed and not row.stopped:
             return {"writes stopped": "never", **reached, "first write": ""}
@@ -94,12 +102,12 @@ def phases(run: Run) -> pd.DataFrame:
             "first write": format_seconds(row.written_ms),
         }
 
-    return build_cell_table(run, format_phase_times)
+    return build_table_by_manager_and_fault(run, format_phase_times)
 
 
 def split_brain_counts(run: Run) -> pd.DataFrame:
     """Count the trials in which two nodes claimed to be primary, and those in which both acknowledged rows."""
-    return build_cell_table(
+    return build_table_by_manager_and_fault(
         run,
         lambda row: {
             "two said so": format_count_of_total(row.claimed_by_two, row.claims),
@@ -112,7 +120,7 @@ def split_brain_counts(run: Run) -> pd.DataFrame:
 
 def needless_failovers_and_rejoins(run: Run) -> pd.DataFrame:
     """Count needless failovers, and the trials in which the old primary came back by itself."""
-    return build_cell_table(
+    return build_table_by_manager_and_fault(
         run,
         lambda row: {
             "needless failover": format_count_of_total(row.false_failovers, row.watched_over) if row.able else UNKNOWN,
@@ -123,14 +131,17 @@ def needless_failovers_and_rejoins(run: Run) -> pd.DataFrame:
     )
 
 
-def recommendations(run: Run) -> pd.DataFrame:
+def tabulate_recommendations(run: Run) -> pd.DataFrame:
     """Return the recommended manager and preset for each goal, or one row saying that there is nothing to compare."""
-    rows = {choice.want: {"take": choice.take, "because": choice.because} for choice in recommend_managers(arms(run))}
+    rows = {
+        choice.want: {"take": choice.take, "because": choice.because}
+        for choice in recommend_managers(summarize_by_manager_preset(run))
+    }
     nothing = {"nothing to choose": {"take": UNKNOWN, "because": "fewer than two managers or presets were tried"}}
     return TextTable(pd.DataFrame.from_dict(rows or nothing, orient="index"))
 
 
-def managers(run: Run) -> pd.DataFrame:
+def tabulate_manager_settings(run: Run) -> pd.DataFrame:
     """Return every manager's version and timing settings, under the manager's own setting names."""
     rows = {
         (manager.title, manager.preset): {
@@ -144,7 +155,7 @@ def managers(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def faults(run: Run) -> pd.DataFrame:
+def tabulate_injected_faults(run: Run) -> pd.DataFrame:
     """Return the injected faults with their numbers of trials, and the combinations that were skipped."""
     times = trials(run)["fault"].value_counts()
     done = {kind.fault: {"what": kind.does, "trials": f"{times.get(kind.fault, 0)}"} for kind in run.record.faults}
@@ -165,11 +176,11 @@ def _describe_outages_outside_range(row: Any) -> str:
 
 
 def _format_upper_bound(hits: int, total: int) -> str:
-    return percent(proportion_upper_bound(hits, total), signed=False) if total else UNKNOWN
+    return format_percent_one_decimal(proportion_upper_bound(hits, total), signed=False) if total else UNKNOWN
 
 
 def _format_range(low: str, high: str) -> str:
     return UNKNOWN if UNKNOWN in (low, high) else f"{low} … {high}"
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, LoadError, WaitTimeout
@@ -24,7 +24,7 @@ from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.metrics.sampler import Sampler
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.checkers import outages
-from labkit.results.schema import ManagedBlock, PhaseReached, events
+from labkit.results.schema import ManagedFailoverBlock, PhaseReached, events
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
 
@@ -90,7 +90,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
         with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
             self.views["old"] = (node.name, *readback.read_rows(connection, self._table))
 
-    def read_back(self, last: Node | None, why_none: str, **more: Any) -> ManagedBlock:
+    def read_back(self, last: Node | None, why_none: str, **more: Any) -> ManagedFailoverBlock:
         """Audit the rows after `stop_writers`, and return the trial's block with the extra fields `more`.
 
         `last` is the final primary, or None if that is unknown for the reason `why_none`. Raises RunUnreadable.
@@ -101,12 +101,12 @@ class TrialObserver(readback.FailoverTrialRecorder):
                 self.read_primary(last, self._table)
             except ClusterError as error:
                 why_none = f"{last.name} could not be read: {error.reason}"
-        return ManagedBlock(
+        return ManagedFailoverBlock(
             **self.audit_block(self.load, self.old, last, read_ns, why_none),
             postgresql=self._version,
             claims=self.claims.list_claims(),
             acknowledged=outages.find_acknowledgement_spans(self.writes, self.primary_keys),
-            split_brain=outages.split_brain(self.writes, self.primary_keys),
+            split_brain=outages.detect_split_brain(self.writes, self.primary_keys),
             **more,
         )
 
@@ -124,7 +124,7 @@ class ManagedTrial(TrialObserver):
         super().__init__(p, run, block, cell.replication, str(cell.fault), seed)
         self.cell, self.cluster, self.healthy = cell, cluster, False
 
-    def execute(self, generators: GeneratorPool, sampler: Sampler) -> ManagedBlock:
+    def execute(self, generators: GeneratorPool, sampler: Sampler) -> ManagedFailoverBlock:
         """Run the trial and return its block.
 
         Raises ClusterError or LoadError before the fault. After the fault, raises only LoadError, if the load ends.

@@ -7,13 +7,13 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal.names import SEARCH_USERS
-from labkit._internal.units import count
-from labkit.analysis.answers import caveats, formatting
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, Tone
 from labkit.analysis.formatting import arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.summaries import caveats, formatting
 from labkit.experiments.max_throughput import findings
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
@@ -30,7 +30,7 @@ _TRIAL_SERIES: tuple[tuple[bool, str, Tone], ...] = (
 )
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the confirmed rate, and the lowest rate above it at which a trial failed."""
     rate, trials = _get_confirmed_rate(run), blocks(run)
     failing = _select_trials_at_lowest_failing_rate(trials, rate)
@@ -49,7 +49,7 @@ def answer(run: Run) -> Answer:
     )
     if failed is not None:
         rows += _build_rate_rows("lowest that failed", failing, failed.p99_ms)
-    seconds = formatting.duration(1e3 * run.parameter("trial_s", float))
+    seconds = formatting.format_duration(1e3 * run.parameter("trial_s", float))
     caveat = f"Each trial lasted {seconds}. Longer trials would hit more latency spikes, so leave a margin."
     workload = _describe_workload(run, trials["workload"].iloc[0])
     return Answer(
@@ -59,7 +59,7 @@ def answer(run: Run) -> Answer:
         short=short,
         setup=f"{workload}, sent to {arm_with_article(run.parameter('arm', str))}",
         rows=tuple(rows),
-        doubts=tuple(caveats.generator_busy(run)),
+        doubts=tuple(caveats.warn_about_busy_generator(run)),
         next=(
             FollowUp(question="How sure is this?", answer=caveat, section=_TRIALS_SECTION),
             *(
@@ -78,7 +78,7 @@ def answer(run: Run) -> Answer:
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart the p99 latency of every trial against its offered rate."""
     rate, trials = _get_confirmed_rate(run), blocks(run)
     if not (trials["p99_ms"] > 0).any():
@@ -90,7 +90,7 @@ def picture(run: Run) -> Chart | None:
     ]
     marks = [Annotation(f"limit: {_format_p99_limit(run)}", y=run.parameter("p99_limit_ms", float), tone="red")]
     if rate is not None:
-        marks.append(Annotation(f"{formatting.number(rate)}/s", x=rate, tone="blue"))
+        marks.append(Annotation(f"{formatting.format_number(rate)}/s", x=rate, tone="blue"))
     x, y = Axis("offered rate", "requests/s"), Axis("p99", "ms", log=True)
     return Plot("Latency of the slowest 1 % (p99), ms", series, x, y, marks, hint="logarithmic")
 
@@ -99,7 +99,7 @@ def _describe_workload(run: Run, workload: str) -> str:
     if not workload.startswith(SEARCH_USERS):
         return workload
     hits = search_hit_ratio.hit_ratio(run)
-    return f"searches of which {formatting.percent(hits)} find a user" if hits else "searches that find no user"
+    return f"searches of which {formatting.format_percent(hits)} find a user" if hits else "searches that find no user"
 
 
 def _format_p99_limit(run: Run) -> str:
@@ -124,7 +124,7 @@ def _select_trials_at_lowest_failing_rate(trials: pd.DataFrame, above: float | N
 
 
 def _describe_pass_count(trials: pd.DataFrame) -> str:
-    return f"passed {int(trials['holds'].sum())} of {count(len(trials), 'trial')}"
+    return f"passed {int(trials['holds'].sum())} of {format_quantity(len(trials), 'trial')}"
 
 
 def _build_rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[KeyFigure]:
@@ -137,14 +137,14 @@ def _build_rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[Ke
 
 def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, failed: Any) -> tuple[str, str, str]:
     """Return the summary's `says`, `adds` and `short` for a search that confirmed a rate."""
-    rate_text, held = formatting.number(rate), _describe_pass_count(_select_trials_at_rate(trials, rate))
+    rate_text, held = formatting.format_number(rate), _describe_pass_count(_select_trials_at_rate(trials, rate))
     short = f"{rate_text}/s with a p99 within {_format_p99_limit(run)}"
     if failed is None:
         return f"At least {rate_text} requests/s.", f"That rate {held}; no higher rate failed.", f"at least {short}"
     how = "sometimes failed" if _select_trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
     return (
         f"Up to {rate_text} requests/s.",
-        f"That rate {held}; {formatting.number(failed.offered_per_s)}/s {how}.",
+        f"That rate {held}; {formatting.format_number(failed.offered_per_s)}/s {how}.",
         short,
     )
 
@@ -154,14 +154,16 @@ def _describe_unsuccessful_search(run: Run, trials: pd.DataFrame) -> tuple[str, 
     held = trials.loc[trials["holds"], "offered_per_s"]
     if run.status not in ("measured", "complete"):
         so_far = (
-            f"{formatting.number(held.max())} requests/s passed, not yet confirmed" if len(held) else "no rate passed"
+            f"{formatting.format_number(held.max())} requests/s passed, not yet confirmed"
+            if len(held)
+            else "no rate passed"
         )
         return (
             "Unknown: the search was interrupted.",
-            f"In {count(len(trials), 'trial')}, {so_far}.",
+            f"In {format_quantity(len(trials), 'trial')}, {so_far}.",
             "interrupted: no result",
         )
-    lowest = formatting.number(run.parameter("rate_low", float))
+    lowest = formatting.format_number(run.parameter("rate_low", float))
     if not len(held):
         return f"Not even {lowest} requests/s passed.", "No lower rate was tried.", f"not even {lowest}/s passed"
     return "No rate passed reliably.", f"From {lowest} requests/s up, all failed on repetition.", "no rate confirmed"
@@ -173,9 +175,14 @@ def _build_failed_rate_follow_up(failed: Any) -> FollowUp:
         text = f"The {failed.reasons.replace('p99', 'p99 was', 1)}."
         share = failed.service_p99_ms / failed.p99_ms
         if share < 1 - _DOMINANT_SHARE:
-            text += f" Requests waited to be sent; once sent, 99 % took {formatting.duration(failed.service_p99_ms)}."
+            text += (
+                " Requests waited to be sent; once sent, 99 % took "
+                f"{formatting.format_duration(failed.service_p99_ms)}."
+            )
         elif share > _DOMINANT_SHARE:
             text += " Most of that latency was spent waiting for the response."
     return FollowUp(
-        question=f"Why did {formatting.number(failed.offered_per_s)}/s fail?", answer=text, section=_TRIALS_SECTION
+        question=f"Why did {formatting.format_number(failed.offered_per_s)}/s fail?",
+        answer=text,
+        section=_TRIALS_SECTION,
     )

@@ -6,7 +6,7 @@ import pandas as pd
 from matplotlib.ticker import MaxNLocator
 
 from labkit._internal import deprecation
-from labkit.analysis.formatting import number
+from labkit.analysis.formatting import format_measurement
 from labkit.analysis.plots.style import (
     BLACK,
     BLUE,
@@ -40,7 +40,7 @@ def plot_rate_search(trials: pd.DataFrame, limit_ms: float, found_per_s: float |
         set_log_axis(below, "y", make_count_tick_formatter())
         below.xaxis.set_major_locator(MaxNLocator(integer=True))
         if found_per_s is not None:
-            label = f"maximum rate, {number(found_per_s)}/s"
+            label = f"maximum rate, {format_measurement(found_per_s)}/s"
             above.axvline(found_per_s, color=BLUE, linewidth=1, label=label)
             below.axhline(found_per_s, color=BLUE, linewidth=1)
         sheet.legend(*above.get_legend_handles_labels(), loc="outside upper center", ncols=2)
@@ -48,4 +48,4 @@ def plot_rate_search(trials: pd.DataFrame, limit_ms: float, found_per_s: float |
     return sheet
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

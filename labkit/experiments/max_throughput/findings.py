@@ -9,10 +9,10 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.formatting import Table, number
+from labkit.analysis.formatting import Table, format_measurement
 from labkit.analysis.frames.block_stats import blocks
-from labkit.analysis.frames.measured_blocks import groups
-from labkit.analysis.frames.request_stats import figures
+from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
+from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.report import tables
 from labkit.results.store import Run
 
@@ -37,10 +37,10 @@ def headline(run: Run) -> pd.DataFrame:
     """
     rate = run.record.found_per_s
     rows = []
-    for workload, arm, measured in groups(run):
+    for workload, arm, measured in group_blocks_by_workload_and_arm(run):
         held = [b for b in measured if rate is not None and is_at_rate(b.facts.offered_per_s, rate)]
         if held:
-            rows.append({"workload": workload, "arm": arm, **figures(held)})
+            rows.append({"workload": workload, "arm": arm, **compute_request_stats(held)})
     return pd.DataFrame(rows)
 
 
@@ -52,13 +52,13 @@ def table(run: Run) -> pd.DataFrame:
             "trial": range(1, len(trials) + 1),
             "phase": trials["phase"],
             **tables.figures(trials, "offered_per_s"),
-            "answered/s": trials["requests_per_s"].map(number),
+            "answered/s": trials["requests_per_s"].map(format_measurement),
             **tables.figures(trials, "p50_ms", "p99_ms", "service_p99_ms"),
-            "generator, % of a core": trials["generator_cpu_percent"].map(number),
+            "generator, % of a core": trials["generator_cpu_percent"].map(format_measurement),
             "holds": trials["holds"].map({True: "yes", False: "no"}),
             "because of": trials["reasons"],
         }
     ).set_index("trial")
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import (
     MultiProcessParameters,
     ReadArm,
@@ -11,8 +12,7 @@ from labkit.experiments.load_parameters import (
     find_process_count_problems,
 )
 from labkit.experiments.parameter_types import Parsed
-from labkit.experiments.parameters import Adjustment, param
-from labkit.experiments.spec import Experiment
+from labkit.experiments.parameters import DefaultAdjustment, param
 from labkit.loadgen.generator.arrivals import ArrivalKind
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, Arm
 
@@ -36,7 +36,7 @@ class MaxThroughput(MultiProcessParameters, SingleWorkloadParameters):
         1000, "maximum requests in flight; further ones are dropped, which fails the trial", low=1, high=1e6
     )
 
-    def fitting(self) -> Iterator[Adjustment]:
+    def fitting(self) -> Iterator[DefaultAdjustment]:
         yield from super().fitting()
         if self.rate_low >= self.rate_high:
             yield "rate_low", max(1.0, self.rate_high / 4), "because rate_low must be below rate_high"

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from dataclasses import replace
 
+from labkit._internal.number_formatting import format_measurement
 from labkit._internal.percentiles import percentile
-from labkit._internal.units import number
 from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.experiments.read_load import prepare_read_load
 from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
-from labkit.loadgen.generator.blocks import PlannedBlock, read_latencies_ms
+from labkit.loadgen.generator.block_runner import ScheduledBlock, read_latencies_ms
 from labkit.results.checkers import offered_load
-from labkit.results.schema import DROPPED, LoadBlock, PlanPosition
+from labkit.results.schema import DROPPED, BlockSchedulePosition, LoadBlock
 from labkit.results.store import Run
 
 
@@ -43,9 +43,9 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
         blocks = replace(reads, warmup_s=warmup_s)
 
         def holds(rate: float, phase: str) -> bool:
-            cell = PlanPosition(workload=name, arm=str(p.arm), round=len(run.blocks), phase=phase)
+            cell = BlockSchedulePosition(workload=name, arm=str(p.arm), round=len(run.blocks), phase=phase)
             arrivals = OpenLoop(rate, p.arrival, p.max_in_flight)
-            block = blocks.run_block(PlannedBlock(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
+            block = blocks.run_block(ScheduledBlock(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
             reasons = _list_failure_reasons(run, block, p.p99_limit_ms)
             run.note_block(block.changed(holds=not reasons, reasons=reasons))
             return not reasons
@@ -62,7 +62,7 @@ def _list_failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[s
     if not len(latency):
         reasons.append("no right answer")
     elif (p99 := percentile(latency, 99)) > limit_ms:
-        reasons.append(f"p99 {number(p99)} ms")
+        reasons.append(f"p99 {format_measurement(p99)} ms")
     if block.dropped:
         reasons.append(f"{block.dropped:,} dropped")
     failed = sum(count for state, count in block.sqlstates.items() if state != DROPPED)

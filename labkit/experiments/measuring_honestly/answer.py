@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.answers import formatting
 from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySide, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import max_count_by_chance
+from labkit.analysis.summaries import formatting
 from labkit.experiments.measuring_honestly import findings
-from labkit.results.checkers.comparisons import CLOSED, OPEN
+from labkit.results.checkers.arm_comparisons import CLOSED, OPEN
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
@@ -26,7 +26,7 @@ _TITLES: dict[str, tuple[str, Tone]] = {
 _CHART_COLUMNS = 100
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the two blocks in which the server stalled. The other pitfalls become follow-up questions."""
     loads = _index_results_by_arm(run)
     stalls = {arm: when for arm in loads if (when := findings.stall(run, arm))}
@@ -46,14 +46,14 @@ def answer(run: Run) -> Answer:
     slow_ms = SLOW_SHARE_OF_STALL * min(stall_ms)
     slow = [findings.count_slower_than(run, arm, slow_ms) for arm in _ARM_LABELS]
     closed, open_load = loads[CLOSED], loads[OPEN]
-    p99 = [formatting.duration(load.p99_ms) for load in (closed, open_load)]
+    p99 = [formatting.format_duration(load.p99_ms) for load in (closed, open_load)]
     says, adds = _describe_stall_in_p99(closed.p99_ms, open_load.p99_ms, slow_ms)
     slow_counts = (
         f"{slow[0]:,} of the loop's {closed.requests:,} requests were slow, and {slow[1]:,} of {open_load.requests:,} "
         "at a constant rate. Waiting users send no requests."
     )
     return Answer(
-        question=f"Does a load test show that the server stalled for {formatting.duration(min(stall_ms))}?",
+        question=f"Does a load test show that the server stalled for {formatting.format_duration(min(stall_ms))}?",
         says=says,
         adds=adds,
         short=f"p99 of a stall: closed loop {p99[0]}, constant rate {p99[1]}",
@@ -61,7 +61,10 @@ def answer(run: Run) -> Answer:
             _build_comparison_row("latency", "p99, ms", closed.p99_ms, open_load.p99_ms),
             _build_comparison_row("service time", "p99, ms", closed.service_p99_ms, open_load.service_p99_ms),
             KeyFigure(
-                label=f"slower than {formatting.duration(slow_ms)}", measure="requests", before=slow[0], value=slow[1]
+                label=f"slower than {formatting.format_duration(slow_ms)}",
+                measure="requests",
+                before=slow[0],
+                value=slow[1],
             ),
             KeyFigure(label="all", measure="requests", before=int(closed.requests), value=int(open_load.requests)),
             _build_comparison_row("stall", "ms", *stall_ms),
@@ -76,7 +79,7 @@ def answer(run: Run) -> Answer:
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart the maximum latency over time for both workloads on one scale, and mark the stall and the p99."""
     loads = {arm: load for arm, load in _index_results_by_arm(run).items() if load.requests}
     y = Axis(unit="ms", high=1.2 * max((load.max_ms for load in loads.values()), default=0))
@@ -85,7 +88,7 @@ def picture(run: Run) -> Chart | None:
         title, tone = _TITLES[arm]
         spans = findings.latency_by_time_bin(run, arm, load.measured_s / _CHART_COLUMNS)
         series = Series("slowest request", spans["second"].tolist(), spans["max_ms"].tolist(), tone, "columns")
-        marks = [Annotation(f"p99: {formatting.duration(load.p99_ms)}", y=load.p99_ms, tone=tone)]
+        marks = [Annotation(f"p99: {formatting.format_duration(load.p99_ms)}", y=load.p99_ms, tone=tone)]
         if when := findings.stall(run, arm):
             marks.append(Annotation("stall", x=when[0], until=when[1]))
         x = Axis("when the request was due", "s", high=load.measured_s)
@@ -109,7 +112,7 @@ def _explain_incomparable_loads(loads: dict[str, Any], stalls: dict[str, tuple[f
 
 
 def _describe_stall_in_p99(closed_ms: float, open_ms: float, slow_ms: float) -> tuple[str, str]:
-    closed, opened = formatting.duration(closed_ms), formatting.duration(open_ms)
+    closed, opened = formatting.format_duration(closed_ms), formatting.format_duration(open_ms)
     if max(closed_ms, open_ms) <= slow_ms:
         return "Neither p99 shows the stall.", f"The p99 was {closed} in a closed loop and {opened} at a constant rate."
     if closed_ms <= slow_ms:
@@ -133,8 +136,8 @@ def _build_averaged_p99_follow_ups(run: Run, loads: dict[str, Any]) -> list[Foll
         key=lambda row: abs(math.log(row.averaged_ms / row.pooled_ms)),
     )
     text = (
-        f"No. The mean p99 of {worst.span_s:g} s spans was {formatting.duration(worst.averaged_ms)}; "
-        f"the p99 of all requests was {formatting.duration(worst.pooled_ms)}."
+        f"No. The mean p99 of {worst.span_s:g} s spans was {formatting.format_duration(worst.averaged_ms)}; "
+        f"the p99 of all requests was {formatting.format_duration(worst.pooled_ms)}."
     )
     return [FollowUp(question="Can I average percentiles?", answer=text, section="Percentiles are not averaged")]
 
@@ -145,7 +148,7 @@ def _warn_of_littles_law_deviation(run: Run) -> tuple[Caveat, ...]:
     deviations = checks.loc[checks["arm"].str.fullmatch(r"[0-9,]+ users?") & ~checks["ok"], "deviation_percent"].abs()
     if deviations.empty:
         return ()
-    size = formatting.percent(deviations.max() / 100)
+    size = formatting.format_percent(deviations.max() / 100)
     return (
         Caveat(phrase=f"Little's law is off by up to {size}: requests may be lost or mistimed", tag="Little's law"),
     )
@@ -155,7 +158,10 @@ def _build_false_positive_follow_up(run: Run) -> tuple[FollowUp, tuple[str, ...]
     """Return a follow-up question on false positives in the self-comparisons, and a note on the detectable effect."""
     comparisons, notes = findings.self_comparisons(run), []
     false_positives, max_by_chance = int(comparisons["differs"].sum()), max_count_by_chance(len(comparisons))
-    text = f"In {false_positives} of {count(len(comparisons), 'comparison')} the server seemed to differ from itself. "
+    text = (
+        f"In {false_positives} of {format_quantity(len(comparisons), 'comparison')} "
+        "the server seemed to differ from itself. "
+    )
     if comparisons.empty:
         text = "No comparison of the server with itself was finished."
     elif false_positives <= max_by_chance:
@@ -164,7 +170,7 @@ def _build_false_positive_follow_up(run: Run) -> tuple[FollowUp, tuple[str, ...]
         text += f"Chance explains only {max_by_chance}: the confidence intervals are too narrow here."
     if len(widths := (comparisons["relative_high"] - comparisons["relative_low"]).dropna()):
         pairs, half = (
-            count(int(comparisons["n"].iloc[0]), "pair"),
+            format_quantity(int(comparisons["n"].iloc[0]), "pair"),
             formatting.format_abs_percent(float(widths.median()) / 2),
         )
         notes.append(f"With {pairs} of rounds, a real difference of {half} % would be missed about half of the time.")

@@ -6,8 +6,8 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.percentiles import percentile
-from labkit._internal.units import count
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
@@ -58,8 +58,11 @@ def plot_self_comparisons(frame: pd.DataFrame) -> Sheet:
         ax.set_yticks([])
         ax.grid(visible=False, axis="y")
     false_positives = int(frame["differs"].sum())
-    sheet.alt = f"{count(len(frame), 'comparison')} of a server with itself, {false_positives} of them false positives"
+    sheet.alt = (
+        f"{format_quantity(len(frame), 'comparison')} of a server with itself, "
+        f"{false_positives} of them false positives"
+    )
     return sheet
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

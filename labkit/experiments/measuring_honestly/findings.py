@@ -9,13 +9,18 @@ from labkit._internal import deprecation
 from labkit._internal.percentiles import percentile
 from labkit._internal.percentiles import percentiles as of_values
 from labkit.analysis import frames
-from labkit.analysis.formatting import number
-from labkit.analysis.frames.measured_blocks import MeasuredBlock, groups, pooled_percentiles, read_measured_blocks
+from labkit.analysis.formatting import format_measurement
+from labkit.analysis.frames.measured_blocks import (
+    MeasuredBlock,
+    group_blocks_by_workload_and_arm,
+    pooled_percentiles,
+    read_measured_blocks,
+)
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.errors import RunUnreadable
-from labkit.results.checkers.comparisons import CLOSED as CLOSED
-from labkit.results.checkers.comparisons import OPEN, SELF_COMPARISON
+from labkit.results.checkers.arm_comparisons import CLOSED as CLOSED
+from labkit.results.checkers.arm_comparisons import OPEN, SELF_COMPARISON
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run
 
@@ -49,8 +54,13 @@ def cold_start_table(run: Run) -> pd.DataFrame:
         (f"first {WARM_AFTER_S:g} s", latency[due_s < WARM_AFTER_S]),
         ("after it", latency[due_s >= WARM_AFTER_S]),
     ):
-        p50, p99, slowest = map(number, of_values(latencies, 50, 99, 100).tolist())
-        rows[name] = {"requests": number(len(latencies)), "p50, ms": p50, "p99, ms": p99, "max, ms": slowest}
+        p50, p99, slowest = map(format_measurement, of_values(latencies, 50, 99, 100).tolist())
+        rows[name] = {
+            "requests": format_measurement(len(latencies)),
+            "p50, ms": p50,
+            "p99, ms": p99,
+            "max, ms": slowest,
+        }
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
@@ -60,8 +70,8 @@ def averaged_p99_table(run: Run) -> pd.DataFrame:
     return pd.DataFrame(
         {
             "span, s": frame["span_s"].map("{:g}".format),
-            "mean of the spans' p99, ms": frame["averaged_ms"].map(number),
-            "p99 of all requests, ms": frame["pooled_ms"].map(number),
+            "mean of the spans' p99, ms": frame["averaged_ms"].map(format_measurement),
+            "p99 of all requests, ms": frame["pooled_ms"].map(format_measurement),
         }
     ).set_index("span, s")
 
@@ -132,7 +142,7 @@ def self_comparisons(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
     float, its 95 % confidence interval. n: int, pairs. differs: bool, whether the interval excludes zero, which is a
     false positive because the arms are identical.
     """
-    sides = {arm: blocks for _, arm, blocks in groups(run) if arm in SELF_COMPARISON}
+    sides = {arm: blocks for _, arm, blocks in group_blocks_by_workload_and_arm(run) if arm in SELF_COMPARISON}
     size = run.parameter("pairs", int)
     comparisons = min(len(blocks) for blocks in sides.values()) // size if len(sides) == 2 else 0
     rows = []
@@ -140,7 +150,7 @@ def self_comparisons(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
         before, after = (blocks[i * size : (i + 1) * size] for blocks in sides.values())
         (row,) = compare.paired(before, after, [metric])
         rows.append({"comparison": i, **row, "differs": row["relative_low"] > 0 or row["relative_high"] < 0})
-    return pd.DataFrame(rows, columns=["comparison", "metric", *compare.FIELDS, "differs"])
+    return pd.DataFrame(rows, columns=["comparison", "metric", *compare.COMPARISON_COLUMNS, "differs"])
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

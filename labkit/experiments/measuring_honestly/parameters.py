@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from labkit.clusters.capabilities import Killable
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import SingleWorkloadParameters, UserCount
 from labkit.experiments.parameter_types import OneOrMore
-from labkit.experiments.parameters import Adjustment, param, param_like
-from labkit.experiments.spec import Experiment
+from labkit.experiments.parameters import DefaultAdjustment, param, param_like
 
 
 class MeasuringHonestly(SingleWorkloadParameters):
@@ -31,7 +31,7 @@ class MeasuringHonestly(SingleWorkloadParameters):
     pairs: int = param(5, "number of paired rounds in each comparison", low=3, high=100)
     pair_block_s: float = param(0.25, "measured seconds of each arm in a paired round", low=0.1, high=60)
 
-    def fitting(self) -> Iterator[Adjustment]:
+    def fitting(self) -> Iterator[DefaultAdjustment]:
         yield from super().fitting()
         if self.timeout_s <= self.stall_s:
             yield "stall_s", max(0.05, self.timeout_s / 2), "because timeout_s must exceed stall_s"

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.node import Node
 from labkit.errors import BadInput
@@ -17,10 +17,10 @@ from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import prepare_read_load
 from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
-from labkit.loadgen.generator.blocks import PlannedBlock
+from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing.arms import PRIMARY_ONLY
-from labkit.results.checkers.comparisons import CLOSED, OPEN, SELF_COMPARISON
-from labkit.results.schema import PlanPosition
+from labkit.results.checkers.arm_comparisons import CLOSED, OPEN, SELF_COMPARISON
+from labkit.results.schema import BlockSchedulePosition
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run
 
@@ -44,13 +44,16 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
         def run_block(
             arm: str, arrivals: Arrivals, duration_s: float, r: int = 0, warmup_s: float = p.warmup_s
         ) -> None:
-            cell, alone = PlanPosition(workload=name, arm=arm, round=r), reads.serving[PRIMARY_ONLY]
-            replace(reads, warmup_s=warmup_s).run_block(PlannedBlock(cell, load, alone, arrivals, duration_s))
+            cell, alone = BlockSchedulePosition(workload=name, arm=arm, round=r), reads.serving[PRIMARY_ONLY]
+            replace(reads, warmup_s=warmup_s).run_block(ScheduledBlock(cell, load, alone, arrivals, duration_s))
 
-        single_block_arms = ("cold start", CLOSED, OPEN, *(count(users, "user") for users in p.little_levels))
+        single_block_arms = ("cold start", CLOSED, OPEN, *(format_quantity(users, "user") for users in p.little_levels))
         block_counts = dict.fromkeys(single_block_arms, 1) | dict.fromkeys(SELF_COMPARISON, p.comparisons * p.pairs)
         run.update(
-            planned={PlanPosition(workload=name, arm=arm, round=0).name: blocks for arm, blocks in block_counts.items()}
+            planned={
+                BlockSchedulePosition(workload=name, arm=arm, round=0).name: blocks
+                for arm, blocks in block_counts.items()
+            }
         )
         primary, paced = cluster.primary(), OpenLoop(p.rate, "constant")
         primary.control.stop()
@@ -63,7 +66,7 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
             with _schedule_server_stall(primary, p.warmup_s + p.block_s / 2, p.stall_s, run):
                 run_block(arm, arrivals, p.block_s)
         for users in p.little_levels:
-            run_block(count(users, "user"), ClosedLoop(users, think_s=0.01), p.block_s / 2)
+            run_block(format_quantity(users, "user"), ClosedLoop(users, think_s=0.01), p.block_s / 2)
         for r in range(p.comparisons * p.pairs):
             for arm in order_in_round(r, SELF_COMPARISON):
                 run_block(arm, ClosedLoop(p.vus), p.pair_block_s, r, min(p.warmup_s, 0.1))

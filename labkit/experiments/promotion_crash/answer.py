@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Chart, GridCell, GridChart, Tone
 from labkit.analysis.formatting import UNKNOWN
 from labkit.experiments.promotion_crash import findings
@@ -26,11 +26,11 @@ _AVOIDANCE_FOLLOW_UP = FollowUp(
 )
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the crashes. Blame standby.signal only if the server log names it for every crash."""
-    attempts, tried = run.blocks_of(PromotionAttemptBlock), findings.tried_setups(run)
+    attempts, tried = run.blocks_of(PromotionAttemptBlock), findings.list_tried_setups(run)
     crashed, left_out = [block for block in tried if block.crashed], [block for block in attempts if not block.tried]
-    how_often = f"crashed in {len(crashed) or 'none'} of {count(len(tried), 'set-up')}"
+    how_often = f"crashed in {len(crashed) or 'none'} of {format_quantity(len(tried), 'set-up')}"
     says, adds, short = f"pg_promote() {how_often}.", "", how_often
     if not tried:
         says, adds, short = "Unknown.", "No set-up could be tried with this machine and user.", "no set-up was tried"
@@ -39,13 +39,13 @@ def answer(run: Run) -> Answer:
         short = f"cannot delete standby.signal: {how_often}"
     elif crashed:
         adds = "The log does not always name the cause."
-    skipped = f"{len(left_out)} of {count(len(attempts), 'set-up')} could not be tried here"
+    skipped = f"{len(left_out)} of {format_quantity(len(attempts), 'set-up')} could not be tried here"
     return Answer(
         question=QUESTION,
         says=says,
         adds=adds,
         short=short,
-        setup=count(len(attempts), "state of standby.signal", "states of standby.signal"),
+        setup=format_quantity(len(attempts), "state of standby.signal", "states of standby.signal"),
         rows=tuple(_build_attempt_row(block) for block in attempts),
         doubts=(Caveat(phrase=skipped, tag=f"{len(left_out)} not tried"),) if left_out else (),
         next=(_build_client_message_follow_up(crashed), _build_preflight_follow_up(tried), _AVOIDANCE_FOLLOW_UP)
@@ -61,8 +61,8 @@ def _build_attempt_row(block: PromotionAttemptBlock) -> KeyFigure:
 
 
 def _build_client_message_follow_up(crashed: list[PromotionAttemptBlock]) -> FollowUp:
-    same = sum(findings.ORIGINAL_REPORT_ERROR in block.client for block in crashed)
-    text = f"In {same} of {count(len(crashed), 'crash', 'crashes')}: “{findings.ORIGINAL_REPORT_ERROR}”."
+    same = sum(findings.REFERENCE_REPORT_ERROR in block.client for block in crashed)
+    text = f"In {same} of {format_quantity(len(crashed), 'crash', 'crashes')}: “{findings.REFERENCE_REPORT_ERROR}”."
     return FollowUp(
         question="What does the client see?",
         answer=text if same else "The error from the reference report did not appear.",
@@ -74,8 +74,8 @@ def _build_preflight_follow_up(tried: list[PromotionAttemptBlock]) -> FollowUp:
     failed = [block for block in tried if not block.promoted]
     warned, repaired = sum(bool(b.preflight) for b in failed), sum(b.repaired == "primary" for b in failed)
     text = (
-        f"labkit's preflight warned of {warned} of {count(len(failed), 'failure')}. "
-        f"After a repair, {count(repaired, 'replica was', 'replicas were')} promoted."
+        f"labkit's preflight warned of {warned} of {format_quantity(len(failed), 'failure')}. "
+        f"After a repair, {format_quantity(repaired, 'replica was', 'replicas were')} promoted."
     )
     return FollowUp(
         question="Can I know beforehand?",
@@ -84,7 +84,7 @@ def _build_preflight_follow_up(tried: list[PromotionAttemptBlock]) -> FollowUp:
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Return a grid with the outcome of each set-up."""
     rows = {
         _CAUSE_LABELS[block.cause]: _build_outcome_grid_cells(block) for block in run.blocks_of(PromotionAttemptBlock)

@@ -9,7 +9,7 @@ from labkit.analysis.formatting import UNKNOWN, TextTable
 from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.store import Run
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)
 
 CAUSE_DESCRIPTIONS: dict[TamperingCause, str] = {
     "deleted": "standby.signal was deleted by hand",
@@ -19,11 +19,11 @@ CAUSE_DESCRIPTIONS: dict[TamperingCause, str] = {
     "unwritable": "the data directory is not writable for the server",
     "foreign": "standby.signal belongs to another user, its directory to the server",
 }
-ORIGINAL_REPORT_ERROR = "terminating connection because of crash of another server process"
+REFERENCE_REPORT_ERROR = "terminating connection because of crash of another server process"
 """The first line of the unexplained error in the homework report that labkit reproduces."""
 
 
-def tried_setups(run: Run) -> list[PromotionAttemptBlock]:
+def list_tried_setups(run: Run) -> list[PromotionAttemptBlock]:
     """Return the set-ups that were tried, leaving out those that need privileges that labkit did not have."""
     return [block for block in run.blocks_of(PromotionAttemptBlock) if block.tried]
 
@@ -43,16 +43,16 @@ def table(run: Run) -> pd.DataFrame:
         rows[CAUSE_DESCRIPTIONS[block.cause]] = {
             "preflight": "warned" if block.preflight else "no objection",
             "pg_promote()": describe_outcome(block),
-            "the original's message": "yes" if ORIGINAL_REPORT_ERROR in block.client else "no",
+            "the original's message": "yes" if REFERENCE_REPORT_ERROR in block.client else "no",
             "after the repair": block.repaired or UNKNOWN,
         }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index").fillna(UNKNOWN))
 
 
-def messages(run: Run) -> pd.DataFrame:
+def tabulate_client_and_server_errors(run: Run) -> pd.DataFrame:
     """Return the psql output of each set-up, next to the server log line that explains it."""
     rows = {}
-    for block in tried_setups(run):
+    for block in list_tried_setups(run):
         reason = [line for line in block.log if "standby.signal" in line or "ERROR" in line]
         rows[CAUSE_DESCRIPTIONS[block.cause]] = {
             "the client sees": block.client.replace("\t", "").replace("\n", " ⏎ "),
@@ -61,10 +61,11 @@ def messages(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def warnings(run: Run) -> pd.DataFrame:
+def tabulate_preflight_warnings(run: Run) -> pd.DataFrame:
     """Return the preflight's warnings for each set-up."""
     rows = {
-        CAUSE_DESCRIPTIONS[block.cause]: "; ".join(block.preflight) or "no objection" for block in tried_setups(run)
+        CAUSE_DESCRIPTIONS[block.cause]: "; ".join(block.preflight) or "no objection"
+        for block in list_tried_setups(run)
     }
     return TextTable(pd.DataFrame({"preflight": rows}))
 
@@ -74,7 +75,7 @@ def headline(run: Run) -> pd.DataFrame:
 
     The counts are tried, crashes, warned and repaired.
     """
-    blocks = tried_setups(run)
+    blocks = list_tried_setups(run)
     row = {"workload": "pg_promote", "arm": "set-ups", "requests_per_s": float("nan"), "p99_ms": float("nan")}
     row |= {
         "tried": len(blocks),
@@ -88,7 +89,7 @@ def headline(run: Run) -> pd.DataFrame:
 def validity(run: Run) -> list[str]:
     """Return a problem for each crash that the preflight missed, and each replica that could not be repaired."""
     problems = []
-    for block in tried_setups(run):
+    for block in list_tried_setups(run):
         if block.crashed and not block.preflight:
             problems.append(f"the preflight did not see that {CAUSE_DESCRIPTIONS[block.cause]}")
         if not block.promoted and block.repaired != "primary":

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import get_args
 
 from labkit.clusters.capabilities import SupportsFileDamage
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.parameter_types import OneOrMore
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import ServerParameters
-from labkit.experiments.spec import Experiment
 from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 
 CAUSES: tuple[TamperingCause, ...] = get_args(TamperingCause)

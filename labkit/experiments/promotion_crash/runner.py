@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 import psycopg
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.units import count
 from labkit.clusters import promotion, sql
 from labkit.clusters.capabilities import SupportsFileDamage, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
@@ -53,7 +53,7 @@ def promotion_crash(parameters: PromotionCrash) -> Run:
     p = parameters
     if p.run_id:
         return open_recorded_run(p)
-    doing = f"promoting in {count(len(p.causes), 'set-up')}, each on new servers"
+    doing = f"promoting in {format_quantity(len(p.causes), 'set-up')}, each on new servers"
     bar = Progress(doing, len(p.causes), "set-ups", about_s=3 * len(p.causes))
     with run_on_fresh_clusters(p) as (run, recreate), bar:
         run.update(planned=dict.fromkeys(p.causes, 1))
@@ -159,7 +159,7 @@ def attempt_promotion(node: Node, deadline_s: float = 30.0) -> PromotionResult:
         try:
             row = connection.execute("SELECT pg_promote(true, %s)", (max(1, round(deadline_s)),)).fetchone()
             output.append(f" pg_promote \n------------\n {'t' if row and row[0] else 'f'}")
-            promoted = sql.role(connection) == "primary"
+            promoted = sql.read_role(connection) == "primary"
         except psycopg.OperationalError as error:
             # Remove psycopg's prefix, to match what psql prints for a lost connection.
             output.append(str(error).removeprefix("consuming input failed: ").strip())

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from labkit._internal.replication import ASYNC
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.sync_replication_setting import ASYNC
 from labkit.analysis import frames
-from labkit.analysis.answers import caveats, formatting, paired_changes
-from labkit.analysis.answers.caveats import warn_about_unflushed_commits
-from labkit.analysis.answers.paired_changes import MAX_ROWS
 from labkit.analysis.charts import Bar, BarChart, Chart
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import intervals
+from labkit.analysis.summaries import caveats, formatting, paired_changes
+from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
+from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.quorum_commit import findings
 from labkit.experiments.quorum_commit.findings import BASELINE_SETTING
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
@@ -29,7 +29,7 @@ _BENEFIT_FOLLOW_UP = FollowUp(
 )
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Compare each synchronous setting with `async/local`, paired by round."""
     latencies, waiting = findings.latency_by_round(run), _compare_sync_settings_with_async(run)
     rows = waiting or [
@@ -48,7 +48,7 @@ def answer(run: Run) -> Answer:
         says=says,
         adds=adds,
         short=short,
-        setup=f"{count(len(latencies.columns), 'setting')}, {count(len(latencies), 'round')}",
+        setup=f"{format_quantity(len(latencies.columns), 'setting')}, {format_quantity(len(latencies), 'round')}",
         rows=_limit_rows(rows),
         sides=("no waiting", "waiting") if waiting else ("", ""),
         doubts=(*few_rounds, *warn_about_unflushed_commits(run)),
@@ -79,7 +79,10 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
         )
     if slower := [row for row in rows if row.shows == "worse"]:
         by = formatting.format_min_to_max((row.change or 0.0 for row in slower), formatting.format_abs_percent)
-        adds, where = f"That is {_format_latencies(slower)} instead of {formatting.number(slower[0].before, 2)} ms.", ""
+        adds, where = (
+            f"That is {_format_latencies(slower)} instead of {formatting.format_number(slower[0].before, 2)} ms.",
+            "",
+        )
         if rest := len(rows) - len(slower):
             adds, where = f"The other {rest} show no significant cost.", f" in {len(slower)} of {len(rows)} settings"
         return f"A commit takes {by} % longer{where}.", adds, f"commits that wait take {by} % longer{where}"
@@ -106,9 +109,9 @@ def _format_latencies(rows: Sequence[KeyFigure]) -> str:
 
 def _limit_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
     """Limit the rows: if there are too many, keep the fastest, the slowest, and those at the default level `on`."""
-    if len(rows) <= MAX_ROWS:
+    if len(rows) <= MAX_SUMMARY_ROWS:
         return tuple(rows)
-    return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MAX_ROWS - 2], rows[-1]
+    return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MAX_SUMMARY_ROWS - 2], rows[-1]
 
 
 def _build_costliest_level_follow_up(run: Run) -> FollowUp:
@@ -117,9 +120,10 @@ def _build_costliest_level_follow_up(run: Run) -> FollowUp:
     if costly := [step for step in steps if step.low > 1]:
         step = max(costly, key=lambda step: step.ratio)
         text = (
-            f"From {step.before} to {step.after} a commit takes {formatting.number(step.ratio, 2)} times as long "
+            f"From {step.before} to {step.after} a commit takes "
+            f"{formatting.format_number(step.ratio, 2)} times as long "
             f"({formatting.format_value_interval(step.low, step.high)}). {len(costly)} "
-            f"of {count(len(steps), 'step')} show a cost."
+            f"of {format_quantity(len(steps), 'step')} show a cost."
         )
     elif all(np.isnan(step.low) for step in steps):
         text = f"Unknown: this needs {intervals.MIN_ROUNDS} rounds of two settings that are one step apart."
@@ -130,7 +134,7 @@ def _build_stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
     """Return follow-up questions about the commits with stopped replicas; none if the run ended before them."""
     demonstrations, follow_ups = run.record.demonstrations, []
     if one_stopped := [commit for commit in demonstrations if len(commit.stopped) == 1]:
-        deadline = formatting.duration(1000 * run.parameter("deadline_s", float))
+        deadline = formatting.format_duration(1000 * run.parameter("deadline_s", float))
         continued, waited = (
             " and ".join(commit.mode for commit in one_stopped if (commit.commit_ms is None) == waits)
             for waits in (False, True)
@@ -154,15 +158,15 @@ def _build_stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
 def _build_prediction_note(run: Run) -> tuple[str, ...]:
     """Return a note that compares the user's prediction, `expect_times`, with the measurement."""
     expected = float(run.parameters.get("expect_times") or 0)
-    if not expected or frames.disturbed_blocks(run) or not (times := findings.slowdown_limits(run)):
+    if not expected or frames.disturbed_blocks(run) or not (times := findings.compute_slowdown_confidence_limits(run)):
         return ()
-    guess, measured = formatting.number(expected), formatting.format_value_interval(*times)
+    guess, measured = formatting.format_number(expected), formatting.format_value_interval(*times)
     return (
         f"You expected waiting for a replica to take {guess} times as long; at its first level it took {measured}.",
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart each setting's commit latency in a typical round, with its confidence interval."""
     latencies, change = (
         findings.latency_by_round(run),
@@ -172,9 +176,11 @@ def picture(run: Run) -> Chart | None:
     for name in latencies.columns if len(latencies) else ():
         _, low, high = map(float, intervals.paired_ratio(np.ones(len(latencies)), latencies[name]))
         ms, row = paired_changes.geometric_mean(latencies[name]), change.get(name)
-        small = formatting.change(row.change) if row and row.shows != "nothing" else ""
+        small = formatting.format_relative_change(row.change) if row and row.shows != "nothing" else ""
         bars.append(
-            Bar(name, ms, formatting.duration(ms), small, low, high, "grey" if name.startswith(ASYNC) else "blue")
+            Bar(
+                name, ms, formatting.format_duration(ms), small, low, high, "grey" if name.startswith(ASYNC) else "blue"
+            )
         )
     hint = "median, with its 95 % CI; grey: waits for no replica" + f"; % against {BASELINE_SETTING}" * bool(change)
     return BarChart("How long a commit takes", bars, hint) if bars else None

@@ -35,4 +35,4 @@ def plot_commit_costs(costs: pd.DataFrame) -> Sheet:
     return sheet
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

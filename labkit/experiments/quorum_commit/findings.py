@@ -7,17 +7,17 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit._internal.names import APPEND_ROWS
-from labkit._internal.replication import Level
-from labkit.analysis.formatting import TextTable, count, format_interval, number
+from labkit._internal.sync_replication_setting import SyncCommitLevel
+from labkit.analysis.formatting import TextTable, format_interval, format_measurement, format_quantity
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.errors import RunUnreadable
 from labkit.results.schema import QuorumCommitBlock
 from labkit.results.store import Run
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)
 
-_DATA_LOSS_BY_LEVEL: dict[Level, tuple[str, str, str, str]] = {
+_DATA_LOSS_BY_LEVEL: dict[SyncCommitLevel, tuple[str, str, str, str]] = {
     # Whether each failure can lose commits at each level, assuming that the replica with the most WAL is promoted.
     # Source: PostgreSQL's documentation of synchronous_commit, and its description of recovery.
     "off": ("may lose", "may lose", "may lose", "may lose"),
@@ -37,7 +37,7 @@ BASELINE_SETTING = "async/local"
 """The baseline setting: a commit is flushed to the primary's disk and waits for no replica."""
 
 
-def rounds(run: Run) -> pd.DataFrame:
+def load_round_results(run: Run) -> pd.DataFrame:
     """Return one row per block: label (mode/level), mode, level, round, commit_p50_ms, commit_p99_ms, rate_per_s.
 
     Raises RunUnreadable if the run has no finished block.
@@ -53,14 +53,14 @@ def rounds(run: Run) -> pd.DataFrame:
     )
 
 
-def costs(run: Run) -> pd.DataFrame:
+def summarize_commit_costs(run: Run) -> pd.DataFrame:
     """Return one row per mode and level, with means over rounds and their 95 % confidence intervals.
 
     label is `mode/level`. The columns ending in _low and _high are NaN with fewer than three rounds. commit_p99_ms is
     the median of the rounds' p99s, so that one slow moment does not dominate it.
     """
     rows = []
-    for (label, mode, level), group in rounds(run).groupby(["label", "mode", "level"], sort=False):
+    for (label, mode, level), group in load_round_results(run).groupby(["label", "mode", "level"], sort=False):
         row = {"label": label, "mode": mode, "level": level, "rounds": len(group)}
         row |= {"commit_p99_ms": float(group["commit_p99_ms"].median())}
         for name in ("commit_p50_ms", "rate_per_s"):
@@ -89,14 +89,16 @@ def latency_cost_per_level(run: Run) -> pd.DataFrame:
 
 def latency_by_round(run: Run) -> pd.DataFrame:
     """Return the median commit latency in ms, with a column per setting and a row per round that measured them all."""
-    return rounds(run).pivot_table(index="round", columns="label", values="commit_p50_ms", sort=False).dropna()
+    return (
+        load_round_results(run).pivot_table(index="round", columns="label", values="commit_p50_ms", sort=False).dropna()
+    )
 
 
-def step_table(run: Run) -> pd.DataFrame:
+def tabulate_latency_cost_per_level(run: Run) -> pd.DataFrame:
     """Return `latency_cost_per_level`, formatted for display."""
     rows = {
         (row.before, row.after): {
-            "a commit takes, times": number(row.ratio),
+            "a commit takes, times": format_measurement(row.ratio),
             "95 % interval": format_interval(row.low, row.high),
             "slower": _describe_slowdown(row.low, row.high),
         }
@@ -116,14 +118,14 @@ def table(run: Run) -> pd.DataFrame:
     """Return the commit latency and throughput of each mode and level, formatted for display."""
     rows = {
         row.label: {
-            "commit p50, ms": number(row.commit_p50_ms),
+            "commit p50, ms": format_measurement(row.commit_p50_ms),
             "95 % interval": format_interval(row.commit_p50_ms_low, row.commit_p50_ms_high),
-            "commit p99, ms (median of rounds)": number(row.commit_p99_ms),
-            "rows/s": number(row.rate_per_s),
+            "commit p99, ms (median of rounds)": format_measurement(row.commit_p99_ms),
+            "rows/s": format_measurement(row.rate_per_s),
             "95 % interval ": format_interval(row.rate_per_s_low, row.rate_per_s_high),
             "rounds": str(row.rounds),
         }
-        for row in iter_rows(costs(run))
+        for row in iter_rows(summarize_commit_costs(run))
     }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
@@ -138,9 +140,9 @@ def commits_with_stopped_replicas(run: Run) -> pd.DataFrame:
                 "stopped": ", ".join(demonstration.stopped) or "none",
                 "sync_state": ", ".join(f"{node} {state}" for node, state in demonstration.states.items())
                 or "no replica",
-                "a commit": f"{number(demonstration.commit_ms)} ms"
+                "a commit": f"{format_measurement(demonstration.commit_ms)} ms"
                 if demonstration.commit_ms is not None
-                else f"still waits after {number(run.parameter('deadline_s', float))} s",
+                else f"still waits after {format_measurement(run.parameter('deadline_s', float))} s",
                 "row is later on": ", ".join(demonstration.later_on_replicas) or "no replica",
             }
         )
@@ -170,12 +172,12 @@ def data_loss_by_level() -> pd.DataFrame:
 
 def headline(run: Run) -> pd.DataFrame:
     """Return one row per mode and level, with the standard columns workload, arm, requests_per_s and p99_ms."""
-    frame = costs(run)
+    frame = summarize_commit_costs(run)
     frame.insert(0, "workload", APPEND_ROWS)
     return frame.assign(arm=frame["label"], requests_per_s=frame["rate_per_s"], p99_ms=frame["commit_p99_ms"])
 
 
-def slowdown_limits(run: Run) -> tuple[float, float] | None:
+def compute_slowdown_confidence_limits(run: Run) -> tuple[float, float] | None:
     """Return the lowest and highest confidence limit of the factor by which waiting for a replica slows a commit.
 
     Return None if there are too few rounds.
@@ -187,7 +189,7 @@ def slowdown_limits(run: Run) -> tuple[float, float] | None:
 def validity(run: Run) -> list[str]:
     """Return a problem for each block in which a transaction had an outcome other than `ok`."""
     return [
-        f"block {b.block} ({b.mode}/{b.level}): {count(n, 'transaction')} ended as {how}"
+        f"block {b.block} ({b.mode}/{b.level}): {format_quantity(n, 'transaction')} ended as {how}"
         for b in run.blocks_of(QuorumCommitBlock)
         for how, n in b.transactions.items()
         if how != "ok" and n

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from labkit._internal.replication import LEVELS, REMOTE_LEVELS, Level, Replication
+from labkit._internal.sync_replication_setting import LEVELS, REMOTE_LEVELS, Replication, SyncCommitLevel
 from labkit.clusters.providers.provider_metadata import SupportsServerControl
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.parameter_types import OneOrMore, join_list
 from labkit.experiments.parameters import param, param_like
 from labkit.experiments.server_parameters import ClusterParameters, SyncMode, find_sync_mode_problems
-from labkit.experiments.spec import Experiment
 from labkit.results.schema import QuorumCommitBlock
 
 
@@ -20,7 +20,7 @@ class QuorumCommit(ClusterParameters):
 
     replicas: int = param_like(ClusterParameters, "replicas", 2, low=2)
     modes: OneOrMore[SyncMode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
-    levels: OneOrMore[Level] = param(join_list(LEVELS), "levels of synchronous_commit")
+    levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS), "levels of synchronous_commit")
     rounds: int = param(4, "number of rounds; each covers all modes and levels", low=1, high=1000)
     block_s: float = param(0.6, "seconds to measure each mode and level in each round", low=0.1, high=3600)
     warmup_s: float = param(0.2, "seconds at the start of every block that are not counted", low=0, high=600)

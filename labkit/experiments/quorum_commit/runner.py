@@ -7,9 +7,9 @@ from collections import Counter
 
 from psycopg import pq
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress, show_waiting
-from labkit._internal.replication import Replication
-from labkit._internal.units import count
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -22,7 +22,7 @@ from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.checkers import outages
-from labkit.results.checkers.comparisons import list_comparisons
+from labkit.results.checkers.arm_comparisons import list_comparisons
 from labkit.results.schema import QuorumCommitBlock, StoppedReplicaCommit, WriteStats
 from labkit.results.store import Run
 
@@ -45,7 +45,7 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
             (round_number, arm) for round_number in range(p.rounds) for arm in order_in_round(round_number, p.arms)
         ]
         run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in schedule))
-        doing = f"measuring {count(p.rounds, 'round')} of {count(len(p.arms), 'setting')}"
+        doing = f"measuring {format_quantity(p.rounds, 'round')} of {format_quantity(len(p.arms), 'setting')}"
         bar = Progress(
             doing, len(schedule), "blocks", about_s=len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
         )
@@ -70,7 +70,7 @@ def _measure_block(
 ) -> QuorumCommitBlock:
     workload = AppendRows()
     states = cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
-    write_load.create_table(cluster, workload, _DEADLINE_S)
+    write_load.recreate_append_table(cluster, workload, _DEADLINE_S)
     load = write_load.start_writers(
         cluster,
         run,
@@ -86,7 +86,7 @@ def _measure_block(
     assert load.result is not None
     writes = run.table("writes", block=number)
     warm_until_ns = load.result.from_ns + int(p.warmup_s * 1e9)
-    figures = outages.outage(writes[writes["intent_ns"] >= warm_until_ns], load.result.to_ns)
+    figures = outages.compute_outage(writes[writes["intent_ns"] >= warm_until_ns], load.result.to_ns)
     return QuorumCommitBlock(
         block=number,
         round=round_number,
@@ -104,7 +104,7 @@ def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[Sto
     """Commit a row in each mode with no, one and all replicas stopped. Cancel the blocked commit under `ANY 1`."""
     primary = cluster.primary()
     replicas = cluster.replicas()
-    write_load.create_table(cluster, AppendRows(), _DEADLINE_S)
+    write_load.recreate_append_table(cluster, AppendRows(), _DEADLINE_S)
     results: list[StoppedReplicaCommit] = []
     key = 0
     for replication in (Replication("FIRST", 1), Replication("ANY", 1), Replication("ANY", 2)):

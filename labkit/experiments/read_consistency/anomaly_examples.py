@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from labkit._internal.names import Anomaly, ReadPolicy
-from labkit.experiments.read_consistency.policy_frames import blocks
+from labkit.experiments.read_consistency.policy_stats import list_completed_blocks
 from labkit.results.schema import ConsistencyBlock, ExampleOperation
 from labkit.results.store import Run
 
@@ -54,7 +54,7 @@ def find_worst_example(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = N
     """
     examples = [
         (block, found)
-        for block in blocks(run)
+        for block in list_completed_blocks(run)
         if policy in (None, block.policy)
         for found in block.found
         if found.anomaly == anomaly and found.witness

@@ -13,27 +13,27 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY, REGISTERS, Anomaly
-from labkit._internal.replication import Replication
-from labkit._internal.units import count, join_and
-from labkit.analysis.answers import formatting, paired_changes
-from labkit.analysis.answers.caveats import warn_about_unflushed_commits
-from labkit.analysis.answers.paired_changes import MAX_ROWS
+from labkit._internal.number_formatting import format_quantity, join_with_and
+from labkit._internal.sync_replication_setting import Replication
 from labkit.analysis.charts import Chart, GridCell, GridChart
 from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
 from labkit.analysis.frames.host_cpu import summarize_disturbance
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
+from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS
-from labkit.experiments.read_consistency.policy_frames import (
-    anomalies,
-    blocks,
+from labkit.experiments.read_consistency.policy_stats import (
     compute_anomaly_rate_ratio,
-    costs,
+    compute_anomaly_rates,
+    compute_policy_costs,
     filter_first_scenario,
+    list_completed_blocks,
     longest_stalls_per_block,
     pool_anomaly_counts,
     stale_first_read_rates,
 )
-from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
@@ -48,27 +48,27 @@ _SCENARIO_PHRASES = {
 }
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the read-your-writes violations in the first scenario.
 
     The main sentence reports round-robin if that policy had any violations, and otherwise the worst policy.
     """
-    all_anomalies = anomalies(run)
+    all_anomalies = compute_anomaly_rates(run)
     first = filter_first_scenario(all_anomalies)
     own = _rank_rows_by_anomaly_rate(first, _STALE_OWN_WRITE)
     says, adds, short = _describe_read_your_writes_result(run, own)
-    block, think_s = blocks(run)[0], float(run.parameters.get("think_s") or 0)
-    when = f"after a pause of {formatting.duration(1e3 * think_s)}" if think_s else "at once"
+    block, think_s = list_completed_blocks(run)[0], float(run.parameters.get("think_s") or 0)
+    when = f"after a pause of {formatting.format_duration(1e3 * think_s)}" if think_s else "at once"
     setup = [block.scenario, block.mode, f"synchronous_commit = {own[0].levels}", f"sessions read {when}"]
     if delay_s := float(run.parameters.get("delay_s") or 0):
-        setup.append(f"replicas replay {formatting.duration(1e3 * delay_s)} late")
+        setup.append(f"replicas replay {formatting.format_duration(1e3 * delay_s)} late")
     return Answer(
         question="Do users see their own writes when they read from replicas?",
         says=says,
         adds=adds,
         short=short,
         setup=", ".join([*setup, *([] if block.workload == REGISTERS else [f"with {block.workload}"])]),
-        rows=tuple(map(_build_summary_row, own[:MAX_ROWS])),
+        rows=tuple(map(_build_summary_row, own[:MAX_SUMMARY_ROWS])),
         doubts=(
             *_warn_of_violated_guarantees(all_anomalies),
             *_warn_of_small_samples(first if block.observers else first[first["anomaly"] != _LONG_FORK]),
@@ -84,9 +84,9 @@ def answer(run: Run) -> Answer:
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart the rate of each anomaly under each policy. Anomalies shown to be absent are only counted, in the hint."""
-    first = filter_first_scenario(anomalies(run))
+    first = filter_first_scenario(compute_anomaly_rates(run))
     shown = [
         name
         for name in ANOMALIES
@@ -101,7 +101,7 @@ def picture(run: Run) -> Chart | None:
         for policy, policy_rows in first.groupby("policy", sort=False)
     }
     never = len(ANOMALIES) - len(shown)
-    hint = f"{count(never, 'other kind was', 'other kinds were')} checked and not seen" if never else ""
+    hint = f"{format_quantity(never, 'other kind was', 'other kinds were')} checked and not seen" if never else ""
     title = f"Share of reads with an anomaly, at synchronous_commit = {levels}"
     return GridChart(title, [ANOMALY_LABELS[name] for name in shown], rows, hint=hint)
 
@@ -120,7 +120,7 @@ def _rank_rows_by_anomaly_rate(rows: pd.DataFrame, anomaly: Anomaly) -> list[Any
 
 def _build_anomaly_grid_cell(row: Any) -> GridCell:
     if row.verdict == "seen":
-        return GridCell(formatting.percent(row.share), tone="red")
+        return GridCell(formatting.format_percent(row.share), tone="red")
     return GridCell("none", tone="blue") if row.verdict == "absent" else GridCell("unknown")
 
 
@@ -151,14 +151,14 @@ def _describe_read_your_writes_result(run: Run, own: Sequence[Any]) -> tuple[str
     if not seen:
         alike = [row for row in clean if row.levels == clean[0].levels]
         # Name the policies, or the sentence would suggest that replicas never serve stale reads.
-        policies = join_and(row.policy for row in alike) if len(alike) < 3 else f"these {len(alike)} policies"
+        policies = join_with_and(row.policy for row in alike) if len(alike) < 3 else f"these {len(alike)} policies"
         none = f"With {policies}, none of {sum(row.chances for row in alike):,} reads missed them"
         at = f"synchronous_commit = {clean[0].levels}"
-        few = "" if clean == tried else f"Unknown for {count(len(tried) - len(clean), 'policy', 'policies')}."
+        few = "" if clean == tried else f"Unknown for {format_quantity(len(tried) - len(clean), 'policy', 'policies')}."
         return f"{none}, at {at}.", few or scenario, f"{policies}: no own write missed (level {clean[0].levels})"
     main = next((row for row in seen if row.policy == ROUND_ROBIN), seen[0])
-    share, at = formatting.percent(main.share), f"synchronous_commit = {main.levels}"
-    policies = count(len(clean), "other policy that uses", "other policies that use")
+    share, at = formatting.format_percent(main.share), f"synchronous_commit = {main.levels}"
+    policies = format_quantity(len(clean), "other policy that uses", "other policies that use")
     others = f"{policies} replicas missed none." if clean else ""
     return (
         f"With {main.policy}, {share} of reads missed the user's own write, at {at}.",
@@ -172,7 +172,8 @@ def _describe_rates_by_level(run: Run, main: Any) -> str:
     frame = stale_first_read_rates(run)
     policy_rows = frame[(frame["scenario"] == main.scenario) & (frame["policy"] == main.policy)]
     shares = [
-        f"{formatting.percent(row.share) if row.missed else 'none'} at {row.level}" for row in iter_rows(policy_rows)
+        f"{formatting.format_percent(row.share) if row.missed else 'none'} at {row.level}"
+        for row in iter_rows(policy_rows)
     ]
     return f"First reads missed: {', '.join(shares)}." if len(shares) > 1 else ""
 
@@ -180,19 +181,22 @@ def _describe_rates_by_level(run: Run, main: Any) -> str:
 def _build_best_policy_follow_up(run: Run, own: Sequence[Any]) -> FollowUp:
     """Build the follow-up question that names the fastest policy without a read-your-writes violation."""
     clean = [row.policy for row in own if row.verdict == "absent" and row.policy != PRIMARY_ONLY]
-    candidates = filter_first_scenario(costs(run))
+    candidates = filter_first_scenario(compute_policy_costs(run))
     candidates = candidates[candidates["policy"].isin(clean)]
     if not clean:
         text = "No policy that reads from replicas was shown to avoid missed writes."
     elif summarize_disturbance(run):
-        text = f"{join_and(clean)} missed no writes. Not ranked, as other programs were running."
+        text = f"{join_with_and(clean)} missed no writes. Not ranked, as other programs were running."
     elif run.parameters.get("think_s"):  # Think time equalizes throughput, so rank the policies by latency.
         best = next(iter_rows(candidates.sort_values("read_p50_ms", kind="stable")))
-        text = f"{best.policy} missed no writes, at the lowest median latency: {formatting.duration(best.read_p50_ms)}."
+        text = (
+            f"{best.policy} missed no writes, at the lowest median latency: "
+            f"{formatting.format_duration(best.read_p50_ms)}."
+        )
     else:
         best = next(iter_rows(candidates.sort_values("reads_per_s", ascending=False, kind="stable")))
-        served = f"The primary served {formatting.percent(best.on_primary)}."
-        throughput = f"{formatting.number(best.reads_per_s)} reads/s{_describe_cost_ratio(best)}"
+        served = f"The primary served {formatting.format_percent(best.on_primary)}."
+        throughput = f"{formatting.format_number(best.reads_per_s)} reads/s{_describe_cost_ratio(best)}"
         text = f"{best.policy} missed no writes, at {throughput}. {served}"
     section = "Which anomalies occurred, and what does preventing them cost?"
     return FollowUp(question="Which policy misses no writes?", answer=text, section=section)
@@ -209,7 +213,7 @@ def _build_long_fork_follow_up(forks: Sequence[Any], observers: int) -> FollowUp
     if seen:
         worst = seen[0]
         text = (
-            f"No. With {worst.policy}, {formatting.percent(worst.share)} of snapshots contradicted another one "
+            f"No. With {worst.policy}, {formatting.format_percent(worst.share)} of snapshots contradicted another one "
             f"(level `{worst.levels}`)."
         )
     elif all(row.verdict == "absent" for row in forks):
@@ -232,11 +236,11 @@ def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
         command = "labkit run read-consistency -p scenarios=steady,replay-held"
         return FollowUp(question=question, answer="This run injected no faults.", command=command)
     if (worst := own[0]).count:
-        missed = f"{formatting.percent(worst.share)} of reads missed the user's write"
+        missed = f"{formatting.format_percent(worst.share)} of reads missed the user's write"
         during = _SCENARIO_PHRASES.get(worst.scenario, worst.scenario)
         text = f"{during}, {missed} with {worst.policy} (level `{worst.levels}`)."
     elif few := [row.policy for row in own if row.verdict == "unknown"]:
-        text = f"Unknown: too few reads with {join_and(dict.fromkeys(few))}."
+        text = f"Unknown: too few reads with {join_with_and(dict.fromkeys(few))}."
     else:
         text = "No session missed its write."
     stall_times = [
@@ -245,7 +249,7 @@ def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
         for seconds, what in ((row.reads_s, "Reads"), (row.commits_s, "Commits"))
     ]
     seconds, what, policy = max(stall_times, key=lambda stall: stall[0], default=(0, "", ""))
-    text += f" {what} stopped for {formatting.duration(1e3 * seconds)} with {policy}." if seconds else ""
+    text += f" {what} stopped for {formatting.format_duration(1e3 * seconds)} with {policy}." if seconds else ""
     return FollowUp(question=question, answer=text, section="What happens when a replica lags or fails?")
 
 
@@ -279,7 +283,7 @@ def _warn_of_small_samples(first: pd.DataFrame) -> list[Caveat]:
 
 def _warn_of_busy_generator(run: Run) -> list[Caveat]:
     """Warn if the load generator was nearly saturated, which would make all policies look equally fast."""
-    busy = any((block.generator_cpu_percent or 0) > MAX_GENERATOR_CPU_PERCENT for block in blocks(run))
+    busy = any((block.generator_cpu_percent or 0) > MAX_GENERATOR_CPU_PERCENT for block in list_completed_blocks(run))
     phrase = "The load generator's core was nearly saturated, so it may limit the reads per second"
     return [Caveat(phrase=phrase, tag="busy generator")] if busy else []
 
@@ -288,7 +292,7 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     """Return a note on whether remote-apply has fewer long forks than round-robin, which reads from the same nodes."""
     if run.parameters.get("apply_reads") == "own-replica":
         return []
-    first = [block for block in blocks(run) if block.scenario == blocks(run)[0].scenario]
+    first = [block for block in list_completed_blocks(run) if block.scenario == list_completed_blocks(run)[0].scenario]
     plain, applied = ({b.round: b for b in first if b.policy == policy} for policy in (ROUND_ROBIN, _REMOTE_APPLY))
     if applied and any(len(set(block.levels)) > 1 for block in first):
         return [f"{_REMOTE_APPLY} cannot be compared with the other policies: they mix commit levels, and it does not."]
@@ -304,7 +308,10 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     # Compare only k, because FIRST k and ANY k are equivalent when k includes all replicas.
     if Replication.parse(before.mode).k != Replication.parse(after.mode).k:
         differs = f"two things differ, {differs} and {before.mode} → {after.mode}"
-    times = f"{formatting.number(low, 2, math.floor)} to {formatting.number(high, 2, math.ceil)} times as many"
+    times = (
+        f"{formatting.format_number(low, 2, math.floor)} to "
+        f"{formatting.format_number(high, 2, math.ceil)} times as many"
+    )
     return [f"With {_REMOTE_APPLY}, long forks {verdict} than with {ROUND_ROBIN} ({times}; {differs})."]
 
 

@@ -11,7 +11,7 @@ from typing import assert_never
 import psycopg
 
 from labkit._internal.names import ReadScenario
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -86,7 +86,7 @@ class FaultScenario:
         """Stop the replica from receiving WAL for `held_s` seconds, while it keeps serving reads."""
         with self._record_disturbance("no WAL received", replica):
             try:
-                faults.stop_receiving(replica, DEADLINE_S)
+                faults.stop_wal_receiver(replica, DEADLINE_S)
                 time.sleep(held_s)
             finally:
                 with replica.session() as connection:

@@ -15,7 +15,7 @@ from matplotlib.ticker import FuncFormatter
 
 from labkit._internal import deprecation
 from labkit._internal.names import REGISTERS, Anomaly
-from labkit._internal.units import number
+from labkit._internal.number_formatting import format_measurement
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
@@ -36,7 +36,7 @@ from labkit.analysis.plots.style import (
 )
 from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample
 from labkit.experiments.read_consistency.guarantees import ANOMALY_LABELS
-from labkit.experiments.read_consistency.policy_frames import pauses
+from labkit.experiments.read_consistency.policy_stats import find_stall_intervals
 from labkit.results.schema import ConsistencyBlock, ExampleOperation
 
 _MARKERS: dict[Anomaly, tuple[str, str]] = {
@@ -55,7 +55,7 @@ _TITLES: dict[Anomaly, str] = {
 }
 
 
-def anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Sheet:
+def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Sheet:
     """Plot each policy's cost and anomaly rates in the first scenario, with the fastest policy first.
 
     `costs` and `anomalies` come from `findings`. Lines are 95 % confidence intervals. A hollow marker is the upper
@@ -246,12 +246,12 @@ def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
             ax.barh(lane, width, 1.0, left=begins, color=BLACK, alpha=0.14, linewidth=0)
         for what, colour, above in kinds:
             reached = block.from_ns
-            for begin, end in [*pauses(block, what), (block.to_ns, block.to_ns)]:
+            for begin, end in [*find_stall_intervals(block, what), (block.to_ns, block.to_ns)]:
                 left, width = (reached - block.from_ns) / 1e9, (begin - reached) / 1e9
                 ax.barh(lane + above, width, 0.3, left=left, color=colour, linewidth=0)
                 if end - begin > 0:
                     middle = ((begin + end) / 2 - block.from_ns) / 1e9
-                    text = f"{number((end - begin) / 1e9)} s"
+                    text = f"{format_measurement((end - begin) / 1e9)} s"
                     ax.text(middle, lane + above, text, ha="center", va="center", fontsize=SMALL_FONT_PT)
                 reached = end
     ax.set_yticks(range(len(blocks)), [block.policy for block in blocks])
@@ -261,4 +261,4 @@ def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
     ax.set_title(wrap_text("; ".join(causes), 66), loc="left")
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -10,24 +10,36 @@ from labkit._internal.names import PRIMARY_ONLY
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.experiments.read_consistency.anomaly_examples import find_worst_example as find_worst_example
 from labkit.experiments.read_consistency.guarantees import ANOMALIES
-from labkit.experiments.read_consistency.policy_frames import (
-    anomalies,
-    blocks,
-    costs,
+from labkit.experiments.read_consistency.policy_stats import (
+    compute_anomaly_rates,
+    compute_policy_costs,
     describe_failures,
     filter_first_scenario,
+    find_stall_intervals,
+    list_completed_blocks,
     list_unavailable_nodes,
-    pauses,
 )
 from labkit.experiments.read_consistency.tables import table as table
 from labkit.results.store import Run
 
-__all__ = ["anomalies", "blocks", "costs", "find_worst_example", "headline", "pauses", "table", "validity"]
+__all__ = [
+    "compute_anomaly_rates",
+    "compute_policy_costs",
+    "find_stall_intervals",
+    "find_worst_example",
+    "headline",
+    "list_completed_blocks",
+    "table",
+    "validity",
+]
 
 
 def headline(run: Run) -> pd.DataFrame:
     """Return each policy's throughput, latency and anomaly rates in the first scenario, with the standard columns."""
-    frame, rates = filter_first_scenario(costs(run)).reset_index(drop=True), filter_first_scenario(anomalies(run))
+    frame, rates = (
+        filter_first_scenario(compute_policy_costs(run)).reset_index(drop=True),
+        filter_first_scenario(compute_anomaly_rates(run)),
+    )
     shares = rates.pivot_table(index="policy", columns="anomaly", values="share", dropna=False)
     for anomaly in ANOMALIES:
         frame[anomaly.replace("-", "_")] = frame["policy"].map(shares[anomaly]) if anomaly in shares else np.nan
@@ -40,7 +52,7 @@ def validity(run: Run) -> list[str]:
     An anomaly under the control policy, primary-only, indicates a bug in labkit: readers of a healthy primary see none.
     If servers were unavailable or operations failed, the rates and costs do not describe the policy.
     """
-    rates = anomalies(run)
+    rates = compute_anomaly_rates(run)
     in_control = rates[(rates["policy"] == PRIMARY_ONLY) & (rates["scenario"] != "failover") & (rates["count"] > 0)]
     return [
         f"{row.anomaly} was found in {row.count:,} of {row.chances:,} operations of the control, where the primary "
@@ -51,12 +63,14 @@ def validity(run: Run) -> list[str]:
 
 def _list_unexpected_failures(run: Run) -> list[str]:
     """Describe the failures that no scenario caused. For each unavailable server, only the first block is named."""
-    first = {name: block for block in reversed(blocks(run)) for name in list_unavailable_nodes(run, block)}
+    first = {
+        name: block for block in reversed(list_completed_blocks(run)) for name in list_unavailable_nodes(run, block)
+    }
     lost = [
         f"{name} was available at the start, but not throughout round {block.round + 1} of {block.policy}"
         for name, block in sorted(first.items())
     ]
-    return [*lost, *filter(None, map(describe_failures, blocks(run)))]
+    return [*lost, *filter(None, map(describe_failures, list_completed_blocks(run)))]
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Set
 from typing import get_args
 
 from labkit._internal.names import PRIMARY_ONLY, Anomaly, ReadPolicy
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.results.schema import ConsistencyBlock
 
 ANOMALIES: tuple[Anomaly, ...] = get_args(Anomaly)

@@ -6,25 +6,25 @@ from collections.abc import Iterator, Mapping
 from typing import Literal
 
 from labkit._internal.names import PRIMARY_ONLY, ReadPolicy, ReadScenario
-from labkit._internal.replication import Level
+from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, SupportsServerControl
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import OBSERVER_CONNECTIONS, SCRIPTS_HELP, ScriptParameters
 from labkit.experiments.parameter_types import OneOrMore, Parsed, ZeroOrMore, join_list
-from labkit.experiments.parameters import Adjustment, param, param_like
+from labkit.experiments.parameters import DefaultAdjustment, param, param_like
 from labkit.experiments.read_consistency.guarantees import DEFAULT_POLICIES
 from labkit.experiments.server_parameters import SyncMode, find_sync_mode_problems
-from labkit.experiments.spec import Experiment
 from labkit.results.schema import ConsistencyBlock
 
-Expected = ZeroOrMore[ReadPolicy]
+PredictedPolicies = ZeroOrMore[ReadPolicy]
 _REQUIRED_CAPABILITY: dict[ReadScenario, type] = {
     "replica-behind": SupportsServerControl,
     "replay-held": SupportsServerControl,
     "replica-dies": Killable,
     "failover": SupportsOfflineFileAccess,
 }
-CONTROL: ReadPolicy = PRIMARY_ONLY
+CONTROL_POLICY: ReadPolicy = PRIMARY_ONLY
 """The control policy, which shows that the anomaly checkers report no false positives."""
 
 
@@ -36,7 +36,7 @@ class ReadConsistency(ScriptParameters):
     cluster: str = param_like(ScriptParameters, "cluster", "consistency")
     policies: OneOrMore[ReadPolicy] = param(
         join_list(DEFAULT_POLICIES),
-        f"read routing policies to compare; {CONTROL} is the control and is always included",
+        f"read routing policies to compare; {CONTROL_POLICY} is the control and is always included",
     )
     workload: str = param(
         "", f"queries that run with every read, to measure each policy's cost with them: {SCRIPTS_HELP}"
@@ -45,7 +45,7 @@ class ReadConsistency(ScriptParameters):
         "steady,replica-behind", "fault scenarios to run while the sessions read"
     )
     mode: Parsed[SyncMode] = param("ANY 1", "which replicas commits wait for; the remote-apply policy waits for all")
-    levels: OneOrMore[Level] = param("on", "synchronous_commit levels, assigned to the writers round-robin")
+    levels: OneOrMore[SyncCommitLevel] = param("on", "synchronous_commit levels, assigned to the writers round-robin")
     sessions: int = param(16, "concurrent sessions, each with one request in flight", low=2, high=1000)
     think_s: float = param(0.0, "think time before each read and write, in seconds", low=0, high=600)
     registers: int = param(8, "number of shared rows that all sessions read; each has one writer", low=2, high=256)
@@ -77,21 +77,23 @@ class ReadConsistency(ScriptParameters):
     warmup_s: float = param(0.2, "seconds at the start of every block that are not counted", low=0, high=600)
     timeout_s: float = param(10.0, "timeout for one statement or one run of a script, in seconds", low=0.1, high=600)
     seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1)
-    expect_stale_own_write: Expected = param("", "your guess: policies under which a session misses a write of its own")
-    expect_older_than_before: Expected = param(
+    expect_stale_own_write: PredictedPolicies = param(
+        "", "your guess: policies under which a session misses a write of its own"
+    )
+    expect_older_than_before: PredictedPolicies = param(
         "", "your guess: policies under which a session reads an older version than it has already read"
     )
-    expect_reply_before_original: Expected = param(
+    expect_reply_before_original: PredictedPolicies = param(
         "", "your guess: policies under which a session sees a reply but not the original"
     )
-    expect_long_fork: Expected = param(
+    expect_long_fork: PredictedPolicies = param(
         "", "your guess: policies under which two readers see two commits in opposite orders"
     )
-    expect_unseen_write: Expected = param(
+    expect_unseen_write: PredictedPolicies = param(
         "", "your guess: policies under which a read misses a write that is older than bound_ms"
     )
 
-    def fitting(self) -> Iterator[Adjustment]:
+    def fitting(self) -> Iterator[DefaultAdjustment]:
         yield from super().fitting()
         if self.registers > self.sessions:
             yield "registers", self.sessions, "because each register needs a session that writes it"
@@ -130,8 +132,8 @@ class ReadConsistency(ScriptParameters):
             problems.append(
                 f"delay_s: replicas delayed by {self.delay_s:g} s replay nothing within block_s, {self.block_s:g} s"
             )
-        if CONTROL not in self.policies:
-            problems.append(f"policies: {CONTROL} is the control of every run; add it to the list")
+        if CONTROL_POLICY not in self.policies:
+            problems.append(f"policies: {CONTROL_POLICY} is the control of every run; add it to the list")
         if self.registers > self.sessions:
             problems.append(
                 f"registers: {self.registers} registers need a session each, but sessions is {self.sessions}; "

@@ -12,19 +12,19 @@ from dataclasses import replace
 
 from labkit._internal import interrupts
 from labkit._internal.names import REGISTERS, ReadPolicy, ReadScenario
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress, print_notice
-from labkit._internal.replication import Level, Replication
-from labkit._internal.units import count
+from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
 from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
 from labkit.clusters.system import binaries
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import user_scripts
-from labkit.experiments.capacity_checks import check_sessions
+from labkit.experiments.capacity_checks import check_session_connection_limit
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, FaultScenario
-from labkit.experiments.read_consistency.parameters import CONTROL, ReadConsistency
+from labkit.experiments.read_consistency.parameters import CONTROL_POLICY, ReadConsistency
 from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_recorded_run, preserve_sync_replication, run_on_cluster
 from labkit.ha import up_down
@@ -69,10 +69,13 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         _delay_replica_replay(p, cluster),
         GeneratorPool() as generators,
     ):
-        check_sessions(p, cluster)
-        scripts = user_scripts.prepare_for_sessions(p, run, cluster) if p.own else None
+        check_session_connection_limit(p, cluster)
+        scripts = user_scripts.prepare_session_scripts(p, run, cluster) if p.own else None
         run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in schedule))
-        doing = f"measuring {count(p.rounds, 'round')} of {count(len(p.policies), 'policy', 'policies')}"
+        doing = (
+            f"measuring {format_quantity(p.rounds, 'round')} of "
+            f"{format_quantity(len(p.policies), 'policy', 'policies')}"
+        )
         bar = Progress(
             doing, len(schedule), "blocks", about_s=len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
         )
@@ -99,9 +102,9 @@ def _run_block(
     replication = _set_sync_replication(p, cluster, policy)
     registers.create_table(cluster, p.registers + p.sessions, DEADLINE_S)
     primary, replicas = cluster.primary().name, [node.name for node in cluster.replicas()]
-    levels: list[Level] = ["remote_apply"] if policy == "remote-apply" else list(p.levels)
+    levels: list[SyncCommitLevel] = ["remote_apply"] if policy == "remote-apply" else list(p.levels)
     route: ReadPolicy = "sticky-replica" if (policy, p.apply_reads) == ("remote-apply", "own-replica") else policy
-    observed = {CONTROL: [primary, primary], "sticky-replica": replicas}.get(route, [primary, *replicas])
+    observed = {CONTROL_POLICY: [primary, primary], "sticky-replica": replicas}.get(route, [primary, *replicas])
     observed = observed if p.observers else []
     # All policies of a round use the same seed, and so get the same requests.
     work = replace(SessionWorkload.from_parameters(p, p.seed + r, scripts), levels=tuple(levels))
@@ -120,7 +123,7 @@ def _run_block(
     if injector.promoted is not None and injector.promoted_ns is not None:
         primary_since[injector.promoted.name] = injector.promoted_ns
     measured = result.warm_until_ns, result.to_ns
-    judged = consistency.check_block(
+    judged = consistency.check_block_consistency(
         run, number, measured_ns=measured, bound_ms=p.bound_ms, primary_since=primary_since, levels=levels
     )
     return ConsistencyBlock(
@@ -158,10 +161,10 @@ def _set_sync_replication(p: ReadConsistency, cluster: Cluster, policy: ReadPoli
     """Set synchronous replication for the policy, and return the setting. Leave attached servers unchanged."""
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         with cluster.primary().session() as connection:
-            return sync_replication.read_setting(connection)
+            return sync_replication.read_sync_setting(connection)
     wanted = Replication("FIRST", len(cluster.replicas()), "remote_apply") if policy == "remote-apply" else p.mode
     with cluster.primary().session() as connection:
-        is_set = sync_replication.read_setting(connection) == wanted
+        is_set = sync_replication.read_sync_setting(connection) == wanted
     if not is_set:
         cluster.synchronous(wanted.mode, wanted.k, wanted.level, DEADLINE_S)
     return wanted
@@ -207,7 +210,9 @@ def _check_servers(p: ReadConsistency) -> None:
     """Raise BadInput, before a run is created, if the servers cannot support the parameters."""
     if PROVIDER_DECLARATIONS[p.provider].owns_servers:
         existing = up_down.find(p.cluster, provider=p.provider)
-        version = existing.version if existing else binaries.find().version if p.provider == EMBEDDED.name else ""
+        version = (
+            existing.version if existing else binaries.find_binaries().version if p.provider == EMBEDDED.name else ""
+        )
         problems = _check_wait_for_lsn_version(p, version)
     else:
         attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # This only connects.
@@ -215,7 +220,7 @@ def _check_servers(p: ReadConsistency) -> None:
         registers.check_table_replaceable(attached)
         stall_diagnosis.check_sync_replicas(attached.primary())
         with attached.primary().session() as connection:
-            replication = sync_replication.read_setting(connection)
+            replication = sync_replication.read_sync_setting(connection)
         if "remote-apply" in p.policies and replication.guaranteed_replicas < p.replicas:
             problems.append(
                 f"policies: remote-apply needs commits that wait for all {p.replicas} replicas; these servers wait for "

@@ -10,15 +10,22 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import deprecation, names
-from labkit.analysis.answers import formatting
-from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, format_interval, number, placeholder_table
+from labkit.analysis.formatting import (
+    UNKNOWN,
+    TextTable,
+    build_placeholder_table,
+    format_integer,
+    format_interval,
+    format_measurement,
+)
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.summaries import formatting
 from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample
 from labkit.experiments.read_consistency.anomaly_examples import find_worst_example as worst_example
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS, is_allowed_after_fallback
-from labkit.experiments.read_consistency.policy_frames import (
-    anomalies,
-    costs,
+from labkit.experiments.read_consistency.policy_stats import (
+    compute_anomaly_rates,
+    compute_policy_costs,
     filter_first_scenario,
     longest_stalls_per_block,
     stale_first_read_rates,
@@ -26,7 +33,7 @@ from labkit.experiments.read_consistency.policy_frames import (
 )
 from labkit.results.store import Run
 
-NONE = "none"
+NONE_LABEL = "none"
 _LEVEL_COLUMN = "synchronous_commit"
 
 
@@ -36,14 +43,14 @@ def table(run: Run) -> pd.DataFrame:
         run,
         lambda row, seen: (
             {
-                "reads/s": number(row.reads_per_s),
-                "read p99, ms": number(row.read_p99_ms),
-                "commit p50, ms": number(row.commit_p50_ms),
-                "reads on the primary": formatting.percent(row.on_primary),
+                "reads/s": format_measurement(row.reads_per_s),
+                "read p99, ms": format_measurement(row.read_p99_ms),
+                "commit p50, ms": format_measurement(row.commit_p50_ms),
+                "reads on the primary": formatting.format_percent(row.on_primary),
             }
             | {ANOMALY_LABELS[anomaly]: _format_verdict(seen[anomaly]) for anomaly in ANOMALIES}
         ),
-        only=str(costs(run)["scenario"].iloc[0]),
+        only=str(compute_policy_costs(run)["scenario"].iloc[0]),
     )
 
 
@@ -81,28 +88,28 @@ def stale_reads_by_commit_level(run: Run) -> pd.DataFrame:
     rows = {
         (row.scenario, row.policy, row.level): {
             "first reads": format_integer(row.reads),
-            "pause before them, ms": number(row.pause_ms),
-            "missed the write": _format_rate(row, row.missed, row.reads) if row.missed else NONE,
+            "pause before them, ms": format_measurement(row.pause_ms),
+            "missed the write": _format_rate(row, row.missed, row.reads) if row.missed else NONE_LABEL,
         }
         for row in iter_rows(stale_first_read_rates(run))
     }
     if not rows:
-        return placeholder_table("first reads", "not counted in this run")
+        return build_placeholder_table("first reads", "not counted in this run")
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def read_staleness(run: Run) -> pd.DataFrame:
+def tabulate_staleness(run: Run) -> pd.DataFrame:
     """Tabulate how stale the reads were in every scenario, in versions and in milliseconds."""
-    levels = {(row.scenario, row.policy): row.levels for row in iter_rows(anomalies(run))}
+    levels = {(row.scenario, row.policy): row.levels for row in iter_rows(compute_anomaly_rates(run))}
     rows = {
         (row.scenario, row.policy): {
             _LEVEL_COLUMN: levels[row.scenario, row.policy],
-            "stale reads": formatting.percent(row.share) if row.share else NONE,
+            "stale reads": formatting.format_percent(row.share) if row.share else NONE_LABEL,
             "versions behind, median": format_integer(row.versions_p50),
             "versions behind, p99": format_integer(row.versions_p99),
-            "ms behind, median": number(row.ms_p50),
-            "ms behind, p99": number(row.ms_p99),
-            "ms behind, longest": number(row.ms_worst),
+            "ms behind, median": format_measurement(row.ms_p50),
+            "ms behind, p99": format_measurement(row.ms_p99),
+            "ms behind, longest": format_measurement(row.ms_worst),
         }
         for row in iter_rows(staleness_per_policy(run))
     }
@@ -127,7 +134,7 @@ def guarantees_and_anomalies(run: Run) -> pd.DataFrame:
 
 
 @dataclass(frozen=True)
-class Guess:
+class AnomalyPrediction:
     """The policies under which the user predicted an anomaly (an `expect_…` parameter), and where it occurred.
 
     Naming a policy that allows the anomaly is not wrong, even if the anomaly did not occur.
@@ -158,11 +165,11 @@ class Guess:
         return (self.expected & self.ruled_out) - self.found
 
 
-def guesses(run: Run) -> list[Guess]:
+def list_anomaly_predictions(run: Run) -> list[AnomalyPrediction]:
     """Return a `Guess` for each anomaly in the first scenario; empty if no `expect_…` parameter names a policy."""
     if not any(run.parameters.get(names.expectation_parameter_name(anomaly)) for anomaly in ANOMALIES):
         return []
-    rates = filter_first_scenario(anomalies(run))
+    rates = filter_first_scenario(compute_anomaly_rates(run))
     result = []
     for anomaly in ANOMALIES:
         group = rates[rates["anomaly"] == anomaly]
@@ -173,14 +180,14 @@ def guesses(run: Run) -> list[Guess]:
         ruled_out = frozenset(
             p for p in group["policy"][group["ruled_out"]] if not is_allowed_after_fallback(p, anomaly)
         )
-        result.append(Guess(ANOMALY_LABELS[anomaly], policies, expected, found, unknown, ruled_out))
+        result.append(AnomalyPrediction(ANOMALY_LABELS[anomaly], policies, expected, found, unknown, ruled_out))
     return result
 
 
-def expectations(run: Run) -> pd.DataFrame:
+def tabulate_predictions(run: Run) -> pd.DataFrame:
     """Tabulate the user's predictions beside the anomalies that occurred."""
     rows = {}
-    for guess in guesses(run):
+    for guess in list_anomaly_predictions(run):
         columns = {
             "you expected it with": guess.expected,
             "it was seen with": guess.found,
@@ -202,9 +209,13 @@ def longest_stalls(run: Run) -> pd.DataFrame:
     rows = {
         (scenario, policy): {
             "cause": str(group["cause"].iloc[0]),
-            "lasted, s": number(group["disturbed_s"].max()),
-            "no commit for, s": number(group["commits_s"].max()) if group["commits_s"].any() else NONE,
-            "no session read for, s": number(group["reads_s"].max()) if group["reads_s"].any() else NONE,
+            "lasted, s": format_measurement(group["disturbed_s"].max()),
+            "no commit for, s": format_measurement(group["commits_s"].max())
+            if group["commits_s"].any()
+            else NONE_LABEL,
+            "no session read for, s": format_measurement(group["reads_s"].max())
+            if group["reads_s"].any()
+            else NONE_LABEL,
         }
         for (scenario, policy), group in longest_stalls_per_block(run).groupby(["scenario", "policy"], sort=False)
     }
@@ -212,7 +223,7 @@ def longest_stalls(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows or nothing, orient="index"))
 
 
-def examples(run: Run) -> pd.DataFrame:
+def tabulate_anomaly_examples(run: Run) -> pd.DataFrame:
     """Tabulate the operations of the worst example of each anomaly that occurred."""
     tables = {
         ANOMALY_LABELS[anomaly]: anomaly_example_operations(found)
@@ -251,9 +262,9 @@ def _build_table_by_policy(
 
     `format_row` receives the policy's throughput and latency row, and its anomaly rate rows keyed by anomaly.
     """
-    rates, rows = anomalies(run), {}
+    rates, rows = compute_anomaly_rates(run), {}
     several = only is None and rates["scenario"].nunique() > 1
-    for row in iter_rows(costs(run)):
+    for row in iter_rows(compute_policy_costs(run)):
         if only in (None, row.scenario):
             policy_rates = rates[(rates["scenario"] == row.scenario) & (rates["policy"] == row.policy)]
             seen = {found.anomaly: found for found in iter_rows(policy_rates)}
@@ -263,7 +274,13 @@ def _build_table_by_policy(
 
 
 def _format_verdict(row: Any) -> str:
-    return formatting.percent(row.share) if row.verdict == "seen" else NONE if row.verdict == "absent" else UNKNOWN
+    return (
+        formatting.format_percent(row.share)
+        if row.verdict == "seen"
+        else NONE_LABEL
+        if row.verdict == "absent"
+        else UNKNOWN
+    )
 
 
 def _format_verdict_with_interval(row: Any) -> str:
@@ -273,27 +290,27 @@ def _format_verdict_with_interval(row: Any) -> str:
         return f"{UNKNOWN} (no operation could reveal this anomaly)"
     if row.verdict == "unknown":
         return f"unknown: none in {row.chances:,}, {row.more:,} more needed"
-    return f"none in {row.chances:,} (below {formatting.percent(row.high, math.ceil)})"
+    return f"none in {row.chances:,} (below {formatting.format_percent(row.high, math.ceil)})"
 
 
 def _format_rate(row: Any, occurrences: int, total: int) -> str:
     """Format a rate as `1.9 % (1.3 … 2.8 %)`, or as `2 in 90,000 (below 0.02 %)` if its lower limit is near zero."""
     if math.isnan(row.low):
-        return formatting.percent(row.share)
+        return formatting.format_percent(row.share)
     limits = formatting.format_value_interval(100 * row.low, 100 * row.high)
     if limits.startswith("below"):
         return f"{occurrences:,} in {total:,} ({limits} %)"
     is_narrow = row.high - row.low <= row.high / 10  # A narrow CI is shown with three digits, so the rate is too.
-    return f"{formatting.number(100 * row.share, 3 if is_narrow else 2)} % ({limits} %)"
+    return f"{formatting.format_number(100 * row.share, 3 if is_narrow else 2)} % ({limits} %)"
 
 
 def _format_with_interval(row: Any, name: str) -> str:
     limits = format_interval(getattr(row, f"{name}_low"), getattr(row, f"{name}_high"))
-    return number(getattr(row, name)) + (f" ({limits})" if limits != UNKNOWN else "")
+    return format_measurement(getattr(row, name)) + (f" ({limits})" if limits != UNKNOWN else "")
 
 
 def _format_list(items: Any) -> str:
-    return ", ".join(ANOMALY_LABELS.get(word, word) for word in items) or NONE
+    return ", ".join(ANOMALY_LABELS.get(word, word) for word in items) or NONE_LABEL
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -5,4 +5,4 @@ It compares throughput and latency, and uses EXPLAIN to find out why a user's ow
 
 from labkit._internal import deprecation
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

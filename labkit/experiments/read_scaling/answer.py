@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS
-from labkit._internal.units import count
+from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS, REPLICAS
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
 from labkit.analysis.charts import ChangeChart, Chart
 from labkit.analysis.formatting import arm_label, arm_with_article
-from labkit.analysis.frames import interleaved_turns, search_hit_ratio
-from labkit.analysis.frames.measured_blocks import counted_blocks
+from labkit.analysis.frames import interleaved_time_slices, search_hit_ratio
+from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
+from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
 from labkit.experiments.read_scaling import slowdown_causes
-from labkit.results.checkers.comparisons import NODES
+from labkit.results.checkers.arm_comparisons import NODES
 from labkit.results.schema import Comparison, InterleavedResult
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.schema.events import ExplainSkipped
@@ -32,12 +32,14 @@ _WHEN_REPLICAS_HELP = FollowUp(
 )
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the first comparison whose arms use different nodes, or else the run's first comparison."""
     summary = _build_summary(run)
     # If many requests failed, the summary has no follow-up questions. Replay conflicts may explain the failures.
     if not summary.next and slowdown_causes.find_replay_conflicts(run):
-        return summary.changed(next=(slowdown_causes.explain_difference(run, replicas_lost=True).as_json(),))
+        return summary.changed(
+            next=(slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=True).as_json(),)
+        )
     return summary
 
 
@@ -48,7 +50,9 @@ def _build_summary(run: Run) -> Answer:
         return _summarize_without_comparison(run)
     # The throughput of an open workload is fixed by the offered rate.
     metrics = ["p99_ms"] if frames.is_open(run) else ["requests_per_s", "p99_ms"]
-    first, *others = (paired_changes.arm_rows(run, pair.arm, pair.against, metric) for metric in metrics)
+    first, *others = (
+        paired_changes.build_arm_comparison_rows(run, pair.arm, pair.against, metric) for metric in metrics
+    )
     where = "on these servers" if run.parameters.get("provider") == "attach" else "on this machine"
     gain = paired_changes.assess_gain(first, "p99 latency" if frames.is_open(run) else "reads", where)
     arm, against = arm_label(pair.arm), arm_with_article(pair.against)
@@ -58,8 +62,8 @@ def _build_summary(run: Run) -> Answer:
     limit_explains_result = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [
-        read_load_summary.build_precision_follow_up(first, "Did the replicas serve more requests?"),
-        read_load_summary.build_bottleneck_follow_up(run, pair.against, limit_question),
+        read_load_summary.build_margin_of_error_question(first, "Did the replicas serve more requests?"),
+        read_load_summary.build_bottleneck_question(run, pair.against, limit_question),
     ]
     summary = Answer(
         question=f"{does} {arm_with_article(pair.arm).replace('the replicas', 'replicas')} {what} than {against}?",
@@ -122,12 +126,12 @@ def _rewrite_heading_for_interleaved_run(run: Run, summary: Answer, throughput: 
     return changed.model_copy(update={"next": tuple(follow_ups), "short": short})
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart each change with its confidence interval and its individual rounds."""
-    summary = answer(run)
+    summary = summarize_run(run)
     if not summary.sides[0]:
         return read_load_summary.build_throughput_bar_chart(summary.rows)
-    return ChangeChart(paired_changes.rows_to_plot(summary.rows), summary.sides)
+    return ChangeChart(paired_changes.select_rows_to_plot(summary.rows), summary.sides)
 
 
 def _add_speed_difference_follow_up(
@@ -138,7 +142,7 @@ def _add_speed_difference_follow_up(
     If the difference is significant, the explanation comes first, because a terminal shows only the first question.
     """
     primaries = {node.name for node in run.record.nodes if node.role == "primary"}
-    is_primary_only = {block.arm: set(block.nodes) <= primaries for block in counted_blocks(run)}
+    is_primary_only = {block.arm: set(block.nodes) <= primaries for block in list_result_blocks(run)}
     direction = next((row.shows for row in rows if row.shows != "nothing"), None)
     if (
         direction
@@ -147,8 +151,8 @@ def _add_speed_difference_follow_up(
     ):
         replicas_lost = (direction == "worse") == is_primary_only[pair.against]
         if replicas_lost or slowdown_causes.was_explain_attempted(run):
-            return slowdown_causes.explain_difference(run, replicas_lost=replicas_lost), *follow_ups
-    return *follow_ups, slowdown_causes.explain_difference(
+            return slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=replicas_lost), *follow_ups
+    return *follow_ups, slowdown_causes.build_speed_difference_follow_up(
         run, replicas_lost=True
     ) if slowdown_causes.has_slower_replica(run) else _WHEN_REPLICAS_HELP
 
@@ -169,7 +173,7 @@ def _summarize_without_comparison(run: Run) -> Answer:
             measure=measure,
             value=formatting.finite_or_none(getattr(row, metric)),
         )
-        for metric, (measure, _) in paired_changes.MEASURES.items()
+        for metric, (measure, _) in paired_changes.METRIC_LABELS_AND_DIRECTIONS.items()
         for row in iter_rows(figures)
         if metric != "p50_ms"
     ]
@@ -183,7 +187,7 @@ def _summarize_without_comparison(run: Run) -> Answer:
         doubts=tuple(caveats.collect_load_warnings(run)),
         next=(
             *(
-                read_load_summary.build_bottleneck_follow_up(run, arm, "What was the limit?")
+                read_load_summary.build_bottleneck_question(run, arm, "What was the limit?")
                 for arm in figures["arm"].head(1)
             ),
             _WHEN_REPLICAS_HELP,
@@ -194,8 +198,8 @@ def _summarize_without_comparison(run: Run) -> Answer:
 
 def _build_more_connections_notes(run: Run, pair: Comparison, metric: str) -> list[str]:
     """Return a note on the effect of giving the primary more connections, if that arm was measured."""
-    if pair.arm == PRIMARY_ONLY_MORE or not (
-        rows := paired_changes.arm_rows(run, PRIMARY_ONLY_MORE, pair.against, metric)
+    if pair.arm == PRIMARY_ONLY_MORE_CONNECTIONS or not (
+        rows := paired_changes.build_arm_comparison_rows(run, PRIMARY_ONLY_MORE_CONNECTIONS, pair.against, metric)
     ):
         return []
     return [f"More connections to the primary alone, {rows[0].measure}: {paired_changes.list_changes(rows)}."]
@@ -206,7 +210,7 @@ def _build_script_latency_notes(run: Run) -> list[str]:
     notes = []
     for arm, rows in frames.scripts(run).dropna(subset="p50_ms").groupby("arm", sort=False):
         latencies = (
-            f"{row.script} {formatting.duration(row.p50_ms)} (p99 {formatting.duration(row.p99_ms)})"
+            f"{row.script} {formatting.format_duration(row.p50_ms)} (p99 {formatting.format_duration(row.p99_ms)})"
             for row in iter_rows(rows)
         )
         notes.append(f"Median latency with reads on {arm_with_article(str(arm))}: {', '.join(latencies)}.")
@@ -218,7 +222,7 @@ def _build_original_report_notes(run: Run, pair: Comparison) -> list[str]:
     if (
         (pair.against, pair.arm) != compare.ARMS
         or frames.is_open(run)
-        or not (result := read_load_summary.describe_original_report_gain(run))
+        or not (result := read_load_summary.describe_reference_report_gain(run))
     ):
         return []
     return [f"The original report saw {result}, in one run each and with more connections to its replicas."]
@@ -227,7 +231,7 @@ def _build_original_report_notes(run: Run, pair: Comparison) -> list[str]:
 def _describe_primary_cpu(run: Run) -> str:
     """Describe what moving the first workload to the replicas did to the primary's CPU; empty if that is unknown."""
     primary = next((node.name for node in run.record.nodes if node.role == "primary"), None)
-    usage, workload = frames.resources(run), counted_blocks(run)[0].workload
+    usage, workload = frames.resources(run), list_result_blocks(run)[0].workload
     cpu = usage[(usage["metric"] == "cpu_percent") & (usage["node"] == primary) & (usage["workload"] == workload)]
     mean = cpu.groupby("arm")["value"].mean()
     if not {PRIMARY_ONLY, REPLICAS} <= set(mean.index):
@@ -252,7 +256,7 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
             else _choose_verb_for_change(row)
         )
         label = "95 % CI" if not number else "CI"
-        size = f"({formatting.change(row.change)}, {label} {formatting.format_row_interval(row)})"
+        size = f"({formatting.format_relative_change(row.change)}, {label} {formatting.format_row_interval(row)})"
         parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
     joined = " or " if {_choose_verb_for_change(row) for row in rows} == {_UNCHANGED} else " and "
     return f"{_describe_cpu_conditions(run)} throughput {joined.join(parts)}."
@@ -261,13 +265,13 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
 def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
     """Return the throughput comparison under a CPU quota, from its interleaved blocks; None if there is none."""
     result = _find_cpu_quota_comparison(run)
-    rates = result and interleaved_turns.paired_rates(run, result.workload, REPLICAS, PRIMARY_ONLY)
+    rates = result and interleaved_time_slices.get_paired_throughputs(run, result.workload, REPLICAS, PRIMARY_ONLY)
     if not result or not rates:
         return None
     label = search_hit_ratio.workload_label(run, result.workload)
-    return paired_changes.build_paired_row(label, *paired_changes.MEASURES["requests_per_s"], *rates).changed(
-        interleaved=True
-    )
+    return paired_changes.build_paired_row(
+        label, *paired_changes.METRIC_LABELS_AND_DIRECTIONS["requests_per_s"], *rates
+    ).changed(interleaved=True)
 
 
 def _describe_cpu_quota_result(run: Run) -> str:
@@ -275,12 +279,13 @@ def _describe_cpu_quota_result(run: Run) -> str:
     result, row = _find_cpu_quota_comparison(run), _build_cpu_quota_row(run)
     if result is None or row is None or row.change is None:
         return ""
-    replicas = count(len(result.arms[REPLICAS].nodes), "replica")
-    is_named = len({block.workload for block in counted_blocks(run)}) > 1
+    replicas = format_quantity(len(result.arms[REPLICAS].nodes), "replica")
+    is_named = len({block.workload for block in list_result_blocks(run)}) > 1
     start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
     if row.shows == "nothing" or not _is_large_change(row):
         return (
-            f"{start} {name}throughput {_choose_verb_for_change(row)} ({formatting.change(row.change)}, "
+            f"{start} {name}throughput {_choose_verb_for_change(row)} "
+            f"({formatting.format_relative_change(row.change)}, "
             f"CI {formatting.format_row_interval(row)})."
         )
     return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
@@ -308,13 +313,13 @@ def _describe_skipped_quota(run: Run) -> str:
 
 def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
     """Return the extra comparison that `quota_cpus` requests. It is the only one whose workload has no blocks."""
-    workloads = {block.workload for block in counted_blocks(run)}
+    workloads = {block.workload for block in list_result_blocks(run)}
     return next((each for each in run.record.interleaved if each.node_cpus and each.workload not in workloads), None)
 
 
 def _get_main_comparison_cpu_limit(run: Run) -> float | None:
     """Return the CPU limit that the nodes had in the main comparison."""
-    workloads = {block.workload for block in counted_blocks(run)}
+    workloads = {block.workload for block in list_result_blocks(run)}
     return next((each.node_cpus for each in run.record.interleaved if each.workload in workloads), None)
 
 

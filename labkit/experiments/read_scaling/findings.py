@@ -6,10 +6,10 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.answers.explain_diagnosis import list_scan_types
-from labkit.analysis.formatting import OmittedTable, TextTable, placeholder_table
+from labkit.analysis.formatting import OmittedTable, TextTable, build_placeholder_table
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
+from labkit.analysis.summaries.explain_diagnosis import list_scan_types
 from labkit.experiments.read_scaling import slowdown_causes
 from labkit.experiments.read_scaling.slowdown_causes import (
     diagnose_explained_statements as diagnose_explained_statements,
@@ -47,8 +47,8 @@ def explain_results_table(run: Run) -> pd.DataFrame:
         for item in (*slowdown_causes.find_replay_conflicts(run), *slowdown_causes.find_server_causes(run))
     ]
     if not rows:
-        return OmittedTable(placeholder_table("EXPLAIN", "not recorded: EXPLAIN runs only for your own queries"))
+        return OmittedTable(build_placeholder_table("EXPLAIN", "not recorded: EXPLAIN runs only for your own queries"))
     return TextTable([row[1:] for row in rows], index=[row[0] for row in rows], columns=["cause", "evidence"])
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

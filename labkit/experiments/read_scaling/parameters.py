@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from labkit.clusters.capabilities import MIN_CPUS
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
     InterventionParameters,
@@ -14,7 +15,6 @@ from labkit.experiments.load_parameters import (
 from labkit.experiments.offered_load import OfferedLoadParameters
 from labkit.experiments.parameter_types import OneOrMore, join_list
 from labkit.experiments.parameters import param
-from labkit.experiments.spec import Experiment
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
 
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)

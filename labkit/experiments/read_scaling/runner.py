@@ -7,27 +7,27 @@ import math
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_outside_report, show_waiting
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting, paired_changes
 from labkit.analysis.statistics import intervals
+from labkit.analysis.summaries import formatting, paired_changes
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
 from labkit.experiments import cpu_quota, explain_statements
 from labkit.experiments.bottleneck_interventions import run_interventions
-from labkit.experiments.interleaved_turns import compare_arms, run_interleaved_turns
+from labkit.experiments.interleaved_time_slices import compare_arms_per_workload, run_arms_in_alternating_time_slices
 from labkit.experiments.measured_rounds import measure_rounds, measure_rounds_incrementally, plan_rounds
-from labkit.experiments.offered_load import arrivals_of
+from labkit.experiments.offered_load import build_arrival_process
 from labkit.experiments.read_load import ReadLoad, prepare_read_load
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
-from labkit.loadgen.generator.blocks import PlannedBlock, TargetProvider
+from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.checkers import offered_load
-from labkit.results.checkers.comparisons import NODES, list_comparisons
-from labkit.results.schema import Comparison, InterleavedResult, LoadBlock, PlanPosition
+from labkit.results.checkers.arm_comparisons import NODES, list_comparisons
+from labkit.results.schema import BlockSchedulePosition, Comparison, InterleavedResult, LoadBlock
 from labkit.results.schema.events import ExplainSkipped, RoundsEnded, StopReason
 from labkit.results.store import Run
 
@@ -48,12 +48,14 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         return open_recorded_run(p)
     may_end_early = bool(p.within_percent or p.time_limit_s)
     seconds = min(p.load_s, p.time_limit_s or math.inf)
-    activity = f"measuring {'at most ' * may_end_early}{count(p.rounds, 'round')}" if p.rounds > 1 else "measuring"
+    activity = (
+        f"measuring {'at most ' * may_end_early}{format_quantity(p.rounds, 'round')}" if p.rounds > 1 else "measuring"
+    )
     with (
         run_on_cluster(p) as (run, cluster),
         prepare_read_load(p, run, cluster, seconds, executor, doing=activity) as reads,
     ):
-        plan = plan_rounds(reads, p.rounds, arrivals_of(p), p.block_s)
+        plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s)
         watched = cluster.nodes if isinstance(reads.own, ScriptWorkload) else []
         before = explain_statements.read_buffer_counts(watched)
         if may_end_early:
@@ -62,7 +64,7 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         else:
             measure_rounds(reads, plan, p.repeat_disturbed)
         pages = before, explain_statements.read_buffer_counts(watched)
-        compare_arms(reads, plan, p)
+        compare_arms_per_workload(reads, plan, p)
         if p.quota_cpus:
             _compare_under_quota(reads, cluster, p)
         run_interventions(reads, plan, p)
@@ -82,10 +84,10 @@ def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> N
         _record_skipped_quota_comparison(reads.run, workload, cpus, reason)
         return
     per_node = cpu_quota.choose_connections_per_node(serving, cpus, p.generators)
-    arrivals = arrivals_of(p)
+    arrivals = build_arrival_process(p)
     arms = [
-        PlannedBlock(
-            PlanPosition(workload=workload, arm=str(arm), round=0),
+        ScheduledBlock(
+            BlockSchedulePosition(workload=workload, arm=str(arm), round=0),
             load,
             cpu_quota.set_connections_per_node(nodes, per_node),
             arrivals,
@@ -99,7 +101,7 @@ def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> N
         except ClusterError as error:  # For example, the Docker host's kernel may lack CFS quotas.
             _record_skipped_quota_comparison(reads.run, workload, cpus, error.reason)
             return
-        run_interleaved_turns(reads, arms, p)
+        run_arms_in_alternating_time_slices(reads, arms, p)
 
 
 def _record_skipped_quota_comparison(run: Run, workload: str, cpus: float, reason: str) -> None:
@@ -142,8 +144,8 @@ def _run_explain(
 
 
 def _yield_rounds_until_early_stop(
-    reads: ReadLoad, plan: Sequence[PlannedBlock[TargetProvider]], p: ReadScaling
-) -> Iterator[Sequence[PlannedBlock[TargetProvider]]]:
+    reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: ReadScaling
+) -> Iterator[Sequence[ScheduledBlock[TargetProvider]]]:
     """Yield the plan one round at a time, until the change is known precisely enough or time runs out.
 
     The caller must run each round before it requests the next. The progress lines show only the width of the
@@ -162,7 +164,7 @@ def _yield_rounds_until_early_stop(
             for name, both in rates.items()
         ]
         widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
-        elapsed = f"{count(done, 'round')} after {_get_elapsed_s(run):.0f} s"
+        elapsed = f"{format_quantity(done, 'round')} after {_get_elapsed_s(run):.0f} s"
         if pair is None or len(widths) < len(rows) or p.rate:
             print_outside_report(f"{elapsed}.")
         else:

@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
-from labkit.analysis.answers.explain_diagnosis import NON_CAUSES, Cause, Explanation, diagnose
-from labkit.analysis.frames.measured_blocks import counted_blocks
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.statistics import intervals
+from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.explain_diagnosis import NON_CAUSES, Cause, Explanation, diagnose_replica_slowdown
 from labkit.results.schema.answer import FollowUp
 from labkit.results.schema.events import ExplainSkipped, ServersCompared, StatementExplained
 from labkit.results.store import Run
@@ -45,10 +45,10 @@ def diagnose_explained_statements(run: Run) -> list[Explanation]:
 
     The list is empty unless the workload consisted of scripts.
     """
-    return [diagnose(each) for each in run.events_of(StatementExplained)]
+    return [diagnose_replica_slowdown(each) for each in run.events_of(StatementExplained)]
 
 
-def explain_difference(run: Run, *, replicas_lost: bool) -> FollowUp:
+def build_speed_difference_follow_up(run: Run, *, replicas_lost: bool) -> FollowUp:
     """Build the follow-up question on why the replicas were slower or faster, or on why no cause was found."""
     evidence: dict[str, str] = {}
     for item in _find_all_causes(run):
@@ -84,13 +84,15 @@ def find_replay_conflicts(run: Run) -> list[SlowdownCause]:
     """Return one cause if replay conflicts cancelled requests on a replica, and otherwise an empty list."""
     replicas = {node.name for node in run.record.nodes if node.role == "replica"}
     cancelled = Counter[str]()
-    for block in counted_blocks(run):
+    for block in list_result_blocks(run):
         if _REPLAY_CONFLICT_SQLSTATE in block.sqlstates and block.reported is None:
             for _, rows in run.tables.iter_batches_with_location("ops", ("node", "sqlstate"), block.block):
                 cancelled.update(
                     node for node in rows.loc[rows["sqlstate"] == _REPLAY_CONFLICT_SQLSTATE, "node"] if node in replicas
                 )
-    sentence = f"Replay conflicts cancelled {count(cancelled.total(), 'request')} on {', '.join(sorted(cancelled))}"
+    sentence = (
+        f"Replay conflicts cancelled {format_quantity(cancelled.total(), 'request')} on {', '.join(sorted(cancelled))}"
+    )
     hint = "see hot_standby_feedback and max_standby_streaming_delay"
     return [SlowdownCause("replay conflicts", True, f"{sentence}: {hint}.")] if cancelled else []
 
@@ -108,7 +110,7 @@ def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
         causes = [cause for cause in (explained.cause, *explained.also) if cause not in NON_CAUSES]
         if "replay conflicts" in causes:
             causes.remove("replay conflicts")
-            cancelled = f"{count(replica.cancelled, 'execution')} of {name} on {replica.node}"
+            cancelled = f"{format_quantity(replica.cancelled, 'execution')} of {name} on {replica.node}"
             yield SlowdownCause("replay conflicts", True, f"Replay conflicts cancelled {cancelled}.")
         if explained.is_held_up and not (
             differs and explained.ratio > 1
@@ -138,7 +140,7 @@ def _find_cpu_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
                 f"a statement that reads no table takes {formatting.format_two_significant_digits(times)} "
                 f"times as long as on {fast.node}"
             )
-            sentence = f"{slow.node} has less CPU: in {count(compared.sessions, 'session')} at once, {takes}."
+            sentence = f"{slow.node} has less CPU: in {format_quantity(compared.sessions, 'session')} at once, {takes}."
             yield SlowdownCause("less CPU", slow is compared.replica, sentence)
 
 
@@ -173,7 +175,10 @@ def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
     near, far = sorted((first.primary, first.replica), key=lambda side: side.round_trip_ms or 0.0)
     near_ms, far_ms = near.round_trip_ms or 0.0, far.round_trip_ms or 0.0
     if far_ms - near_ms > max(_MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE * (near_ms + min(near.took_ms))):
-        takes = f"a round trip takes {formatting.duration(far_ms)}, to {near.node} {formatting.duration(near_ms)}"
+        takes = (
+            f"a round trip takes {formatting.format_duration(far_ms)}, to "
+            f"{near.node} {formatting.format_duration(near_ms)}"
+        )
         yield SlowdownCause("longer round trip", far is first.replica, f"{far.node} has a higher RTT: {takes}.")
 
 

@@ -6,20 +6,20 @@ from collections.abc import Sequence
 
 import pandas as pd
 
-from labkit._internal.units import count, format_names_or_count
+from labkit._internal.number_formatting import format_names_or_count, format_quantity
 from labkit.analysis import frames
-from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
 from labkit.analysis.charts import Axis, ChangeChart, Chart, Plot, Series, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
 from labkit.experiments.routing.failure_stats import (
-    failure_summary,
     is_write_trial,
     route_tradeoffs,
     sum_disrupted_seconds_per_route,
+    summarize_failure_trials,
 )
 from labkit.experiments.routing.route_costs import cost_per_route, is_balancer
 from labkit.experiments.service import mutex
-from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
@@ -35,7 +35,7 @@ _CONDITION_PHRASES = {
 }
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Compare the load balancers with round-robin on the first workload, or the other routes if no balancer ran."""
     route_stats = cost_per_route(run)
     condition = "alike" if (route_stats["condition"] == "alike").any() else str(route_stats["condition"].iloc[0])
@@ -58,22 +58,22 @@ def answer(run: Run) -> Answer:
         setup=read_load_summary.describe_load(run),
         rows=tuple(_add_disruption_remark(row, bad_s) for row in rows[:_MAX_ROWS]),
         sides=(ROUND_ROBIN, "this route"),
-        doubts=(*_warn_of_missing_ci(compared), *caveats.generator_busy(run), *_warn_of_few_trials(run)),
+        doubts=(*_warn_of_missing_ci(compared), *caveats.warn_about_busy_generator(run), *_warn_of_few_trials(run)),
         next=(
             *_build_slow_replica_follow_up(run),
             *_build_disruption_follow_up(run),
             *_build_stale_reads_follow_up(run),
         )
-        or (read_load_summary.build_precision_follow_up(rows, _STEADY_STATE_SECTION),),
-        notes=(*mutex.summary_notes(run), *_build_skipped_case_notes(run)),
+        or (read_load_summary.build_margin_of_error_question(rows, _STEADY_STATE_SECTION),),
+        notes=(*mutex.build_mutex_cost_notes(run), *_build_skipped_case_notes(run)),
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Plot CPU per request against seconds of disruption, or the change in requests/s if those are unknown."""
     tradeoffs = route_tradeoffs(run).dropna()
     if tradeoffs.empty:
-        summary = answer(run)
+        summary = summarize_run(run)
         return ChangeChart(summary.rows, summary.sides) if summary.rows else None
     via_balancer = tradeoffs["route"].map(is_balancer).astype(bool)
     kinds: list[tuple[str, Tone, pd.DataFrame]] = [
@@ -135,7 +135,7 @@ def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
 
 def _describe_trials(run: Run) -> str:
     """Describe which failures the reported seconds cover. They are the mean per kind of failure, summed over kinds."""
-    summary = failure_summary(run)
+    summary = summarize_failure_trials(run)
     reads = summary[~summary["trouble"].map(is_write_trial)]
     kinds, min_trials, max_trials = reads["trouble"].nunique(), reads["trials"].min(), reads["trials"].max()
     if kinds > 1:
@@ -154,7 +154,7 @@ def _add_disruption_remark(row: KeyFigure, bad_s: dict[str, float]) -> KeyFigure
 
 
 def _format_seconds(seconds: float) -> str:
-    return f"{formatting.number(seconds, 2)} s"
+    return f"{formatting.format_number(seconds, 2)} s"
 
 
 def _warn_of_missing_ci(rows: Sequence[KeyFigure]) -> list[Caveat]:
@@ -162,9 +162,9 @@ def _warn_of_missing_ci(rows: Sequence[KeyFigure]) -> list[Caveat]:
 
 
 def _warn_of_few_trials(run: Run) -> list[Caveat]:
-    if (summary := failure_summary(run)).empty:
+    if (summary := summarize_failure_trials(run)).empty:
         return []
-    trials = count(int(summary["trials"].min()), "trial")
+    trials = format_quantity(int(summary["trials"].min()), "trial")
     return [Caveat(phrase=f"Disruption times come from {trials} per failure, and have no CI", tag=trials)]
 
 
@@ -190,12 +190,12 @@ def _build_disruption_follow_up(run: Run) -> list[FollowUp]:
 
 
 def _build_stale_reads_follow_up(run: Run) -> list[FollowUp]:
-    summary = failure_summary(run)
+    summary = summarize_failure_trials(run)
     behind = summary[(summary["trouble"] == "behind") & summary["misled"].notna()]
     if behind.empty:
         return []
     shares = _describe_best_and_worst_routes(
-        {row.route: (row.misled, formatting.percent(row.misled)) for row in iter_rows(behind)}
+        {row.route: (row.misled, formatting.format_percent(row.misled)) for row in iter_rows(behind)}
     )
     text = f"The share of reads that went to a lagging replica: {shares}."
     return [FollowUp(question="How many reads are stale?", answer=text, section=_FAILURE_SECTION)]

@@ -9,16 +9,16 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.names import RouteFault
-from labkit._internal.units import count
-from labkit.analysis.answers import formatting
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.routing_trials import trials
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.summaries import formatting
 from labkit.experiments.routing.route_costs import cost_per_route
-from labkit.results.checkers.comparisons import ROUND_ROBIN
-from labkit.results.checkers.fault_impact import BIN_NS, HANGS_NS
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
+from labkit.results.checkers.fault_impact import BIN_NS, HANG_THRESHOLD_NS
 from labkit.results.schema import RouteBlock
-from labkit.results.schema.routing import WRITES
+from labkit.results.schema.routing import WRITES_SUFFIX
 from labkit.results.store import Run
 
 _FAILURE_LABELS: Mapping[str, str] = {
@@ -32,12 +32,12 @@ _FAILURE_LABELS: Mapping[str, str] = {
 
 def is_write_trial(kind: str) -> bool:
     """Return whether a trial kind refers to the writes during a failure rather than the reads."""
-    return kind.endswith(WRITES)
+    return kind.endswith(WRITES_SUFFIX)
 
 
 def describe_failure(kind: str) -> str:
     """Return the description of a kind of failure."""
-    return _FAILURE_LABELS[kind.removesuffix(WRITES)]
+    return _FAILURE_LABELS[kind.removesuffix(WRITES_SUFFIX)]
 
 
 def format_failure_title(kind: str) -> str:
@@ -45,8 +45,8 @@ def format_failure_title(kind: str) -> str:
     return describe_failure(kind) + ", writes" * is_write_trial(kind)
 
 
-@once_a_run
-def failure_summary(run: Run) -> pd.DataFrame:
+@cache_frame_per_run
+def summarize_failure_trials(run: Run) -> pd.DataFrame:
     """Return one row per kind of failure and route, over all trials.
 
     Columns:
@@ -73,7 +73,7 @@ def failure_summary(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=[*columns, "even_s", "never", "watched"])
 
 
-@once_a_run
+@cache_frame_per_run
 def error_timeline(run: Run) -> pd.DataFrame:
     """Return one row per kind of failure, route and 0.1 s bin in which requests were due, over all trials.
 
@@ -88,7 +88,7 @@ def error_timeline(run: Run) -> pd.DataFrame:
             continue
         for rows in run.batches("ops", columns, block.block):
             bins = (rows["start_ns"] - block.trouble_ns) // BIN_NS
-            bad = (rows["outcome"] != "ok") | (rows["latency_ns"] > HANGS_NS)
+            bad = (rows["outcome"] != "ok") | (rows["latency_ns"] > HANG_THRESHOLD_NS)
             counts = bad.groupby(bins).agg(["size", "sum"]).rename_axis("bin").reset_index()
             parts.append(counts.assign(trouble=block.kind, route=block.arm))
     if not parts:
@@ -102,12 +102,12 @@ def error_timeline(run: Run) -> pd.DataFrame:
 
 def sum_disrupted_seconds_per_route(run: Run) -> dict[str, float]:
     """Return each route's seconds with failed or hanging reads: the mean per kind of failure, summed over kinds."""
-    summary = failure_summary(run)
+    summary = summarize_failure_trials(run)
     reads = summary[~summary["trouble"].map(is_write_trial).astype(bool)]
     return {str(route): float(seconds) for route, seconds in reads.groupby("route", sort=False)["bad_s"].sum().items()}
 
 
-@once_a_run
+@cache_frame_per_run
 def route_tradeoffs(run: Run) -> pd.DataFrame:
     """Return one row per route with its CPU cost in normal operation and its disruption during failures.
 
@@ -139,7 +139,7 @@ class RouteRecommendation:
 
 def recommend_routes(run: Run) -> list[RouteRecommendation]:
     """Recommend a route for each goal from this run's results. Tied routes are named together."""
-    summary, normal = failure_summary(run), cost_per_route(run)
+    summary, normal = summarize_failure_trials(run), cost_per_route(run)
     candidates = [
         _recommend_fastest(normal, "alike", "Highest throughput in normal operation"),
         _recommend_fastest(normal, "slowed", "Highest throughput while one replica is slow"),
@@ -169,7 +169,9 @@ def _recommend_fastest(normal: pd.DataFrame, condition: str, want: str) -> Route
     if better.empty:
         return RouteRecommendation(want, ROUND_ROBIN, "no significant gain on any other route")
     best = next(iter_rows(better.sort_values("relative", ascending=False)))
-    return RouteRecommendation(want, best.route, f"{formatting.change(best.relative)} requests/s against {ROUND_ROBIN}")
+    return RouteRecommendation(
+        want, best.route, f"{formatting.format_relative_change(best.relative)} requests/s against {ROUND_ROBIN}"
+    )
 
 
 def _recommend_route_with_lowest_value(
@@ -179,7 +181,7 @@ def _recommend_route_with_lowest_value(
     if rows.empty or np.isinf(lowest := float(rows[column].min())):
         return None
     best = rows[rows[column] == lowest]
-    tried = count(int(best["trials"].min()), "trial")
+    tried = format_quantity(int(best["trials"].min()), "trial")
     return RouteRecommendation(
         want,
         ", ".join(best["route"]),
@@ -188,12 +190,12 @@ def _recommend_route_with_lowest_value(
 
 
 def _format_disruption(seconds: float) -> str:
-    return f"{formatting.number(seconds, 2)} s with requests that failed or hung"
+    return f"{formatting.format_number(seconds, 2)} s with requests that failed or hung"
 
 
 def _format_stale_share(share: float) -> str:
-    return f"{formatting.percent(share)} stale reads"
+    return f"{formatting.format_percent(share)} stale reads"
 
 
 def _format_rebalance_time(seconds: float) -> str:
-    return "not by the end of the trial" if np.isinf(seconds) else f"after {formatting.number(seconds, 2)} s"
+    return "not by the end of the trial" if np.isinf(seconds) else f"after {formatting.format_number(seconds, 2)} s"

@@ -27,10 +27,10 @@ from labkit.experiments.run_sampling import record_host_cpu
 from labkit.ha.failover import FailoverSteps
 from labkit.ha.failover.rejoining import rejoin
 from labkit.ha.managers.managed_cluster import ManagedCluster
-from labkit.loadgen.generator import blocks, write_load
+from labkit.loadgen.generator import block_runner, write_load
 from labkit.loadgen.generator.arrivals import OpenLoop
-from labkit.loadgen.generator.background import BackgroundJob
-from labkit.loadgen.generator.blocks import RoutingStrategy, TargetProvider
+from labkit.loadgen.generator.background_job import BackgroundJob
+from labkit.loadgen.generator.block_runner import RoutingStrategy, TargetProvider
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.threaded_loads import ConcurrentLoads, run_concurrent_loads
 from labkit.loadgen.routing.routes import ReadRoute
@@ -39,7 +39,7 @@ from labkit.loadgen.workloads.base import Workload
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results import layout
 from labkit.results.checkers import fault_impact as checker
-from labkit.results.schema import FaultImpact, LoadBlock, PlanPosition
+from labkit.results.schema import BlockSchedulePosition, FaultImpact, LoadBlock
 from labkit.results.schema.events import TrialSetupFailed
 from labkit.results.store import Run
 
@@ -47,7 +47,7 @@ _START_TIMEOUT_S = 60.0
 _RECOVERY_TIMEOUT_S = 60.0
 _STOP_TIMEOUT_S = 10.0
 _ATTEMPTS = 3
-FAILOVERS: Sequence[RouteFault] = ("failover", "patroni-failover")
+PRIMARY_FAULTS: Sequence[RouteFault] = ("failover", "patroni-failover")
 """The failures that affect the primary. All others affect a replica."""
 _READ_ONLY_SQLSTATE = "25006"
 """The SQLSTATE read_only_sql_transaction, which a replica returns for a write."""
@@ -95,13 +95,13 @@ def _attempt_trial(
     reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRoutes, failure: RouteFault, number: int, p: Routing
 ) -> None:
     run, first = reads.run, len(reads.run.blocks)
-    stop_file = layout.new_stop_path(run.path)
+    stop_file = layout.make_stop_file_path(run.path)
     read_workload = reads.loads[p.asked[0]]
     streams: list[tuple[ReadRoute, TargetProvider, Workload]] = [
         (route, active.build_read_target(route, p.pool), read_workload) for route in routes
     ]
-    if failure in FAILOVERS:
-        write_load.create_table(active.cluster, rows := AppendRows())
+    if failure in PRIMARY_FAULTS:
+        write_load.recreate_append_table(active.cluster, rows := AppendRows())
         streams += [
             (route, target, rows)
             for route in routes
@@ -122,7 +122,7 @@ def _attempt_trial(
                 for part in (spec.part, layout.partial_part_path(spec.part)):
                     part.unlink(missing_ok=True)
             raise _LoadStartFailed(cause)
-        if failure in FAILOVERS:
+        if failure in PRIMARY_FAULTS:
             stack.enter_context(WalPositionRecorder(active.cluster.nodes, run, first))
         began_s = time.monotonic()
         _sleep_until(began_s + p.before_s)
@@ -131,7 +131,9 @@ def _attempt_trial(
             results = future.result(p.timeout_s + _START_TIMEOUT_S)
     facts = {"trouble": failure, "node": fault.node, "trouble_ns": fault.from_ns, "back_ns": fault.back_ns}
     load_blocks = [
-        blocks.build_block(run, spec, PlanPosition(workload=load.name, arm=str(route), round=number), [result], **facts)
+        block_runner.build_block_record(
+            run, spec, BlockSchedulePosition(workload=load.name, arm=str(route), round=number), [result], **facts
+        )
         for (route, _, load), spec, result in zip(streams, specs, results, strict=True)
     ]
     checked_blocks = [
@@ -147,7 +149,7 @@ def _build_load_spec(
     run: Run, target: TargetProvider, load: Workload, block: int, failure: RouteFault, p: Routing
 ) -> LoadSpec:
     paced = OpenLoop(p.rate, "constant")
-    spec = blocks.build_block_spec(
+    spec = block_runner.build_block_spec(
         run, block, load, target.targets, paced, p.trial_s(failure), p.timeout_s, p.seed + block
     )
     return target.apply_routing(spec) if isinstance(target, RoutingStrategy) else spec

@@ -7,12 +7,12 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit._internal import deprecation
-from labkit.analysis.formatting import SMALL_FONT_PT, number
+from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, VERMILLION, Sheet, draw_message, new_figure, wrap_text
 from labkit.experiments.routing.failure_stats import error_timeline, format_failure_title, route_tradeoffs
 from labkit.experiments.routing.route_costs import cost_per_route
-from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
 _ROW_HEIGHT_IN = 0.26
@@ -51,7 +51,8 @@ def plot_cpu_against_disruption(run: Run) -> Sheet:
         ax.set_xlabel("CPU per request in normal operation, µs")
         ax.set_ylabel("seconds with failed or hanging\nreads, mean per kind, summed")
     sheet.alt = "CPU per request in normal operation, and seconds of disruption during failures: " + "; ".join(
-        f"{row.route} {number(row.cpu_us)} µs, {number(row.bad_s)} s" for row in iter_rows(frame)
+        f"{row.route} {format_measurement(row.cpu_us)} µs, {format_measurement(row.bad_s)} s"
+        for row in iter_rows(frame)
     )
     return sheet
 
@@ -129,4 +130,4 @@ def _plot_workload(ax: Axes, rows: pd.DataFrame, routes: list[str]) -> None:
     ax.grid(visible=False, axis="y")
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

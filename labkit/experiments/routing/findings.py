@@ -8,16 +8,16 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.answers import formatting
-from labkit.analysis.formatting import UNKNOWN, TextTable, number
+from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.experiments.routing.failure_stats import failure_summary, format_failure_title, recommend_routes
+from labkit.analysis.summaries import formatting
+from labkit.experiments.routing.failure_stats import format_failure_title, recommend_routes, summarize_failure_trials
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.experiments.service.attribution import format_change
-from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
 headline = frames.headline
@@ -29,18 +29,18 @@ def table(run: Run) -> pd.DataFrame:
     """Return the results in normal operation, formatted for display, with a row per workload and route."""
     rows = {
         (row.workload, row.route): {
-            "requests/s": number(row.requests_per_s),
+            "requests/s": format_measurement(row.requests_per_s),
             f"against {ROUND_ROBIN}": "" if row.route == ROUND_ROBIN else format_change(row),
             "rounds": str(row.rounds),
-            "p50, ms": number(row.p50_ms),
-            "p99, ms": number(row.p99_ms),
-            "p99.9, ms": number(row.p999_ms),
-            "CPU of client, µs": number(row.client_us),
-            "of balancer": number(row.balancer_us) if row.balancer_us else "",
-            "of servers": number(row.servers_us),
-            "by the last replica": formatting.percent(row.unfit),
-            "fairness": number(row.fairness),
-            "connections": number(row.held),
+            "p50, ms": format_measurement(row.p50_ms),
+            "p99, ms": format_measurement(row.p99_ms),
+            "p99.9, ms": format_measurement(row.p999_ms),
+            "CPU of client, µs": format_measurement(row.client_us),
+            "of balancer": format_measurement(row.balancer_us) if row.balancer_us else "",
+            "of servers": format_measurement(row.servers_us),
+            "by the last replica": formatting.format_percent(row.unfit),
+            "fairness": format_measurement(row.fairness),
+            "connections": format_measurement(row.held),
         }
         for row in iter_rows(cost_per_route(run))
     }
@@ -52,14 +52,14 @@ def failure_trials_table(run: Run) -> pd.DataFrame:
     rows = {
         (format_failure_title(row.trouble), row.route): {
             "trials": f"{row.trials}",
-            "errors": number(row.errors),
-            "hanging requests": number(row.hanging),
-            "seconds with either": number(row.bad_s),
-            "longest, s": number(row.longest_s),
-            "at a wrong node": formatting.percent(row.misled),
+            "errors": format_measurement(row.errors),
+            "hanging requests": format_measurement(row.hanging),
+            "seconds with either": format_measurement(row.bad_s),
+            "longest, s": format_measurement(row.longest_s),
+            "at a wrong node": formatting.format_percent(row.misled),
             "even again after, s": _format_rebalance_time(row),
         }
-        for row in iter_rows(failure_summary(run))
+        for row in iter_rows(summarize_failure_trials(run))
     }
     if not rows:
         return TextTable({"": ["none was tried"]}, index=["failures"])
@@ -68,8 +68,8 @@ def failure_trials_table(run: Run) -> pd.DataFrame:
 
 def _format_rebalance_time(row: Any) -> str:
     if math.isinf(row.even_s):
-        return f"not by the end ({row.never} of {count(row.watched, 'trial')})"
-    return number(row.even_s)
+        return f"not by the end ({row.never} of {format_quantity(row.watched, 'trial')})"
+    return format_measurement(row.even_s)
 
 
 def recommended_routes(run: Run) -> pd.DataFrame:
@@ -78,4 +78,4 @@ def recommended_routes(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

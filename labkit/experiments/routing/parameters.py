@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Annotated
 
 from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, RouteFault
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import MultiWorkloadParameters, ReadWorkload, RepeatDisturbedParameters
 from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
 from labkit.experiments.parameters import param, param_like
-from labkit.experiments.spec import Experiment
 from labkit.loadgen.routing.arms import REPLICAS, Arm
 from labkit.loadgen.routing.routes import DEFAULT_BALANCER_ROUTES, ROUTES, ReadRoute
-from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema import RouteBlock
 
 AnyRoute = Annotated[ReadRoute, one_of(*ROUTES.values())]

@@ -63,7 +63,7 @@ def _signal_server(pid: int, number: signal.Signals, also: list[int] | None = No
     """Signal the postmaster, its children and the PIDs in `also`. Return the postmaster's and children's PIDs."""
     pids = [pid]
     with contextlib.suppress(OSError):
-        pids += procfs.children(pid)
+        pids += procfs.list_children(pid)
     for target in dict.fromkeys([*pids, *(also or ())]):
         with contextlib.suppress(ProcessLookupError):
             os.kill(target, number)

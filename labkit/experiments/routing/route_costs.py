@@ -12,11 +12,11 @@ import pandas as pd
 from labkit._internal import names
 from labkit.analysis import frames
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
-from labkit.analysis.frames.measured_blocks import MeasuredBlock, groups, pooled_percentiles
-from labkit.analysis.frames.per_run_cache import once_a_run
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, pooled_percentiles
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
 _RELATIVE_COLUMNS = ("relative", "relative_low", "relative_high")
@@ -32,7 +32,7 @@ def is_balancer(route: str) -> bool:
     return route not in _CLIENT_SIDE_ROUTES
 
 
-@once_a_run
+@cache_frame_per_run
 def cost_per_route(run: Run) -> pd.DataFrame:
     """Return one row per workload, replica condition and route, over all rounds, in the order in which they ran.
 
@@ -49,7 +49,7 @@ def cost_per_route(run: Run) -> pd.DataFrame:
     compared = {(row.workload, row.arm): row for row in iter_rows(compare.arms(run, ["requests_per_s"]))}
     usage, rows = frames.resources(run), []
     connections = usage[usage["metric"].str.startswith("connections_")]
-    for workload, route, blocks in groups(run):
+    for workload, route, blocks in group_blocks_by_workload_and_arm(run):
         facts, comparison = blocks[0].facts, compared.get((workload, route))
         p50, p99, p999 = pooled_percentiles(blocks, {"latency": (50, 99, 99.9)})["latency"]
         samples = connections[(connections["workload"] == workload) & (connections["arm"] == route)]

@@ -11,7 +11,7 @@ from labkit._internal.progress import print_notice
 from labkit.clusters.cluster import Cluster
 from labkit.errors import ClusterError, ProviderUnavailable
 from labkit.experiments.routing.parameters import Routing
-from labkit.loadgen.generator.blocks import TargetProvider
+from labkit.loadgen.generator.block_runner import TargetProvider
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.routing.balancers.runner import RunningBalancer

@@ -11,14 +11,14 @@ from collections.abc import Iterator, Sequence
 
 from labkit._internal import interrupts
 from labkit._internal.names import RouteFault
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice
-from labkit._internal.units import count
 from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.reservation import ensure_teardown_if_killed, find_abandoning_run, reserve_cluster
+from labkit.clusters.reservation import ensure_teardown_if_killed, find_killed_run_of_cluster, reserve_cluster
 from labkit.errors import BadInput, ProviderUnavailable
 from labkit.experiments.read_load import CATCHUP_TIMEOUT_S, ReadLoad, prepare_read_load
-from labkit.experiments.routing.failure_trials import FAILOVERS, run_trial
+from labkit.experiments.routing.failure_trials import PRIMARY_FAULTS, run_trial
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_setup import find_usable_routes, open_routes
 from labkit.experiments.routing.steady_state import measure_routes
@@ -29,7 +29,7 @@ from labkit.ha import managers, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.loadgen import dataset
-from labkit.loadgen.routing.policy_benchmark import measure_pick_costs
+from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
 from labkit.loadgen.routing.routes import ReadRoute
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.checkers.host_cpu import SERVICE
@@ -46,7 +46,7 @@ def check_patroni_requirements(p: Routing) -> list[SkippedCase]:
     reason, name = "", _get_patroni_cluster_name(p)
     if not p.makes_tables and not (p.own and p.own.is_built_in):
         reason = "your queries need tables on a second cluster; `setup` creates them"
-    if up_down.find(name, provider=p.provider) and not find_abandoning_run(p.provider, name):
+    if up_down.find(name, provider=p.provider) and not find_killed_run_of_cluster(p.provider, name):
         reason = f"its cluster would have the same name as your cluster {name}"
     try:
         managers.get_manager(PATRONI.name).check()
@@ -105,13 +105,13 @@ def routing(parameters: Routing) -> Run:
     no_patroni = check_patroni_requirements(p) if "patroni-failover" in p.troubles else []
     routes, pids = list(versions), list[int]()
     replica_trials = [
-        (number, failure) for number in range(p.trials) for failure in p.troubles if failure not in FAILOVERS
+        (number, failure) for number in range(p.trials) for failure in p.troubles if failure not in PRIMARY_FAULTS
     ]
     with run_on_cluster(p) as (run, cluster):
         balancers = {str(route.balancer): version for route, version in versions.items() if route.balancer}
         run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *no_patroni])
         beside = ExtraSampling(pids={SERVICE: pids})
-        doing = f"measuring {count(len(routes), 'route')}"
+        doing = f"measuring {format_quantity(len(routes), 'route')}"
         with prepare_read_load(
             p, run, cluster, _estimate_run_duration_s(p, len(routes)), beside=beside, doing=doing
         ) as reads:
@@ -125,7 +125,7 @@ def routing(parameters: Routing) -> Run:
             if p.trials and "patroni-failover" in p.troubles and not no_patroni:
                 with start_patroni_cluster(p, reads, pids) as (managed_cluster, managed_reads):
                     _run_failover_trials(managed_reads, managed_cluster, routes, "patroni-failover", pids, p)
-        for cost in measure_pick_costs():
+        for cost in measure_node_selection_costs():
             run.note(cost)
     return run
 

@@ -17,11 +17,11 @@ from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import apply_condition
 from labkit.experiments.routing.route_setup import OpenRoutes
 from labkit.loadgen.generator.arrivals import ClosedLoop
-from labkit.loadgen.generator.blocks import PlannedBlock, TargetProvider
+from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
 from labkit.loadgen.routing.routes import ReadRoute
 from labkit.loadgen.workloads.base import Workload
-from labkit.results.checkers.comparisons import ROUND_ROBIN
-from labkit.results.schema import LoadBlock, PlanPosition
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
+from labkit.results.schema import BlockSchedulePosition, LoadBlock
 
 LAG_DETECTION_S = 1.5
 """The time that balancers and the replica watcher get to detect lag. They check every few tenths of a second."""
@@ -82,7 +82,7 @@ def _schedule_round(
     targets: Mapping[ReadRoute, TargetProvider],
     r: int,
     p: Routing,
-) -> list[PlannedBlock[TargetProvider]]:
+) -> list[ScheduledBlock[TargetProvider]]:
     """Schedule one round of a workload, with the routes in alternating order.
 
     The round gets the next unused number, because repeated rounds have used up numbers too.
@@ -90,8 +90,8 @@ def _schedule_round(
     name = format_workload_label(load.name, state)
     number = 1 + max((block.round for block in _select_workload_blocks(reads, name)), default=-1)
     return [
-        PlannedBlock(
-            PlanPosition(workload=name, arm=str(route), round=number, phase=state),
+        ScheduledBlock(
+            BlockSchedulePosition(workload=name, arm=str(route), round=number, phase=state),
             load,
             target,
             ClosedLoop(p.vus),

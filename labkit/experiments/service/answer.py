@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from labkit._internal.names import direct_arm_name, multiprocess_arm_name
-from labkit._internal.units import count
-from labkit.analysis.answers import caveats, formatting, paired_changes, read_load_summary
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, Segment, Stacked, Tone
 from labkit.analysis.formatting import arm_label, capitalize_first
 from labkit.analysis.frames import http_service
 from labkit.analysis.frames.host_cpu import summarize_disturbance
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
 from labkit.experiments.service import attribution, mutex, pool_size
-from labkit.experiments.service.findings import PRIMARY, REPLICAS, filter_service_arms, process_count_label
+from labkit.experiments.service.findings import PRIMARY, REPLICAS, filter_service_arms, format_process_count
 from labkit.results.schema.answer import Answer, Caveat, FollowUp
 from labkit.results.store import Run
 
@@ -31,13 +31,15 @@ _PART_STYLES: dict[http_service.LatencyPart, tuple[str, Tone]] = {
 
 
 @read_load_summary.inconclusive_on_failure
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the single-process service. Further rows show the multi-process service."""
-    rates = paired_changes.arm_rows(run, REPLICAS, PRIMARY, _RATE)
+    rates = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, _RATE)
     gain = paired_changes.assess_gain(rates, "requests")
     multi_process = [
-        row.model_copy(update={"remark": process_count_label(run)})
-        for row in paired_changes.arm_rows(run, multiprocess_arm_name(REPLICAS), multiprocess_arm_name(PRIMARY), _RATE)
+        row.model_copy(update={"remark": format_process_count(run)})
+        for row in paired_changes.build_arm_comparison_rows(
+            run, multiprocess_arm_name(REPLICAS), multiprocess_arm_name(PRIMARY), _RATE
+        )
     ]
     has_intervals = bool(rates) and all(row.low is not None for row in rates)
     # If the workloads' results differ, the second sentence must describe the other workload instead.
@@ -50,35 +52,38 @@ def answer(run: Run) -> Answer:
         adds=breakdown or gain.adds,
         short=f"replicas behind a service: {gain.short}",
         setup=read_load_summary.describe_load(run),
-        rows=(*rates, *multi_process, *paired_changes.arm_rows(run, REPLICAS, PRIMARY, "p99_ms")),
+        rows=(*rates, *multi_process, *paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, "p99_ms")),
         sides=_ARM_LABELS,
         doubts=(*_warn_of_inconsistent_breakdown(run), *caveats.collect_load_warnings(run)),
         next=(_build_bottleneck_follow_up(run), *_build_pool_wait_follow_up(run), build_pool_size_follow_up(run)),
         notes=(
             *read_load_summary.explain_skipped_interleaving(run),
             *_build_original_report_notes(run),
-            *mutex.summary_notes(run),
+            *mutex.build_mutex_cost_notes(run),
         ),
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart the effect of replicas on throughput, and the latency breakdown if it is known."""
-    rates, breakdown = paired_changes.arm_rows(run, REPLICAS, PRIMARY, _RATE), build_latency_bar_chart(run)
+    rates, breakdown = (
+        paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, _RATE),
+        build_latency_bar_chart(run),
+    )
     changed: list[Chart] = [ChangeChart(rates, _ARM_LABELS)] if rates else []
     return Stacked([*changed, breakdown]) if breakdown else next(iter(changed), None)
 
 
 def build_latency_bar_chart(run: Run) -> BarChart | None:
     """Chart the mean latency of each workload and arm as stacked bars. Return None if the breakdown is unknown."""
-    parts = attribution.latency_breakdown(run)
+    parts = attribution.compute_latency_breakdown(run)
     if parts.empty or _warn_of_inconsistent_breakdown(run):
         return None
     bars = [
         Bar(
             f"{workload}, {arm_label(str(arm))}",
             float(rows["ms"].sum()),
-            formatting.duration(rows["ms"].sum()),
+            formatting.format_duration(rows["ms"].sum()),
             parts=[_build_bar_segment(row) for row in iter_rows(rows)],
         )
         for (workload, arm), rows in parts.groupby(["workload", "arm"], sort=False)
@@ -88,25 +93,26 @@ def build_latency_bar_chart(run: Run) -> BarChart | None:
 
 def _build_bar_segment(row: Any) -> Segment:
     label, tone = _PART_STYLES[row.part]
-    return Segment(label, row.ms, f"{formatting.duration(row.ms)}, {formatting.percent(row.share)}", tone)
+    return Segment(label, row.ms, f"{formatting.format_duration(row.ms)}, {formatting.format_percent(row.share)}", tone)
 
 
 def _describe_largest_latency_part(run: Run) -> str:
     """Describe the largest part of the latency and its share across workloads and arms. Return "" if unknown."""
-    parts = attribution.latency_breakdown(run)
+    parts = attribution.compute_latency_breakdown(run)
     if parts.empty or _warn_of_inconsistent_breakdown(run):
         return ""
     largest: Any = parts.groupby("part")["share"].mean().idxmax()
     shares = parts.loc[parts["part"] == largest, "share"]
-    span = formatting.format_min_to_max(shares.tolist(), formatting.percent)
+    span = formatting.format_min_to_max(shares.tolist(), formatting.format_percent)
     return f"A request spends {span.replace(' % to', ' to')} of its time {_PART_STYLES[largest][0]}."
 
 
 def _warn_of_inconsistent_breakdown(run: Run) -> list[Caveat]:
-    parts = attribution.latency_breakdown(run)
+    parts = attribution.compute_latency_breakdown(run)
     return [
         Caveat(
-            phrase=f"No latency breakdown: the parts add up to {formatting.percent(row.added_up)} of the latency",
+            phrase="No latency breakdown: the parts add up to "
+            f"{formatting.format_percent(row.added_up)} of the latency",
             tag="parts unknown",
         )
         for row in iter_rows(parts[(parts["added_up"] - 1).abs() > attribution.SUM_TOLERANCE].head(1))
@@ -118,7 +124,7 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
 
     Higher throughput without the service would not prove this, because the nodes then also get the service's CPU.
     """
-    multi_process = paired_changes.arm_rows(run, multiprocess_arm_name(PRIMARY), PRIMARY, _RATE)
+    multi_process = paired_changes.build_arm_comparison_rows(run, multiprocess_arm_name(PRIMARY), PRIMARY, _RATE)
     gain = paired_changes.assess_gain(multi_process, "requests")
     if summarize_disturbance(run):
         text = "Unknown: other programs used the machine."
@@ -126,14 +132,14 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
         text = f"Unknown: only one process was tested. {_describe_direct_speedup(run)}"
     elif gain.shown in ("gain", "some gain"):
         word = "Yes" if gain.shown == "gain" else "In part"
-        text = f"{word}: {process_count_label(run)} serve {gain.short}. {_describe_direct_speedup(run)}"
+        text = f"{word}: {format_process_count(run)} serve {gain.short}. {_describe_direct_speedup(run)}"
     else:
-        text = f"No evidence. With {process_count_label(run)}: {gain.short}. {_describe_direct_speedup(run)}"
+        text = f"No evidence. With {format_process_count(run)}: {gain.short}. {_describe_direct_speedup(run)}"
     return FollowUp(question="Is one process the limit?", answer=text.strip(), section="Is one process the limit?")
 
 
 def _describe_direct_speedup(run: Run) -> str:
-    rows = paired_changes.arm_rows(run, direct_arm_name(REPLICAS), REPLICAS, _RATE)
+    rows = paired_changes.build_arm_comparison_rows(run, direct_arm_name(REPLICAS), REPLICAS, _RATE)
     if not rows or any(row.shows != "better" for row in rows):
         return ""
     times = formatting.format_min_to_max(
@@ -145,8 +151,8 @@ def _describe_direct_speedup(run: Run) -> str:
 def _build_pool_wait_follow_up(run: Run) -> list[FollowUp]:
     """Explain why requests wait while connections are idle, so that the reader does not enlarge the pool."""
     parts, pools = (
-        attribution.latency_breakdown(run),
-        filter_service_arms(http_service.pools(run)).dropna(subset=["busy", "size"]),
+        attribution.compute_latency_breakdown(run),
+        filter_service_arms(http_service.tabulate_pool_stats(run)).dropna(subset=["busy", "size"]),
     )
     if parts.empty or pools.empty or _warn_of_inconsistent_breakdown(run):
         return []
@@ -154,13 +160,16 @@ def _build_pool_wait_follow_up(run: Run) -> list[FollowUp]:
     idle = 1 - float(pools["busy"].sum() / pools["size"].sum())
     if idle < _MIN_IDLE_SHARE or not (longest == "pool").all():
         return []
-    text = f"{formatting.percent(idle)} of the connections are idle: the service is probably too busy to hand them out."
+    text = (
+        f"{formatting.format_percent(idle)} of the connections are idle: the "
+        "service is probably too busy to hand them out."
+    )
     return [FollowUp(question="Why do requests wait?", answer=text, section="Where does the time go?")]
 
 
 def build_pool_size_follow_up(run: Run) -> FollowUp:
     """Report how many connections per node are enough, according to the pool size sweep."""
-    question, per_s = "How many connections are enough?", pool_size.rates_by_round(run)
+    question, per_s = "How many connections are enough?", pool_size.tabulate_throughput_by_round_and_size(run)
     if len(per_s.columns) < 2:
         return FollowUp(question=question, answer="This run did not vary the pool size.", command="labkit run service")
     sizes = pool_size.find_sufficient_size(per_s)
@@ -168,9 +177,12 @@ def build_pool_size_follow_up(run: Run) -> FollowUp:
     if sizes.possible == largest:
         text = f"At least {largest} per node: smaller pools were slower, and larger ones were not tested."
     elif sizes.shown is None:
-        text = f"Inconclusive after {count(len(per_s), 'round')}: {sizes.possible} per node may or may not be enough."
+        text = (
+            f"Inconclusive after {format_quantity(len(per_s), 'round')}: "
+            f"{sizes.possible} per node may or may not be enough."
+        )
     else:
-        min_gain = formatting.percent(pool_size.MIN_GAIN)
+        min_gain = formatting.format_percent(pool_size.MIN_GAIN)
         text = f"{sizes.shown} per node: no pool size up to {largest} adds over {min_gain} throughput."
         more = paired_changes.build_paired_row("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
         text += (
@@ -183,5 +195,5 @@ def build_pool_size_follow_up(run: Run) -> FollowUp:
 
 
 def _build_original_report_notes(run: Run) -> list[str]:
-    text = read_load_summary.describe_original_report_gain(run)
+    text = read_load_summary.describe_reference_report_gain(run)
     return [f"The original report saw {text}, in one run each."] if text else []

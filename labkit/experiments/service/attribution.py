@@ -9,11 +9,17 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit._internal.names import direct_arm_name
-from labkit.analysis.answers import formatting
-from labkit.analysis.formatting import arm_label, format_interval, number, percent, placeholder_table
+from labkit.analysis.formatting import (
+    arm_label,
+    build_placeholder_table,
+    format_interval,
+    format_measurement,
+    format_percent_one_decimal,
+)
 from labkit.analysis.frames import http_service
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.summaries import formatting
 from labkit.results.store import Run
 
 SUM_TOLERANCE = 0.02
@@ -32,7 +38,7 @@ The first would also include waiting for an HTTP connection, but every virtual u
 _PROCESSES = {"servers_us": "servers", "service_us": "service", "generator_us": "load generator"}
 
 
-def latency_breakdown(run: Run) -> pd.DataFrame:
+def compute_latency_breakdown(run: Run) -> pd.DataFrame:
     """Return one row per workload, service arm and latency part, with the parts in chronological order.
 
     Columns:
@@ -64,21 +70,21 @@ def latency_breakdown(run: Run) -> pd.DataFrame:
 
 def table(run: Run) -> pd.DataFrame:
     """Return each part's share of the client's latency with its 95 % CI, with a row per workload and part."""
-    breakdown = latency_breakdown(run)
+    breakdown = compute_latency_breakdown(run)
     if breakdown.empty:
-        return placeholder_table("latency", "the service reported no timings")
+        return build_placeholder_table("latency", "the service reported no timings")
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for (workload, arm), parts in breakdown.groupby(["workload", "arm"], sort=False):
         cells = {PART_LABELS[row.part]: _format_share(row) for row in iter_rows(parts)}
-        cells |= {"together": percent(parts["added_up"].iloc[0], signed=False)}
-        cells |= {"mean latency, ms": number(parts["latency_ms"].iloc[0])}
+        cells |= {"together": format_percent_one_decimal(parts["added_up"].iloc[0], signed=False)}
+        cells |= {"mean latency, ms": format_measurement(parts["latency_ms"].iloc[0])}
         for name, cell in cells.items():
             rows.setdefault((str(workload), name), {})[arm_label(str(arm))] = cell
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
 def _format_share(row: Any) -> str:
-    share = f"{formatting.number(100 * row.share)} %"
+    share = f"{formatting.format_number(100 * row.share)} %"
     return (
         share
         if np.isnan(row.low)
@@ -88,13 +94,13 @@ def _format_share(row: Any) -> str:
 
 def format_change(row: Any) -> str:
     """Format the relative change in a row of `compare.arms`, such as `+2 % (−6 … +11 %)`."""
-    change = formatting.change(formatting.finite_or_none(row.relative))
+    change = formatting.format_relative_change(formatting.finite_or_none(row.relative))
     if np.isnan(row.relative_low):
         return change
     return f"{change} ({formatting.format_change_interval(row.relative_low, row.relative_high)} %)"
 
 
-def cpu_breakdown(run: Run) -> pd.DataFrame:
+def compute_cpu_breakdown(run: Run) -> pd.DataFrame:
     """Return the CPU microseconds per request for each workload, path and process, averaged over rounds and arms.
 
     Columns:
@@ -120,15 +126,15 @@ def cpu_breakdown(run: Run) -> pd.DataFrame:
 def cpu_table(run: Run) -> pd.DataFrame:
     """Return the CPU per request formatted for display, with a row per workload and path (service or direct)."""
     rows: dict[tuple[str, str], dict[str, str]] = {}
-    for row in iter_rows(cpu_breakdown(run)):
+    for row in iter_rows(compute_cpu_breakdown(run)):
         way = "through the service" if row.through else "direct"
         limits = "" if np.isnan(row.low) else f" ({format_interval(row.low, row.high)})"
-        rows.setdefault((row.workload, way), {})[f"{row.process}, µs"] = f"{number(row.us)}{limits}"
+        rows.setdefault((row.workload, way), {})[f"{row.process}, µs"] = f"{format_measurement(row.us)}{limits}"
     if not rows:
-        return placeholder_table("CPU per request", "not known")
+        return build_placeholder_table("CPU per request", "not known")
     if len(idle := http_service.cpu_per_request(run)["idle_service_cores"].dropna()):
-        rows["idle services", "together"] = {"share of a core": formatting.percent(float(idle.mean()))}
+        rows["idle services", "together"] = {"share of a core": formatting.format_percent(float(idle.mean()))}
     return pd.DataFrame.from_dict(rows, orient="index").fillna("–")
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from matplotlib.axes import Axes
 
 from labkit._internal import deprecation
-from labkit.analysis.formatting import SMALL_FONT_PT, number, percent, wrap_arm_label
+from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement, format_percent_one_decimal, wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
 from labkit.analysis.plots.style import (
@@ -37,11 +37,14 @@ Bar = tuple[str, Mapping[str, tuple[float, str]]]
 
 def plot_latency_breakdown(run: Run) -> Sheet:
     """Plot the mean latency of each workload and service arm, broken down into its parts."""
-    rows = with_workload_labels(run, attribution.latency_breakdown(run))
+    rows = with_workload_labels(run, attribution.compute_latency_breakdown(run))
     bars: list[Bar] = [
         (
             f"{workload}\n{wrap_arm_label(str(arm), 16)}",
-            {attribution.PART_LABELS[row.part]: (row.ms, percent(row.share, signed=False)) for row in iter_rows(parts)},
+            {
+                attribution.PART_LABELS[row.part]: (row.ms, format_percent_one_decimal(row.share, signed=False))
+                for row in iter_rows(parts)
+            },
         )
         for (workload, arm), parts in rows.groupby(["workload", "arm"], sort=False)
     ]
@@ -50,11 +53,11 @@ def plot_latency_breakdown(run: Run) -> Sheet:
 
 def plot_cpu_per_request(run: Run) -> Sheet:
     """Plot the CPU per request of servers, service and load generator, through the service and directly."""
-    rows = with_workload_labels(run, attribution.cpu_breakdown(run))
+    rows = with_workload_labels(run, attribution.compute_cpu_breakdown(run))
     bars: list[Bar] = [
         (
             f"{workload}\n{'through the service' if through else 'direct'}",
-            {row.process: (row.us, number(row.us)) for row in iter_rows(parts)},
+            {row.process: (row.us, format_measurement(row.us)) for row in iter_rows(parts)},
         )
         for (workload, through), parts in rows.groupby(["workload", "through"], sort=False)
     ]
@@ -103,4 +106,4 @@ def _choose_text_colour(colour: str) -> str:
     return BLACK if colour in (SKY, ORANGE) else "white"
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -7,7 +7,7 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit._internal.names import multiprocess_arm_name
 from labkit.analysis import frames
-from labkit.analysis.formatting import number, placeholder_table
+from labkit.analysis.formatting import build_placeholder_table, format_measurement
 from labkit.analysis.frames import http_service, search_hit_ratio
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.report import tables
@@ -47,41 +47,44 @@ def replicas(run: Run) -> pd.DataFrame:
     return filter_rows(compare.arms(run), arm=REPLICAS, against=PRIMARY)
 
 
-def processes(run: Run) -> pd.DataFrame:
+def tabulate_multi_process_gain(run: Run) -> pd.DataFrame:
     """Return a table of the change in requests/s from several service processes, and from replicas behind them."""
     rows: dict[str, dict[str, str]] = {}
     for column, (arm, against) in _PROCESS_COMPARISONS.items():
         for row in iter_rows(filter_rows(compare.arms(run, ["requests_per_s"]), arm=arm, against=against)):
             cells = rows.setdefault(search_hit_ratio.workload_label(run, row.workload), {})
             if row.against == PRIMARY:
-                cells |= {"one process, requests/s": number(row.baseline), process_count_label(run): number(row.other)}
+                cells |= {
+                    "one process, requests/s": format_measurement(row.baseline),
+                    format_process_count(run): format_measurement(row.other),
+                }
             cells[column] = format_change(row)
     if not rows:
-        return placeholder_table("several processes", "not tried")
+        return build_placeholder_table("several processes", "not tried")
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-def process_count_label(run: Run) -> str:
+def format_process_count(run: Run) -> str:
     """Return the process count of the multi-process arms as text, such as `4 processes`."""
     return f"{run.parameter('service_processes', int)} processes"
 
 
 def pools(run: Run) -> pd.DataFrame:
     """Check Little's law for each pool: throughput × mean time = connections in use, or requests waiting."""
-    pool_stats = filter_service_arms(http_service.pools(run))
+    pool_stats = filter_service_arms(http_service.tabulate_pool_stats(run))
     if pool_stats.empty:
-        return placeholder_table("pools", "the pools were not sampled")
+        return build_placeholder_table("pools", "the pools were not sampled")
     columns = {
-        "queries/s": pool_stats["queries_per_s"].map(number),
-        "ms a query": pool_stats["query_ms"].map(number),
-        "in use by the law": pool_stats["busy"].map(number),
-        "in use, seen": pool_stats["in_use"].map(number),
-        "open": pool_stats["size"].map(number),
-        "ms of waiting": pool_stats["acquire_ms"].map(number),
-        "waiting by the law": pool_stats["queued"].map(number),
-        "waiting, seen": pool_stats["waiting"].map(number),
+        "queries/s": pool_stats["queries_per_s"].map(format_measurement),
+        "ms a query": pool_stats["query_ms"].map(format_measurement),
+        "in use by the law": pool_stats["busy"].map(format_measurement),
+        "in use, seen": pool_stats["in_use"].map(format_measurement),
+        "open": pool_stats["size"].map(format_measurement),
+        "ms of waiting": pool_stats["acquire_ms"].map(format_measurement),
+        "waiting by the law": pool_stats["queued"].map(format_measurement),
+        "waiting, seen": pool_stats["waiting"].map(format_measurement),
     }
     return tables.by_arm(pool_stats, columns, "node")
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -13,20 +13,26 @@ import pandas as pd
 from labkit._internal import deprecation, names
 from labkit._internal.names import Policy
 from labkit.analysis import frames
-from labkit.analysis.answers import formatting
-from labkit.analysis.formatting import TextTable, count, format_interval, number, placeholder_table
+from labkit.analysis.formatting import (
+    TextTable,
+    build_placeholder_table,
+    format_interval,
+    format_measurement,
+    format_quantity,
+)
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.queueing import min_added_service_s
+from labkit.analysis.summaries import formatting
 from labkit.experiments.service.attribution import format_change
-from labkit.results.schema.events import PickCost
+from labkit.results.schema.events import NodeSelectionTiming
 from labkit.results.store import Run
 
 LOCKED_POLICY: Policy = "round-robin-locked"
 
 
 @dataclass(frozen=True)
-class OriginalReportRates:
+class ReferenceReportRates:
     """The reference report's get-user requests/s: from the primary, and from the replicas through the mutex."""
 
     before_per_s: float
@@ -43,28 +49,28 @@ class OriginalReportRates:
         return 1e9 * min_added_service_s(self.before_per_s, self.after_per_s)
 
 
-def original_report_rates() -> OriginalReportRates:
+def read_reference_report_rates() -> ReferenceReportRates:
     """Return the reference report's get-user rates. Raises RunUnreadable if they are missing."""
     rates = frames.reference().set_index(["workload", "arm"])["requests_per_s"]
     before, after = (float(rates[names.GET_USER, arm]) for arm in compare.ARMS)
-    return OriginalReportRates(before, after)
+    return ReferenceReportRates(before, after)
 
 
 def table(run: Run) -> pd.DataFrame:
     """Return each policy's time per pick (median, 95 % CI), and the factor it must grow by to explain the loss."""
-    needed_ns = original_report_rates().needed_ns
+    needed_ns = read_reference_report_rates().needed_ns
     rows: dict[str, dict[str, str]] = {}
-    for cost in run.events_of(PickCost):
+    for cost in run.events_of(NodeSelectionTiming):
         middle, low, high = intervals.median(cost.pick_ns)
         by = _describe_threads(cost)
         rows.setdefault(cost.policy, {}).update(
             {
-                f"a pick {by}, ns": f"{number(float(middle))} ({format_interval(float(low), float(high))})",
-                f"needed, times a pick {by}": number(needed_ns / float(middle)),
+                f"a pick {by}, ns": f"{format_measurement(float(middle))} ({format_interval(float(low), float(high))})",
+                f"needed, times a pick {by}": format_measurement(needed_ns / float(middle)),
             }
         )
     if not rows:
-        return placeholder_table("timed picks", "none")
+        return build_placeholder_table("timed picks", "none")
     if any(pair.arm in rows for pair in compare.comparisons(run)):
         for row in iter_rows(compare.arms(run, ["requests_per_s"])):
             if row.arm in rows:
@@ -72,28 +78,29 @@ def table(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index").fillna(""))
 
 
-def slowest_pick_ns(run: Run) -> float | None:
+def estimate_max_locked_pick_ns(run: Run) -> float | None:
     """Return the upper confidence limit of the time of a pick with the mutex, or None if none was timed."""
-    locked = [cost.pick_ns for cost in run.events_of(PickCost) if cost.policy == LOCKED_POLICY]
+    locked = [cost.pick_ns for cost in run.events_of(NodeSelectionTiming) if cost.policy == LOCKED_POLICY]
     return max((formatting.finite_or_none(float(intervals.median(ns)[2])) or max(ns) for ns in locked), default=None)
 
 
-def summary_notes(run: Run) -> list[str]:
+def build_mutex_cost_notes(run: Run) -> list[str]:
     """Return a note on how much of the reference report's loss the mutex can explain. Empty if no pick was timed."""
-    if (slowest_ns := slowest_pick_ns(run)) is None:
+    if (slowest_ns := estimate_max_locked_pick_ns(run)) is None:
         return []
-    original = original_report_rates()
+    original = read_reference_report_rates()
     explained = slowest_ns / original.needed_ns
-    verb = f"explains at most {formatting.percent(explained, math.ceil)} of" if explained < 1 else "may explain"
+    verb = f"explains at most {formatting.format_percent(explained, math.ceil)} of" if explained < 1 else "may explain"
     return [
-        f"A mutex {verb} the original report's loss of {formatting.percent(original.lost)}: that loss would need "
-        f"{formatting.number(original.needed_ns / 1e3, 2)} µs per request, and picking a replica takes up to "
-        f"{formatting.number(slowest_ns / 1e3, 2, math.ceil)} µs."
+        f"A mutex {verb} the original report's loss of "
+        f"{formatting.format_percent(original.lost)}: that loss would need "
+        f"{formatting.format_number(original.needed_ns / 1e3, 2)} µs per request, and picking a replica takes up to "
+        f"{formatting.format_number(slowest_ns / 1e3, 2, math.ceil)} µs."
     ]
 
 
-def _describe_threads(cost: PickCost) -> str:
-    return "alone" if cost.threads == 1 else f"by {count(cost.threads, 'thread')} at once"
+def _describe_threads(cost: NodeSelectionTiming) -> str:
+    return "alone" if cost.threads == 1 else f"by {format_quantity(cost.threads, 'thread')} at once"
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -11,21 +11,21 @@ from pydantic import Field
 from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
+    HttpServiceWorkload,
     MultiProcessParameters,
     SearchParameters,
-    ServedWorkload,
     find_process_count_problems,
     read_configured_max_connections,
 )
 from labkit.experiments.paired_rounds import InterleavingParameters, PairedRoundsParameters
 from labkit.experiments.parameter_types import OneOrMore, join_list
 from labkit.experiments.parameters import param, param_like
-from labkit.experiments.spec import Experiment
 from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
-from labkit.results.checkers.comparisons import ROUND_ROBIN
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 
 ARMS = (PRIMARY_ONLY, REPLICAS)
 PoolSize = Annotated[int, Field(ge=1)]
@@ -37,7 +37,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
     experiment = "service"
 
     sample_interval_s: float = param_like(PairedRoundsParameters, "sample_interval_s", 0.5)
-    workloads: OneOrMore[ServedWorkload] = param(
+    workloads: OneOrMore[HttpServiceWorkload] = param(
         join_list((GET_USER, SEARCH_USERS)), "workloads to run; the first is also run with each pool size and policy"
     )
     vus: int = param(
@@ -136,7 +136,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
             problems.append(f"pool_sizes: {join_list(self.pool_sizes)!r} must ascend")
         problems += find_process_count_problems(self.processes, vus=self.vus)
         if self.generator == "k6" and not self.run_id:
-            if k6_executable.find_path() is None:
+            if k6_executable.find_k6_executable() is None:
                 problems.append(
                     "generator: there is no k6 on PATH; install it, see https://grafana.com/docs/k6, or use labkit"
                 )
@@ -151,7 +151,8 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         ):
             problems.append(
                 f"pool_sizes: idle services keep their connections, so a server needs up to {needed}; "
-                f"{paths.configs() / 'postgresql'} sets max_connections to {allowed}, in both primary/ and replica/"
+                f"{paths.configs_folder() / 'postgresql'} sets max_connections "
+                f"to {allowed}, in both primary/ and replica/"
             )
         return problems
 

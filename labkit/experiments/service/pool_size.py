@@ -9,15 +9,21 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit._internal.names import pool_size_arm_name
-from labkit.analysis.answers import formatting
-from labkit.analysis.formatting import TextTable, count, format_interval, number, placeholder_table
+from labkit.analysis.formatting import (
+    TextTable,
+    build_placeholder_table,
+    format_interval,
+    format_measurement,
+    format_quantity,
+)
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, read_measured_blocks
 from labkit.analysis.frames.per_run_cache import cache_per_run
-from labkit.analysis.frames.request_stats import figures
+from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, queueing
 from labkit.analysis.statistics.curve_fitting import MISFIT_TOLERANCE
+from labkit.analysis.summaries import formatting
 from labkit.results.store import Run
 
 MIN_GAIN = 0.10
@@ -37,7 +43,7 @@ class SufficientPoolSize:
     tried: tuple[int, ...]
 
 
-def sweep_blocks(run: Run) -> list[MeasuredBlock]:
+def list_pool_size_blocks(run: Run) -> list[MeasuredBlock]:
     """Return the blocks of the sweep, which differ only in the service's pool size."""
     return [
         block
@@ -50,11 +56,11 @@ def _get_block_pool_size(block: MeasuredBlock) -> int:
     return max(block.facts.pools.values(), default=0)
 
 
-def rates_by_round(run: Run) -> pd.DataFrame:
+def tabulate_throughput_by_round_and_size(run: Run) -> pd.DataFrame:
     """Return the correct responses per second, with a row per round and a column per pool size."""
     records = [
         (block.facts.round, _get_block_pool_size(block), block.answers / block.measured_s)
-        for block in sweep_blocks(run)
+        for block in list_pool_size_blocks(run)
     ]
     return pd.DataFrame(records, columns=["round", "connections", "per_s"]).pivot(
         index="round", columns="connections", values="per_s"
@@ -62,7 +68,7 @@ def rates_by_round(run: Run) -> pd.DataFrame:
 
 
 def find_sufficient_size(per_s: pd.DataFrame) -> SufficientPoolSize:
-    """Find the smallest sufficient pool size in a frame from `rates_by_round` that has at least one column.
+    """Find the smallest sufficient pool size. `per_s` has a row per round and a column per size (at least one).
 
     Each size is compared with all others in paired rounds. A size is sufficient if every confidence interval rules out
     a gain above `MIN_GAIN`, and too small if any interval shows such a gain.
@@ -83,16 +89,18 @@ def find_sufficient_size(per_s: pd.DataFrame) -> SufficientPoolSize:
     return SufficientPoolSize(min(shown, default=None), min(possible, default=tried[-1]), tuple(tried))
 
 
-def stats_by_size(run: Run) -> pd.DataFrame:
+def compute_stats_by_pool_size(run: Run) -> pd.DataFrame:
     """Return one row per pool size, over all rounds.
 
     The columns are those of `frames.headline`, plus `connections` (per node) and `mean`, `low`, `high` (requests/s per
     round, with a 95 % confidence interval).
     """
     rows = []
-    for connections, group in sorted(group_by(sweep_blocks(run), _get_block_pool_size).items()):
+    for connections, group in sorted(group_by(list_pool_size_blocks(run), _get_block_pool_size).items()):
         mean, low, high = (float(x) for x in intervals.mean([block.answers / block.measured_s for block in group]))
-        rows.append({"connections": connections, **figures(group), "mean": mean, "low": low, "high": high})
+        rows.append(
+            {"connections": connections, **compute_request_stats(group), "mean": mean, "low": low, "high": high}
+        )
     return pd.DataFrame(rows)
 
 
@@ -125,9 +133,9 @@ class QueueingModel:
 
 
 @cache_per_run
-def fit_model(run: Run) -> QueueingModel | None:
+def fit_queueing_model(run: Run) -> QueueingModel | None:
     """Fit the queueing model to the sweep. Return None with too few sizes, or a block without correct responses."""
-    sweep = sweep_blocks(run)
+    sweep = list_pool_size_blocks(run)
     users = round(min((block.facts.vus or 0 for block in sweep), default=0))
     # With more connections than users, some are never in use.
     in_use = [min(sum(block.facts.pools.values()), users) for block in sweep]
@@ -139,18 +147,18 @@ def fit_model(run: Run) -> QueueingModel | None:
 
 def table(run: Run) -> pd.DataFrame:
     """Return the measurements for each pool size, with the queueing model's predictions if the model fits."""
-    stats, model = stats_by_size(run), fit_model(run)
+    stats, model = compute_stats_by_pool_size(run), fit_queueing_model(run)
     if stats.empty:
-        return placeholder_table("pool sizes", "none")
+        return build_placeholder_table("pool sizes", "none")
     columns = {
-        "connections per node": stats["connections"].map(number),
+        "connections per node": stats["connections"].map(format_measurement),
         **tables.figures(stats, "requests_per_s"),
         "95 % interval": [format_interval(row.low, row.high) for row in iter_rows(stats)],
         **tables.figures(stats, "p50_ms", "p99_ms", "errors"),
     }
     if model is not None and model.fits_data:
         normal = NORMAL_LOAD_SHARE * stats["requests_per_s"].max()
-        columns["theory: requests/s"] = stats["connections"].map(lambda size: number(model.per_s(size)))
+        columns["theory: requests/s"] = stats["connections"].map(lambda size: format_measurement(model.per_s(size)))
         columns["theory: wait at half the load, ms"] = [
             _format_wait(model.wait_ms(size, normal)) for size in stats["connections"]
         ]
@@ -158,12 +166,12 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def _format_wait(wait_ms: float) -> str:
-    return "grows" if np.isinf(wait_ms) else number(wait_ms)
+    return "grows" if np.isinf(wait_ms) else format_measurement(wait_ms)
 
 
-def theory_table(run: Run) -> pd.DataFrame:
+def tabulate_queueing_model_fit(run: Run) -> pd.DataFrame:
     """Return whether the queueing model fits the sweep and, if it does, its estimates."""
-    model = fit_model(run)
+    model = fit_queueing_model(run)
     if model is None:
         return _build_model_fit_table(
             f"not fitted: the model needs responses in every round, at {queueing.MIN_POOL_SIZES} pool sizes or more"
@@ -172,15 +180,20 @@ def theory_table(run: Run) -> pd.DataFrame:
     if not pool.determined:
         return _build_model_fit_table("unknown: the measurements do not determine the model's three parameters")
     if pool.scatter > MISFIT_TOLERANCE:
-        return _build_model_fit_table(f"unknown: noise alone may move a mean by {formatting.percent(pool.scatter)}")
+        return _build_model_fit_table(
+            f"unknown: noise alone may move a mean by {formatting.format_percent(pool.scatter)}"
+        )
     worst = (
-        f"{formatting.change(pool.missed[pool.worst_point])} at {count(round(pool.worst_point), 'connection')} in all"
+        f"{formatting.format_relative_change(pool.missed[pool.worst_point])} at "
+        f"{format_quantity(round(pool.worst_point), 'connection')} in all"
     )
-    errors = {"largest error": worst, "error allowed": formatting.percent(pool.allowed)}
+    errors = {"largest error": worst, "error allowed": formatting.format_percent(pool.allowed)}
     if not pool.fits:
         return _build_model_fit_table("no", errors)
     estimates = {
-        "connections per node that are enough": str(model.sufficient_size(int(rates_by_round(run).columns[-1]))),
+        "connections per node that are enough": str(
+            model.sufficient_size(int(tabulate_throughput_by_round_and_size(run).columns[-1]))
+        ),
         "a request uses the shared resource for": _format_estimate(pool, "busy_s"),
         "and holds its connection for another": _format_estimate(pool, "elsewhere_s"),
     }
@@ -193,7 +206,7 @@ def _build_model_fit_table(fits: str, more: dict[str, str] | None = None) -> pd.
 
 def _format_estimate(pool: queueing.PoolModel, name: str) -> str:
     low, high = pool.intervals[name]
-    return f"{number(1e3 * getattr(pool, name))} ms ({format_interval(1e3 * low, 1e3 * high)})"
+    return f"{format_measurement(1e3 * getattr(pool, name))} ms ({format_interval(1e3 * low, 1e3 * high)})"
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.plots.style import (
     BLUE,
     GREEN,
@@ -20,17 +20,17 @@ from labkit.analysis.plots.style import (
 )
 from labkit.experiments.service.pool_size import (
     MIN_GAIN,
+    compute_stats_by_pool_size,
     find_sufficient_size,
-    fit_model,
-    rates_by_round,
-    stats_by_size,
+    fit_queueing_model,
+    tabulate_throughput_by_round_and_size,
 )
 from labkit.results.store import Run
 
 
 def pool_size(run: Run) -> Sheet:
     """Plot throughput and latency against connections per node, with the sufficient size and the queueing model."""
-    stats = stats_by_size(run)
+    stats = compute_stats_by_pool_size(run)
     with new_figure(5.6) as sheet:
         if stats.empty:
             draw_message(sheet.subplots(), "no pool sizes were tried")
@@ -42,16 +42,16 @@ def pool_size(run: Run) -> Sheet:
         top.errorbar(
             connections, mean, errors, fmt="o", color=BLUE, capsize=3, label="measured, 95 % interval", zorder=3
         )
-        model = fit_model(run)
+        model = fit_queueing_model(run)
         if model is not None:
             sizes = np.arange(1, connections.max() + 1)
             dashes, label = ("-", "queueing theory") if model.fits_data else (":", "queueing theory, not confirmed")
             top.plot(sizes, [model.per_s(int(size)) for size in sizes], dashes, color=GREY, label=label)
-        sufficient = find_sufficient_size(rates_by_round(run)).shown
+        sufficient = find_sufficient_size(tabulate_throughput_by_round_and_size(run)).shown
         if sufficient is not None:
             for ax in (top, bottom):
                 ax.axvline(sufficient, color=GREEN, linewidth=6, alpha=0.3, zorder=0)
-            label = f"{count(sufficient, 'connection')} per node {'is' if sufficient == 1 else 'are'} enough"
+            label = f"{format_quantity(sufficient, 'connection')} per node {'is' if sufficient == 1 else 'are'} enough"
             top.set_title(label, color=darken_for_text(GREEN), weight="bold")
         else:
             top.set_title("sufficient pool size: inconclusive", color=GREY, weight="bold")

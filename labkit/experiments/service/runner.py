@@ -12,7 +12,7 @@ from concurrent.futures import Executor
 
 from labkit._internal.names import Policy, direct_arm_name, multiprocess_arm_name, pool_size_arm_name
 from labkit._internal.progress import print_notice
-from labkit.experiments.interleaved_turns import compare_arms
+from labkit.experiments.interleaved_time_slices import compare_arms_per_workload
 from labkit.experiments.measured_rounds import measure_rounds
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import prepare_read_load
@@ -21,18 +21,18 @@ from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.experiments.service.parameters import ARMS, ThroughAService
 from labkit.loadgen.generator import k6
 from labkit.loadgen.generator.arrivals import ClosedLoop
-from labkit.loadgen.generator.blocks import PlannedBlock
+from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.generator.targets import Target, compute_even_share
 from labkit.loadgen.routing import ServiceEndpoint, ServingNodes
 from labkit.loadgen.routing.arms import REPLICAS
-from labkit.loadgen.routing.policy_benchmark import measure_pick_costs
+from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
 from labkit.loadgen.service import ServedNode, ServiceSpec, run_service
 from labkit.loadgen.service.spec import NO_AUTH_WARNING
 from labkit.loadgen.workloads.base import Workload
 from labkit.metrics.service_probe import ServiceProbe
 from labkit.results import layout
 from labkit.results.checkers.host_cpu import SERVICE
-from labkit.results.schema import PlanPosition
+from labkit.results.schema import BlockSchedulePosition
 from labkit.results.store import Run
 
 _PROGRESS_LABEL = "reading through the service and directly, interleaved"
@@ -75,7 +75,9 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                 targets = served | {direct_arm_name(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
                 plans = [[*services.plan_blocks(load, targets, p.rounds, p.block_s)] for load in reads.loads.values()]
                 measure_rounds(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
-                compare_arms(reads, [planned for plan in plans for planned in plan if planned.cell.arm in ARMS], p)
+                compare_arms_per_workload(
+                    reads, [planned for plan in plans for planned in plan if planned.cell.arm in ARMS], p
+                )
             short_warmup = dataclasses.replace(reads, warmup_s=min(p.warmup_s, _STEP_WARMUP_S))
             for phase, arms in (
                 _plan_pool_size_and_policy_sweeps(p, reads.serving[REPLICAS]).items() if p.step_s else ()
@@ -84,7 +86,7 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                     targets = {arm: stack.enter_context(services.start(*setup)) for arm, setup in arms.items()}
                     plan = services.plan_blocks(reads.loads[p.workloads[0]], targets, p.step_rounds, p.step_s, phase)
                     measure_rounds(short_warmup, list(plan), p.repeat_disturbed)
-        for cost in measure_pick_costs():
+        for cost in measure_node_selection_costs():
             run.note(cost)
     return run
 
@@ -109,7 +111,9 @@ def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
         rounds |= {
             (p.workloads[0], arm): p.step_rounds for arm in (*map(pool_size_arm_name, p.pool_sizes), *p.policies)
         }
-    return Counter({PlanPosition(workload=load, arm=arm, round=0).name: n for (load, arm), n in rounds.items()})
+    return Counter(
+        {BlockSchedulePosition(workload=load, arm=arm, round=0).name: n for (load, arm), n in rounds.items()}
+    )
 
 
 def _estimate_run_duration_s(p: ThroughAService) -> float:
@@ -195,17 +199,19 @@ class _ServiceLauncher:
         rounds: int,
         block_s: float,
         phase: str = "",
-    ) -> Iterator[PlannedBlock[_RunningService | ServingNodes]]:
+    ) -> Iterator[ScheduledBlock[_RunningService | ServingNodes]]:
         """Plan the rounds of a workload for `targets`, keyed by arm name. Every other round runs in reverse order."""
         for r in range(rounds):
             for arm, target in order_in_round(r, targets.items()):
-                cell = PlanPosition(workload=load.name, arm=arm, round=r, phase=phase)
+                cell = BlockSchedulePosition(workload=load.name, arm=arm, round=r, phase=phase)
                 if isinstance(target, _RunningService):
                     cell = cell.changed(pools=dict(target.pools), policy=target.policy)
                 before = functools.partial(
                     self._set_sampled_url, target.metrics_url if isinstance(target, _RunningService) else ""
                 )
-                yield PlannedBlock(cell, load, target, ClosedLoop(self._p.vus), block_s, before, self._p.checked_share)
+                yield ScheduledBlock(
+                    cell, load, target, ClosedLoop(self._p.vus), block_s, before, self._p.checked_share
+                )
 
     def _set_sampled_url(self, url: str) -> None:
         self._sampled_url = url

@@ -9,15 +9,21 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.percentiles import percentile
-from labkit._internal.units import MIB, count
-from labkit.analysis.answers import formatting
-from labkit.analysis.answers.caveats import warn_about_unflushed_commits
 from labkit.analysis.charts import Axis, Bar, BarChart, Chart, Plot, Series, SideBySide, Tone
+from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.experiments.streaming_replication.findings import invisible_duration_ms, require_events
 from labkit.results.schema import Event
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
-from labkit.results.schema.events import CommitLatencies, RecoveryConflict, ReplicaRebuilt, SlotSample, Visibility
+from labkit.results.schema.events import (
+    CommitLatencies,
+    CommitVisibilityDelays,
+    RecoveryConflict,
+    ReplicaRebuilt,
+    SlotSample,
+)
 from labkit.results.store import Run
 
 E = TypeVar("E", bound=Event)
@@ -52,10 +58,10 @@ class _ReadsAtCommitLevel:
 
     @property
     def longest_lag_text(self) -> str:
-        return formatting.duration(float(self.missed_ms.max()))
+        return formatting.format_duration(float(self.missed_ms.max()))
 
 
-def answer(run: Run) -> Answer:
+def summarize_run(run: Run) -> Answer:
     """Summarize the stale reads at PostgreSQL's default level, `on`, or else at the first level measured."""
     levels = _group_reads_by_commit_level(run)
     follow_ups = (
@@ -81,14 +87,14 @@ def answer(run: Run) -> Answer:
         says=says,
         adds=adds,
         short=f"{main.missed_of_total_text} reads missed the new row ({at})",
-        setup=count(len({seen.node for seen in run.events_of(Visibility)}), "replica"),
+        setup=format_quantity(len({seen.node for seen in run.events_of(CommitVisibilityDelays)}), "replica"),
         rows=tuple(map(_build_commit_level_row, levels)),
         doubts=tuple(warn_about_unflushed_commits(run)),
         next=follow_ups,
     )
 
 
-def picture(run: Run) -> Chart | None:
+def build_summary_chart(run: Run) -> Chart | None:
     """Chart how many reads missed the row at each level, and for how long."""
     if not (levels := _group_reads_by_commit_level(run)):
         return None
@@ -123,7 +129,7 @@ def _read_events(run: Run, kind: type[E]) -> Sequence[E]:
 
 
 def _group_reads_by_commit_level(run: Run) -> list[_ReadsAtCommitLevel]:
-    visibilities, levels = _read_events(run, Visibility), []
+    visibilities, levels = _read_events(run, CommitVisibilityDelays), []
     for commits in _read_events(run, CommitLatencies):
         if missed := {
             visibility.node: invisible_duration_ms(visibility)
@@ -150,7 +156,7 @@ def _describe_stale_reads(level: _ReadsAtCommitLevel) -> str:
 
 def _build_commit_level_row(level: _ReadsAtCommitLevel) -> KeyFigure:
     missed = f"of {len(level.missed_ms):,} {_describe_stale_reads(level)}".strip()
-    remark = f"{missed}; a commit takes {formatting.duration(level.commit_ms)}"
+    remark = f"{missed}; a commit takes {formatting.format_duration(level.commit_ms)}"
     return KeyFigure(
         label=level.name, measure="reads that missed it", value=level.missed_count, better="less", remark=remark
     )
@@ -160,7 +166,7 @@ def _build_remote_apply_follow_up(run: Run) -> list[FollowUp]:
     question = "Which level guarantees the row?"
     guarantee = f"Only `{_REMOTE_APPLY}`, on the synchronous replica."
     waited_for = {commits.synchronous for commits in run.events_of(CommitLatencies) if commits.level == _REMOTE_APPLY}
-    for visibility in run.events_of(Visibility):
+    for visibility in run.events_of(CommitVisibilityDelays):
         if visibility.level == _REMOTE_APPLY and visibility.node in waited_for:
             missed = invisible_duration_ms(visibility)
             text = f"{guarantee} On {visibility.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed the row."
@@ -176,7 +182,7 @@ def _build_recovery_conflict_follow_up(run: Run) -> list[FollowUp]:
     return [
         FollowUp(
             question="What happens to a long read?",
-            answer=f"{read.node} cancelled the query {formatting.duration(1e3 * read.after_s)} "
+            answer=f"{read.node} cancelled the query {formatting.format_duration(1e3 * read.after_s)} "
             "after the primary had deleted and "
             f"vacuumed its rows (SQLSTATE {read.sqlstate}).",
             section="What happens to a long read on a replica?",
@@ -189,10 +195,10 @@ def _build_lost_slot_follow_up(run: Run) -> list[FollowUp]:
     if not (steps := _read_events(run, SlotSample)):
         return []
     kept = [step.retained_bytes / MIB for step in steps if step.retained_bytes is not None]
-    text = f"The slot retained {formatting.number(max(kept))} MiB of WAL and" if kept else "The slot"
+    text = f"The slot retained {formatting.format_number(max(kept))} MiB of WAL and" if kept else "The slot"
     text += " was then lost." if steps[-1].wal_status == "lost" else " was not lost."
     for rebuilt in _read_events(run, ReplicaRebuilt)[:1]:
-        text += f" Rebuilding {rebuilt.node} took {formatting.duration(1e3 * rebuilt.seconds)}."
+        text += f" Rebuilding {rebuilt.node} took {formatting.format_duration(1e3 * rebuilt.seconds)}."
     return [
         FollowUp(question="What if a replica is down?", answer=text, section="What happens while a replica is down?")
     ]

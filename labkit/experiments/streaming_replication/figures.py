@@ -11,7 +11,7 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
 from labkit._internal import deprecation
-from labkit._internal.units import MIB
+from labkit._internal.number_formatting import MIB
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.plots.style import (
     BLACK,
@@ -25,7 +25,7 @@ from labkit.analysis.plots.style import (
     new_figure,
 )
 from labkit.experiments.streaming_replication.findings import invisible_duration_ms, require_events
-from labkit.results.schema.events import CommitLatencies, LagSample, Visibility
+from labkit.results.schema.events import CommitLatencies, CommitVisibilityDelays, LagSample
 from labkit.results.store import Run
 
 T = TypeVar("T")
@@ -82,9 +82,11 @@ def plot_row_visibility(run: Run) -> Sheet:
     There is one panel per replica and one line per level, based on `invisible_duration_ms`.
     The value at 0 is the share that the table reports as found at once.
     """
-    longest_ms = max(1.0, *(invisible_duration_ms(visibility).max() for visibility in require_events(run, Visibility)))
+    longest_ms = max(
+        1.0, *(invisible_duration_ms(visibility).max() for visibility in require_events(run, CommitVisibilityDelays))
+    )
 
-    def draw_replica_panel(of_node: Sequence[Visibility], ax: Axes) -> Axes:
+    def draw_replica_panel(of_node: Sequence[CommitVisibilityDelays], ax: Axes) -> Axes:
         for visibility in of_node:
             missed = np.sort(invisible_duration_ms(visibility))
             at_once = int((missed == 0).sum())
@@ -100,7 +102,7 @@ def plot_row_visibility(run: Run) -> Sheet:
         return ax
 
     synchronous = {commits.synchronous for commits in require_events(run, CommitLatencies)}
-    nodes = group_by(require_events(run, Visibility), lambda visibility: visibility.node)
+    nodes = group_by(require_events(run, CommitVisibilityDelays), lambda visibility: visibility.node)
     panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", of_node) for node, of_node in nodes.items()]
     xlabel = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
     alt = "Share of rows that reads found on each replica, by the time between commit and read"
@@ -121,4 +123,4 @@ def _stack_panels(groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axe
     return sheet
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -9,15 +9,16 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit._internal import deprecation
+from labkit._internal.number_formatting import MIB
 from labkit._internal.percentiles import percentile, percentiles
-from labkit._internal.units import MIB
-from labkit.analysis.formatting import UNKNOWN, TextTable, number
+from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.errors import RunDamaged, RunUnreadable
 from labkit.results.checkers import completeness
 from labkit.results.schema import Event
 from labkit.results.schema.events import (
     CommitLatencies,
+    CommitVisibilityDelays,
     NodeSnapshot,
     RecoveryConflict,
     ReplicaRebuilt,
@@ -25,7 +26,6 @@ from labkit.results.schema.events import (
     SlotLost,
     SlotSample,
     SlotSnapshot,
-    Visibility,
 )
 from labkit.results.store import Run
 
@@ -67,7 +67,7 @@ def differences(run: Run) -> pd.DataFrame:
     """
     synchronous = {commits.level: commits.synchronous for commits in require_events(run, CommitLatencies)}
     rows = []
-    for visibility in require_events(run, Visibility):
+    for visibility in require_events(run, CommitVisibilityDelays):
         missed = invisible_duration_ms(visibility)
         p50, p95, p99, slowest = percentiles(missed, 50, 95, 99, 100).tolist()
         rows.append(
@@ -83,7 +83,7 @@ def differences(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def invisible_duration_ms(seen: Visibility) -> npt.NDArray[np.float64]:
+def invisible_duration_ms(seen: CommitVisibilityDelays) -> npt.NDArray[np.float64]:
     """Return how long after its commit each row was still missed by a read, or 0 if no later read missed it.
 
     This differs from `stale_ms`, the time of the first response that contained the row. Reads take time and run one
@@ -110,20 +110,20 @@ def table(run: Run) -> pd.DataFrame:
     cost = {row.arm: row.p50_ms for row in iter_rows(headline(run))}
     rows = {
         (row.level, f"{row.node}{' (synchronous)' if row.synchronous else ''}"): {
-            "commit, p50 ms": number(cost[row.level]),
+            "commit, p50 ms": format_measurement(cost[row.level]),
             "own write found at once": _format_found_at_once(row),
-            "still missed after, p50 ms": number(row.p50_ms),
-            "p95 ms": number(row.p95_ms),
-            "p99 ms": number(row.p99_ms),
-            "max ms": number(row.max_ms),
-            "a read every, ms": number(row.resolution_ms),
+            "still missed after, p50 ms": format_measurement(row.p50_ms),
+            "p95 ms": format_measurement(row.p95_ms),
+            "p99 ms": format_measurement(row.p99_ms),
+            "max ms": format_measurement(row.max_ms),
+            "a read every, ms": format_measurement(row.resolution_ms),
         }
         for row in iter_rows(differences(run))
     }
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-def topology(run: Run, when: str = "before") -> pd.DataFrame:
+def tabulate_node_states(run: Run, when: str = "before") -> pd.DataFrame:
     """Return each node's role, WAL position, replication state and slot. `when` is `before` or `after` the steps."""
     rows: dict[str, dict[str, object]] = {}
     for node in require_events(run, NodeSnapshot):
@@ -140,7 +140,7 @@ def topology(run: Run, when: str = "before") -> pd.DataFrame:
     return TextTable(frame.rename_axis("node").fillna(UNKNOWN))
 
 
-def slot_steps(run: Run) -> pd.DataFrame:
+def tabulate_slot_wal_retention(run: Run) -> pd.DataFrame:
     """Return the WAL retained by a stopped replica's slot, and its wal_status, as the WAL grows."""
     rows = [
         {
@@ -155,22 +155,22 @@ def slot_steps(run: Run) -> pd.DataFrame:
 
 
 def _format_mib(size_bytes: int | None) -> str:
-    return UNKNOWN if size_bytes is None else number(size_bytes / MIB)
+    return UNKNOWN if size_bytes is None else format_measurement(size_bytes / MIB)
 
 
 def lost_slot_outcome(run: Run) -> pd.DataFrame:
     """Return the error that the replica logged after it lost its slot, and how long rebuilding it took."""
     failure, rebuilt = require_events(run, SlotLost)[0], require_events(run, ReplicaRebuilt)[0]
     facts = {"node": failure.node, "its log": failure.line.strip(), "role meanwhile": failure.role}
-    return TextTable({"": facts | {"rebuilt in": f"{number(rebuilt.seconds)} s"}})
+    return TextTable({"": facts | {"rebuilt in": f"{format_measurement(rebuilt.seconds)} s"}})
 
 
-def conflict(run: Run) -> pd.DataFrame:
+def tabulate_recovery_conflict(run: Run) -> pd.DataFrame:
     """Return the details of the read that a recovery conflict cancelled."""
     cancelled = require_events(run, RecoveryConflict)[0]
     error = {name: getattr(cancelled, name) for name in ("node", "sqlstate", "message", "detail")}
     settings = {name: getattr(cancelled, name) for name in ("hot_standby_feedback", "max_standby_streaming_delay")}
-    return TextTable({"": error | {"after": f"{number(cancelled.after_s)} s"} | settings})
+    return TextTable({"": error | {"after": f"{format_measurement(cancelled.after_s)} s"} | settings})
 
 
 def _format_found_at_once(row: Any) -> str:
@@ -186,4 +186,4 @@ def validity(run: Run) -> list[str]:
     return [] if last == "lost" else [f"the slot was never lost, its status stayed {last}"]
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

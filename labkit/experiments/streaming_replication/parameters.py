@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from labkit._internal.replication import LEVELS, Level
+from labkit._internal.sync_replication_setting import LEVELS, SyncCommitLevel
 from labkit.clusters.capabilities import SupportsReplicaRebuild
+from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.parameter_types import OneOrMore, join_list
 from labkit.experiments.parameters import param, param_like
 from labkit.experiments.server_parameters import ClusterParameters
-from labkit.experiments.spec import Experiment
 from labkit.results.schema import StreamingReplicationBlock
 
 
@@ -20,7 +20,7 @@ class StreamingReplication(ClusterParameters):
 
     cluster: str = param_like(ClusterParameters, "cluster", "replication")
     replicas: int = param_like(ClusterParameters, "replicas", 2, low=1)
-    levels: OneOrMore[Level] = param(join_list(LEVELS), "levels of synchronous_commit")
+    levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS), "levels of synchronous_commit")
     commits: int = param(200, "number of commits per level whose visibility on replicas is timed", low=2, high=100_000)
     interval_ms: float = param(10.0, "milliseconds between two timed commits", low=0, high=10_000)
     write_load_s: float = param(

@@ -13,9 +13,9 @@ from psycopg.errors import Diagnostic
 from psycopg.sql import SQL, Literal
 
 from labkit._internal.lsn import parse_lsn
+from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.progress import show_waiting
-from labkit._internal.replication import Level
-from labkit._internal.units import MIB, count
+from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.clusters import providers, sql, table_ownership
 from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.clusters.cluster import Cluster
@@ -28,6 +28,7 @@ from labkit.experiments.streaming_replication.parameters import StreamingReplica
 from labkit.results.schema import StreamingReplicationBlock
 from labkit.results.schema.events import (
     CommitLatencies,
+    CommitVisibilityDelays,
     LagSample,
     NodeSnapshot,
     RecoveryConflict,
@@ -36,7 +37,6 @@ from labkit.results.schema.events import (
     SlotLost,
     SlotSample,
     SlotSnapshot,
-    Visibility,
 )
 from labkit.results.store import Run
 
@@ -147,7 +147,7 @@ def _write_until_stopped(primary: Node, stop: threading.Event) -> None:
 
 
 def _measure_row_visibility_delay(
-    run: Run, cluster: Cluster, p: StreamingReplication, number: int, level: Level
+    run: Run, cluster: Cluster, p: StreamingReplication, number: int, level: SyncCommitLevel
 ) -> None:
     """Commit rows one by one, and record how long after its acknowledgement each row appears on each replica."""
     primary = cluster.primary()
@@ -177,7 +177,7 @@ def _measure_row_visibility_delay(
     run.note(CommitLatencies(level=level, synchronous=replicas[0].name, latency_ms=latency_ms, seconds=seconds))
     for watcher in watchers:
         run.note(
-            Visibility(
+            CommitVisibilityDelays(
                 level=level,
                 node=watcher.node.name,
                 stale_ms=[(watcher.seen[i] - done) / 1e6 for i, done in enumerate(acknowledged_ns, start=1)],
@@ -241,7 +241,7 @@ class _VisibilityPoller:
         self._thread.join(2 * DEADLINE_S)
         if self._error is not None or len(self.seen) < self._last:
             raise ClusterError(
-                f"only {len(self.seen)} of {count(self._last, 'commit')} became visible: "
+                f"only {len(self.seen)} of {format_quantity(self._last, 'commit')} became visible: "
                 f"{self._error or 'the replica is lagging'}",
                 node=self.node.name,
                 log_tail=self.node.control.log_tail(),

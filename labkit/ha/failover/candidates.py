@@ -26,9 +26,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
+from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit._internal.replication import Replication
-from labkit._internal.units import MIB
+from labkit._internal.sync_replication_setting import Replication
 from labkit.ha.failover import rules
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.rules import FailoverSafetyRule, UnreplicatedWal
@@ -229,7 +229,7 @@ def _explain_no_candidate(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[s
             make_text_remedy("start the primary again"),
         )
     reasons = "; ".join(f"{s.name}: {s.why_paused if s.replay_paused else 'its priority is 0'}" for s in responsive)
-    suggestions = [s.resume_remedy("makes it eligible") for s in responsive if s.replay_paused]
+    suggestions = [s.build_resume_replay_remedy("makes it eligible") for s in responsive if s.replay_paused]
     suggestions += [make_text_remedy(f"raise the priority of {s.name}") for s in responsive if s.priority <= 0]
     return (FailoverSafetyRule.ELIGIBILITY.cite(f"no replica is eligible ({reasons})"),), tuple(suggestions)
 

@@ -13,7 +13,7 @@ from labkit.clusters import sql, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.timeline_history import TimelineHistory
-from labkit.ha.failover import journal, offline_state
+from labkit.ha.failover import offline_state, progress_journal
 from labkit.ha.failover.rules import SurveyedReplica
 
 
@@ -52,7 +52,7 @@ def find_diverged_nodes(
         recorded = unsure - recorded
     # A second primary on the same timeline has diverged. So have its replicas, which are found from its slot names.
     for name in others.keys() - recorded:
-        node, half_copied = cluster.node(name), journal.read_rejoin_state(cluster, name).begun
+        node, half_copied = cluster.node(name), progress_journal.read_rejoin_state(cluster, name).begun
         if others[name].timeline == reference.timeline and not half_copied and _would_start_as_primary(node):
             diverged |= {name} | unsure.intersection(offline_state.read_slot_names(node))
     return diverged | recorded
@@ -75,7 +75,7 @@ def find_split_brain_nodes(cluster: Cluster, diverged: set[str], unresponsive: I
     abandoned = {name for name in read_diverged_nodes(cluster) if not _would_start_as_primary(cluster.node(name))}
     earlier = {node.name for node in unresponsive if _has_unresolved_split_brain_commits(node, last)}
     return sorted(
-        name for name in (diverged - abandoned) | earlier if not journal.read_rejoin_state(cluster, name).begun
+        name for name in (diverged - abandoned) | earlier if not progress_journal.read_rejoin_state(cluster, name).begun
     )
 
 
@@ -93,14 +93,16 @@ def _has_unresolved_split_brain_commits(node: Node, last: Node) -> bool:
 
 
 def read_diverged_nodes(cluster: Cluster) -> set[str]:
-    return {node.name for node in cluster.nodes if journal.read_rejoin_state(cluster, node.name).stray}
+    return {node.name for node in cluster.nodes if progress_journal.read_rejoin_state(cluster, node.name).stray}
 
 
 def record_diverged_nodes(cluster: Cluster, names: Iterable[str]) -> None:
     """Mark these nodes as diverged in the journal, and clear the mark of all other nodes."""
     now = set(names)
     for name in now ^ read_diverged_nodes(cluster):
-        journal.write_rejoin_state(cluster, name, replace(journal.read_rejoin_state(cluster, name), stray=name in now))
+        progress_journal.write_rejoin_state(
+            cluster, name, replace(progress_journal.read_rejoin_state(cluster, name), stray=name in now)
+        )
 
 
 def refresh_diverged_nodes(cluster: Cluster, primary: Node) -> set[str]:

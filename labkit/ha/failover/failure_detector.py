@@ -10,7 +10,7 @@ from typing import Self
 import psycopg
 
 from labkit._internal.lsn import parse_lsn
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
@@ -44,7 +44,7 @@ class FailureDetector:
         self.node, self.interval_s, self.patience_s = node, interval_s, patience_s
         self._connection = node.connect()
         self._others = {other.name: other.connect() for other in others}
-        self.replication = sync_replication.read_setting(self._connection)
+        self.replication = sync_replication.read_sync_setting(self._connection)
         self.timeline = sql.read_newest_timeline(self._connection)
         self._last_settings = ""
         self.primary_lsn: int | None = None

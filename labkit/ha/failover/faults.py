@@ -13,7 +13,7 @@ from labkit.errors import BadInput
 from labkit.ha.failover.fault_spec import REQUIRED_CAPABILITY, Injection
 
 
-def check_supported(node: Node, fault: Injection) -> None:
+def check_fault_supported(node: Node, fault: Injection) -> None:
     """Raise BadInput if the fault is unknown, or if the node's provider does not support it."""
     if fault not in get_args(Injection):
         raise BadInput(f"fault: {fault!r} is not among {', '.join(get_args(Injection))}")
@@ -30,7 +30,7 @@ def inject(node: Node, fault: Injection) -> SignalTiming:
     isolate: partition the node from the network, and leave it running.
     switchover: stop cleanly, which first sends all committed WAL to the replicas.
     """
-    check_supported(node, fault)
+    check_fault_supported(node, fault)
     control = node.control
     signalled = SignalTiming(time.monotonic_ns())
     match fault:
@@ -50,9 +50,9 @@ def inject(node: Node, fault: Injection) -> SignalTiming:
     return signalled
 
 
-def stop_receiving(node: Node, deadline_s: float = 10.0) -> None:
+def stop_wal_receiver(node: Node, deadline_s: float = 10.0) -> None:
     """Clear a replica's primary_conninfo and wait for its WAL receiver to stop. Raises ClusterError, WaitTimeout."""
     with node.session() as connection:
-        if sql.settings(connection, ["primary_conninfo"])["primary_conninfo"]:
+        if sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]:
             sql.configure(connection, {"primary_conninfo": ""})
         wait_until(lambda: not sql.has_wal_receiver(connection), deadline_s, "the WAL receiver to stop", node)

@@ -127,7 +127,7 @@ def explain_stalled_replay(
     if paused or too_low:
         too_low = replay_blockers.find_settings_too_low(node.control, session) | too_low
         remedy = replay_blockers.make_resume_remedy(too_low, f"lets it follow {new.name}", node.name)
-        return ClusterError(replay_blockers.describe_pause(too_low), node=node.name, remedy=remedy)
+        return ClusterError(replay_blockers.describe_replay_pause(too_low), node=node.name, remedy=remedy)
     if has_apply_delay(session):
         statement = f"ALTER SYSTEM SET {APPLY_DELAY_SETTING} = 0; SELECT pg_reload_conf()"
         return ClusterError(

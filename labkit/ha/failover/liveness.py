@@ -14,7 +14,7 @@ import psycopg
 from labkit.clusters.node import Node
 from labkit.clusters.sql import Connection
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.loadgen.generator.cancellation import is_query_in_flight
+from labkit.loadgen.generator.query_cancellation import is_query_in_flight
 
 # The server replies to an SSLRequest with one byte, before it checks authentication or max_connections
 # (ProcessStartupPacket in backend_startup.c).

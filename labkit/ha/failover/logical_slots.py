@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 
+from labkit._internal.number_formatting import join_with_and
 from labkit._internal.progress import log
-from labkit._internal.units import join_and
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
@@ -26,13 +26,13 @@ def read_slot_names(node: Node) -> list[str]:
     return []
 
 
-def warn_if_lost(slots: list[str], old: Node, new: Node) -> list[str]:
+def warn_about_lost_slots(slots: list[str], old: Node, new: Node) -> list[str]:
     """Warn about the old primary's logical `slots` that the new primary lacks, and return their names."""
     lost = sorted(set(slots) - set(read_slot_names(new))) if slots else []
     if lost:
         log.warning(
             "%s does not have the logical replication slots of %s: %s. Create them there; their consumers miss the "
             "changes that they had not yet read",
-            *(new.name, old.name, join_and(lost)),
+            *(new.name, old.name, join_with_and(lost)),
         )
     return lost

@@ -17,14 +17,14 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from labkit._internal.lsn import parse_lsn
-from labkit._internal.replication import REMOTE_LEVELS, Replication
-from labkit._internal.units import join_and
+from labkit._internal.number_formatting import join_with_and
+from labkit._internal.sync_replication_setting import REMOTE_LEVELS, Replication
 from labkit.clusters import wal
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.clusters.sync_replication import SYNC_STANDBY_LOG_LINE
 from labkit.clusters.timeline_history import TimelineHistory, read_from_files
-from labkit.clusters.wal import PAGE_BYTES, is_segment, page_header_size
+from labkit.clusters.wal import PAGE_BYTES, is_segment_file_name, page_header_size
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover.rules import SurveyedReplica, UnreplicatedWal
 
@@ -85,7 +85,7 @@ class SyncReplicationHistory:
     def find_evidence_against_quorum(self, missing_since: float | None) -> str:
         """Return log evidence that the missing commits may have been acknowledged; "" if the log shows none."""
         if self.outsiders:
-            return f"{join_and(sorted(self.outsiders))}, outside this cluster, could acknowledge commits"
+            return f"{join_with_and(sorted(self.outsiders))}, outside this cluster, could acknowledge commits"
         if self.lower_until is not None and (missing_since or 0) <= self.lower_until:
             return "commits may have been made while synchronous_standby_names or synchronous_commit was lower"
         return ""
@@ -282,7 +282,9 @@ def read_timeline(node: Node) -> int | None:
     control = node.control
     if isinstance(control, SupportsOfflineFileAccess):
         with contextlib.suppress(ClusterError):
-            return max((int(name[:8], 16) for name in control.list_files("pg_wal") if is_segment(name)), default=None)
+            return max(
+                (int(name[:8], 16) for name in control.list_files("pg_wal") if is_segment_file_name(name)), default=None
+            )
     return None
 
 
@@ -347,7 +349,7 @@ def find_wal_segment_range(names: Iterable[str], timeline: int, segment_bytes: i
     `names` are the file names in pg_wal. A segment's name has three parts of eight hexadecimal digits: the timeline,
     the number of the 4 GiB range, and the segment's number within that range (PostgreSQL's XLogFileName).
     """
-    segment_names = [name for name in names if is_segment(name)]
+    segment_names = [name for name in names if is_segment_file_name(name)]
     newest = max((int(name[:8], 16) for name in segment_names), default=0)
     if newest < max(1, timeline):
         return None

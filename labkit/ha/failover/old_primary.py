@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from labkit._internal import replication
+from labkit._internal import sync_replication_setting
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import pending_sync_config, sql, sync_replication, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.errors import ClusterError
-from labkit.ha.failover import candidates, divergence, journal, offline_state, rules
+from labkit.ha.failover import candidates, divergence, offline_state, progress_journal, rules
 from labkit.ha.failover.candidates import FailedPrimaryEvidence, PromotionDecision, SurveyedReplica
 from labkit.ha.failover.liveness import is_responding
 from labkit.ha.failover.offline_state import SyncReplicationHistory
@@ -55,7 +55,7 @@ def identify_failed_primary(cluster: Cluster) -> Node:
     return cluster.node(unresponsive[0])
 
 
-def check_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[Node] = ()) -> None:
+def check_primary_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[Node] = ()) -> None:
     """Raise ClusterError if `old` responds, because a failover would kill it, or if it was not the primary.
 
     If `old` is already `fenced`, it is allowed to be running as a replica. Otherwise a standby.signal file suggests
@@ -152,7 +152,7 @@ class OldPrimary:
         """
         self._last_log_line = self.node.control.log_tail(1)
         unresponsive = [cluster.node(s.name) for s in survivors if not s.answers]
-        rejoin_states = [journal.read_rejoin_state(cluster, s.name) for s in survivors]
+        rejoin_states = [progress_journal.read_rejoin_state(cluster, s.name) for s in survivors]
         lowered = any(rejoin.replication is not None for rejoin in rejoin_states)
         if self.was_monitored and self.sync_setting is not None:
             settings = [self.sync_setting]
@@ -160,14 +160,14 @@ class OldPrimary:
             in_files = offline_state.read_sync_setting(self.node) or (
                 Replication("off") if lowered or unresponsive else None
             )
-            replica_settings = {name: sync_replication.read_setting(session) for name, session in sessions.items()}
+            replica_settings = {name: sync_replication.read_sync_setting(session) for name, session in sessions.items()}
             primary_settings = [in_files] if in_files is not None else []
             settings = [*replica_settings.values(), *primary_settings]
             intended = [
                 pending_sync_config.read_pending_setting(cluster, name) or setting
                 for name, setting in replica_settings.items()
             ]
-            self.sync_setting = replication.choose_strictest_setting([*intended, *primary_settings])
+            self.sync_setting = sync_replication_setting.choose_strictest_setting([*intended, *primary_settings])
         if any(rejoin.raising for rejoin in rejoin_states):
             settings.append(Replication("off"))
         if self._timeline is None:
@@ -189,7 +189,7 @@ class OldPrimary:
         # The setting in the configuration files may be newer than the one that the primary last reported.
         if self.was_monitored and (in_files := offline_state.read_sync_setting(self.node)) is not None:
             settings.append(in_files)
-            self.sync_setting = replication.choose_strictest_setting(settings)
+            self.sync_setting = sync_replication_setting.choose_strictest_setting(settings)
         ends = {self.node: offline_state.read_primary_wal_end(self.node)}
         ends |= {node: offline_state.read_last_lsn(node) for node in unresponsive if node.name not in self.diverged}
         timelines = {s.name: s.timeline or 0 for s in survivors if not s.stray} | {self.node.name: self._timeline or 0}

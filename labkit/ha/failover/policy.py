@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from labkit._internal.units import MIB
+from labkit._internal.number_formatting import MIB
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ import numpy as np
 from psycopg.sql import SQL, Identifier
 
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import connection_reuse, sql
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.cluster import Cluster
@@ -21,7 +21,7 @@ from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.checkers import audit, outages
 from labkit.results.event_types import build_event
 from labkit.results.layout import View
-from labkit.results.schema import RowCounts, trial_events
+from labkit.results.schema import AuditRowCounts, trial_events
 from labkit.results.store import Run
 
 Int64Array = np.ndarray[Any, np.dtype[np.int64]]
@@ -51,7 +51,7 @@ def read_primary_rows(node: Node, table: str = AppendRows.table) -> tuple[Int64A
     """
     with node.session() as connection, connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        if sql.role(connection) != "primary":
+        if sql.read_role(connection) != "primary":
             raise ClusterError(
                 "the node is still in recovery: rows that it has not replayed yet would count as lost",
                 node=node.name,
@@ -123,13 +123,13 @@ class FailoverTrialRecorder:
         """Set synchronous replication for this trial, and create the empty table. Raises ClusterError, WaitTimeout."""
         setting = self.replication
         states = cluster.synchronous(setting.mode, setting.k, setting.level, deadline_s)
-        write_load.create_table(cluster, workload, deadline_s)
+        write_load.recreate_append_table(cluster, workload, deadline_s)
         self.record_step(trial_events.SyncReplicationConfigured, mode=str(setting), level=setting.level, states=states)
 
     def record_fault(self, node: Node, done: SignalTiming) -> None:
         self.done = done
         self.record_step(
-            trial_events.Fault, fault=self.fault, node=node.name, at_ns=self.fault_ns, signalled_ms=done.took_ms
+            trial_events.FaultInjected, fault=self.fault, node=node.name, at_ns=self.fault_ns, signalled_ms=done.took_ms
         )
 
     @property
@@ -149,7 +149,7 @@ class FailoverTrialRecorder:
     def read_primary(self, node: Node, table: str = AppendRows.table) -> None:
         """Read the primary's rows, against which the ledger of writes is audited. Raises ClusterError."""
         keys, xids = read_primary_rows(node, table)
-        self.record_step(trial_events.ReadBack, node=node.name, rows=len(keys))
+        self.record_step(trial_events.RowsReadBack, node=node.name, rows=len(keys))
         # Discard the rows that an interrupted attempt has read.
         self.views.pop("promoted", None)
         self.views = {"promoted": (node.name, keys, xids), **self.views}
@@ -177,12 +177,12 @@ class FailoverTrialRecorder:
             if present is None
             else audit.audit_writes(self.writes, present, read_ns)
         )
-        self.record_step(trial_events.Audited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
+        self.record_step(trial_events.WritesAudited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
         # The writers were not redirected; they searched for the new primary themselves.
         if load.serving is None:
-            outage = outages.longest_outage(self.writes, self.fault_ns, result.to_ns)
+            outage = outages.compute_longest_outage(self.writes, self.fault_ns, result.to_ns)
         else:
-            outage = outages.outage(self.writes, self.fault_ns)
+            outage = outages.compute_outage(self.writes, self.fault_ns)
         return outage.as_json() | {
             "block": self.block,
             "mode": str(self.replication),
@@ -202,5 +202,5 @@ class FailoverTrialRecorder:
             "views": list(self.views),
             "verdict": judged.verdict,
             "reason": judged.reason,
-            "counts": RowCounts.model_validate(judged.counts) if judged.was_read else None,
+            "counts": AuditRowCounts.model_validate(judged.counts) if judged.was_read else None,
         }

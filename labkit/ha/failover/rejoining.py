@@ -13,9 +13,9 @@ from pathlib import Path
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal import replication
+from labkit._internal import sync_replication_setting
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import (
     connection_reuse,
     pending_sync_config,
@@ -29,7 +29,7 @@ from labkit.clusters.capabilities import Isolatable, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import divergence, followers, journal, offline_state, rules
+from labkit.ha.failover import divergence, followers, offline_state, progress_journal, rules
 from labkit.ha.failover.rules import SurveyedReplica
 from labkit.results.schema import trial_events
 
@@ -61,7 +61,7 @@ def rejoin(
     if _lacks_program(old, "pg_rewind"):
         check_can_rebuild(old, new)
     divergence.refresh_diverged_nodes(cluster, new)
-    progress = journal.read_rejoin_state(cluster, old.name)
+    progress = progress_journal.read_rejoin_state(cluster, old.name)
     if keep is not None and progress.kept != str(keep):
         if progress.replacing:
             remedy = make_text_remedy("do not ask for a copy")
@@ -70,7 +70,7 @@ def rejoin(
     kept = str(keep) if keep else progress.kept
     wanted = replication or pending_sync_config.read_pending_setting(cluster, old.name) or progress.replication
     progress = replace(progress, replication=wanted, begun=True, kept=kept)
-    journal.write_rejoin_state(cluster, old.name, progress)
+    progress_journal.write_rejoin_state(cluster, old.name, progress)
     with new.session() as connection:
         since = sql.flush_wal(connection)
         sql.create_slot(connection, old.name)
@@ -78,7 +78,7 @@ def rejoin(
         connection.execute("CHECKPOINT")
 
     def record_data_is_consistent() -> None:
-        journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=False, stray=False))
+        progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=False, stray=False))
 
     method = "pg_rewind"
     try:
@@ -89,7 +89,7 @@ def rejoin(
         if progress.stray and not _timeline_shows_divergence(old, new):
             raise ClusterError(f"the same timeline ID may denote a different history on {new.name}", node=old.name)
         _stop_cleanly(old, control, deadline_s)
-        journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
+        progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
         _rewind(new, control)
         _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
     except ClusterError as error:
@@ -98,15 +98,17 @@ def rejoin(
         new.role()  # raises if the new primary has failed meanwhile, before any data is deleted
         check_can_rebuild(old, new)
         method = "a copy" if _lacks_program(old, "pg_basebackup") else "pg_basebackup"
-        journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
+        progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
         _replace_with_base_backup(new, old, control)
         _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
     if progress.replication is not None:
         restore_sync_replication(cluster, new, progress.replication, since, old, deadline_s)
-    journal.remove_rejoin_state(cluster, old.name)
-    failover = journal.read_failover_progress(cluster)
+    progress_journal.remove_rejoin_state(cluster, old.name)
+    failover = progress_journal.read_failover_progress(cluster)
     if failover and failover.old == old.name and not cluster.detached_replicas():
-        journal.remove_failover(cluster)  # the failover was interrupted at its very end, so nothing is left to resume
+        progress_journal.remove_failover_progress(
+            cluster
+        )  # the failover was interrupted at its very end, so nothing is left to resume
     if log is not None:
         log(trial_events.Rejoined.default_kind(), node=old.name, how=method)
     return method
@@ -143,7 +145,7 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
     """
     _stop_for_rejoin(old, new)
     has_diverged = old.name in divergence.refresh_diverged_nodes(cluster, new)
-    if journal.read_rejoin_state(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
+    if progress_journal.read_rejoin_state(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
         # The node's data is already gone, so the rejoin discards nothing more.
         return 0
     old_history = offline_state.read_timeline_history(old)
@@ -181,14 +183,14 @@ def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) ->
         with node.session() as connection:
             settings.append(
                 (node is not new and pending_sync_config.read_pending_setting(cluster, node.name))
-                or sync_replication.read_setting(connection)
+                or sync_replication.read_sync_setting(connection)
             )
     if later := pending_sync_config.read_pending_setting(cluster, old.name):
         settings.append(later)
     else:
-        recorded = journal.read_rejoin_state(cluster, old.name).replication
+        recorded = progress_journal.read_rejoin_state(cluster, old.name).replication
         settings += [setting for setting in (offline_state.read_sync_setting(old), recorded) if setting is not None]
-    return replication.choose_strictest_setting(settings)  # the new primary's setting wins a tie
+    return sync_replication_setting.choose_strictest_setting(settings)  # the new primary's setting wins a tie
 
 
 @connection_reuse.reuse_connections()
@@ -213,10 +215,10 @@ def restore_sync_replication(
             if node.name in streaming and _can_acknowledge_commits(node, wanted, new, source)
         ]
         capped = rules.cap_sync_setting(wanted, len(counted))
-        is_stricter = capped.guaranteed_replicas > sync_replication.read_setting(source).guaranteed_replicas
+        is_stricter = capped.guaranteed_replicas > sync_replication.read_sync_setting(source).guaranteed_replicas
         with (
             _journal_added_sync_standby(cluster, back if is_stricter else None),
-            sync_replication.restore_on_timeout([new]),
+            sync_replication.restore_sync_settings_on_timeout([new]),
         ):
             for node in responsive:
                 others = rules.order_followers_first(
@@ -232,12 +234,12 @@ def _journal_added_sync_standby(cluster: Cluster, back: Node | None) -> Iterator
     if back is None:
         yield
         return
-    before = journal.read_rejoin_state(cluster, back.name)
-    journal.write_rejoin_state(cluster, back.name, replace(before, raising=True))
+    before = progress_journal.read_rejoin_state(cluster, back.name)
+    progress_journal.write_rejoin_state(cluster, back.name, replace(before, raising=True))
     try:
         yield
     except WaitTimeout:
-        journal.write_rejoin_state(cluster, back.name, before)
+        progress_journal.write_rejoin_state(cluster, back.name, before)
         raise
 
 
@@ -247,7 +249,7 @@ def restore_sync_if_lowered(cluster: Cluster, back: Node, new: Node) -> None:
     Raises ClusterError, WaitTimeout.
     """
     with new.session() as connection:
-        now = sync_replication.read_setting(connection)
+        now = sync_replication.read_sync_setting(connection)
     if read_sync_setting_before_failover(cluster, back, new).guaranteed_replicas > now.guaranteed_replicas:
         with restore_sync_replication_on_exit(cluster, back, new), back.session() as session:
             back.wait_following(new, session)
@@ -268,14 +270,16 @@ def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> 
     Raises ClusterError, WaitTimeout.
     """
     before = read_sync_setting_before_failover(cluster, old, new)
-    journal.write_rejoin_state(
-        cluster, old.name, replace(journal.read_rejoin_state(cluster, old.name), replication=before, begun=True)
+    progress_journal.write_rejoin_state(
+        cluster,
+        old.name,
+        replace(progress_journal.read_rejoin_state(cluster, old.name), replication=before, begun=True),
     )
     with new.session() as connection:
         since = sql.flush_wal(connection)
     yield
     restore_sync_replication(cluster, new, before, since, old)
-    journal.remove_rejoin_state(cluster, old.name)
+    progress_journal.remove_rejoin_state(cluster, old.name)
 
 
 def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:

@@ -19,9 +19,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
-from labkit._internal.replication import Replication
-from labkit._internal.units import count
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import replay_blockers
 from labkit.clusters.sql import Role
 
@@ -74,9 +74,9 @@ class SurveyedReplica:
 
     @property
     def why_paused(self) -> str:
-        return replay_blockers.describe_pause(self.lacks)
+        return replay_blockers.describe_replay_pause(self.lacks)
 
-    def resume_remedy(self, effect: str) -> Remedy:
+    def build_resume_replay_remedy(self, effect: str) -> Remedy:
         """Build the hint, for an error message, that tells the user how to resume this replica's paused replay."""
         return replay_blockers.make_resume_remedy(self.lacks, effect, self.name)
 
@@ -98,13 +98,13 @@ class UnreplicatedWal:
         return {"wal_bytes": self.wal_bytes, "commits": self.commits, "node": self.node}
 
     def __str__(self) -> str:
-        wal = f"{count(self.wal_bytes, 'byte')} of WAL" if self.wal_bytes else "WAL"
+        wal = f"{format_quantity(self.wal_bytes, 'byte')} of WAL" if self.wal_bytes else "WAL"
         return f"{wal} with {format_commit_count(self.commits)}"
 
 
 def format_commit_count(number: int | None) -> str:
     """Format a number of commits for a message. None means that the number is unknown."""
-    return "an unknown number of commits" if number is None else count(number, "commit")
+    return "an unknown number of commits" if number is None else format_quantity(number, "commit")
 
 
 # --- 1. Eligibility -----------------------------------------------------------------------------------------------
@@ -215,7 +215,9 @@ def find_data_loss_refusals(
         reasons.append(f"the quorum cannot be proven: {waited}, and {where}")
     ahead = list_replicas_ahead_of(chosen, survivors)
     if better := pick_best_candidate(ahead):
-        reasons.append(f"{chosen.name} has {count(better.has - chosen.has, 'byte')} of WAL less than {better.name}")
+        reasons.append(
+            f"{chosen.name} has {format_quantity(better.has - chosen.has, 'byte')} of WAL less than {better.name}"
+        )
     elif ahead:
         paused = [s.why_paused for s in ahead if s.replay_paused]
         reasons.append(

@@ -20,7 +20,7 @@ from typing import NoReturn, TypeVar
 import psycopg
 
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import promotion, replay_blockers, sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -29,18 +29,18 @@ from labkit.ha.failover import (
     candidates,
     divergence,
     fencing,
-    journal,
     offline_state,
     old_primary,
+    progress_journal,
     rules,
     surviving_replicas,
 )
 from labkit.ha.failover.candidates import PromotionDecision, SurveyedReplica
 from labkit.ha.failover.followers import FollowingReplicas
-from labkit.ha.failover.journal import FailoverProgress
 from labkit.ha.failover.liveness import enforce_timeout
 from labkit.ha.failover.old_primary import OldPrimary
 from labkit.ha.failover.policy import Policy
+from labkit.ha.failover.progress_journal import FailoverProgress
 from labkit.ha.failover.rules import FailoverSafetyRule
 from labkit.results import failover_steps
 from labkit.results.failover_steps import StepDefinition
@@ -115,8 +115,8 @@ class FailoverSteps:
         self._log = log
         self._lock = contextlib.ExitStack()
         try:
-            self._lock.enter_context(journal.hold_failover_lock(cluster))
-            before = journal.read_failover_progress(cluster)
+            self._lock.enter_context(progress_journal.hold_failover_lock(cluster))
+            before = progress_journal.read_failover_progress(cluster)
             self.old = old or (cluster.node(before.old) if before else old_primary.identify_failed_primary(cluster))
         except ClusterError:
             self.close()
@@ -133,7 +133,7 @@ class FailoverSteps:
         """Stop the WAL receivers of all other nodes, and return each node's LSNs, timeline and replay state."""
         if not self._old_primary.was_monitored:
             fenced, certain = self._progress.fenced, self.policy.accept_data_loss
-            old_primary.check_has_failed(self.old, fenced=fenced, certain=certain, others=self._surviving_nodes)
+            old_primary.check_primary_has_failed(self.old, fenced=fenced, certain=certain, others=self._surviving_nodes)
         with self._track_step(failover_steps.SURVEY) as details:
             promoting = self._progress.promoting
             if promoting and offline_state.has_crashed_during_promotion(self.cluster.node(promoting)):
@@ -169,7 +169,7 @@ class FailoverSteps:
         """Check for problems that would make the promotion crash or fail. Raises Refused if there are any."""
         with self._track_step(failover_steps.PREFLIGHT) as details:
             new = self._require_chosen_replica()
-            if self._promoted is None and sql.role(self._get_session(new)) == "primary":
+            if self._promoted is None and sql.read_role(self._get_session(new)) == "primary":
                 self._promoted = new  # a promotion requested by an interrupted failover has finished
             if self._promoted is not None:
                 details["primary"] = new.name
@@ -253,9 +253,9 @@ class FailoverSteps:
         with self._track_step(failover_steps.REPAIR) as details:
             new = self._require_chosen_replica()
             # Remove the journal entry that an almost finished, interrupted rejoin may have left.
-            journal.remove_rejoin_state(self.cluster, new.name)
+            progress_journal.remove_rejoin_state(self.cluster, new.name)
             if not self._has_old_primary_rejoined():
-                journal.record_sync_setting(self.cluster, self.old.name, self._require_sync_setting())
+                progress_journal.record_sync_setting(self.cluster, self.old.name, self._require_sync_setting())
             wanted = sync_replication.build_node_settings(
                 self._choose_sync_setting(held=self.policy.hold_writes), self._order_sync_standby_names()
             )
@@ -295,7 +295,7 @@ class FailoverSteps:
                 )
             self.weakened = rules.describe_weakened_sync(self._require_sync_setting(), quorum)
             details |= {"followers": followers, "left_behind": self._followers.reasons()}
-        journal.remove_failover(self.cluster)
+        progress_journal.remove_failover_progress(self.cluster)
         return followers
 
     def close(self) -> None:
@@ -312,9 +312,9 @@ class FailoverSteps:
 
     def give_up(self) -> None:
         """Abort the failover because the old primary is back, and point the replicas at it again."""
-        surviving_replicas.connect(self._surviving_nodes, self._sessions)
+        surviving_replicas.connect_to_responsive_nodes(self._surviving_nodes, self._sessions)
         surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions)
-        journal.remove_failover(self.cluster)
+        progress_journal.remove_failover_progress(self.cluster)
 
     def run(self, on_promoted: Callable[[Node], None] | None = None) -> Node:
         """Execute all steps and return the new primary. `on_promoted` is called with it, to redirect the writers.
@@ -353,7 +353,7 @@ class FailoverSteps:
 
     def _save_progress(self, **changes: str | bool | None) -> None:
         self._progress = replace(self._progress, **changes)  # type: ignore[arg-type]
-        journal.write_failover(self.cluster, self._progress)
+        progress_journal.write_failover_progress(self.cluster, self._progress)
 
     @contextlib.contextmanager
     def _track_step(self, step: StepDefinition) -> Iterator[dict[str, object]]:
@@ -387,7 +387,7 @@ class FailoverSteps:
     def _survey_nodes(self) -> None:
         """Stop the WAL receivers, then survey the survivors and gather evidence about the old primary."""
         others = self._surviving_nodes
-        surviving_replicas.connect(others, self._sessions)
+        surviving_replicas.connect_to_responsive_nodes(others, self._sessions)
         self._apply_to_nodes_or_refuse(
             [self.old],
             lambda old: surviving_replicas.stop_wal_receivers(old, others, self._sessions, self.policy.deadline_s),
@@ -435,7 +435,7 @@ class FailoverSteps:
         divergence.record_diverged_nodes(
             self.cluster, self._old_primary.list_diverged_after_promoting(new, self._survivors)
         )
-        promotion.skip_timelines(self._get_session(new), self._old_primary.newest_timeline(self._survivors))
+        promotion.skip_used_timeline_ids(self._get_session(new), self._old_primary.newest_timeline(self._survivors))
         self._log_event(trial_events.PromoteCalled.default_kind(), node=new.name)
         try:
             promotion.promote(new, self._get_session(new), self.policy.deadline_s)
@@ -494,7 +494,7 @@ class FailoverSteps:
             if self.old in {node for node in marked if fencing.remove_standby_signal(node)}:
                 self._save_progress(fenced=False)
         if not self._progress.fenced:
-            journal.remove_failover(self.cluster)
+            progress_journal.remove_failover_progress(self.cluster)
         raise Refused(reasons, self.decision, overridable=overridable, remedies=remedies)
 
     def _write_standby_signal(self, node: Node) -> str:
@@ -529,7 +529,7 @@ def _find_promotion_problems(
     if too_low := replay_blockers.find_settings_too_low_for_pending_wal(
         new.control, session, surveyed.has, old.control
     ):
-        problems.append(f"{new.name}: {replay_blockers.describe_pause(too_low, yet=False)}")
+        problems.append(f"{new.name}: {replay_blockers.describe_replay_pause(too_low, yet=False)}")
         remedies.append(replay_blockers.make_resume_remedy(too_low, "lets it be promoted", new.name))
     for node in others:
         if offline_state.has_begun_promotion(node):

@@ -21,7 +21,7 @@ APPLY_DELAY_SETTING = "recovery_min_apply_delay"
 Sessions = dict[str, sql.Connection]
 
 
-def connect(nodes: Sequence[Node], sessions: Sessions) -> None:
+def connect_to_responsive_nodes(nodes: Sequence[Node], sessions: Sessions) -> None:
     """Add a connection to `sessions` for each node that responds, unless it already has a working one."""
     for node in nodes:
         if node.name not in sessions or not sql.is_responsive(sessions[node.name]):
@@ -42,7 +42,7 @@ def stop_wal_receivers(
     is fenced, and it is surveyed again then.
     """
     connected = [node for node in nodes if node.name in sessions]
-    if any(sql.role(sessions[node.name]) == "primary" for node in connected):
+    if any(sql.read_role(sessions[node.name]) == "primary" for node in connected):
         return
 
     def have_all_receivers_stopped() -> bool:
@@ -55,7 +55,7 @@ def stop_wal_receivers(
     else:
         connected = [node for node in connected if not _is_replay_stalled(sessions[node.name])]
     for node in connected:
-        faults.stop_receiving(node, deadline_s)
+        faults.stop_wal_receiver(node, deadline_s)
 
 
 def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
@@ -72,8 +72,12 @@ def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, 
             contextlib.suppress(ClusterError),
             enforce_timeout(STATEMENT_TIMEOUT_S, {name: session}),
         ):  # the node may be down
-            conninfo = sql.settings(session, ["primary_conninfo"])["primary_conninfo"]
-            if sql.role(session) == "replica" and not conninfo and sql.read_newest_timeline(session) >= old_timeline:
+            conninfo = sql.read_settings(session, ["primary_conninfo"])["primary_conninfo"]
+            if (
+                sql.read_role(session) == "replica"
+                and not conninfo
+                and sql.read_newest_timeline(session) >= old_timeline
+            ):
                 cluster.node(name).follow(old, session)
 
 

@@ -44,7 +44,7 @@ def read_old_primary_rows(old: Node, deadline_s: float = 60.0) -> tuple[Int64Arr
     try:
         old.wait_ready(deadline_s)
         with old.session() as connection:
-            if sql.role(connection) == "primary":
+            if sql.read_role(connection) == "primary":
                 raise ClusterError("the node restarted as a primary: it was not fenced", node=old.name)
             keys, xids = readback.read_rows(connection)
             last = sql.read_wal_position(connection).replayed or 0
@@ -53,7 +53,7 @@ def read_old_primary_rows(old: Node, deadline_s: float = 60.0) -> tuple[Int64Arr
         old.control.stop("fast")
 
 
-def find(
+def find_unreplicated_rows(
     old: Node, own: tuple[Int64Array, Int64Array, int, int], surviving: Int64Array, forked_at: int
 ) -> UnreplicatedRows:
     """Return the rows of `old` that are not in `surviving`, with their commit records from pg_waldump.
@@ -79,7 +79,7 @@ def _read_commit_records(old: Node, start: int, end: int, timeline: int) -> dict
     return {int(xid): (parse_lsn(lsn), utc) for xid, lsn, utc in _COMMIT.findall(text)}
 
 
-def record(run: Run, block: int, unreplicated: UnreplicatedRows) -> None:
+def record_unreplicated_rows(run: Run, block: int, unreplicated: UnreplicatedRows) -> None:
     """Write the rows to the run's `ghosts` table."""
     timestamps, codes = np.unique(np.array(unreplicated.commit_utc, dtype=str), return_inverse=True)
     with run.writer("ghosts", block) as writer:

@@ -1,6 +1,6 @@
 """The base class of HA managers for embedded servers.
 
-A manager *adopts* a cluster when it is put in control of existing servers (`take_over`). This is not a failover.
+A manager *adopts* a cluster when it is put in control of existing servers (`adopt`). This is not a failover.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from dataclasses import replace
 from typing import Generic, TypeVar
 
 from labkit._internal import interrupts, paths
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit._internal.units import count
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers import checks
+from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.interface import ClusterSpec
@@ -53,7 +53,7 @@ class EmbeddedManager(ABC, Generic[C]):
         """Wrap an embedded cluster, running or not, in this manager's ManagedCluster class."""
 
     @abstractmethod
-    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> C:
+    def adopt(self, cluster: Cluster, stored: ManagerRecord) -> C:
         """Put a running cluster under the manager's control, and wait until it is healthy."""
 
     @abstractmethod
@@ -61,8 +61,8 @@ class EmbeddedManager(ABC, Generic[C]):
         """Start the stopped components of an already managed cluster. Return None if it needs a new adoption."""
 
     @abstractmethod
-    def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
-        """Undo the changes that an unfinished `take_over` has made."""
+    def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:
+        """Undo the changes that an unfinished `adopt` has made."""
 
     def build_manager_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
         """Return the manager-specific fields of a new manager record, such as ports."""
@@ -101,7 +101,7 @@ class EmbeddedManager(ABC, Generic[C]):
                     stored = ManagerRecord(self.declared.name, links=spec.links, ready=ready)
                     stored = stored.with_changes(**timing_fields, **self.build_manager_record_fields(cluster, spec))
                     manager_record.write(name, stored)
-                    managed = self.take_over(cluster, stored)
+                    managed = self.adopt(cluster, stored)
                     manager_record.write(name, stored.with_changes(ready=True))
                     return managed
             except BaseException:
@@ -109,7 +109,7 @@ class EmbeddedManager(ABC, Generic[C]):
                     embedded.down(name, purge=True)
                 elif (stored := manager_record.read(name)) and not stored.ready:
                     with interrupts.defer_sigterm(), _hold_lock(name):
-                        self.undo_takeover(cluster, stored)
+                        self.roll_back_adoption(cluster, stored)
                 raise
 
     def add_relays_if_needed(self, spec: ManagedSpec) -> ManagedSpec:
@@ -120,8 +120,11 @@ class EmbeddedManager(ABC, Generic[C]):
         managed without relays stays that way. Raises ProviderUnavailable if one of the manager's programs is missing.
         """
         self.check()
-        stored, cluster_state = manager_record.read(spec.name), state.read(paths.clusters(), spec.name)
-        major = int((cluster_state or binaries.find(self.extension)).version.split(".")[0])
+        stored, cluster_state = (
+            manager_record.read(spec.name),
+            state.read_cluster_state(paths.clusters_folder(), spec.name),
+        )
+        major = int((cluster_state or binaries.find_binaries(self.extension)).version.split(".")[0])
         needed = sys.platform == "linux" and major < _FIRST_MAJOR_WITH_REQUIRE_AUTH and (stored is None or stored.links)
         return replace(spec, links=True) if needed else spec
 
@@ -129,8 +132,8 @@ class EmbeddedManager(ABC, Generic[C]):
         """Raise ClusterError if the existing cluster is incompatible with the request."""
         ours, replicas, fixed = self.declared, len(cluster.nodes) - 1, not self.declared.grows
         settings = {name: str(value) for name, value in spec.settings.items()}
-        size = f"it has {count(replicas, 'replica')}, but the request is for {spec.replicas}"
-        stores = f"its DCS has {count(stored.stores, 'member')}, but the request is for {spec.stores}"
+        size = f"it has {format_quantity(replicas, 'replica')}, but the request is for {spec.replicas}"
+        stores = f"its DCS has {format_quantity(stored.stores, 'member')}, but the request is for {spec.stores}"
         differences = {
             f"it is managed by {MANAGER_DECLARATIONS[stored.manager].title}, not by {ours.title}": stored.manager
             != ours.name,
@@ -152,4 +155,4 @@ class EmbeddedManager(ABC, Generic[C]):
 
 def _hold_lock(name: str) -> AbstractContextManager[None]:
     """Take the named lock. `down` waits for a cluster's lock, so it also stops processes started under the lock."""
-    return checks.lock_cluster(paths.clusters(), name, EmbeddedProvider.lock_deadline_s)
+    return startup_checks.lock_cluster(paths.clusters_folder(), name, EmbeddedProvider.lock_deadline_s)

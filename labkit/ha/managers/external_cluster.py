@@ -13,7 +13,7 @@ from typing import NoReturn
 from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
@@ -25,15 +25,15 @@ from labkit.ha.managers.managed_cluster import ClusterMember, FailoverLogEntry, 
 from labkit.loadgen.generator import server_limits
 from labkit.loadgen.workloads.append_rows import AppendRows
 
-TABLE = "labkit_written"
+SCRATCH_TABLE = "labkit_written"
 # Each server needs one connection each for role polling, LSN polling, the probe commit, and reading rows back.
 _MONITORING_CONNECTIONS = 4
 _TIMELINE_SQL = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
-_READ_MARK_SQL = f"SELECT col_description(to_regclass('{TABLE}'), 1)"
+_READ_MARK_SQL = f"SELECT col_description(to_regclass('{SCRATCH_TABLE}'), 1)"
 _TERMINATE_WRITERS_SQL = f"""
 SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
 WHERE usename = session_user AND datname = current_database() AND application_name = 'labkit'
-  AND pid <> pg_backend_pid() AND pid IN (SELECT pid FROM pg_locks WHERE relation = to_regclass('{TABLE}'))"""
+  AND pid <> pg_backend_pid() AND pid IN (SELECT pid FROM pg_locks WHERE relation = to_regclass('{SCRATCH_TABLE}'))"""
 """Terminates leftover writer sessions after labkit was killed or a server hung.
 
 Their commits may still be waiting for a replica, and so hold locks on the table.
@@ -152,13 +152,13 @@ def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Nod
         )
     primary = cluster.node(primaries[0])
     with primary.session() as connection:
-        if (current := sync_replication.read_setting(connection)) != replication:
+        if (current := sync_replication.read_sync_setting(connection)) != replication:
             raise ClusterError(
                 f"the primary commits with {current}/{current.level}, not {replication}/{replication.level} as before"
             )
         if connection.execute(_READ_MARK_SQL).fetchone() != (mark,):
             connection.execute("SET lock_timeout = '2s'; SET synchronous_commit = local")
-            connection.execute(f"COMMENT ON COLUMN {TABLE}.key IS '{mark}'")
+            connection.execute(f"COMMENT ON COLUMN {SCRATCH_TABLE}.key IS '{mark}'")
     for node in [node for node in cluster.nodes if node is not primary]:
         with node.session(connect_timeout=2) as connection:
             if connection.execute(_READ_MARK_SQL).fetchone() != (mark,):
@@ -174,7 +174,7 @@ def create_scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator
     On exit the table is dropped on every primary. Raises BadInput if a table of that name exists that labkit did not
     create, and leaves that table alone. Raises ClusterError, WaitTimeout.
     """
-    workload, primary = AppendRows(table=TABLE), cluster.primary()
+    workload, primary = AppendRows(table=SCRATCH_TABLE), cluster.primary()
     check_can_create_scratch_table(primary)
     with primary.session() as connection:
         connection.execute("SET synchronous_commit = local")  # the replicas may be down; they are awaited below
@@ -182,10 +182,12 @@ def create_scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator
         with connection.transaction():
             for statement in workload.schema:
                 connection.execute(statement)
-            table_ownership.mark_table(connection, TABLE, "rows of managed-failover")
+            table_ownership.mark_as_created_by_labkit(connection, SCRATCH_TABLE, "rows of managed-failover")
     try:
         wait_until(
-            lambda: all(map(_has_scratch_table, cluster.replicas())), deadline_s, f"every replica to have {TABLE}"
+            lambda: all(map(_has_scratch_table, cluster.replicas())),
+            deadline_s,
+            f"every replica to have {SCRATCH_TABLE}",
         )
         yield workload
     finally:
@@ -195,7 +197,8 @@ def create_scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator
                 _drop_scratch_table(node)
             if not primaries:
                 print_notice(
-                    f"no primary responds, so {TABLE} was not dropped; the next run drops it, or run DROP TABLE {TABLE}"
+                    f"no primary responds, so {SCRATCH_TABLE} was not dropped; the next "
+                    f"run drops it, or run DROP TABLE {SCRATCH_TABLE}"
                 )
 
 
@@ -204,11 +207,11 @@ def check_can_create_scratch_table(primary: Node) -> None:
     query = "SELECT current_schema(), has_schema_privilege(current_schema(), 'CREATE')"
     with primary.session() as connection:
         row = connection.execute(query).fetchone()
-        is_own = table_ownership.is_marked(connection, TABLE)
+        is_own = table_ownership.is_created_by_labkit(connection, SCRATCH_TABLE)
     assert row is not None
     if is_own is False:
         remedy = make_text_remedy("rename it, or attach another database")
-        raise BadInput(f"there is a table {TABLE} that labkit did not make: it is left alone", remedy=remedy)
+        raise BadInput(f"there is a table {SCRATCH_TABLE} that labkit did not make: it is left alone", remedy=remedy)
     if not row[1]:
         remedy = make_text_remedy(f'have their owner run GRANT CREATE ON SCHEMA "{row[0]}" TO that user on the primary')
         raise BadInput(f"{primary.name}: the user may not create a table there", remedy=remedy)
@@ -232,7 +235,7 @@ def check_free_connections(cluster: Cluster, writers: int) -> None:
 
 def _has_scratch_table(node: Node) -> bool:
     with node.session() as connection:
-        return bool(table_ownership.is_marked(connection, TABLE))
+        return bool(table_ownership.is_created_by_labkit(connection, SCRATCH_TABLE))
 
 
 def _drop_scratch_table(node: Node) -> None:
@@ -240,8 +243,11 @@ def _drop_scratch_table(node: Node) -> None:
     try:
         with node.session(connect_timeout=2) as connection:
             connection.execute("SET lock_timeout = '5s'; SET synchronous_commit = local")  # the replicas may be down
-            if table_ownership.is_marked(connection, TABLE):
+            if table_ownership.is_created_by_labkit(connection, SCRATCH_TABLE):
                 connection.execute(_TERMINATE_WRITERS_SQL)
-                connection.execute(f"DROP TABLE {TABLE}")
+                connection.execute(f"DROP TABLE {SCRATCH_TABLE}")
     except ClusterError as error:
-        print_notice(f"{TABLE} could not be removed from {node.name} ({error.reason}); run DROP TABLE {TABLE} there")
+        print_notice(
+            f"{SCRATCH_TABLE} could not be removed from {node.name} ({error.reason}); "
+            f"run DROP TABLE {SCRATCH_TABLE} there"
+        )

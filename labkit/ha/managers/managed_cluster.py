@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from labkit._internal import names
-from labkit._internal.remedies import Argument, Remedy, Verb, make_text_remedy
+from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import Killable, Network, SignalTiming
 from labkit.clusters.cluster import Cluster
@@ -125,7 +125,7 @@ class ManagedCluster(Cluster):
             remedy=self.remedy("switchover", "makes another node primary"),
         )
 
-    def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
+    def remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         if verb == "failover":
             return make_text_remedy(f"wait until {self.title} promotes a replica")
         return super().remedy(verb, effect, **arguments)
@@ -160,7 +160,7 @@ class ManagedCluster(Cluster):
             slots = {old: logical_slots.read_slot_names(old) for old in primaries}  # the manager may delete them
             new = self._switch_over(self.node(to).name if isinstance(to, Node) else to or "", deadline_s)
         for old, old_slots in slots.items():
-            logical_slots.warn_if_lost(old_slots, old, self.node(new))
+            logical_slots.warn_about_lost_slots(old_slots, old, self.node(new))
         return new
 
     @abstractmethod

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, get_args
 
 from labkit._internal import names
-from labkit._internal.replication import Replication
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.sync_replication_setting import Replication
 from labkit.errors import BadInput
 
 DEFAULT_PRESET, FASTEST_PRESET = "default", "fastest"
@@ -188,7 +188,7 @@ def _validate_pg_auto_failover_sync(mode: Replication, replicas: int) -> str:
     if mode.mode == "FIRST":
         return "pg_auto_failover has no FIRST k; use ANY k"
     if mode.mode == "ANY" and mode.k >= replicas:
-        needs = f"pg_auto_failover takes ANY {mode.k} with {count(mode.k + 1, 'replica')} or more, there "
+        needs = f"pg_auto_failover takes ANY {mode.k} with {format_quantity(mode.k + 1, 'replica')} or more, there "
         return f"{needs}{'is' if replicas == 1 else 'are'} {replicas}: writes must continue when one fails"
     return ""
 

@@ -55,7 +55,7 @@ class ManagerRecord:
 def read(name: str) -> ManagerRecord | None:
     """Return a cluster's record; None if it has no manager or does not exist. Raises ClusterError if corrupt."""
     file = _get_record_path(name)
-    return state.read_record(file, SCHEMA_VERSION, _parse_record) if file.parent.is_dir() else None
+    return state.read_versioned_json(file, SCHEMA_VERSION, _parse_record) if file.parent.is_dir() else None
 
 
 def _parse_record(content: dict[str, Any]) -> ManagerRecord:
@@ -81,10 +81,10 @@ def delete(name: str) -> None:
 
 def read_cluster_state(name: str) -> state.ClusterState:
     """Return the embedded provider's state of an existing cluster. Raises ClusterError if the state file is corrupt."""
-    cluster_state = state.read(paths.clusters(), name)
+    cluster_state = state.read_cluster_state(paths.clusters_folder(), name)
     assert cluster_state is not None
     return cluster_state
 
 
 def _get_record_path(name: str) -> Path:
-    return state.folder(paths.clusters(), name) / "manager.json"
+    return state.get_cluster_folder(paths.clusters_folder(), name) / "manager.json"

@@ -15,9 +15,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import IO
 
-from labkit._internal.masking import mask_secrets
 from labkit._internal.progress import print_notice, print_outside_report
 from labkit._internal.remedies import make_text_remedy
+from labkit._internal.secret_masking import mask_secrets
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 

@@ -11,21 +11,21 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import frozen_time, paths
 from labkit._internal.progress import log
-from labkit._internal.remedies import Argument, Remedy, Verb, make_text_remedy
+from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, User, explain_why_detached
-from labkit.clusters.providers import checks
+from labkit.clusters.node import Node, User, explain_why_not_following_primary
+from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.stall_diagnosis import GRACE_PERIOD_S
-from labkit.clusters.system import account, processes
+from labkit.clusters.system import processes, server_account
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import journal
-from labkit.ha.failover.operations import build_rejoin_remedy, check_all_reachable
+from labkit.ha.failover import progress_journal
+from labkit.ha.failover.cluster_operations import build_rejoin_remedy, check_all_reachable
 from labkit.ha.temporary.snapshot import BackgroundDeletionFolder, FolderSnapshot, SnapshotStore
 
 _PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
@@ -79,7 +79,7 @@ class TemporaryCluster(Cluster):
     """
 
     def __init__(self, made: Cluster, folder: Path, port: int, trash: BackgroundDeletionFolder) -> None:
-        self._folder, self._port, self._trash, self._data = folder, port, trash, paths.data()
+        self._folder, self._port, self._trash, self._data = folder, port, trash, paths.data_folder()
         self._ports = {node.name: node.port for node in made.nodes}
         self._links = control.start_relays(folder, self._ports, primary=port)
         self._snapshots = SnapshotStore(folder / "snapshots", trash)
@@ -112,7 +112,7 @@ class TemporaryCluster(Cluster):
             super().wait_for_catchup(deadline_s)
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
-        if reason := explain_why_detached(node, self.without(self.primary().name).nodes):
+        if reason := explain_why_not_following_primary(node, self.without(self.primary().name).nodes):
             # The node may stream from another replica. Its own status is unreliable: it notices a lost WAL sender late.
             try:
                 wait_until(
@@ -158,7 +158,7 @@ class TemporaryCluster(Cluster):
 
     # --- helpers ----------------------------------------------------------------------------------------------------
 
-    def remedy(self, verb: Verb, effect: str = "", **arguments: Argument) -> Remedy:
+    def remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         """Return a remedy phrased as a Python call, because labkit's commands refuse a cluster that is in use."""
         call = _PYTHON_CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
         return make_text_remedy(f"`{call}` {effect}".strip())
@@ -184,7 +184,7 @@ def _snapshot_servers(cluster: Cluster, snapshots: SnapshotStore) -> None:
         server.stop("fast")
         server.state.log.unlink()
     with _translate_disk_errors("copied"):
-        snapshots.take([server.state.folder for server in servers], account.choose_server_account())
+        snapshots.take([server.state.folder for server in servers], server_account.choose_server_account())
 
 
 def _kill_servers(cluster: Cluster, folder: Path) -> None:
@@ -192,7 +192,7 @@ def _kill_servers(cluster: Cluster, folder: Path) -> None:
     for server in map(get_embedded_server, cluster.nodes):
         with contextlib.suppress(ClusterError):  # the server is not running
             server.kill()
-    processes.kill_in_folder(folder)
+    processes.kill_processes_in_folder(folder)
 
 
 def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: BackgroundDeletionFolder) -> None:
@@ -200,9 +200,9 @@ def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: Backgrou
 
     Raises ClusterError, WaitTimeout.
     """
-    journal.remove_failover(cluster)
+    progress_journal.remove_failover_progress(cluster)
     for node in cluster.nodes:
-        journal.remove_rejoin_state(cluster, node.name)
+        progress_journal.remove_rejoin_state(cluster, node.name)
     with _translate_disk_errors("restored"), trash.batch() as discarded:
         snapshot.restore(discarded)
         _start_servers(cluster)
@@ -210,7 +210,7 @@ def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: Backgrou
 
 def _start_servers(cluster: Cluster) -> None:
     """Start all servers, and wait until the replicas stream. Raises ClusterError, WaitTimeout."""
-    checks.start_all_nodes(cluster, READY_DEADLINE_S)
+    startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
     cluster.wait_streaming(READY_DEADLINE_S)
 
 
@@ -220,5 +220,5 @@ def _translate_disk_errors(action: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise ClusterError(
-            f"the servers' files cannot be {action}: {error}", remedy=checks.DISK_FULL_REMEDIES
+            f"the servers' files cannot be {action}: {error}", remedy=startup_checks.DISK_FULL_REMEDIES
         ) from error

@@ -13,8 +13,8 @@ from psycopg.sql import SQL, Identifier
 from labkit._internal import frozen_time, paths
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_env_variable_remedy
-from labkit.clusters.node import DATABASE, USERS
-from labkit.clusters.providers import checks
+from labkit.clusters.node import DATABASE, ROLE_NAMES
+from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
@@ -53,12 +53,12 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
     run servers.
     """
     name, all_settings = cluster_leases.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
-    checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))
+    startup_checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))
     frozen_time.use_real_time()
     with _reserve_ports(replicas + 2) as ports, cluster_leases.reserve_temporary_cluster(EMBEDDED.name, name):
         log.info("making cluster %s", name)
         created = EmbeddedProvider().up(ClusterSpec(name, replicas, ports[1], all_settings))
-        passwords.update(state.read_passwords(paths.clusters(), name).values())
+        passwords.update(state.read_passwords(paths.clusters_folder(), name).values())
         folder = get_embedded_server(created.nodes[0]).state.folder.parent
         with contextlib.closing(BackgroundDeletionFolder(folder / "trash")) as trash:
             ready = TemporaryCluster(created, folder, ports[0], trash)
@@ -72,7 +72,7 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
 def _prepare_for_application(created: TemporaryCluster) -> None:
     """Make the application's role own its database, let any role log in, and route replication through the relays."""
     primary, *replicas = created.nodes
-    app = Identifier(USERS["app"])
+    app = Identifier(ROLE_NAMES["app"])
     for node in created.nodes:
         get_embedded_server(node).add_hba_lines(_HBA_ANY_ROLE)
         node.reload()

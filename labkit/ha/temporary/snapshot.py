@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
-from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system.server_account import ServerAccount
 
 _OLD_TIMESTAMPS = (1, 1)
 """The timestamps given to copied files, so that any later write changes the mtime even with a coarse clock."""

@@ -11,24 +11,26 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from labkit.loadgen.capture.log_wrappers import (
-    CSVLOG,
+    CSVLOG_LINE_START,
     DAMAGED,
-    FIELDS,
     MAX_LINE_CHARS,
+    MESSAGE_FIELD_LABELS,
     NOT_POSTGRESQL_FORMAT,
     SEVERITIES,
+    JsonLogRecord,
     LogItem,
     MessageOrigin,
-    Record,
     peek_text_lines,
-    remove_wrappers,
+    strip_log_envelopes,
 )
 
 _DATABASE, _PID, _SESSION, _SEVERITY, _MESSAGE, _DETAIL = 2, 3, 5, 11, 13, 14  # columns of csvlog
 _SQLSTATE: Final = r"(?:(?![A-Z]{5})[0-9A-Z]{5}: )?"  # log_error_verbosity = verbose adds the SQLSTATE.
 _CALL_KEYWORD: Final = r"(?:duration:|statement:|execute|[Pp]arameters:)\s"
-_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):(  | (?={_SQLSTATE}{_CALL_KEYWORD})){_SQLSTATE}")
-_COLLAPSED_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{FIELDS}):( ){_SQLSTATE}")
+_LABEL: Final = re.compile(
+    rf"(?<![A-Z])({SEVERITIES}|{MESSAGE_FIELD_LABELS}):(  | (?={_SQLSTATE}{_CALL_KEYWORD})){_SQLSTATE}"
+)
+_COLLAPSED_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{MESSAGE_FIELD_LABELS}):( ){_SQLSTATE}")
 """Matches a severity followed by one space, because web consoles collapse PostgreSQL's two spaces."""
 _DATABASE_PATTERNS: Final = [
     (sign, re.compile(pattern))
@@ -64,13 +66,13 @@ class LogEntry(NamedTuple):
 
 def parse_entries(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
     """Detect the wrappers and the format of a log, and yield its entries. Count unusable lines in `skipped`."""
-    head, items = peek_text_lines(remove_wrappers(lines, skipped))
-    if any(map(CSVLOG.match, head)):
+    head, items = peek_text_lines(strip_log_envelopes(lines, skipped))
+    if any(map(CSVLOG_LINE_START.match, head)):
         return _parse_csvlog((item for item in items if isinstance(item, str)), skipped)
     return _parse_stderr(items, skipped)
 
 
-def _parse_json_record(record: Record) -> LogEntry:
+def _parse_json_record(record: JsonLogRecord) -> LogEntry:
     """Convert a record of jsonlog, or of CloudNativePG, which uses csvlog's column names."""
 
     def first_nonempty_field(*keys: str) -> str:
@@ -89,7 +91,7 @@ def _parse_json_record(record: Record) -> LogEntry:
 
 def _parse_csvlog(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
     for first in lines:  # the file may begin within a quoted value
-        if CSVLOG.match(first):
+        if CSVLOG_LINE_START.match(first):
             lines = itertools.chain([first], lines)
             break
         skipped[NOT_POSTGRESQL_FORMAT] += bool(first.strip())
@@ -141,7 +143,7 @@ def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[L
             severity, prefix, lines = label[1], item[: min(label.start(), 1000)], [item[label.end() :]]
             database = _extract_database(prefix)
             # A field directly follows its message, unless a collector has stored it as a separate record.
-            if severity not in FIELDS or _PLAIN_PID.search(prefix):
+            if severity not in MESSAGE_FIELD_LABELS or _PLAIN_PID.search(prefix):
                 session = _extract_session(prefix, origin)
             has_two_spaces |= label[2] == "  "
         else:

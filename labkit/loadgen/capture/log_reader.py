@@ -14,12 +14,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TextIO, cast
 
-from labkit._internal import text_files
-from labkit._internal.units import count
+from labkit._internal import text_decoding
+from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 from labkit.loadgen.capture.log_entries import LogEntry, parse_entries
-from labkit.loadgen.capture.log_wrappers import FIELDS, MAX_LINE_CHARS, strip_markup
-from labkit.loadgen.capture.normalization import INVALID_UTF8, StatementCounts
+from labkit.loadgen.capture.log_wrappers import MAX_LINE_CHARS, MESSAGE_FIELD_LABELS, strip_markup
+from labkit.loadgen.capture.normalization import INVALID_UTF8, StatementAggregator
 
 # The kinds of log entries. These strings are JSON keys in the output of `labkit capture --json`.
 STATEMENTS: Final = "statements"
@@ -34,7 +34,7 @@ _MESSAGE: Final = re.compile(
     r"(?:(?P<kind>statement(?=:)|execute fetch from|execute|parse|bind)(?: [^\n]*?)??:\s|\Z)"
 )
 _CONNECTED: Final = re.compile(r"connection authorized: user=\S+ database=(\S+)")
-_FIELDS: Final = FIELDS.split("|")
+_FIELDS: Final = MESSAGE_FIELD_LABELS.split("|")
 _MAX_SESSIONS: Final = 10_000
 _PARAMETER: Final = re.compile(r"(\$\d+) = (NULL|'(?:[^']++|'')*+')")
 _TRUNCATED: Final = (
@@ -57,7 +57,7 @@ _UNKNOWN_FORMAT: Final = (
 class LogReader:
     """Counts the statements in log files. `encoding` applies to non-UTF-8 entries; by default it is guessed."""
 
-    counts: StatementCounts
+    counts: StatementAggregator
     encoding: str = ""
     quickest_ms: float = math.inf
     untimed: int = 0
@@ -70,7 +70,7 @@ class LogReader:
         """Add the statement calls in a log file to `counts`, and return their number. Raises BadInput."""
         before = self.tally[STATEMENTS]
         try:
-            with text_files.open_text(file, "utf-8" if self.encoding else "") as text:
+            with text_decoding.open_text(file, "utf-8" if self.encoding else "") as text:
                 for call in assemble_logged_calls(
                     parse_entries(_read_lines(file, text.stream), self.tally), self.tally
                 ):
@@ -89,7 +89,8 @@ class LogReader:
         ]
         if 0 < self.untimed < self.tally[STATEMENTS] or (self.untimed and self.tally[UNMATCHED]):
             notes.append(
-                f"{count(self.untimed, 'statement has', 'statements have')} no duration, so the shares of time are "
+                f"{format_quantity(self.untimed, 'statement has', 'statements have')} "
+                "no duration, so the shares of time are "
                 "incomplete. Set log_min_duration_statement = 0, and put [%p] in log_line_prefix."
             )
         if 0.5 <= self.quickest_ms < math.inf:

@@ -18,9 +18,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 SEVERITIES: Final = "LOG|ERROR|FATAL|PANIC|WARNING|NOTICE|INFO|DEBUG"
-FIELDS: Final = "DETAIL|HINT|QUERY|CONTEXT|LOCATION|STATEMENT"
+MESSAGE_FIELD_LABELS: Final = "DETAIL|HINT|QUERY|CONTEXT|LOCATION|STATEMENT"
 _MESSAGE_START: Final = re.compile(rf"(?!\t).{{0,1000}}?(?<![A-Z])(?:{SEVERITIES}): ")
-_LABEL: Final = re.compile(rf"(?<![A-Z])(?:{SEVERITIES}|{FIELDS}): ")
+_LABEL: Final = re.compile(rf"(?<![A-Z])(?:{SEVERITIES}|{MESSAGE_FIELD_LABELS}): ")
 _FIRST_WORD: Final = re.compile(r"\s?\S*")
 _SYSLOG_LIMIT: Final = 900 - 3
 """PG_SYSLOG_LIMIT in bytes, less the part of a multibyte character that may not fit."""
@@ -30,7 +30,7 @@ _GAP: Final = "(a fragment is missing)\n"
 
 DAMAGED: Final = "damaged"
 NOT_POSTGRESQL_FORMAT: Final = "not in PostgreSQL's log format"
-CSVLOG: Final = re.compile(r'"?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ [^ ,]+,(?:[^,]*,){2}"?\d*"?,')
+CSVLOG_LINE_START: Final = re.compile(r'"?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ [^ ,]+,(?:[^,]*,){2}"?\d*"?,')
 _PEEK_ITEMS: Final = 1000
 _MAX_WRAPPERS: Final = 4
 _JSON_LINE: Final = re.compile(r'\{\s*"')
@@ -51,7 +51,7 @@ _SYSLOG: Final = re.compile(
 The header may be followed by Heroku's database tag (`[BLUE]`) and PostgreSQL's message and chunk numbers (`[5-1]`).
 """
 _ESCAPE: Final = re.compile(
-    rf"#012(?=#011|\t|$|[^#]{{0,1000}}?(?:{FIELDS}):  )|#015(?=#012|$)|(?<!['\"])#011",
+    rf"#012(?=#011|\t|$|[^#]{{0,1000}}?(?:{MESSAGE_FIELD_LABELS}):  )|#015(?=#012|$)|(?<!['\"])#011",
 )
 """rsyslog's escapes of control characters. rsyslog does not escape `#`, so a value such as '#012345' must not match."""
 _TIME: Final = r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[-+][\d:]+)"
@@ -63,7 +63,7 @@ _CONTAINER: Final = re.compile(
 )
 """The prefixes of Kubernetes' CRI files, `docker compose logs`, `kubectl logs --prefix` and `--timestamps`."""
 
-Record = dict[str, Any]
+JsonLogRecord = dict[str, Any]
 
 MAX_LINE_CHARS: Final = 2**24
 _BUFFER_CHARS: Final = 2**16
@@ -73,7 +73,7 @@ _LINE_NUMBER: Final = re.compile(r"\[\d+\]: \[(\d{1,18})-1\]")
 _DECODER: Final = json.JSONDecoder()
 
 
-def parse_json_line(line: str) -> Record | None:
+def parse_json_line(line: str) -> JsonLogRecord | None:
     """Return the record on a line, or None if the line is damaged."""
     try:
         record = json.loads(line)
@@ -82,7 +82,7 @@ def parse_json_line(line: str) -> Record | None:
     return record if isinstance(record, dict) else None
 
 
-def parse_json_document(lines: Iterator[str]) -> Iterator[Record | None]:
+def parse_json_document(lines: Iterator[str]) -> Iterator[JsonLogRecord | None]:
     """Yield the records of an array or of a series of indented objects, and None for each damaged record."""
     text, at = "", 0
     while True:
@@ -110,7 +110,7 @@ def _read_min_characters(lines: Iterator[str], characters: int) -> str:
     return "".join(taken)
 
 
-def sort_oldest_first(records: Iterable[Record | None]) -> Iterator[Record | None]:
+def sort_records_oldest_first(records: Iterable[JsonLogRecord | None]) -> Iterator[JsonLogRecord | None]:
     """Sort Cloud Logging's records in a temporary file: `gcloud logging read` prints the newest first."""
     with contextlib.closing(sqlite3.connect("")) as spool:
         spool.execute("CREATE TABLE records (time, record)")
@@ -148,7 +148,7 @@ class LogFragment(NamedTuple):
     chunk: int = 0
 
 
-LogItem = str | MessageOrigin | Record
+LogItem = str | MessageOrigin | JsonLogRecord
 """A line of text, the start of a message, or a record of jsonlog or CloudNativePG."""
 
 
@@ -181,7 +181,7 @@ def strip_markup(line: str) -> str:
     return line.replace("\xa0", " ") if "\xa0" in unquoted else line
 
 
-def remove_wrappers(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator[LogItem]:
+def strip_log_envelopes(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator[LogItem]:
     """Remove each wrapper, the outermost first. Count the records that hold no log text in `skipped`."""
     for _ in range(_MAX_WRAPPERS):
         head, items = peek_text_lines(items)
@@ -193,12 +193,12 @@ def remove_wrappers(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator
 
 def _strip_outermost_log_envelope(
     head: list[str], items: Iterator[LogItem], skipped: Counter[str]
-) -> Iterator[LogFragment | Record] | None:
+) -> Iterator[LogFragment | JsonLogRecord] | None:
     if _JSON_DOCUMENT.match("".join(line[:100] for line in head)):
         records = parse_json_document(item for item in items if isinstance(item, str))
         return _unwrap_json(records, head, skipped)
     for line in head:
-        if CSVLOG.match(line):
+        if CSVLOG_LINE_START.match(line):
             break
         if _JSON_LINE.match(line):
             return _unwrap_json(_parse_json_lines(items), head, skipped)
@@ -209,7 +209,7 @@ def _strip_outermost_log_envelope(
     return None
 
 
-def _parse_json_lines(items: Iterable[LogItem]) -> Iterator[Record | None]:
+def _parse_json_lines(items: Iterable[LogItem]) -> Iterator[JsonLogRecord | None]:
     """Parse each line. Text between the records, such as the server's output before its logger ran, is kept."""
     source = ""
     for item in items:
@@ -224,18 +224,18 @@ def _parse_json_lines(items: Iterable[LogItem]) -> Iterator[Record | None]:
 
 
 def _unwrap_json(
-    records: Iterable[Record | None], head: list[str], skipped: Counter[str]
-) -> Iterator[LogFragment | Record]:
+    records: Iterable[JsonLogRecord | None], head: list[str], skipped: Counter[str]
+) -> Iterator[LogFragment | JsonLogRecord]:
     if any('"textPayload"' in line or '"jsonPayload"' in line for line in head):
-        records = sort_oldest_first(records)
+        records = sort_records_oldest_first(records)
     # Docker ends each complete line with a newline. Collectors that forward its records may strip all of them.
     keeps_newlines = any('\\n"' in line for line in head)
     return _join_partial_lines(_extract_payloads(records, skipped, keeps_newlines=keeps_newlines))
 
 
 def _extract_payloads(
-    records: Iterable[Record | None], skipped: Counter[str], *, keeps_newlines: bool
-) -> Iterator[LogFragment | Record]:
+    records: Iterable[JsonLogRecord | None], skipped: Counter[str], *, keeps_newlines: bool
+) -> Iterator[LogFragment | JsonLogRecord]:
     for record in records:
         if record is None:
             skipped[DAMAGED] += 1
@@ -257,7 +257,7 @@ def _extract_payloads(
             yield LogFragment(origin, "\n".join([first, *rest, ""]))
 
 
-def _join_partial_lines(fragments: Iterable[LogFragment | Record]) -> Iterator[LogFragment | Record]:
+def _join_partial_lines(fragments: Iterable[LogFragment | JsonLogRecord]) -> Iterator[LogFragment | JsonLogRecord]:
     """Rejoin long lines, which container runtimes split into 16 KiB fragments. Only the last has a newline."""
     partial: dict[MessageOrigin, list[str]] = {}
     for fragment in fragments:
@@ -270,7 +270,7 @@ def _join_partial_lines(fragments: Iterable[LogFragment | Record]) -> Iterator[L
     yield from (LogFragment(origin, "".join(texts)) for origin, texts in partial.items())
 
 
-def _unwrap_containers(items: Iterable[LogItem]) -> Iterator[LogFragment | Record]:
+def _unwrap_containers(items: Iterable[LogItem]) -> Iterator[LogFragment | JsonLogRecord]:
     origin = MessageOrigin("")
     for item in items:
         if isinstance(item, dict):
@@ -284,7 +284,7 @@ def _unwrap_containers(items: Iterable[LogItem]) -> Iterator[LogFragment | Recor
             yield LogFragment(origin, item)
 
 
-def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[LogFragment | Record]:
+def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[LogFragment | JsonLogRecord]:
     last = LogFragment(MessageOrigin(""), "")
     for item in items:
         if isinstance(item, dict):
@@ -299,7 +299,7 @@ def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[LogFragment | Record]:
             yield last._replace(text=re.sub(r"^ +\t", "\t", item), chunk=0)
 
 
-def reassemble_messages(fragments: Iterable[LogFragment | Record]) -> Iterator[LogItem]:
+def reassemble_messages(fragments: Iterable[LogFragment | JsonLogRecord]) -> Iterator[LogItem]:
     """Yield the origin and the lines of each message, in the order in which the messages began."""
     waiting: OrderedDict[int, _PendingMessage] = OrderedDict()
     keys: dict[int, tuple[MessageOrigin, str]] = {}

@@ -54,7 +54,7 @@ class UnusableStatement(Exception):
 
 
 @dataclass
-class CountedStatement:
+class NormalizedStatementTotals:
     """The totals of all calls that differ only in their constants.
 
     Each of `samples` has one constant per placeholder in `shape`. `first` holds the constants of the first call, with
@@ -79,21 +79,21 @@ class CountedStatement:
         return " ".join(fill_placeholders(self.shape, holes).split())
 
 
-class StatementCounts:
+class StatementAggregator:
     """Counts the calls of each statement, and keeps a reservoir sample of up to `max_samples` calls' constants."""
 
     def __init__(self, max_samples: int) -> None:
-        self._statements: dict[tuple[str, str], CountedStatement] = {}
+        self._statements: dict[tuple[str, str], NormalizedStatementTotals] = {}
         self._max_samples, self._rng, self._stored_chars = max_samples, Random(0), 0
 
-    def __iter__(self) -> Iterator[CountedStatement]:
+    def __iter__(self) -> Iterator[NormalizedStatementTotals]:
         """Iterate over the statements, most frequent first."""
         return iter(sorted(self._statements.values(), key=lambda counted: (-counted.calls, counted.shape)))
 
     def add_unusable_calls(self, why: str, calls: int = 1, time_ms: float = 0.0, database: str = "") -> None:
         """Count calls whose text is unusable, grouped by the reason."""
         counted = self._statements.setdefault(
-            (database, PLACEHOLDER + why), CountedStatement("", (), database, refused=why)
+            (database, PLACEHOLDER + why), NormalizedStatementTotals("", (), database, refused=why)
         )
         counted.calls += calls
         counted.time_ms += time_ms
@@ -134,7 +134,7 @@ class StatementCounts:
 
     def _add_calls(
         self, shape: str, constants: tuple[str, ...], key_suffix: str, calls: int, time_ms: float, database: str
-    ) -> CountedStatement | None:
+    ) -> NormalizedStatementTotals | None:
         key = database, " ".join(shape.split()) + key_suffix
         if (counted := self._statements.get(key)) is None:
             if len(self._statements) >= _MAX_SHAPES or self._stored_chars > _MAX_STORED_CHARS:
@@ -142,13 +142,13 @@ class StatementCounts:
                     "first seen after the limit on distinct statements was reached", calls, time_ms, database
                 )
                 return None
-            counted = self._statements[key] = CountedStatement(shape, constants, database)
+            counted = self._statements[key] = NormalizedStatementTotals(shape, constants, database)
             self._stored_chars += 2 * len(shape) + _estimate_stored_size(constants)
         counted.calls += calls
         counted.time_ms += time_ms
         return counted
 
-    def _add_sample(self, counted: CountedStatement, constants: tuple[str, ...]) -> None:
+    def _add_sample(self, counted: NormalizedStatementTotals, constants: tuple[str, ...]) -> None:
         counted.sampled_from += 1
         if len(counted.samples) < self._max_samples and (
             self._stored_chars < _MAX_STORED_CHARS / 2 or not counted.samples

@@ -24,7 +24,7 @@ _TYPED_LITERAL: Final = re.compile(
     r"(?i)\b(date|interval|time(?:stamp)?(?:tz| with(?:out)? time zone)?|uuid|jsonb?)\s+\0"
 )
 
-UseKind = Literal[
+ParameterUseKind = Literal[
     "equal", "from", "to", "array", "element", "pattern", "stored", "step", "limit", "offset", "shown", "span", "wild"
 ]
 
@@ -43,7 +43,7 @@ class ParameterUse:
         span: a time interval.
     """
 
-    use: UseKind
+    use: ParameterUseKind
     column: ColumnInfo | None = None
     is_cast: bool = False
 
@@ -137,7 +137,7 @@ class ColumnResolver:
         while isinstance(node.parent, _TRANSPARENT_NODES):
             node, is_cast = node.parent, is_cast or isinstance(node.parent, exp.Cast)
         role = self._classify_by_parent_node(node)
-        guessed: tuple[UseKind, ColumnInfo | None] | None = ("span", None) if self._is_interval(node) else None
+        guessed: tuple[ParameterUseKind, ColumnInfo | None] | None = ("span", None) if self._is_interval(node) else None
         guessed = guessed or self._classify_in_like_pattern(node)
         if guessed and not modifies_existing_rows(parameter.root()):
             role = guessed
@@ -160,7 +160,7 @@ class ColumnResolver:
         _, column = self._classify_by_parent_node(total) or ("", None)
         return is_from_now and column is not None and column.category == "D"
 
-    def _classify_in_like_pattern(self, node: _Node) -> tuple[UseKind, ColumnInfo | None] | None:
+    def _classify_in_like_pattern(self, node: _Node) -> tuple[ParameterUseKind, ColumnInfo | None] | None:
         """Classify an operand of a LIKE pattern. The search text is $2 in `$1 || $2 || $3`, and $1 in `$1 || $2`."""
         pattern = node
         while isinstance(pattern.parent, (exp.DPipe, *_TRANSPARENT_NODES)):
@@ -171,7 +171,7 @@ class ColumnResolver:
         is_text = any(child is parts[(len(parts) - 1) // 2] for child in node.walk())
         return self._resolve_compared_column("pattern" if is_text else "wild", pattern.parent.this)
 
-    def _classify_by_parent_node(self, node: _Node) -> tuple[UseKind, ColumnInfo | None] | None:
+    def _classify_by_parent_node(self, node: _Node) -> tuple[ParameterUseKind, ColumnInfo | None] | None:
         parent = node.parent
         if isinstance(parent, exp.Limit | exp.Fetch):
             return "limit", None
@@ -213,18 +213,22 @@ class ColumnResolver:
             return self._resolve_compared_column("from" if is_lower else "to", other)
         return self._resolve_compared_column("step", other) if isinstance(parent, exp.Add | exp.Sub) else None
 
-    def _classify_in_row_constructor(self, row: exp.Tuple, at: int) -> tuple[UseKind, ColumnInfo | None] | None:
+    def _classify_in_row_constructor(
+        self, row: exp.Tuple, at: int
+    ) -> tuple[ParameterUseKind, ColumnInfo | None] | None:
         parent = row.parent
         if isinstance(parent, exp.Values) and isinstance(parent.parent, exp.Insert):
             return "stored", self._resolve_insert_target_column(parent.parent, at)
         if isinstance(parent, exp.EQ | exp.In | exp.GT | exp.GTE | exp.LT | exp.LTE):
             names = parent.this.expressions if isinstance(parent.this, exp.Tuple) else []
-            use: UseKind = "equal" if isinstance(parent, exp.EQ | exp.In) else "from"
+            use: ParameterUseKind = "equal" if isinstance(parent, exp.EQ | exp.In) else "from"
             use = "stored" if isinstance(parent.parent, exp.Update) else use
             return self._resolve_compared_column(use, names[at]) if at < len(names) else None
         return None
 
-    def _resolve_compared_column(self, use: UseKind, other: _Node | None) -> tuple[UseKind, ColumnInfo | None] | None:
+    def _resolve_compared_column(
+        self, use: ParameterUseKind, other: _Node | None
+    ) -> tuple[ParameterUseKind, ColumnInfo | None] | None:
         while isinstance(other, exp.Paren):
             other = other.this
         if isinstance(other, exp.Lower | exp.Upper):

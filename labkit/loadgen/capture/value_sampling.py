@@ -24,13 +24,13 @@ from typing import Final
 
 from sqlglot import exp
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.loadgen.capture import sql_analysis
 from labkit.loadgen.capture.normalization import (
     NUMBER,
     PLACEHOLDER,
     SQUASHED_LIST_SUFFIX,
-    CountedStatement,
+    NormalizedStatementTotals,
     UnusableStatement,
     escape_for_pgbench,
     fill_placeholders,
@@ -90,7 +90,7 @@ def make_dummy_literal(value: str, number: int = 0) -> str:
     return f"'{format_dummy_value(value)}'"
 
 
-def redact_secrets(counted: CountedStatement, catalogue: ServerCatalogue | None) -> CountedStatement:
+def redact_secrets(counted: NormalizedStatementTotals, catalogue: ServerCatalogue | None) -> NormalizedStatementTotals:
     """Return the statement with its secrets replaced, or the same object if it has none. Raises UnusableStatement."""
     if _PGCRYPTO_CALL.search(counted.shape):
         raise UnusableStatement("the statement passes a password or a key to pgcrypto")
@@ -157,7 +157,7 @@ class ScriptBody:
     remarks: list[str] = field(default_factory=list)
 
 
-def parameterize_statement(counted: CountedStatement) -> tuple[str, list[int]]:
+def parameterize_statement(counted: NormalizedStatementTotals) -> tuple[str, list[int]]:
     """Return the SQL with $1, $2, … for the constants that vary or are unknown, and the indexes of those constants."""
     samples = counted.samples or [counted.first]
     positions = [
@@ -173,7 +173,7 @@ def parameterize_statement(counted: CountedStatement) -> tuple[str, list[int]]:
 class ScriptBodyBuilder:
     """Builds the script body for one captured statement. Raises UnusableStatement."""
 
-    def __init__(self, counted: CountedStatement, catalogue: ServerCatalogue | None, max_values: int) -> None:
+    def __init__(self, counted: NormalizedStatementTotals, catalogue: ServerCatalogue | None, max_values: int) -> None:
         self._catalogue, self._max_values = catalogue, max_values
         self._body, self._names = ScriptBody(), Counter(AUTOMATIC_VARIABLES)
         self._counted = counted if counted.samples else self._guess_hidden_constants(counted)
@@ -314,7 +314,7 @@ class ScriptBodyBuilder:
 
     # -- values from pg_stats ---------------------------------------------------------------------------------
 
-    def _guess_hidden_constants(self, counted: CountedStatement) -> CountedStatement:
+    def _guess_hidden_constants(self, counted: NormalizedStatementTotals) -> NormalizedStatementTotals:
         """Guess hidden constants from the keyword before them, such as date_trunc or AT TIME ZONE.
 
         pg_stat_statements may hide a constant in the select list, but keep the same constant in GROUP BY. The two must
@@ -449,7 +449,7 @@ class ScriptBodyBuilder:
             if len(values) == span or (may_miss and distinct >= _DENSE_SHARE * span):
                 return self._add_variable(column.name, f"random({values[0]}, {values[-1]})")
         values = _pick_evenly_spaced(values, self._max_values)
-        self._body.remarks.append(f"{column}: {count(len(values), 'value')} from pg_stats.")
+        self._body.remarks.append(f"{column}: {format_quantity(len(values), 'value')} from pg_stats.")
         if use.use in ("equal", "element") and len(values) <= MAX_BRANCHES:
             self._body.guesses.append(f"The script uses common values of {column}; yours may match far fewer rows.")
         if len(values) == 1 or not _allows_array_lookup(use, len(values)):

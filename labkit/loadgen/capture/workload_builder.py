@@ -18,13 +18,18 @@ from typing import Final
 
 from labkit._internal import files
 from labkit._internal.error_text import escape_controls
+from labkit._internal.number_formatting import MIB, format_quantity, join_with_and
 from labkit._internal.progress import show_waiting
-from labkit._internal.units import MIB, count, join_and
-from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, connection_strings
+from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, read_connection_strings
 from labkit.errors import BadInput
 from labkit.loadgen.capture import sql_analysis, value_sampling
 from labkit.loadgen.capture.log_reader import LogReader, summarize_entry_counts
-from labkit.loadgen.capture.normalization import CountedStatement, StatementCounts, UnusableStatement, normalize_sql
+from labkit.loadgen.capture.normalization import (
+    NormalizedStatementTotals,
+    StatementAggregator,
+    UnusableStatement,
+    normalize_sql,
+)
 from labkit.loadgen.capture.server_catalogue import (
     CATALOGUE_QUERIES,
     STATISTICS_QUERIES,
@@ -252,7 +257,7 @@ class CaptureRequest:
             )
         elif os.environ.get(ATTACH_VARIABLE, "").strip():
             try:
-                servers = connection_strings(os.environ)
+                servers = read_connection_strings(os.environ)
             except BadInput as error:
                 problems += error.problems
         if problems:
@@ -281,13 +286,15 @@ def _find_python_codec(encoding: str) -> str:
 
 def capture_workload(request: CaptureRequest, servers: Mapping[str, str]) -> CapturedWorkload:
     """Collect the statements and build their scripts, without writing any file. Raises BadInput, ClusterError."""
-    counts, entries = StatementCounts(request.values), dict[str, int]()
+    counts, entries = StatementAggregator(request.values), dict[str, int]()
     with contextlib.ExitStack() as stack:
         catalogues = [stack.enter_context(open_catalogue(name, dsn)) for name, dsn in servers.items()]
         catalogue = catalogues[0] if catalogues else None
         if request.logs:
             source = (
-                join_and(log.name for log in request.logs) if len(request.logs) < 4 else f"{len(request.logs)} logs"
+                join_with_and(log.name for log in request.logs)
+                if len(request.logs) < 4
+                else f"{len(request.logs)} logs"
             )
             reader = LogReader(
                 counts, _find_python_codec(request.encoding or (catalogue.encoding if catalogue else ""))
@@ -296,7 +303,7 @@ def capture_workload(request: CaptureRequest, servers: Mapping[str, str]) -> Cap
             entries = dict(+reader.tally)
         else:
             when = f"for {request.seconds:g} s" if request.seconds else "since the last reset"
-            source = f"pg_stat_statements of {join_and(servers)}, {when}"
+            source = f"pg_stat_statements of {join_with_and(servers)}, {when}"
             database, notes = "", _read_statistics(catalogues, request.seconds, counts)
         workload = _build_workload(request, source, [*counts], database, catalogue, notes)
         return dataclasses.replace(workload, log_entries=entries)
@@ -314,7 +321,7 @@ def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCata
     named = [name for name in sorted(calls, key=lambda name: -calls[name]) if name]
     database = request.database or (catalogue.database if catalogue else "".join(named[:1]))
     if named and database not in named:
-        choices = escape_controls(join_and(named[:10]))
+        choices = escape_controls(join_with_and(named[:10]))
         raise BadInput(f"the log has no statement of the database {database}; choose with --database among {choices}")
     notes = reader.notes + [f"No statement was found in {log}." for log in empty]
     if not named:
@@ -323,7 +330,9 @@ def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCata
             f"{ignored}The log names no database, so the statements of all databases were used; {_LOG_DATABASE_HINT}."
         )
     elif "" in calls and not request.database:
-        notes.append(f"The log names no database for {count(calls[''], 'call')}; --database leaves such calls out.")
+        notes.append(
+            f"The log names no database for {format_quantity(calls[''], 'call')}; --database leaves such calls out."
+        )
     if not catalogue:
         notes.append(
             f"No server was queried ({ATTACH_VARIABLE}), so views that lock rows or call functions count as reads."
@@ -331,7 +340,7 @@ def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCata
     return database if named else "", notes
 
 
-def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, counts: StatementCounts) -> list[str]:
+def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, counts: StatementAggregator) -> list[str]:
     before = [
         (server.fetch_statements(), server.fetch_dealloc_count()) if seconds else ({}, 0) for server in catalogues
     ]
@@ -352,7 +361,7 @@ def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, coun
             elif calls:
                 counts.add_statistics_row(strip_prepare(row.sql), calls, time_ms, rows)
         if (times := server.fetch_dealloc_count() - dropped) > 0:
-            full = f"pg_stat_statements of {server.name} was full {count(times, 'time')}"
+            full = f"pg_stat_statements of {server.name} was full {format_quantity(times, 'time')}"
             notes.append(f"{full}, and evicted rare statements; raise pg_stat_statements.max.")
     return notes
 
@@ -360,13 +369,13 @@ def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, coun
 def _build_workload(
     request: CaptureRequest,
     source: str,
-    statements: Sequence[CountedStatement],
+    statements: Sequence[NormalizedStatementTotals],
     database: str,
     catalogue: ServerCatalogue | None,
     notes: list[str],
 ) -> CapturedWorkload:
     scripts: list[CapturedScript] = []
-    by_reason: dict[str, list[CountedStatement]] = {}
+    by_reason: dict[str, list[NormalizedStatementTotals]] = {}
     for counted in statements:
         try:
             if counted.database not in ("", database):
@@ -382,7 +391,9 @@ def _build_workload(
                 notes.append("Sessions set search_path or their role, and the scripts do not; use PGOPTIONS.")
             parse_statement_verb(counted.shape)
             if len(scripts) == request.most:
-                raise UnusableStatement(f"rarer than the {count(request.most, 'statement')} that --most allows")
+                raise UnusableStatement(
+                    f"rarer than the {format_quantity(request.most, 'statement')} that --most allows"
+                )
             scripts.append(_build_script(len(scripts) + 1, counted, catalogue, request.values, notes))
         except UnusableStatement as why:
             by_reason.setdefault(_to_printable_line(str(why)), []).append(counted)
@@ -398,7 +409,7 @@ def _build_workload(
     ]
     left_out.sort(key=lambda entry: -entry.calls)
     if not scripts:
-        reasons = "".join(f"\n  {count(entry.calls, 'call')}: {entry.why}" for entry in left_out)
+        reasons = "".join(f"\n  {format_quantity(entry.calls, 'call')}: {entry.why}" for entry in left_out)
         raise BadInput(f"no statement of {source} can become a script{':' if reasons else ': it has none'}{reasons}")
     unique_notes = tuple(dict.fromkeys(map(_to_printable_line, notes)))
     return CapturedWorkload(
@@ -406,7 +417,7 @@ def _build_workload(
     )
 
 
-def _sum_calls_and_time(statements: Sequence[CountedStatement]) -> tuple[int, float]:
+def _sum_calls_and_time(statements: Sequence[NormalizedStatementTotals]) -> tuple[int, float]:
     return sum(counted.calls for counted in statements), sum(counted.time_ms for counted in statements)
 
 
@@ -416,7 +427,7 @@ def _to_printable_line(text: str) -> str:
 
 
 def _build_script(
-    number: int, counted: CountedStatement, catalogue: ServerCatalogue | None, values: int, notes: list[str]
+    number: int, counted: NormalizedStatementTotals, catalogue: ServerCatalogue | None, values: int, notes: list[str]
 ) -> CapturedScript:
     """Build the script for one statement. Raises UnusableStatement."""
     sql, _ = parameterize_statement(counted)
@@ -432,9 +443,10 @@ def _build_script(
     label = re.sub(r"[^a-z0-9]+", "_", " ".join([parse_statement_verb(sql), *(name for _, name in tables[:1])]).lower())
     name = f"{number:02}_{label[:40].strip('_')}.sql"
     averages = [f"{counted.time_ms / counted.calls:.3f} ms"] if counted.time_ms else []
-    averages += [count(counted.rows / counted.calls, "row")] if counted.rows is not None else []
+    averages += [format_quantity(counted.rows / counted.calls, "row")] if counted.rows is not None else []
     comments = [
-        f"Captured: {count(counted.calls, 'call')}{', on average ' if averages else ''}{' and '.join(averages)}.",
+        "Captured: "
+        f"{format_quantity(counted.calls, 'call')}{', on average ' if averages else ''}{' and '.join(averages)}.",
         *body.remarks,
         *(f"Guessed: {guess}" for guess in body.guesses),
         *([f"Not a plain read: {writes}. The next line keeps the script on the primary.", "writes"] if writes else []),
@@ -464,18 +476,18 @@ def write_workload(workload: CapturedWorkload, folder: Path) -> None:
     weights = [f"-f {script.name}@{max(1, round(script.calls * scale))}\n" for script in workload.scripts]
     texts = {script.name: script.text for script in workload.scripts}
     texts |= {WEIGHTS_FILE: "".join(weights), LEFT_OUT_FILE: "\n".join(_format_left_out_report(workload))}
-    with files.create_atomically(folder, "a workload") as fresh:
+    with files.create_folder_atomically(folder, "a workload") as fresh:
         for name, text in texts.items():
             files.write_atomically(fresh / name, text, mode=0o600, durable=False)
 
 
 def _format_left_out_report(workload: CapturedWorkload) -> Iterable[str]:
-    yield f"From {workload.source}: {count(workload.calls, 'call')}."
+    yield f"From {workload.source}: {format_quantity(workload.calls, 'call')}."
     yield from [summarize_entry_counts(workload.log_entries)] if workload.log_entries else ()
     yield from workload.notes
     for group in workload.left_out:
-        yield f"\n{count(group.calls, 'call')}, {group.time_ms:,.0f} ms: {group.why}"
+        yield f"\n{format_quantity(group.calls, 'call')}, {group.time_ms:,.0f} ms: {group.why}"
         yield from (f"{calls:>12,}  {text[:2000]}" for calls, text in group.statements[:_MAX_LISTED])
         if len(group.statements) > _MAX_LISTED:
-            yield f"{'':>12}  and {count(len(group.statements) - _MAX_LISTED, 'other')}"
+            yield f"{'':>12}  and {format_quantity(len(group.statements) - _MAX_LISTED, 'other')}"
     yield "" if workload.left_out else "Nothing was left out.\n"

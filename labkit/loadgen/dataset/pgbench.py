@@ -6,7 +6,7 @@ from psycopg import errors
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.node import Node
-from labkit.clusters.table_ownership import mark_table
+from labkit.clusters.table_ownership import mark_as_created_by_labkit
 from labkit.errors import BadInput, Declined
 
 _TABLES = {
@@ -26,7 +26,7 @@ _TABLES = {
 """For each table: its column definitions, its rows per unit of scale, and the SELECT that generates them."""
 
 
-def read_scale(node: Node) -> int | None:
+def read_scale_factor(node: Node) -> int | None:
     """Return the scale factor (the rows in pgbench_branches), or None if that table is missing. Raises BadInput."""
     with node.connect("app") as connection:
         try:
@@ -42,7 +42,7 @@ def read_scale(node: Node) -> int | None:
 
 def create_tables(node: Node, wanted: int) -> None:
     """Create the tables on the primary, unless they exist with that scale. Raises ClusterError, psycopg.Error."""
-    if (existing := read_scale(node)) is not None:
+    if (existing := read_scale_factor(node)) is not None:
         if existing != wanted:
             reason = f"the existing pgbench tables have scale {existing}, not {wanted}"
             raise Declined(reason, node=node.name, remedy=make_text_remedy("use that scale, or drop the tables"))
@@ -51,7 +51,7 @@ def create_tables(node: Node, wanted: int) -> None:
         with connection.transaction():
             for table, (columns, rows, select) in _TABLES.items():
                 connection.execute(f"CREATE TABLE {table} ({columns})")
-                mark_table(connection, table, f"pgbench's, scale {wanted}")
+                mark_as_created_by_labkit(connection, table, f"pgbench's, scale {wanted}")
                 if rows:
                     connection.execute(f"INSERT INTO {table} {select} generate_series(1, {rows * wanted}) AS i")
                     key = columns.split()[0]

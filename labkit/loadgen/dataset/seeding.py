@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 import psycopg
 from psycopg.sql import SQL, Identifier
 
+from labkit._internal.number_formatting import GIB, format_gib, format_quantity
 from labkit._internal.progress import Progress
 from labkit._internal.remedies import make_env_variable_remedy, make_text_remedy
-from labkit._internal.units import GIB, count, format_gib
 from labkit.clusters import sql, table_ownership
-from labkit.clusters.table_ownership import check_replaceable, is_marked, mark_table
+from labkit.clusters.table_ownership import check_replaceable, is_created_by_labkit, mark_as_created_by_labkit
 from labkit.errors import ClusterError, Declined
 from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, generate_copy_text
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.results import schema
-from labkit.results.schema import Seeding
+from labkit.results.schema import SeedingStats
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
@@ -53,7 +53,9 @@ class _HasLocalDataDirectory(Protocol):
     data_directory: Path
 
 
-def seed(cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, str], Progress] = Progress) -> Seeding:
+def seed(
+    cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, str], Progress] = Progress
+) -> SeedingStats:
     """Load exactly the rows of `spec` into the users table, and wait until every node is ready to be measured.
 
     The table is replaced in one transaction. The spec is recorded last, so the next call repeats a seeding that was
@@ -72,13 +74,14 @@ def seed(cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, st
             ) from error
         except psycopg.Error as error:
             raise ClusterError(
-                f"seeding {count(spec.users, 'user')} was interrupted: {' '.join(str(error).split()).rstrip('.')}",
+                f"seeding {format_quantity(spec.users, 'user')} was interrupted: "
+                f"{' '.join(str(error).split()).rstrip('.')}",
                 node=primary.name,
                 remedy=make_text_remedy("remove the cause and seed again, which starts from the beginning"),
             ) from error
 
 
-def find(node: Node) -> Seeding | None:
+def find(node: Node) -> SeedingStats | None:
     """Describe the fully seeded users table on `node`; return None if there is none, or its fingerprint is outdated."""
     with node.session() as connection:
         if match := re.match(
@@ -86,7 +89,7 @@ def find(node: Node) -> Seeding | None:
         ):
             spec = DatasetSpec(int(match[1]), match[2], int(match[3]))
             if spec.fingerprint == fingerprint:
-                return Seeding(
+                return SeedingStats(
                     spec=schema.RecordedDataset(**asdict(spec)), already_there=True, **_read_relation_sizes(connection)
                 )
     return None
@@ -97,7 +100,7 @@ def _seed_primary(
     connection: psycopg.Connection[Any],
     spec: DatasetSpec,
     progress: Callable[[str, float, str], Progress],
-) -> Seeding:
+) -> SeedingStats:
     recorded_spec = schema.RecordedDataset(**asdict(spec))
     # There is no need to wait for synchronous standbys: seeding waits for all replicas at the end.
     connection.execute("SET synchronous_commit = local")
@@ -107,7 +110,7 @@ def _seed_primary(
     if _read_recorded_fingerprint(connection) == spec.fingerprint:
         if not _have_replicas_caught_up(cluster, connection):
             cluster.wait_for_catchup(CATCHUP_DEADLINE_S)
-        return Seeding(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
+        return SeedingStats(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
     check_disk_space(cluster, spec)
     stopwatch = _Stopwatch()
     table_ownership.check_not_reserved(connection, "users", spec.fingerprint)
@@ -117,7 +120,7 @@ def _seed_primary(
         connection.execute("DROP TABLE IF EXISTS users")
         connection.execute(_CREATE_USERS)
         for table in _TABLES:
-            mark_table(connection, table, spec.fingerprint)
+            mark_as_created_by_labkit(connection, table, spec.fingerprint)
         _copy_rows(connection, spec, progress)
         copy_s = stopwatch.lap()
         with progress("indexing the users", 2, "indexes") as bar:
@@ -144,7 +147,7 @@ def _seed_primary(
         bar.update(2)
         cluster.wait_for_catchup(CATCHUP_DEADLINE_S)
         bar.update(3)
-    return Seeding(
+    return SeedingStats(
         spec=recorded_spec,
         already_there=False,
         **_read_relation_sizes(connection),
@@ -196,7 +199,7 @@ def remove(cluster: Cluster) -> dict[str, bool]:
             table_ownership.check_not_reserved(connection, "users")
             with connection.transaction():
                 for table in (*_TABLES, InsertWorkload.table):
-                    is_labkits = is_marked(connection, table)
+                    is_labkits = is_created_by_labkit(connection, table)
                     if is_labkits is not None:
                         dropped[table] = is_labkits
                     if is_labkits:
@@ -223,7 +226,7 @@ def _copy_rows(
 
 def _read_recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | None:
     """Return the fingerprint of the fully seeded dataset, or None if there is none."""
-    if not all(is_marked(connection, table) for table in _TABLES):
+    if not all(is_created_by_labkit(connection, table) for table in _TABLES):
         return None
     row = connection.execute("SELECT spec FROM labkit_dataset").fetchone()
     return row[0] if row else None
@@ -257,7 +260,7 @@ def check_disk_space(cluster: Cluster, spec: DatasetSpec) -> None:
         free_bytes = shutil.disk_usage(nodes[0][1]).free
         if need_bytes > free_bytes:
             raise Declined(
-                f"{count(spec.users, 'user')} on {', '.join(name for name, _ in nodes)} need about "
+                f"{format_quantity(spec.users, 'user')} on {', '.join(name for name, _ in nodes)} need about "
                 f"{format_gib(need_bytes)}, and the file system of {nodes[0][1]} has "
                 f"{format_gib(free_bytes)} free",
                 remedy=[

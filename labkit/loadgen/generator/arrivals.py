@@ -61,7 +61,7 @@ def _validate_stage(i: int, stage: Stage) -> list[str]:
     return below + ([] if stage.seconds >= 0 else [f"stage {i}: {stage.seconds:g} s goes back in time"])
 
 
-class Schedule:
+class RampSchedule:
     """A piecewise linear function of time: it begins at `start`, follows the stages, then keeps the last value."""
 
     def __init__(self, start: float, stages: Sequence[Stage] = ()) -> None:
@@ -107,8 +107,8 @@ class ClosedLoop:
     think_s: float = 0.0
     stages: tuple[Stage, ...] = ()
 
-    def schedule(self) -> Schedule:
-        return Schedule(self.users, self.stages)
+    def schedule(self) -> RampSchedule:
+        return RampSchedule(self.users, self.stages)
 
     def split(self, n: int) -> list[ClosedLoop]:
         """Split the users into n groups, whose sizes add up to the total at the start and at the end of every stage."""
@@ -137,8 +137,8 @@ class OpenLoop:
     stages: tuple[Stage, ...] = ()
     phase: float = 0.0
 
-    def schedule(self) -> Schedule:
-        return Schedule(self.rate, self.stages)
+    def schedule(self) -> RampSchedule:
+        return RampSchedule(self.rate, self.stages)
 
     def split(self, n: int) -> list[OpenLoop]:
         """Split into n loads that add up to this one: constant arrivals are interleaved, Poisson ones superposed."""

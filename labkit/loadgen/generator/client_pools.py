@@ -17,9 +17,9 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.connections import ConnectionSlot, NodeConnectionPool
-from labkit.loadgen.generator.polling import Poller
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
+from labkit.loadgen.generator.socket_polling import Poller
 from labkit.loadgen.generator.spec import ClientSpec, LoadSpec
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.workloads.script.workload import ScriptWorkload

@@ -20,7 +20,7 @@ from psycopg import OperationalError
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import LoadError
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.polling import IN, OUT, Poller
+from labkit.loadgen.generator.socket_polling import IN, OUT, Poller
 
 OPENING, IDLE, BUSY, DOWN = range(4)
 CONNECT_TIMEOUT_NS = 5_000_000_000

@@ -21,7 +21,6 @@ from psycopg import pq
 
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
-from labkit.loadgen.generator.cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.client_pools import build_connection_pools
 from labkit.loadgen.generator.connections import (
     BUSY,
@@ -35,8 +34,9 @@ from labkit.loadgen.generator.connections import (
 from labkit.loadgen.generator.fast_path import FastPath
 from labkit.loadgen.generator.ledger_writer import open_ledger
 from labkit.loadgen.generator.live_stats import LiveStatsWriter
-from labkit.loadgen.generator.polling import OUT, WAIT_GRANULARITY_NS, minimise_timer_slack
+from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.records import RequestRecorder, open_recorder
+from labkit.loadgen.generator.socket_polling import OUT, WAIT_GRANULARITY_NS, minimise_timer_slack
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.target_selection import RouteFile, add_latency_tracking, build_picker_factory
 from labkit.loadgen.generator.transports import create_transport
@@ -176,11 +176,13 @@ class LoadEngine:
         now = time.monotonic_ns()
         for pool in self._pools:
             for start in pool.waiting:
-                self._record_failure(start, now - start, now, pool.index, records.DEADLINE)
+                self._record_failure(start, now - start, now, pool.index, records.DEADLINE_EXCEEDED)
             pool.waiting.clear()
             for slot in pool.slots:
                 if slot.state == BUSY:
-                    self._drop_connection(slot, records.DEADLINE, records.CLIENT_ERROR_MESSAGES[records.DEADLINE], now)
+                    self._drop_connection(
+                        slot, records.DEADLINE_EXCEEDED, records.CLIENT_ERROR_MESSAGES[records.DEADLINE_EXCEEDED], now
+                    )
 
     # -- event loop -------------------------------------------------------------------------------------------
 
@@ -415,7 +417,7 @@ class LoadEngine:
         """Record a failed request. `sent` holds its rows, outcome and script, and is empty if it was never sent."""
         rows, outcome, script = sent or (0, records.FAIL, 0)
         self._sqlstates[sqlstate] += 1
-        if sqlstate == records.DEADLINE:
+        if sqlstate == records.DEADLINE_EXCEEDED:
             self._problems.setdefault(sqlstate, f"{self._names[node]}: {records.CLIENT_ERROR_MESSAGES[sqlstate]}")
         self._recorder.add(start - self._spec.epoch_ns, wait, now - start, rows, sqlstate, node, outcome, script)
         self._outstanding -= 1
@@ -449,10 +451,12 @@ class LoadEngine:
             oldest = now - self._timeout_ns
             for slot in pool.slots if is_slow_tick or self._timeout_ns < _LONG_TIMEOUT_NS else ():
                 if slot.state == BUSY and slot.start_ns < oldest:
-                    self._drop_connection(slot, records.DEADLINE, records.CLIENT_ERROR_MESSAGES[records.DEADLINE], now)
+                    self._drop_connection(
+                        slot, records.DEADLINE_EXCEEDED, records.CLIENT_ERROR_MESSAGES[records.DEADLINE_EXCEEDED], now
+                    )
             while pool.waiting and pool.waiting[0] < oldest:
                 start = pool.waiting.popleft()
-                self._record_failure(start, now - start, now, pool.index, records.DEADLINE)
+                self._record_failure(start, now - start, now, pool.index, records.DEADLINE_EXCEEDED)
             if (is_slow_tick and pool.expire_connect_attempts(now, self._by_fd)) | pool.open_due_connections(
                 now, self._by_fd
             ):

@@ -30,7 +30,7 @@ from psycopg import pq
 
 from labkit._internal import files
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters.system.worker_pool import CONTEXT, WorkerPool
+from labkit.clusters.system.worker_pool import MULTIPROCESSING_CONTEXT, WorkerPool
 from labkit.errors import LoadError
 from labkit.loadgen.generator.clock_offsets import ClockOffset, measure_clock_offsets, read_host_id
 from labkit.loadgen.generator.engine import run_load
@@ -112,8 +112,8 @@ class GeneratorPool:
         self._starting: list[Future[int]] = []
         self._background_jobs: list[tuple[Future[Any], StoppableSpec]] = []
         self._initialised: list[tuple[Workload, bool]] = []
-        self._barrier = CONTEXT.Barrier(processes, _set_start_time)
-        self._start_ns = CONTEXT.Value("q")
+        self._barrier = MULTIPROCESSING_CONTEXT.Barrier(processes, _set_start_time)
+        self._start_ns = MULTIPROCESSING_CONTEXT.Value("q")
         self._executor = executor or WorkerPool(processes, _init_worker, self._barrier, self._start_ns)
         if self.own:
             with _block_sigint():

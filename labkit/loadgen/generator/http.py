@@ -26,9 +26,9 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import ConnectionSlot, RequestFailure, RequestNotSent
-from labkit.loadgen.generator.polling import OUT, Poller, create_poller
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.records import RowBuffer
+from labkit.loadgen.generator.socket_polling import OUT, Poller, create_poller
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.workloads.base import HttpRequest, HttpResponse, HttpWorkload
 from labkit.results.parquet import PartWriter
@@ -307,7 +307,7 @@ class HttpConnection(ConnectionSlot):
             body = result.body[: 4 * _MAX_BODY_CHARS].decode(errors="replace")[:_MAX_BODY_CHARS]
             return RequestFailure(f"LK{result.code}", f"HTTP status {result.code}: {body}")
         if headers is None or not self._http.check(result, self.parameters) or not self._is_json_correct(result):
-            return RequestFailure(records.WRONG_ANSWER, self.parameters[0].decode(), result.ntuples)
+            return RequestFailure(records.SQLSTATE_WRONG_RESPONSE, self.parameters[0].decode(), result.ntuples)
         if self._http.timings is not None:
             self._http.timings.record(headers, self.start_ns, self.sent_ns, now)
         return None

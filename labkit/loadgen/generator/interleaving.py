@@ -25,11 +25,11 @@ from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.connections import open_all_connections
 from labkit.loadgen.generator.engine import LoadEngine
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.schema import ArmTurns, InterleavedResult
+from labkit.results.schema import ArmTimeSlices, InterleavedResult
 
 BATCHES = 10
 """An arm's time slices are summed into this many batches, which are nearly independent, unlike adjacent slices."""
-MIN_TURN_S, MAX_TURN_S = 0.02, 0.2
+MIN_TIME_SLICE_S, MAX_TIME_SLICE_S = 0.02, 0.2
 _REQUESTS_PER_TURN = 8
 """A time slice lasts at least this many mean service times, so that ramp-up and drain are a small part of it."""
 _MIN_WARMUP_S = 0.2
@@ -105,9 +105,9 @@ class _PausableEngine(LoadEngine):
         self._recorder.flush()
         return total - responses, (ended_ns - began_ns) / 1e9
 
-    def result(self, turns: list[tuple[int, float]]) -> ArmTurns:
+    def result(self, turns: list[tuple[int, float]]) -> ArmTimeSlices:
         batches = np.array_split(np.array(turns), min(BATCHES, len(turns)))
-        return ArmTurns(
+        return ArmTimeSlices(
             nodes=list(
                 dict.fromkeys(name for target in self._spec.targets for name in target.behind or (target.name,))
             ),
@@ -139,7 +139,7 @@ class _PausableEngine(LoadEngine):
             self._time_out_remaining_requests()
 
 
-def run_interleaved(spec: InterleavedSpec) -> InterleavedResult:
+def run_interleaved_loads(spec: InterleavedSpec) -> InterleavedResult:
     """Connect all arms, choose the length of a time slice, and run the arms alternately. Raises LoadError."""
     parent = os.getppid()
     result = InterleavedResult(workload=spec.workload, node_cpus=spec.node_cpus)
@@ -156,8 +156,8 @@ def run_interleaved(spec: InterleavedSpec) -> InterleavedResult:
             engine.connect()
         stack.enter_context(records.disable_garbage_collection())
         service_s = max(engine.warm_up() for engine in engines.values())
-        turn_s, lead_in_s = max(MIN_TURN_S, _REQUESTS_PER_TURN * service_s), 0.0
-        if turn_s > min(MAX_TURN_S, spec.duration_s / BATCHES):
+        turn_s, lead_in_s = max(MIN_TIME_SLICE_S, _REQUESTS_PER_TURN * service_s), 0.0
+        if turn_s > min(MAX_TIME_SLICE_S, spec.duration_s / BATCHES):
             return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
         if spec.node_cpus is not None:
             # A server that was idle still has its full CPU quota, so an unmeasured lead-in uses that quota up first.

@@ -59,7 +59,7 @@ def create_generator_pool() -> GeneratorPool:
 
 def run_load(spec: LoadSpec) -> LoadStats:
     """Run one load with k6. Raises LoadError, or BadInput if k6 does not support the load."""
-    program, (script, env) = k6_executable.find_path(), _choose_script(spec)
+    program, (script, env) = k6_executable.find_k6_executable(), _choose_script(spec)
     if program is None:
         raise LoadError("there is no k6 on PATH", remedy=k6_executable.INSTALL_ADVICE)
     while (early_s := spec.start_ns / 1e9 - time.monotonic()) > 0:
@@ -73,7 +73,7 @@ def run_load(spec: LoadSpec) -> LoadStats:
         command = [program, "run", "--no-usage-report", "--summary-export", str(summary)]
         command += ["--summary-trend-stats", _STATISTICS]
         command += [part for name, value in env.items() for part in ("-e", f"{name}={value}")]
-        with _K6Process([*command, str(paths.configs() / "k6" / script)]) as process:
+        with _K6Process([*command, str(paths.configs_folder() / "k6" / script)]) as process:
             return _monitor_k6(process, spec, summary)
 
 
@@ -118,7 +118,7 @@ class _K6Process:
     def __init__(self, command: list[str]) -> None:
         self._process = subprocess.Popen(
             command,
-            env=external_commands.environment(),
+            env=external_commands.build_english_locale_env(),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -218,8 +218,10 @@ def _monitor_k6(process: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats
     )
     if to_ns <= warm_ns:
         return result
-    reported = summaries.read(summary, "phase:measured", (to_ns - warm_ns) / 1e9)
+    reported = summaries.read_k6_summary(summary, "phase:measured", (to_ns - warm_ns) / 1e9)
     if reported.errors:
         problem = process.reason or "k6 counts responses with a status other than 200 as failed"
         result = result.changed(sqlstates={UNEXPLAINED: reported.errors}, problems={UNEXPLAINED: problem})
-    return result.changed(reported=reported, measured=reported.requests, requests=summaries.read(summary).requests)
+    return result.changed(
+        reported=reported, measured=reported.requests, requests=summaries.read_k6_summary(summary).requests
+    )

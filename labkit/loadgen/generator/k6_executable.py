@@ -11,6 +11,6 @@ INSTALL_ADVICE = make_text_remedy(
 )
 
 
-def find_path() -> str | None:
+def find_k6_executable() -> str | None:
     """Return the path of k6, or None if it is not on PATH."""
     return shutil.which("k6")

@@ -11,7 +11,7 @@ from labkit.loadgen.generator.connections import ConnectionSlot
 from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.results.ledger import FAIL, OK, UNKNOWN, WARNED, Ledger
+from labkit.results.client_write_log import FAIL, OK, UNKNOWN, WARNED, Ledger
 
 _OUTCOMES = {records.OK: OK, records.FAIL: FAIL, records.UNKNOWN: UNKNOWN}
 

@@ -15,11 +15,11 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.live_stats import LiveStatsReader, PerSecondStats
 from labkit.results import layout
-from labkit.results.schema import LoadBlock, PlanPosition
+from labkit.results.schema import BlockSchedulePosition, LoadBlock
 
 _WIDTH, _HEIGHT, _LEFT, _TOP, _GAP, _BOTTOM = 640, 120, 64, 58, 26, 36
 _COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
@@ -46,7 +46,7 @@ def is_in_jupyter() -> bool:
 class ChartedBlock:
     """A block in the live chart: its schedule position, a description of its load, and its per-second statistics."""
 
-    cell: PlanPosition
+    cell: BlockSchedulePosition
     load: str
     seconds: dict[int, PerSecondStats] = field(default_factory=dict)
 
@@ -90,7 +90,7 @@ class LiveView:
         """Return the path of a block's statistics file. Each shard adds its number to the name."""
         return layout.live_stats_path(self._folder, block)
 
-    def begin(self, cell: PlanPosition, arrivals: Arrivals, files: Sequence[Path]) -> None:
+    def begin(self, cell: BlockSchedulePosition, arrivals: Arrivals, files: Sequence[Path]) -> None:
         """Start showing a new block, whose generators write their statistics to `files`."""
         self._reader = LiveStatsReader(files)
         newest = max((at for block in self._blocks for at in block.seconds), default=0)
@@ -129,7 +129,7 @@ class LiveView:
 def describe_arrivals(arrivals: Arrivals) -> str:
     """Describe an arrival process in words, such as "10 users, then 20"."""
     load = (
-        count(arrivals.users, "user")
+        format_quantity(arrivals.users, "user")
         if isinstance(arrivals, ClosedLoop)
         else f"{arrivals.rate:,.0f} requests/s offered"
     )

@@ -17,9 +17,9 @@ import numpy as np
 from psycopg import OperationalError, pq
 
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.cancellation import QueryCanceller, is_query_in_flight
 from labkit.loadgen.generator.connections import CONNECTION_ERRORS, ConnectionSlot, RequestFailure
-from labkit.loadgen.generator.polling import IN, OUT, Poller, create_poller
+from labkit.loadgen.generator.query_cancellation import QueryCanceller, is_query_in_flight
+from labkit.loadgen.generator.socket_polling import IN, OUT, Poller, create_poller
 from labkit.loadgen.generator.spec import Target
 from labkit.loadgen.generator.wire_protocol import (
     DirectSocket,
@@ -28,7 +28,7 @@ from labkit.loadgen.generator.wire_protocol import (
     encode_in_batches,
     is_unencrypted,
 )
-from labkit.loadgen.workloads.base import KeysFunction, Parameters, Workload, get_keys_method
+from labkit.loadgen.workloads.base import ExpectedKeysFunction, Parameters, Workload, get_expected_keys_function
 
 STATEMENT_NAME = b"labkit"
 BINARY = 1
@@ -40,14 +40,14 @@ class PostgresTransport:
     """The transport for a workload that consists of one prepared statement."""
 
     def __init__(self, workload: Workload) -> None:
-        self._workload, self._keys = workload, get_keys_method(workload)
+        self._workload, self._keys = workload, get_expected_keys_function(workload)
         self._prepared = PreparedStatement(STATEMENT_NAME, [BINARY] * len(workload.types), BINARY)
 
     def requests(self, rng: np.random.Generator) -> Iterator[Sequence[Any]]:
         requests, keys = self._workload.requests(rng), self._keys
         return requests if keys is None else encode_in_batches(requests, lambda batch: self._encode_batch(batch, keys))
 
-    def _encode_batch(self, batch: list[Parameters], keys: KeysFunction) -> Iterable[EncodedRequest]:
+    def _encode_batch(self, batch: list[Parameters], keys: ExpectedKeysFunction) -> Iterable[EncodedRequest]:
         prepared = self._prepared
         return zip(batch, batch, itertools.repeat(0), itertools.repeat(prepared), prepared.messages(batch), keys(batch))
 
@@ -114,7 +114,7 @@ class PostgresConnection(ConnectionSlot):
     def __init__(self, hosts: HostSelector, workload: Workload) -> None:
         super().__init__()
         self._hosts, self._statement, self._types = hosts, workload.statement.encode(), workload.types
-        self._pre_encoded = get_keys_method(workload) is not None
+        self._pre_encoded = get_expected_keys_function(workload) is not None
         """Whether this connection's requests are of the type `EncodedRequest`, and so may bypass libpq."""
         self._pgconn: pq.abc.PGconn | None = None
         self._direct_socket: DirectSocket | None = None
@@ -255,7 +255,9 @@ class PostgresConnection(ConnectionSlot):
             if self.warning:
                 return RequestFailure(records.COMMIT_WARNING, self.warning, result.ntuples, records.UNKNOWN)
             return RequestFailure(
-                records.WRONG_ANSWER, repr(self.parameters[0] if self._pre_encoded else self.parameters), result.ntuples
+                records.SQLSTATE_WRONG_RESPONSE,
+                repr(self.parameters[0] if self._pre_encoded else self.parameters),
+                result.ntuples,
             )
         sqlstate = (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").decode() or records.CONNECTION_LOST
         severity = result.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)

@@ -16,18 +16,18 @@ from labkit.results.parquet import PartWriter
 from labkit.results.schema import CANNOT_CONNECT as CANNOT_CONNECT
 from labkit.results.schema import DROPPED as DROPPED
 from labkit.results.schema import OUTCOMES
-from labkit.results.schema import WRONG_ANSWER as WRONG_ANSWER
+from labkit.results.schema import SQLSTATE_WRONG_RESPONSE as SQLSTATE_WRONG_RESPONSE
 
 # Client-side errors are recorded as SQLSTATEs of class LK, which the SQL standard leaves to implementations.
-DEADLINE = "LK001"
+DEADLINE_EXCEEDED = "LK001"
 COMMIT_WARNING = "LK004"
 ROUTED_AWAY = "LK005"
 SCRIPT_ERROR = "LK008"
 CONNECTION_LOST = "08006"
 CLIENT_ERROR_MESSAGES = {
-    DEADLINE: "no response before the deadline",
+    DEADLINE_EXCEEDED: "no response before the deadline",
     DROPPED: "dropped: max_in_flight requests were already awaiting a response",
-    WRONG_ANSWER: "the response was wrong",
+    SQLSTATE_WRONG_RESPONSE: "the response was wrong",
     COMMIT_WARNING: "the server warned that the commit is local only",
     ROUTED_AWAY: "the request was abandoned because the load was rerouted to another node",
     SCRIPT_ERROR: "the script stopped with an error",
@@ -40,7 +40,7 @@ SUCCESS_CODE = 0
 """The `ended` code of a successful request. Every other code stands for a pair of SQLSTATE and outcome."""
 
 _FORMAT = struct.Struct("<qqqihBB")
-DTYPE = np.dtype(
+REQUEST_RECORD_DTYPE = np.dtype(
     [
         ("start_ns", "<i8"),
         ("wait_ns", "<i8"),
@@ -83,7 +83,7 @@ class RequestRecorder:
         self.buffer = bytearray(_CAPACITY * self.size)
         self.limit = len(self.buffer)
         self.offset = 0
-        self._view = np.frombuffer(self.buffer, dtype=DTYPE)
+        self._view = np.frombuffer(self.buffer, dtype=REQUEST_RECORD_DTYPE)
         self._writer, self._block, self._nodes = writer, block, list(nodes)
         self._scripts = scripts
         self._codes = {("", OK): SUCCESS_CODE}

@@ -18,9 +18,9 @@ from psycopg import OperationalError, pq
 
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import RequestFailure
-from labkit.loadgen.generator.polling import IN, OUT, Poller
 from labkit.loadgen.generator.postgres import HostSelector, PostgresConnection
 from labkit.loadgen.generator.script_steps import CompiledScript, StatementStep
+from labkit.loadgen.generator.socket_polling import IN, OUT, Poller
 from labkit.loadgen.workloads.script.evaluation import Variables
 from labkit.loadgen.workloads.script.steps import Statement
 from labkit.loadgen.workloads.script.values import ScriptError
@@ -43,7 +43,7 @@ The statement is executed if the name is None, and otherwise prepared under that
 """
 
 
-class TimerPoller:
+class SleepAwarePoller:
     """A poller that also reports a connection as readable when its script's sleep is over."""
 
     def __init__(self, inner: Poller) -> None:
@@ -109,7 +109,7 @@ class ScriptConnection(PostgresConnection):
         variables: Variables,
     ) -> None:
         super().__init__(hosts, workload)
-        self.alarms: TimerPoller
+        self.alarms: SleepAwarePoller
         self._setup_statements, self.variables = statements, variables
         self._remaining_setup: list[SetupStatement] = []
         self._script_result = _ScriptResult()
@@ -274,7 +274,7 @@ class ScriptConnection(PostgresConnection):
             return self._describe_error(result, step)
         self._script_result.ntuples += result.ntuples
         if problem := step.check_result(result, self.variables):
-            return RequestFailure(records.WRONG_ANSWER, f"{step.where}: {problem}")
+            return RequestFailure(records.SQLSTATE_WRONG_RESPONSE, f"{step.where}: {problem}")
         return None
 
     def _describe_error(self, result: pq.abc.PGresult | None, step: StatementStep) -> RequestFailure | None:

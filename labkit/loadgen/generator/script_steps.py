@@ -20,7 +20,7 @@ from labkit.loadgen.workloads.script.steps import (
     PipelineCommand,
     Script,
     SetVariable,
-    Sleep,
+    SleepCommand,
     Statement,
 )
 from labkit.loadgen.workloads.script.values import ScriptError, Value, decode_text, encode_parameter, is_true, to_double
@@ -91,7 +91,7 @@ class CompiledScript:
                 )
             elif isinstance(step, SetVariable):
                 self.steps.append(_SetVariableStep(step.name, compiler.compile_expression(step.value), i + 1))
-            elif isinstance(step, Sleep):
+            elif isinstance(step, SleepCommand):
                 self.steps.append(_SleepStep(compiler.compile_expression(step.time), step.unit_s, i + 1))
             elif isinstance(step, JumpStep):
                 condition = _always_false if step.unless is None else compiler.compile_expression(step.unless)

@@ -9,11 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from labkit.loadgen.generator import script_lookups
-from labkit.loadgen.generator.polling import Poller, create_poller
+from labkit.loadgen.generator import single_statement_scripts
 from labkit.loadgen.generator.postgres import HostSelector
-from labkit.loadgen.generator.script_connection import ScriptConnection, SetupStatement, TimerPoller
+from labkit.loadgen.generator.script_connection import ScriptConnection, SetupStatement, SleepAwarePoller
 from labkit.loadgen.generator.script_steps import CompiledScript, make_statement_name
+from labkit.loadgen.generator.socket_polling import Poller, create_poller
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.generator.wire_protocol import encode_in_batches
 from labkit.loadgen.workloads.script.steps import Statement
@@ -42,15 +42,15 @@ class ScriptTransport:
 
     def __init__(self, workload: ScriptWorkload) -> None:
         self._workload = workload
-        self._alarms = TimerPoller(create_poller())
+        self._alarms = SleepAwarePoller(create_poller())
         self._client_ids = itertools.count()
         self._slots: dict[str, list[ScriptConnection]] = {}
-        self._presampled = script_lookups.presample_lookups(workload)
-        lookups_only = all(map(script_lookups.is_lookup, workload.scripts))
+        self._presampled = single_statement_scripts.presample_lookups(workload)
+        lookups_only = all(map(single_statement_scripts.is_single_statement_script, workload.scripts))
         self._connection_class = (
-            script_lookups.PresampledLookupConnection
+            single_statement_scripts.PresampledLookupConnection
             if self._presampled
-            else script_lookups.LookupConnection
+            else single_statement_scripts.LookupConnection
             if lookups_only
             else ScriptConnection
         )
@@ -75,7 +75,7 @@ class ScriptTransport:
         the script, because replicas must not be sent scripts that write.
         """
         if self._presampled:
-            return encode_in_batches(self._presampled.requests(rng), script_lookups.encode_requests)
+            return encode_in_batches(self._presampled.requests(rng), single_statement_scripts.encode_requests)
         compiled = compile_scripts(self._workload, Random(int(rng.integers(2**62))))
         for name, slots in self._slots.items():
             next_script = map(compiled.__getitem__, self._workload.sample_script_indexes(rng, name)).__next__

@@ -175,4 +175,4 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
     )
 
 
-deprecation.names(__name__)
+deprecation.support_legacy_names(__name__)

@@ -10,7 +10,7 @@ from labkit._internal import files
 from labkit.loadgen.generator.connections import NodeConnectionPool
 from labkit.loadgen.generator.records import SUCCESS_CODE
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.routing.policies import Picker, make_picker, update_ewma
+from labkit.loadgen.routing.policies import NodePicker, make_node_picker, update_ewma
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 
@@ -18,7 +18,10 @@ class RouteFile:
     """Reads the route file, which names the nodes that currently serve a load."""
 
     def __init__(
-        self, path: Path, pools: Sequence[NodeConnectionPool], choose: Callable[[Sequence[NodeConnectionPool]], Picker]
+        self,
+        path: Path,
+        pools: Sequence[NodeConnectionPool],
+        choose: Callable[[Sequence[NodeConnectionPool]], NodePicker],
     ) -> None:
         self._path, self._pools, self._choose = path, pools, choose
         self._file_version = (0, 0)
@@ -47,19 +50,19 @@ def write_route_file(path: Path, *names: str) -> None:
     files.write_atomically(path, "\n".join(names) + "\n", durable=False)
 
 
-def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnectionPool]], Picker]:
+def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnectionPool]], NodePicker]:
     """Return a function that applies the load's routing policy to a list of pools, seeded for reproducibility.
 
     Scripts that write go to the writer node, and the policy routes all other scripts.
     """
     rng, load = random.Random(spec.seed), spec.workload
     if not isinstance(load, ScriptWorkload) or not load.writer:
-        return lambda pools: make_picker(spec.policy, pools, rng)
+        return lambda pools: make_node_picker(spec.policy, pools, rng)
 
-    def split_reads_and_writes(pools: Sequence[NodeConnectionPool]) -> Picker:
+    def split_reads_and_writes(pools: Sequence[NodeConnectionPool]) -> NodePicker:
         readers = [i for i, pool in enumerate(pools) if pool.name in load.readers]
         (writer,) = (i for i, pool in enumerate(pools) if pool.name == load.writer)
-        pick, write_share = make_picker(spec.policy, [pools[i] for i in readers], rng), load.write_share
+        pick, write_share = make_node_picker(spec.policy, [pools[i] for i in readers], rng), load.write_share
         return lambda: writer if rng.random() < write_share else readers[pick()]
 
     return split_reads_and_writes

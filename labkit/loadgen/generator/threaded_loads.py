@@ -15,7 +15,7 @@ from labkit.loadgen.generator.records import RequestRecorder
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import LoadStats
 
-ENDLESS_S = 10 * 365 * 24 * 3600.0
+ENDLESS_DURATION_S = 10 * 365 * 24 * 3600.0
 _JOIN_TIMEOUT_S = 5.0
 
 _BARRIER_TIMEOUT_S = 60.0

@@ -11,9 +11,9 @@ import numpy as np
 from labkit.errors import BadInput
 from labkit.loadgen.generator.connections import ConnectionSlot
 from labkit.loadgen.generator.http import HttpTransport
-from labkit.loadgen.generator.polling import Poller
 from labkit.loadgen.generator.postgres import HostSelector, PostgresTransport
 from labkit.loadgen.generator.script_transport import ScriptTransport
+from labkit.loadgen.generator.socket_polling import Poller
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import Target, uses_http
 from labkit.loadgen.workloads.base import HttpWorkload

@@ -19,7 +19,7 @@ from psycopg import pq
 
 from labkit.loadgen.generator.connections import ConnectionSlot
 
-MAX_ROWS: Final = 24
+MAX_DIRECTLY_PARSED_ROWS: Final = 24
 """The most rows that are parsed without libpq. Beyond about 20 rows, libpq is faster than this module."""
 _MAX_REQUEST_BYTES: Final = 1024  # A request of this size always fits into an empty socket buffer in one write.
 # Read less than 8 KiB at a time. The server sends at most 8 KiB at once, and on macOS the socketpair that
@@ -40,7 +40,8 @@ _PARSE_COMPLETE: Final = _encode_message(b"1")
 _DESCRIBE_EXECUTE_SYNC: Final = _encode_message(b"D", b"P\0") + _encode_message(b"E", bytes(5)) + _encode_message(b"S")
 _RESPONSE_START: Final = _encode_message(b"2") + b"T"
 _SUFFIX_BY_ROW_COUNT: Final = tuple(
-    (n, _encode_message(b"C", b"SELECT %d\0" % n) + _encode_message(b"Z", b"I")) for n in range(MAX_ROWS + 1)
+    (n, _encode_message(b"C", b"SELECT %d\0" % n) + _encode_message(b"Z", b"I"))
+    for n in range(MAX_DIRECTLY_PARSED_ROWS + 1)
 )
 ONE_ROW_SUFFIX: Final = _SUFFIX_BY_ROW_COUNT[1][1]
 _DATA_ROW: Final = ord("D")

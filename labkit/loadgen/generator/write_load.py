@@ -7,22 +7,22 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
-from labkit._internal.units import count
 from labkit.clusters import sql, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import LoadError
 from labkit.loadgen.generator import target_selection
 from labkit.loadgen.generator.arrivals import ClosedLoop
-from labkit.loadgen.generator.background import BackgroundJob
-from labkit.loadgen.generator.blocks import build_block_spec
+from labkit.loadgen.generator.background_job import BackgroundJob
+from labkit.loadgen.generator.block_runner import build_block_spec
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.proxied_writers import UNKNOWN_SERVER
 from labkit.loadgen.generator.spec import ClientSpec, LoadSpec, Target
 from labkit.loadgen.workloads.append_rows import AppendRows, InsertWorkload
-from labkit.results import layout, ledger
+from labkit.results import client_write_log, layout
 from labkit.results.schema import LoadStats
 from labkit.results.store import Run
 
@@ -53,10 +53,14 @@ class WriteLoad(BackgroundJob[LoadStats]):
 
         Raises LoadError if the load ends first, or WaitTimeout.
         """
-        before = ledger.count_records(self._ledger)
-        what = count(transactions, "more acknowledged transaction") + f" on {self.serving}" * bool(self.serving)
+        before = client_write_log.count_records(self._ledger)
+        what = format_quantity(transactions, "more acknowledged transaction") + f" on {self.serving}" * bool(
+            self.serving
+        )
         self.wait_until(
-            lambda: ledger.count_acknowledged(self._ledger, self.serving, before) >= transactions, deadline_s, what
+            lambda: client_write_log.count_acknowledged(self._ledger, self.serving, before) >= transactions,
+            deadline_s,
+            what,
         )
 
     def _build_crash_error(self) -> LoadError:
@@ -66,30 +70,30 @@ class WriteLoad(BackgroundJob[LoadStats]):
     def _on_stopped(self) -> None:
         if self.route is not None:
             self.route.unlink()
-        self.cut_off = ledger.move_to_table(self._ledger, self.run, self.spec.block)
+        self.cut_off = client_write_log.move_to_table(self._ledger, self.run, self.spec.block)
 
 
-def create_table(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) -> None:
+def recreate_append_table(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) -> None:
     """Create the workload's empty table, and wait until every replica has it. Raises ClusterError, WaitTimeout."""
     with cluster.primary().session() as connection, connection.transaction():
         table_ownership.check_replaceable(connection, workload.table)
         for statement in workload.schema:
             connection.execute(statement)
-        table_ownership.mark_table(connection, workload.table, "rows of a write load")
+        table_ownership.mark_as_created_by_labkit(connection, workload.table, "rows of a write load")
     cluster.wait_for_catchup(deadline_s)
 
 
-def ensure_table(primary: Node, workload: InsertWorkload) -> str:
+def ensure_insert_table(primary: Node, workload: InsertWorkload) -> str:
     """Create the table of `insert` unless it exists; return the cluster's system identifier. Raises ClusterError."""
     with primary.session() as connection, connection.transaction():
         # Do not wait for replicas here, because the load may be meant to demonstrate hanging commits.
         connection.execute("SET LOCAL synchronous_commit = local")
         table_ownership.check_replaceable(connection, workload.table)
-        if table_ownership.is_marked(connection, workload.table) is None:
+        if table_ownership.is_created_by_labkit(connection, workload.table) is None:
             for statement in workload.schema:
                 connection.execute(statement)
-            table_ownership.mark_table(connection, workload.table, "rows of the workload insert")
-        return sql.system_identifier(connection)
+            table_ownership.mark_as_created_by_labkit(connection, workload.table, "rows of the workload insert")
+        return sql.read_system_identifier(connection)
 
 
 def start_writers(

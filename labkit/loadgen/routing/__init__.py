@@ -11,8 +11,8 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from labkit._internal.names import Policy
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.units import count
 from labkit.errors import BadInput
 from labkit.loadgen.generator.targets import Target, compute_even_share
 from labkit.loadgen.routing.arms import Arm
@@ -79,7 +79,8 @@ def select_nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
         raise BadInput(f"arm {arm}: cluster {cluster.name} has no replica", remedy=remedy)
     if len(replicas) < arm.min_replicas:
         raise BadInput(
-            f"arm {arm} needs {count(arm.min_replicas, 'replica')}, cluster {cluster.name} has {len(replicas)} up",
+            f"arm {arm} needs {format_quantity(arm.min_replicas, 'replica')}, "
+            f"cluster {cluster.name} has {len(replicas)} up",
             remedy=make_text_remedy("choose other arms"),
         )
     chosen = replicas if arm.replicas == "all" else replicas[: arm.replicas]

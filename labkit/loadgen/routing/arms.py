@@ -45,8 +45,8 @@ class Arm(str):
 
 PRIMARY_ONLY = Arm(names.PRIMARY_ONLY, primary=True, replicas=0)
 REPLICAS = Arm(names.REPLICAS, primary=False, replicas="all")
-PRIMARY_ONLY_MORE = Arm(names.PRIMARY_ONLY_MORE, primary=True, replicas=0, more_connections=True)
-REPLICAS_MORE = Arm(names.REPLICAS_MORE, primary=False, replicas="all", more_connections=True)
+PRIMARY_ONLY_MORE = Arm(names.PRIMARY_ONLY_MORE_CONNECTIONS, primary=True, replicas=0, more_connections=True)
+REPLICAS_MORE = Arm(names.REPLICAS_MORE_CONNECTIONS, primary=False, replicas="all", more_connections=True)
 ALL_NODES = Arm(names.ALL_NODES, primary=True, replicas="all")
 
 

@@ -10,7 +10,7 @@ from typing import Protocol, assert_never
 
 from labkit._internal.names import Policy
 
-Picker = Callable[[], int]
+NodePicker = Callable[[], int]
 """A function that returns the index of the node for the next operation."""
 
 
@@ -28,7 +28,7 @@ class NodeLoad(Protocol):
         ...
 
 
-def make_picker(name: Policy, nodes: Sequence[NodeLoad], rng: random.Random | None = None) -> Picker:
+def make_node_picker(name: Policy, nodes: Sequence[NodeLoad], rng: random.Random | None = None) -> NodePicker:
     """Return a picker that applies the named policy to one or more nodes. Randomised policies use `rng`.
 
     A picker does not know which nodes are down. When a node goes down or comes back, the caller must build a new picker
@@ -51,12 +51,12 @@ def make_picker(name: Policy, nodes: Sequence[NodeLoad], rng: random.Random | No
             assert_never(name)
 
 
-def make_round_robin_picker(nodes: Sequence[object]) -> Picker:
+def make_round_robin_picker(nodes: Sequence[object]) -> NodePicker:
     """Return a lock-free round-robin picker. A pick is a single C call, so it is atomic under the GIL."""
     return itertools.cycle(range(len(nodes))).__next__
 
 
-def _make_locked_round_robin_picker(nodes: Sequence[object]) -> Picker:
+def _make_locked_round_robin_picker(nodes: Sequence[object]) -> NodePicker:
     """Return a round-robin picker whose counter is guarded by a mutex, as in the reference report's service."""
     lock, count, next_index = threading.Lock(), len(nodes), 0
 
@@ -70,12 +70,12 @@ def _make_locked_round_robin_picker(nodes: Sequence[object]) -> Picker:
     return pick_node
 
 
-def _make_random_picker(nodes: Sequence[object], rng: random.Random) -> Picker:
+def _make_random_picker(nodes: Sequence[object], rng: random.Random) -> NodePicker:
     uniform, count = rng.random, len(nodes)
     return lambda: int(uniform() * count)
 
 
-def _make_least_in_flight_picker(nodes: Sequence[NodeLoad]) -> Picker:
+def _make_least_in_flight_picker(nodes: Sequence[NodeLoad]) -> NodePicker:
     """Return a picker that chooses the node with the fewest operations in flight. Ties are broken round-robin."""
     count, picked = len(nodes), len(nodes) - 1
 
@@ -88,7 +88,7 @@ def _make_least_in_flight_picker(nodes: Sequence[NodeLoad]) -> Picker:
     return pick_node
 
 
-def _make_two_random_choices_picker(nodes: Sequence[NodeLoad], rng: random.Random) -> Picker:
+def _make_two_random_choices_picker(nodes: Sequence[NodeLoad], rng: random.Random) -> NodePicker:
     """Return a picker that samples two nodes and chooses the one with fewer operations in flight.
 
     Comparing only two nodes is enough to keep the busiest node close to the average: M. Mitzenmacher, "The Power of Two
@@ -106,7 +106,7 @@ def _make_two_random_choices_picker(nodes: Sequence[NodeLoad], rng: random.Rando
     return pick_node
 
 
-def _make_latency_weighted_picker(nodes: Sequence[NodeLoad], rng: random.Random) -> Picker:
+def _make_latency_weighted_picker(nodes: Sequence[NodeLoad], rng: random.Random) -> NodePicker:
     """Return a random picker that weights each node by the inverse of its recent latency.
 
     A node without a latency sample gets the weight of the fastest node.

@@ -10,8 +10,8 @@ from time import monotonic_ns, thread_time_ns
 from typing import get_args
 
 from labkit._internal.names import Policy
-from labkit.loadgen.routing.policies import Picker, make_picker
-from labkit.results.schema.events import PickCost
+from labkit.loadgen.routing.policies import NodePicker, make_node_picker
+from labkit.results.schema.events import NodeSelectionTiming
 
 THREADS = 4
 _SINGLE_THREAD_BATCHES = 41
@@ -27,14 +27,14 @@ class _IdleNode:
     latency_ns: float = 1e6
 
 
-def measure_pick_costs(nodes: int = 2) -> list[PickCost]:
+def measure_node_selection_costs(nodes: int = 2) -> list[NodeSelectionTiming]:
     """Measure the cost of one pick for each policy, single-threaded and under contention. Takes about 0.6 s.
 
     Thread CPU time is measured, so other programs have little effect. The policies are interleaved batch by batch, so
     the remaining noise affects them equally. The fastest empty loop is subtracted. The cost includes the function call
     and the CPU time that threads spend waiting for each other.
     """
-    picks = {name: make_picker(name, [_IdleNode()] * nodes) for name in get_args(Policy)}
+    picks = {name: make_node_picker(name, [_IdleNode()] * nodes) for name in get_args(Policy)}
     loop_ns = min(_time_pick_batch(None) for _ in range(_SINGLE_THREAD_BATCHES)) / _PICKS_PER_BATCH
     batches: dict[tuple[Policy, int], list[float]] = {(name, count): [] for count in (1, THREADS) for name in picks}
     for _ in range(_SINGLE_THREAD_BATCHES):
@@ -45,7 +45,7 @@ def measure_pick_costs(nodes: int = 2) -> list[PickCost]:
             for name, pick in picks.items():
                 batches[name, THREADS].append(_time_contended_picks(pick, threads))
     return [
-        PickCost(
+        NodeSelectionTiming(
             policy=name,
             nodes=nodes,
             threads=count,
@@ -55,7 +55,7 @@ def measure_pick_costs(nodes: int = 2) -> list[PickCost]:
     ]
 
 
-def _time_pick_batch(pick: Picker | None) -> int:
+def _time_pick_batch(pick: NodePicker | None) -> int:
     """Return the CPU time of one batch of picks in ns, or that of the empty loop if `pick` is None."""
     iterations = itertools.repeat(None, _PICKS_PER_BATCH)
     began = thread_time_ns()
@@ -68,7 +68,7 @@ def _time_pick_batch(pick: Picker | None) -> int:
     return thread_time_ns() - began
 
 
-def _time_contended_picks(pick: Picker, threads: ThreadPoolExecutor) -> float:
+def _time_contended_picks(pick: NodePicker, threads: ThreadPoolExecutor) -> float:
     """Return the CPU time per pick in ns while all threads pick as fast as they can."""
     start = threading.Barrier(THREADS)
 

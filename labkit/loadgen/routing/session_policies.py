@@ -87,7 +87,7 @@ class SessionState:
         return max(self.token, self.seen + (replica != self.home))
 
 
-Router = Callable[[SessionState], Awaitable[int]]
+ReadRouter = Callable[[SessionState], Awaitable[int]]
 """A coroutine function that returns the index of the node for the session's next read."""
 
 
@@ -96,9 +96,9 @@ def uses_lsn_tokens(policy: ReadPolicy) -> bool:
     return policy in ("token-skip", "token-wait", "token-any", "wait-for-lsn")
 
 
-def make_router(
+def make_read_router(
     policy: ReadPolicy, servers: ClusterView, *, after_write_s: float = 1.0, wait_s: float = 0.1, poll_s: float = POLL_S
-) -> Router:
+) -> ReadRouter:
     """Return the router that implements a read policy.
 
     after_write_s: for `primary-after-write`, how long a session reads from the primary after its own write.

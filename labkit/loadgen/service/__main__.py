@@ -28,7 +28,7 @@ import uvloop
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, LabkitError
 from labkit.loadgen.service.app import list_prepared_statements, make_app
-from labkit.loadgen.service.client_limits import make_limited_protocol
+from labkit.loadgen.service.client_limits import make_http_protocol_with_limits
 from labkit.loadgen.service.metrics import Metrics
 from labkit.loadgen.service.node_pools import NodePools
 from labkit.loadgen.service.spec import ServiceSpec
@@ -83,7 +83,7 @@ async def _serve_requests(spec: ServiceSpec, listener: socket.socket, status_out
         host, port = listener.getsockname()[:2]
         config = uvicorn.Config(
             make_app(nodes, metrics),
-            http=make_limited_protocol(spec),
+            http=make_http_protocol_with_limits(spec),
             ws="none",
             lifespan="off",
             access_log=False,

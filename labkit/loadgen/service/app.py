@@ -104,7 +104,7 @@ def _build_workload_sql(name: str) -> str:
 
 def _make_read_handler(nodes: NodePools, statement: str, endpoint: HttpEndpoint) -> _Handler:
     """Return the request handler for a workload's endpoint."""
-    validate = TypeAdapter(openapi.request_model(endpoint)).validate_python
+    validate = TypeAdapter(openapi.build_request_model(endpoint)).validate_python
     has_query = any(f"{{{name}}}" not in path for name in endpoint.parameters for path in endpoint.paths)
 
     async def serve_single_row(request: Request) -> Response:

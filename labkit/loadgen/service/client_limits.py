@@ -41,7 +41,7 @@ class _BufferedTransport:
         self._transport.close()
 
 
-def make_limited_protocol(spec: ServiceSpec) -> type[HttpToolsProtocol]:
+def make_http_protocol_with_limits(spec: ServiceSpec) -> type[HttpToolsProtocol]:
     """Return an HTTP protocol class that disconnects clients that send too much, send too slowly or do not read.
 
     A client has `client_timeout_s` to send the headers of its first request, to finish a request that it has begun, and

@@ -13,11 +13,11 @@ import asyncpg
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.lsn import parse_lsn
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.units import count
 from labkit.errors import ClusterError
 from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
-from labkit.loadgen.routing.policies import Picker, make_picker
+from labkit.loadgen.routing.policies import NodePicker, make_node_picker
 from labkit.loadgen.service.asyncpg_connect import connect
 from labkit.loadgen.service.metrics import Metrics
 from labkit.loadgen.service.pool import CONNECT_ERRORS, NodeUnavailable, Pool, PoolExhausted
@@ -43,7 +43,7 @@ class NodePools:
         self.pools: list[Pool] = []
         self._available: list[Pool] = []
         self._lsns: dict[Pool, int] = {}
-        self._pick: Picker = int
+        self._pick: NodePicker = int
         self._monitor_tasks: list[asyncio.Task[None]] = []
 
     async def open(self) -> None:
@@ -116,7 +116,7 @@ class NodePools:
         highest, lagging_before = max(lsns.values(), default=0), [other for other in self.pools if other.lag_reason]
         for other, lsn in lsns.items():
             other.lag_reason = (
-                f"{count(highest - lsn, 'byte')} behind" if highest - lsn > self._spec.max_lag_bytes else ""
+                f"{format_quantity(highest - lsn, 'byte')} behind" if highest - lsn > self._spec.max_lag_bytes else ""
             )
         if lagging_before != [other for other in self.pools if other.lag_reason]:
             self._refresh_available_pools()
@@ -137,7 +137,7 @@ class NodePools:
         responsive = [pool for pool in self.pools if not pool.down_reason]
         self._available = [pool for pool in responsive if not pool.lag_reason] or responsive
         if self._available:
-            self._pick = make_picker(self._spec.policy, self._available)
+            self._pick = make_node_picker(self._spec.policy, self._available)
 
 
 async def _poll_lsn(dsn: str, on_lsn: Callable[[int], None]) -> None:

@@ -29,7 +29,7 @@ _Json = dict[str, Any]
 _PROBLEM = {"$ref": "#/components/schemas/Problem"}
 
 
-def request_model(endpoint: HttpEndpoint) -> type[BaseModel]:
+def build_request_model(endpoint: HttpEndpoint) -> type[BaseModel]:
     """Return the model of an endpoint's parameters, in order, followed by `limit` if the endpoint returns a list."""
     fields: dict[str, Any] = {name: (_Text if kind is str else kind, ...) for name, kind in endpoint.parameters.items()}
     if not endpoint.one:
@@ -63,7 +63,7 @@ def build_document() -> _Json:
 
 def _read_operation(endpoint: HttpEndpoint, path: str) -> _Json:
     """Return the OpenAPI operation for one path of a workload's endpoint."""
-    request_schema, noun = request_model(endpoint).model_json_schema(), endpoint.row.__name__
+    request_schema, noun = build_request_model(endpoint).model_json_schema(), endpoint.row.__name__
     parameters = [
         {"name": name, "in": "path" if f"{{{name}}}" in path else "query"}
         | {"required": name in endpoint.parameters, "schema": schema}

@@ -22,7 +22,7 @@ Rng: TypeAlias = "np.random.Generator"
 Result: TypeAlias = "pq.abc.PGresult"
 Parameters = list[bytes]
 ResultCheck = Callable[[Result, Parameters], bool]
-KeysFunction = Callable[[list[Parameters]], list[bytes]]
+ExpectedKeysFunction = Callable[[list[Parameters]], list[bytes]]
 
 
 @dataclass
@@ -69,7 +69,7 @@ class Workload(Protocol):
         ...
 
 
-def get_keys_method(workload: Workload) -> KeysFunction | None:
+def get_expected_keys_function(workload: Workload) -> ExpectedKeysFunction | None:
     """Return the workload's optional `keys` method, or None.
 
     A read workload defines `keys` if a correct result is any single row that begins with a known value. The method

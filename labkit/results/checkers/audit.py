@@ -25,12 +25,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from labkit._internal.replication import Replication
-from labkit._internal.units import count
-from labkit.results import ledger
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.sync_replication_setting import Replication
+from labkit.results import client_write_log
 from labkit.results.layout import View
-from labkit.results.schema import LAB_KILLED, ManagedBlock, TrialBlock, Verdict
-from labkit.results.schema.base import VerdictText
+from labkit.results.schema import LAB_KILLED, ManagedFailoverBlock, TrialBlock, Verdict
+from labkit.results.schema.base import TruthyVerdictString
 from labkit.results.store import Run
 
 if TYPE_CHECKING:
@@ -58,12 +58,12 @@ class Audit:
     """False if the rows were not read back. All classes are then empty."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "verdict", VerdictText(self.verdict))
+        object.__setattr__(self, "verdict", TruthyVerdictString(self.verdict))
 
     @property
     def counts(self) -> dict[str, int | None]:
         """The number of rows in each class; None if nothing was read back."""
-        return {name: len(getattr(self, name)) if self.was_read else None for name in CLASSES}
+        return {name: len(getattr(self, name)) if self.was_read else None for name in ROW_CLASSES}
 
     @property
     def acknowledged(self) -> int | None:
@@ -71,7 +71,7 @@ class Audit:
         return len(self.kept) + len(self.lost) if self.was_read else None
 
 
-CLASSES = ("kept", "lost", "recovered", "gone", "contradicted", "refused", "duplicated", "unexpected")
+ROW_CLASSES = ("kept", "lost", "recovered", "gone", "contradicted", "refused", "duplicated", "unexpected")
 
 
 def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None) -> Audit:
@@ -90,14 +90,16 @@ def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None
     late = int((writes.loc[ok, "done_ns"] > read_ns).sum()) if read_ns is not None else 0
     if present is None:
         return make_unknown_audit(
-            f"nothing was read back, of {count(int(writes.loc[ok, 'rows'].sum()), 'acknowledged row')}"
+            f"nothing was read back, of {format_quantity(int(writes.loc[ok, 'rows'].sum()), 'acknowledged row')}"
         )
     if len(twice := attempted[entries > 1]):
-        held = count(len(twice), "key")
+        held = format_quantity(len(twice), "key")
         return Audit("unknown", f"the ledger is wrong: it holds {held} more than once, as {twice[0]}", **classes)
     if late:
         return Audit(
-            "unknown", f"{count(late, 'row was', 'rows were')} acknowledged after the rows were read back", **classes
+            "unknown",
+            f"{format_quantity(late, 'row was', 'rows were')} acknowledged after the rows were read back",
+            **classes,
         )
     if wrong := [f"{len(classes[name]):,} {name}" for name in DEFECT_CLASSES if len(classes[name])]:
         return Audit("false", ", ".join(wrong), **classes)
@@ -105,7 +107,7 @@ def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None
         return Audit("unknown", "no row was acknowledged, so none could be lost", **classes)
     reason = "the one acknowledged row is there"
     if len(acknowledged) > 1:
-        reason = f"all {count(len(acknowledged), 'acknowledged row')} are there"
+        reason = f"all {format_quantity(len(acknowledged), 'acknowledged row')} are there"
     return Audit("true", reason, **classes)
 
 
@@ -137,7 +139,7 @@ def _sort_unique_keys(keys: Keys) -> Keys:
 
 def make_unknown_audit(reason: str) -> Audit:
     """Return an `unknown` audit for rows that were not read back."""
-    nothing: dict[str, Any] = dict.fromkeys(CLASSES, _make_empty_keys())
+    nothing: dict[str, Any] = dict.fromkeys(ROW_CLASSES, _make_empty_keys())
     return Audit("unknown", reason, **nothing, was_read=False)
 
 
@@ -146,20 +148,20 @@ def audit_run(run: Run, block: int | None = None) -> Audit:
 
     Raises RunUnreadable if the run has no ledger, and RunDamaged if the ledger or the saved rows were modified.
     """
-    trials, writes = _select_trials(run, block), ledger.read_writes(run, block)
+    trials, writes = _select_trials(run, block), client_write_log.read_writes(run, block)
     present = read_present_keys(run, "promoted", block)
     if present is None and any("promoted" in trial.views for trial in trials):
         return make_unknown_audit("the rows that were read back are not kept")
     return audit_writes(writes, present, min((trial.read_ns for trial in trials), default=None))
 
 
-def _select_trials(run: Run, block: int | None) -> list[TrialBlock | ManagedBlock]:
-    return [b for b in run.blocks if isinstance(b, TrialBlock | ManagedBlock) and block in (None, b.block)]
+def _select_trials(run: Run, block: int | None) -> list[TrialBlock | ManagedFailoverBlock]:
+    return [b for b in run.blocks if isinstance(b, TrialBlock | ManagedFailoverBlock) and block in (None, b.block)]
 
 
 def count_in_flight(run: Run) -> int:
     """Count the transactions that have no outcome because labkit was killed while they were in flight."""
-    writes = ledger.read_writes(run)
+    writes = client_write_log.read_writes(run)
     return int((writes["sqlstate"] == LAB_KILLED).sum())
 
 
@@ -174,14 +176,14 @@ def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | 
     return in_view["key"].to_numpy(dtype=np.int64) if was_read or len(in_view) else None
 
 
-def lost_rows(run: Run, found: Audit, block: int | None = None) -> pd.DataFrame:
+def tabulate_lost_rows(run: Run, found: Audit, block: int | None = None) -> pd.DataFrame:
     """Return one row per lost key: key, node, and intent_ms and acknowledged_ms since the start of the run.
 
     If the failed primary's own rows were read, the frame also has xid, commit_lsn and commit_utc.
     """
     import pandas as pd  # imported late: the playground only classifies keys
 
-    writes = ledger.read_writes(run, block)
+    writes = client_write_log.read_writes(run, block)
     writes = writes[writes["outcome"] == "ok"]
     keys = _expand_keys(writes)
     rows = pd.DataFrame(

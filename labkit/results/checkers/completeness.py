@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from labkit._internal.units import count, number
+from labkit._internal.number_formatting import format_measurement, format_quantity
 from labkit.errors import RunUnreadable
 from labkit.results import layout
 from labkit.results.schema import Block, LoadBlock
@@ -26,7 +26,7 @@ def find_problems(run: Run) -> list[str]:
     if missing:
         messages.append(_describe_missing_blocks(run, missing))
     elif messages and run.record.planned is None:
-        messages[0] += f"; it has {count(sum(_is_finished(block) for block in run.blocks), 'finished block')}"
+        messages[0] += f"; it has {format_quantity(sum(_is_finished(block) for block in run.blocks), 'finished block')}"
     if run.state != "running" and (unfinished := run.tables.list_unfinished_parts()):
         names = ", ".join(part.relative_to(run.path).as_posix() for part in unfinished)
         messages.append(f"the files of an unfinished block are not listed in run.json, and are not read: {names}")
@@ -65,7 +65,8 @@ def _describe_interrupted_blocks(run: Run) -> list[str]:
     """Describe the blocks that were interrupted but still have results."""
     short = [block for block in run.blocks if isinstance(block, LoadBlock) and block.has_figures and block.interrupted]
     return [
-        f"a block of {block.cell} was cut short after {number(block.measured_s)} s, and its figures cover that time"
+        f"a block of {block.cell} was cut short after {format_measurement(block.measured_s)} "
+        "s, and its figures cover that time"
         for block in short
     ]
 
@@ -74,6 +75,6 @@ def _describe_missing_blocks(run: Run, missing: Counter[str]) -> str:
     planned = run.record.planned or {}
     named = [f"{cell} ({n} of {planned[cell]})" if planned[cell] > 1 else cell for cell, n in missing.items()]
     more = [f"{len(named) - _MAX_NAMED} more"] if len(named) > _MAX_NAMED else []
-    blocks = count(sum(planned.values()), "planned block")
+    blocks = format_quantity(sum(planned.values()), "planned block")
     verb = "is" if missing.total() == 1 else "are"
     return f"{missing.total()} of {blocks} {verb} missing: {'; '.join([*named[:_MAX_NAMED], *more])}"

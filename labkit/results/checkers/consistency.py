@@ -33,9 +33,9 @@ import pandas as pd
 
 from labkit._internal import names
 from labkit._internal.percentiles import percentiles
-from labkit._internal.replication import Level
+from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.results.checkers import session_guarantees
-from labkit.results.checkers.session_guarantees import Numbers, SessionOperations, StaleReads
+from labkit.results.checkers.session_guarantees import Int64Array, SessionOperations, StaleReads
 from labkit.results.schema import (
     AnomalySummary,
     ConsistencyBlock,
@@ -60,11 +60,11 @@ Versions = np.ndarray[Any, np.dtype[np.int32]]
 class SnapshotConflicts:
     """Pairs of snapshots that form a long fork, by index: `snapshots[i]` conflicts with `by[i]`, its first conflict."""
 
-    snapshots: Numbers
-    by: Numbers
+    snapshots: Int64Array
+    by: Int64Array
 
 
-def find_snapshot_conflicts(versions: Versions, node: Numbers) -> SnapshotConflicts:
+def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotConflicts:
     """Find conflicting snapshots. `versions` is (snapshots, registers); `node` is each snapshot's node number."""
     by = np.full(len(versions), -1, np.int64)
     for chain in split_into_chains(versions, node):
@@ -80,7 +80,7 @@ def find_snapshot_conflicts(versions: Versions, node: Numbers) -> SnapshotConfli
     return SnapshotConflicts(snapshots, by[snapshots])
 
 
-def split_into_chains(versions: Versions, node: Numbers) -> Iterator[Numbers]:
+def split_into_chains(versions: Versions, node: Int64Array) -> Iterator[Int64Array]:
     """Yield the snapshots' indices as chains, in which each snapshot contains everything in the earlier ones.
 
     There is one chain per node, unless a node contradicts itself, as after a failover that lost commits.
@@ -98,7 +98,7 @@ def split_into_chains(versions: Versions, node: Numbers) -> Iterator[Numbers]:
 def recheck_block(run: Run, block: ConsistencyBlock) -> ConsistencyResult:
     """Repeat the consistency check of a recorded block. Raises RunUnreadable if its rows were not kept."""
     since = {block.primary: 0} | ({block.promoted: block.promoted_ns} if block.promoted and block.promoted_ns else {})
-    return check_block(
+    return check_block_consistency(
         run,
         block.block,
         measured_ns=block.measured_ns,
@@ -108,14 +108,14 @@ def recheck_block(run: Run, block: ConsistencyBlock) -> ConsistencyResult:
     )
 
 
-def check_block(
+def check_block_consistency(
     run: Run,
     number: int,
     *,
     measured_ns: tuple[int, int],
     bound_ms: float,
     primary_since: dict[str, int],
-    levels: Sequence[Level] = (),
+    levels: Sequence[SyncCommitLevel] = (),
 ) -> ConsistencyResult:
     """Check a block once all its rows are written. Rates and latencies cover only the measured part.
 
@@ -125,19 +125,19 @@ def check_block(
     """
     sessions = run.table("sessions", block=number)
     snapshots = run.table("snapshots", block=number) if run.has("snapshots", number) else None
-    return check_rows(
+    return check_row_consistency(
         sessions, snapshots, measured_ns=measured_ns, bound_ms=bound_ms, primary_since=primary_since, levels=levels
     )
 
 
-def check_rows(
+def check_row_consistency(
     sessions: pd.DataFrame,
     snapshots: pd.DataFrame | None,
     *,
     measured_ns: tuple[int, int],
     bound_ms: float,
     primary_since: dict[str, int],
-    levels: Sequence[Level] = (),
+    levels: Sequence[SyncCommitLevel] = (),
 ) -> ConsistencyResult:
     """Check the given rows of `sessions` and `snapshots`; see `check_block`."""
     ops, bound_ns = SessionOperations(sessions), int(bound_ms * 1e6)
@@ -166,7 +166,7 @@ def check_rows(
 
 
 def _summarize_reads_after_write(
-    ops: SessionOperations, own: StaleReads, levels: Sequence[Level]
+    ops: SessionOperations, own: StaleReads, levels: Sequence[SyncCommitLevel]
 ) -> list[ReadsAfterWrite]:
     """Summarize, per commit level, the reads that directly follow the session's write of the same register."""
     order = np.lexsort((ops.start_ns, ops.session))
@@ -217,7 +217,7 @@ def _compute_performance_fields(
 
 
 def _find_uninterrupted_spans(
-    ops: SessionOperations, node: pd.Series[Any], rows: Numbers, what: Literal["reads", "commits"]
+    ops: SessionOperations, node: pd.Series[Any], rows: Int64Array, what: Literal["reads", "commits"]
 ) -> Sequence[ServingSpan]:
     """Return the spans in which each node served operations without a long pause."""
     spans = []

@@ -11,7 +11,7 @@ import numpy.typing as npt
 from labkit.results.schema import FaultImpact
 
 BIN_NS = 100_000_000
-HANGS_NS = 1_000_000_000
+HANG_THRESHOLD_NS = 1_000_000_000
 _WINDOW_NS = 500_000_000
 """The window in which a node's share of the reads is measured.
 
@@ -46,7 +46,7 @@ def measure_impact(
     span in which it should have served nothing; None if there is no such span.
     """
     affected = reads.select((reads.asked_ns >= trouble_ns) & (reads.asked_ns < to_ns))
-    hanging = affected.latency_ns > HANGS_NS
+    hanging = affected.latency_ns > HANG_THRESHOLD_NS
     bad_bins = np.unique((affected.asked_ns[~affected.ok | hanging] - trouble_ns) // BIN_NS)
     return FaultImpact(
         requests=len(affected.ok),

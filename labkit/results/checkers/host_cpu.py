@@ -20,14 +20,14 @@ from labkit.results.schema import Block, HostCpu, LoadBlock
 
 HOST, GENERATOR, LAB, KERNEL, SERVICE = "host", "generator", "lab", "kernel", "service"
 BUSY, IDLE, STOLEN = "cpu_busy_seconds_total", "cpu_idle_seconds_total", "cpu_stolen_seconds_total"
-PROCESSES = "cpu_seconds_total"
+PROCESS_CPU_SECONDS = "cpu_seconds_total"
 SPEED_UNITS, SPEED_CPU = "speed_pieces_total", "speed_pieces_cpu_seconds_total"
 """Counters of a CPU speed probe: the fixed units of work completed, and the CPU time that they took."""
-COUNTERS = (BUSY, IDLE, STOLEN, PROCESSES, SPEED_UNITS, SPEED_CPU)
+COUNTERS = (BUSY, IDLE, STOLEN, PROCESS_CPU_SECONDS, SPEED_UNITS, SPEED_CPU)
 _MIN_DURATION_S = 1.0
 """A block shorter than this is pooled with its repetitions before it is checked for CPU use by other programs."""
 
-Series = tuple[Sequence[int] | npt.NDArray[np.int64], Sequence[float] | npt.NDArray[np.float64]]
+CounterSeries = tuple[Sequence[int] | npt.NDArray[np.int64], Sequence[float] | npt.NDArray[np.float64]]
 """Times in ns, ascending, and the values of one counter."""
 
 
@@ -40,7 +40,7 @@ class CpuCounters:
 
     def __init__(
         self,
-        counters: Mapping[tuple[str, str], Series],
+        counters: Mapping[tuple[str, str], CounterSeries],
         cores: int,
         *,
         blind: bool = False,
@@ -66,14 +66,16 @@ class CpuCounters:
             return None
         busy, idle, stolen = (self._compute_counter_increase(HOST, metric, *span) for metric in (BUSY, IDLE, STOLEN))
         parts = {
-            node: self._compute_counter_increase(node, PROCESSES, *span) or 0.0 for node in self._list_measured_nodes()
+            node: self._compute_counter_increase(node, PROCESS_CPU_SECONDS, *span) or 0.0
+            for node in self._list_measured_nodes()
         }
         total = (busy or 0.0) + (idle or 0.0) + (stolen or 0.0)
         if total <= 0:
             return None
         scale = self._cores / total
         blind = self._has_unmeasured_servers or any(
-            2 * self._measure_covered_ns(node, PROCESSES, *span) < span[1] - span[0] for node in self._delayed_nodes
+            2 * self._measure_covered_ns(node, PROCESS_CPU_SECONDS, *span) < span[1] - span[0]
+            for node in self._delayed_nodes
         )
         others = max((busy or 0.0) - sum(parts.values()), 0.0)
         generator = parts.pop(GENERATOR, 0.0)
@@ -98,7 +100,7 @@ class CpuCounters:
         return units / cpu_s if units and cpu_s else None
 
     def _list_measured_nodes(self) -> list[str]:
-        return [node for node, metric in self._monotonic if metric == PROCESSES]
+        return [node for node, metric in self._monotonic if metric == PROCESS_CPU_SECONDS]
 
     def _measure_covered_ns(self, node: str, metric: str, from_ns: int, to_ns: int) -> int:
         """Return how many ns of a span a counter covers; 0 if there is no such counter."""
@@ -119,7 +121,9 @@ class CpuCounters:
         return float(after - before) * (1.0 if missing else (to_ns - from_ns) / counted_ns)
 
 
-def _remove_counter_resets(series: Series, *, restarts: bool) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]:
+def _remove_counter_resets(
+    series: CounterSeries, *, restarts: bool
+) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]:
     """Return a counter with its decreases removed.
 
     A server's counter resets to zero on a restart. A host counter falls only through rounding or iowait accounting

@@ -47,7 +47,7 @@ def _split_at_pauses(writes: pd.DataFrame, pause_ns: int) -> Iterator[tuple[str,
             yield str(node), span
 
 
-def outage(writes: pd.DataFrame, fault_ns: int) -> Outage:
+def compute_outage(writes: pd.DataFrame, fault_ns: int) -> Outage:
     """Compute a trial's outage, and the write rate and commit latency before the fault."""
     ok = writes[writes["outcome"] == "ok"]
     counts = {str(k): int(v) for k, v in writes["outcome"].value_counts().items()}
@@ -70,14 +70,14 @@ def outage(writes: pd.DataFrame, fault_ns: int) -> Outage:
     )
 
 
-def longest_outage(writes: pd.DataFrame, fault_ns: int, to_ns: int) -> Outage:
+def compute_longest_outage(writes: pd.DataFrame, fault_ns: int, to_ns: int) -> Outage:
     """Compute the outage for writers that find the primary themselves.
 
     It is the longest gap between acknowledgements, by any node, that ended after the fault. `to_ns` is when the writers
     stopped. If the longest gap was still open then, its length is unknown, and `first_after_ns` and `rto_ms` are None.
     A final gap no longer than PAUSE_NS is ignored.
     """
-    base = outage(writes, fault_ns)
+    base = compute_outage(writes, fault_ns)
     done = np.sort(writes.loc[writes["outcome"] == "ok", "done_ns"].to_numpy(dtype=np.int64))
     after = done[done > fault_ns]
     if not len(done) or not len(after):
@@ -128,7 +128,7 @@ def find_dual_primary_spans(reigns: list[PrimaryPeriod]) -> list[Span]:
     return merged
 
 
-def split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int = PAUSE_NS) -> SplitBrain | None:
+def detect_split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int = PAUSE_NS) -> SplitBrain | None:
     """Count the rows that were acknowledged while there were two primaries; None if that never happened.
 
     An acknowledged transaction committed at some time between its send and its response. If all transactions of one

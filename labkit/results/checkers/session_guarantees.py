@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-Numbers = np.ndarray[Any, np.dtype[np.int64]]
+Int64Array = np.ndarray[Any, np.dtype[np.int64]]
 Mask = np.ndarray[Any, np.dtype[np.bool_]]
 
 
@@ -27,10 +27,10 @@ Mask = np.ndarray[Any, np.dtype[np.bool_]]
 class TimedVersions:
     """Register versions with their times, as parallel arrays. `row` is the operation that each comes from."""
 
-    register: Numbers  # an arbitrary id, equal for the same register and reader
-    at_ns: Numbers
-    version: Numbers
-    row: Numbers
+    register: Int64Array  # an arbitrary id, equal for the same register and reader
+    at_ns: Int64Array
+    version: Int64Array
+    row: Int64Array
 
 
 @dataclass(frozen=True)
@@ -38,10 +38,10 @@ class StaleReads:
     """The reads that returned an older version than one that was already acknowledged or read (a *due* version)."""
 
     chances: int  # the number of reads for which a version was due
-    reads: Numbers  # the rows of the reads that missed a due version
-    first: Numbers  # for each stale read, the row of the earliest operation that it missed
-    versions: Numbers  # how many versions the read was behind the newest due one
-    for_ns: Numbers  # how long the earliest missed version had been due when the read began
+    reads: Int64Array  # the rows of the reads that missed a due version
+    first: Int64Array  # for each stale read, the row of the earliest operation that it missed
+    versions: Int64Array  # how many versions the read was behind the newest due one
+    for_ns: Int64Array  # how long the earliest missed version had been due when the read began
 
 
 class SessionOperations:
@@ -54,16 +54,16 @@ class SessionOperations:
         )
         ok = (sessions["outcome"] == "ok").to_numpy(bool)
         self.is_write: Mask = (sessions["op"] == "write").to_numpy(bool)
-        self.reads: Numbers = np.flatnonzero(ok & ~self.is_write)  # the rows of successful reads
-        self.writes: Numbers = np.flatnonzero(ok & self.is_write)  # the rows of acknowledged writes
+        self.reads: Int64Array = np.flatnonzero(ok & ~self.is_write)  # the rows of successful reads
+        self.writes: Int64Array = np.flatnonzero(ok & self.is_write)  # the rows of acknowledged writes
 
-    def compute_session_register_ids(self, rows: Numbers, key: Numbers | None = None) -> Numbers:
+    def compute_session_register_ids(self, rows: Int64Array, key: Int64Array | None = None) -> Int64Array:
         """Return an id for each row's (session, register) pair. `key` replaces the rows' own registers."""
         registers = int(self.key.max(initial=0)) + 2  # leaves room for key -1, from a reply without an original
-        own: Numbers = self.session[rows] * registers + (self.key[rows] if key is None else key)
+        own: Int64Array = self.session[rows] * registers + (self.key[rows] if key is None else key)
         return own
 
-    def get_versions_read(self, rows: Numbers) -> TimedVersions:
+    def get_versions_read(self, rows: Int64Array) -> TimedVersions:
         """Return the versions that these reads returned, with their start times."""
         return TimedVersions(self.compute_session_register_ids(rows), self.start_ns[rows], self.version[rows], rows)
 
@@ -141,6 +141,6 @@ def find_stale_reads(due: TimedVersions, shown: TimedVersions) -> StaleReads:
     )
 
 
-def _compute_dense_ranks(numbers: Numbers) -> Numbers:
+def _compute_dense_ranks(numbers: Int64Array) -> Int64Array:
     """Renumber values from 0 without gaps, so that their products stay small."""
     return np.unique(numbers, return_inverse=True)[1]

@@ -11,7 +11,7 @@ from labkit.results.schema.blocks import *
 from labkit.results.schema.consistency import *
 from labkit.results.schema.events import Event as Event
 from labkit.results.schema.imported import *
-from labkit.results.schema.interleaved_turns import *
+from labkit.results.schema.interleaved_time_slices import *
 from labkit.results.schema.managed_failover import *
 from labkit.results.schema.routing import *
 from labkit.results.schema.run_record import *

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Literal
 
-from labkit.results.schema.base import Record
+from labkit.results.schema.base import StoredModel
 
-Better = Literal["more", "less"]
+BetterDirection = Literal["more", "less"]
 MAX_SHORT_LENGTH = 80
 """The maximum length of an answer in the list of runs."""
 
 
-class KeyFigure(Record):
+class KeyFigure(StoredModel):
     """One key figure behind an answer. None means unknown, and integers are counts."""
 
     label: str  # the subject: a workload, a mode or a manager
@@ -21,7 +21,7 @@ class KeyFigure(Record):
     change: float | None = None  # value ÷ before − 1; `value`, `before` and `change` describe a typical round
     low: float | None = None  # 95 % CI of the change if there is a `before`, else of the value
     high: float | None = None
-    better: Better | None = None
+    better: BetterDirection | None = None
     rounds: tuple[float, ...] = ()  # the change in each round
     # If true, `change` and `rounds` come from an interleaved measurement, separate from `value` and `before`.
     interleaved: bool = False
@@ -37,14 +37,14 @@ class KeyFigure(Record):
         return "better" if (self.low > 0) == (self.better == "more") else "worse"
 
 
-class Caveat(Record):
+class Caveat(StoredModel):
     """A warning that makes an answer less reliable."""
 
     phrase: str  # without a full stop
     tag: str  # two or three words for a list: `shared CPU`
 
 
-class FollowUp(Record):
+class FollowUp(StoredModel):
     """A follow-up question, with its answer and a pointer to more detail."""
 
     question: str
@@ -53,7 +53,7 @@ class FollowUp(Record):
     command: str = ""  # the command that measures the answer, if no section has it
 
 
-class Answer(Record):
+class Answer(StoredModel):
     """The result of a run. It claims no more than its 95 % confidence intervals support.
 
     `says` answers the `question` in one sentence, `adds` may be a second one, and `short` is the answer in a few words.

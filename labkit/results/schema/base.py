@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict
 
-from labkit._internal.replication import Replication
+from labkit._internal.sync_replication_setting import Replication
 from labkit.errors import BadInput
 
 SCHEMA_VERSION = 1
@@ -20,15 +20,15 @@ State = Literal["running", "cut off", "complete", "failed"]
 """A run's state. Unlike the stored status, it also reflects whether a process is still executing the run."""
 
 
-class VerdictText(str):
+class TruthyVerdictString(str):
     """A verdict string that is truthy only if it equals `true`, so that it can be used in an `assert`."""
 
     def __bool__(self) -> bool:
         return self == "true"
 
 
-Verdict = Annotated[Literal["true", "false", "unknown"], AfterValidator(VerdictText)]
-VERDICT_WORDS: Mapping[Verdict, str] = {
+Verdict = Annotated[Literal["true", "false", "unknown"], AfterValidator(TruthyVerdictString)]
+VERDICT_DESCRIPTIONS: Mapping[Verdict, str] = {
     "true": "passed",
     "false": "found lost or wrong rows",
     "unknown": "has no verdict",
@@ -57,13 +57,13 @@ ReplicationMode = Annotated[str, AfterValidator(_validate_replication_mode)]
 
 # The load generator's own SQLSTATEs use class LK, to distinguish them from those of servers.
 DROPPED = "LK002"  # an open-loop request that was not sent because of max_in_flight
-WRONG_ANSWER = "LK003"
+SQLSTATE_WRONG_RESPONSE = "LK003"
 LAB_KILLED = "LK006"  # no outcome was recorded, because labkit was killed first
 UNEXPLAINED = "LK007"  # a generator without per-request records, such as k6, counted a failure without a reason
 CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
 
 
-class Record(BaseModel, Mapping[str, Any]):
+class StoredModel(BaseModel, Mapping[str, Any]):
     """An immutable piece of a run's stored data. It keeps unknown fields that a newer labkit has added.
 
     It is also a mapping of its JSON form: `block["arm"]`, `pandas.DataFrame(run.blocks)`.
@@ -76,7 +76,7 @@ class Record(BaseModel, Mapping[str, Any]):
         return self.__class__.model_validate(self.as_json() | changes)
 
     def __getitem__(self, name: str) -> Any:
-        if isinstance(verdict := vars(self).get(name), VerdictText):
+        if isinstance(verdict := vars(self).get(name), TruthyVerdictString):
             return verdict
         fields = {info.alias: field for field, info in type(self).model_fields.items() if info.alias}
         return self.model_dump(mode="json", by_alias=True, include={fields.get(name, name)})[name]

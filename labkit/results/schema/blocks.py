@@ -10,15 +10,15 @@ from typing import Any, Literal, Self
 from pydantic import Field, model_validator
 
 from labkit._internal.names import Policy
-from labkit._internal.replication import Level, Replication
+from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
 from labkit.results.layout import View
-from labkit.results.schema.base import Record, ReplicationMode, Verdict
+from labkit.results.schema.base import ReplicationMode, StoredModel, Verdict
 
 SIGNIFICANT_CPU_SHARE = 0.1
 """A host is disturbed if other programs use more than this share of its cores, and saturated if less is idle."""
 
 
-class HostCpu(Record):
+class HostCpu(StoredModel):
     """The CPU usage of the machine that executed a run, in cores. The parts add up to `cores`; None means unknown."""
 
     cores: int
@@ -53,7 +53,7 @@ class HostCpu(Record):
         return self.idle < SIGNIFICANT_CPU_SHARE * self.cores
 
 
-class Block(Record):
+class Block(StoredModel):
     """One unit of measurement in a run, such as a load or a trial. Its rows in the run's tables carry its number."""
 
     block: int  # the block's number, starting at 0
@@ -99,7 +99,7 @@ Intervention = Literal["nothing", "connections doubled", "users halved", "one lo
 """The one setting that is changed in a short diagnostic round; `nothing` in the control rounds."""
 
 
-class PlanPosition(Record):
+class BlockSchedulePosition(StoredModel):
     """A block's position in the experiment's schedule: its workload, arm and round."""
 
     workload: str
@@ -121,7 +121,7 @@ class PlanPosition(Record):
         return f"{self.workload}, {self.arm}"
 
 
-class GeneratorSummary(Record):
+class GeneratorSummary(StoredModel):
     """The summary of a load generator that records no individual requests. Latencies are of successes, in ms."""
 
     measured_s: float
@@ -136,7 +136,7 @@ class GeneratorSummary(Record):
         return self.requests - self.errors
 
 
-class LoadStats(Record):
+class LoadStats(StoredModel):
     """The statistics of one load generator, or of several combined. The measured part is [warm_until_ns, to_ns)."""
 
     from_ns: int  # the start of the load, in ns since the run's epoch
@@ -167,7 +167,7 @@ class LoadStats(Record):
         return self.generator_cpu_percent
 
 
-class OfferedLoad(Record):
+class OfferedLoad(StoredModel):
     """The offered load, averaged over the measured part: either users or requests per second; the other is None."""
 
     vus: float | None = None  # virtual users
@@ -176,7 +176,7 @@ class OfferedLoad(Record):
     arrival: str | None = None  # the arrival process of an open loop: constant or poisson
 
 
-class LoadBlock(Block, PlanPosition, OfferedLoad, LoadStats):
+class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     """One load: a workload on one arm in one round."""
 
     nodes: list[str]  # the nodes that served the load, directly or behind the service
@@ -264,7 +264,7 @@ class StreamingReplicationBlock(Block):
     """A streaming-replication block: the commits at one level of synchronous_commit. Observations are in the events."""
 
     workload: str
-    arm: Level
+    arm: SyncCommitLevel
     round: int
     from_ns: int
     warm_until_ns: int
@@ -280,7 +280,7 @@ class StreamingReplicationBlock(Block):
         return self.arm
 
 
-class WriteStats(Record):
+class WriteStats(StoredModel):
     """The writers' statistics on the initial primary.
 
     In quorum-commit they cover the time after the warm-up. In a trial they cover the time before the fault.
@@ -300,11 +300,11 @@ class Outage(WriteStats):
     rto_ms: float | None  # the time between those two acknowledgements; None if one is missing
 
 
-class ReplicationFields(Record):
+class ReplicationFields(StoredModel):
     """The synchronous replication setting of a block."""
 
     mode: ReplicationMode
-    level: Level  # synchronous_commit
+    level: SyncCommitLevel  # synchronous_commit
 
     @property
     def replication(self) -> Replication:
@@ -329,7 +329,7 @@ class QuorumCommitBlock(Block, ReplicationFields, WriteStats):
         return f"{self.mode}/{self.level}"
 
 
-class Survivor(Record):
+class SurvivingNodeState(StoredModel):
     """The state of a surviving node at the survey step of a failover. LSNs are integers, or None if it has none."""
 
     name: str
@@ -346,7 +346,7 @@ class Survivor(Record):
     stray: bool = False  # whether the node's WAL has diverged from the primary's history
 
 
-class CandidateRow(Record):
+class CandidateRow(StoredModel):
     """One row of the table from which a failover picks its candidate. LSNs are integers, or None if there is none."""
 
     node: str
@@ -361,7 +361,7 @@ class CandidateRow(Record):
     chosen_by: str  # the managers whose rule would promote it, comma-separated
 
 
-class RowCounts(Record):
+class AuditRowCounts(StoredModel):
     """The number of rows in each audit class; see labkit.results.checkers.audit."""
 
     kept: int
@@ -397,7 +397,7 @@ class AuditedBlock(Block, ReplicationFields, Outage):
     views: list[View]  # the nodes whose rows were read back
     verdict: Verdict
     reason: str
-    counts: RowCounts | None  # None: not read back
+    counts: AuditRowCounts | None  # None: not read back
     back_ns: int | None = None  # when the old primary had come back as a replica
     took_s: float | None = None  # the whole trial, including the creation of a new cluster if there was one
 
@@ -411,7 +411,7 @@ class TrialBlock(AuditedBlock):
     """One trial of failover or durability-matrix, in which the primary is lost."""
 
     new: str  # the promoted node
-    counts: RowCounts
+    counts: AuditRowCounts
     decision: list[CandidateRow]
     choices: dict[str, str | None]  # manager -> the node that its rule would promote; None if it would refuse
     overridden: list[str]  # reasons to refuse that accept_data_loss overrode
@@ -427,7 +427,7 @@ class TrialBlock(AuditedBlock):
         return f"{self.mode}/{self.level} {self.fault}"
 
 
-class PromotionAttempt(Record):
+class PromotionAttempt(StoredModel):
     """The outcome of one pg_promote() call."""
 
     preflight: list[str] = []  # the warnings of the preflight check

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Literal
 
 from labkit._internal import names
-from labkit._internal.replication import Level
-from labkit.results.schema.base import Record, ReplicationMode
+from labkit._internal.sync_replication_setting import SyncCommitLevel
+from labkit.results.schema.base import ReplicationMode, StoredModel
 from labkit.results.schema.blocks import Block
 
 
-class ExampleOperation(Record):
+class ExampleOperation(StoredModel):
     """One operation in the example of an anomaly: a session's or observer's read or write, with its node and time."""
 
     who: str  # a session or an observer, as "session 12"
@@ -21,7 +21,7 @@ class ExampleOperation(Record):
     end_ns: int
 
 
-class AnomalySummary(Record):
+class AnomalySummary(StoredModel):
     """The occurrences of one anomaly; see labkit.results.checkers.consistency.
 
     `versions` and `ms` are histograms, keyed by each bucket's upper bound.
@@ -36,14 +36,14 @@ class AnomalySummary(Record):
     witness: list[ExampleOperation] = []  # one example, in order of time
 
 
-class ReadsAfterWrite(Record):
+class ReadsAfterWrite(StoredModel):
     """The reads that directly follow the session's write of the same register, at one synchronous_commit level.
 
     Only the first read after each write counts. If later reads counted too, a session that reads more often would show
     a lower share of stale reads.
     """
 
-    level: Level
+    level: SyncCommitLevel
     reads: int
     missed: int  # reads that did not show the write
     pause_p50_ms: float  # from the commit's acknowledgement until the read began
@@ -51,7 +51,7 @@ class ReadsAfterWrite(Record):
     both_p99_ms: float | None = None
 
 
-class ServingSpan(Record):
+class ServingSpan(StoredModel):
     """A time span in which a node served reads or acknowledged commits without a long pause."""
 
     node: str
@@ -61,7 +61,7 @@ class ServingSpan(Record):
     operations: int
 
 
-class ConsistencyResult(Record):
+class ConsistencyResult(StoredModel):
     """The result of labkit.results.checkers.consistency for a block. Rates and latencies cover the measured part."""
 
     reads: int  # successful reads
@@ -80,7 +80,7 @@ class ConsistencyResult(Record):
     served: list[ServingSpan]  # These spans cover the whole block, including the warm-up.
 
 
-class Disturbance(Record):
+class Disturbance(StoredModel):
     """A disturbance that a scenario applied to a node, with its start and end."""
 
     cause: str  # a few words for a figure, as "replay held by a query"
@@ -101,7 +101,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
     workload: str = names.REGISTERS  # whether reads query only the registers, or also run the user's scripts
     round: int  # counts from 0; blocks of one round are compared with each other
     mode: ReplicationMode
-    levels: list[Level]  # synchronous_commit levels, assigned to the writers round-robin
+    levels: list[SyncCommitLevel]  # synchronous_commit levels, assigned to the writers round-robin
     nodes: list[str]  # all nodes involved, the primary first
     promoted: str | None = None  # the new primary after a failover
     promoted_ns: int | None = None  # when the promotion was complete

@@ -9,16 +9,16 @@ from __future__ import annotations
 from typing import ClassVar, Literal
 
 from labkit._internal.names import Policy
-from labkit._internal.replication import Level
-from labkit.results.schema.base import Record
+from labkit._internal.sync_replication_setting import SyncCommitLevel
+from labkit.results.schema.base import StoredModel
 
 CONTROL_ROWS = 20_000
 """The control statement counts this many rows and reads no table, so its time shows the speed of the CPU."""
-MIN_TURNS = 6
+MIN_EXPLAIN_EXECUTIONS = 6
 """The minimum number of EXPLAIN executions on each server for a confidence interval."""
 
 
-class StatementTimings(Record):
+class StatementTimings(StoredModel):
     """A statement's EXPLAIN results on one server: each execution's time, and median page counts. No user data."""
 
     node: str
@@ -34,7 +34,7 @@ class StatementTimings(Record):
     round_trip_ms: float | None = None  # the shortest round trip of a no-op statement
 
 
-class ServerLoadStats(Record):
+class ServerLoadStats(StoredModel):
     """A server's cache and CPU statistics under load, for differences that a single statement does not show."""
 
     node: str
@@ -43,7 +43,7 @@ class ServerLoadStats(Record):
     crowd_ms: tuple[float, ...] = ()  # the CPU-only query's mean time in concurrent sessions, per repetition
 
 
-class Event(Record):
+class Event(StoredModel):
     """The base class of events. `t_ns` is set when the event is recorded."""
 
     kind: str
@@ -119,7 +119,7 @@ class TrialEvent(Event):
     block: int | None = None
 
 
-class ClosingFailed(Event):
+class DrillCleanupFailed(Event):
     """The cleanup of a failover drill failed."""
 
     kind: str = "closing_failed"
@@ -165,7 +165,7 @@ class Stall(Event):
 # --- service ------------------------------------------------------------------------------------------------------
 
 
-class PickCost(Event):
+class NodeSelectionTiming(Event):
     """A microbenchmark of how long a policy takes to pick a node for a request."""
 
     kind: str = "pick_cost"
@@ -229,17 +229,17 @@ class CommitLatencies(Event):
     """The latencies of the commits at one synchronous_commit level, in order."""
 
     kind: str = "commits"
-    level: Level
+    level: SyncCommitLevel
     synchronous: str  # the synchronous replica that the commits may wait for
     latency_ms: list[float]
     seconds: float  # the total duration, including pauses between commits
 
 
-class Visibility(Event):
+class CommitVisibilityDelays(Event):
     """The delays until commits became visible on a replica, in ms after each commit was acknowledged."""
 
     kind: str = "visibility"
-    level: Level
+    level: SyncCommitLevel
     node: str
     stale_ms: list[float]  # upper bound: when the first response that had the row arrived
     missed_ms: list[float]  # lower bound: when the last query that missed the row was sent

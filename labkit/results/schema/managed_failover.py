@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from labkit._internal import names
-from labkit.results.schema.base import Record
+from labkit.results.schema.base import StoredModel
 from labkit.results.schema.blocks import AuditedBlock
 
 
-class PhaseReached(Record):
+class PhaseReached(StoredModel):
     """The end of a failover phase, according to the manager's log. Times are ns since the run's epoch."""
 
     phase: names.FailoverPhase
@@ -16,7 +16,7 @@ class PhaseReached(Record):
     text: str  # the line of the log
 
 
-class ManagerPreset(Record):
+class ManagerPreset(StoredModel):
     """A manager and preset planned for a run, with the timings that the manager documents.
 
     `promises` maps a fault to the shortest and longest outage, in seconds, that `source` gives for these timings.
@@ -35,7 +35,7 @@ class ManagerPreset(Record):
     source: str = ""
 
 
-class FaultKind(Record):
+class FaultKind(StoredModel):
     """The description of a fault planned for a run."""
 
     fault: str
@@ -43,14 +43,14 @@ class FaultKind(Record):
     serves: bool  # the old primary can keep serving clients, so a failover would be a false positive
 
 
-class SkippedCase(Record):
+class SkippedCase(StoredModel):
     """A requested part of the experiment that could not be run."""
 
     what: str  # a manager, a preset, a fault or a mode, or several of them
     reason: str
 
 
-class PrimaryClaim(Record):
+class PrimaryClaim(StoredModel):
     """A time span in which a node reported itself as primary: it responded, and was not in recovery."""
 
     node: str
@@ -59,7 +59,7 @@ class PrimaryClaim(Record):
     committed_ns: int | None = None  # when it acknowledged a direct test write; None: it did not, or none was sent
 
 
-class AcknowledgementSpan(Record):
+class AcknowledgementSpan(StoredModel):
     """A time span in which a node acknowledged rows without a long pause; see labkit.results.checkers.outages."""
 
     node: str
@@ -69,7 +69,7 @@ class AcknowledgementSpan(Record):
     survived: int | None  # how many of these rows the final primary has; None if not read back
 
 
-class SplitBrain(Record):
+class SplitBrain(StoredModel):
     """The rows acknowledged while two nodes acted as primary; see labkit.results.checkers.outages."""
 
     from_ns: int
@@ -78,7 +78,7 @@ class SplitBrain(Record):
     survived: dict[str, int] | None  # node -> how many of them the last primary has; None: not read back
 
 
-class ManagedBlock(AuditedBlock):
+class ManagedFailoverBlock(AuditedBlock):
     """One trial of a managed cluster.
 
     `rto_ms` is the longest time after the fault in which no node acknowledged a row. This gap lasts from

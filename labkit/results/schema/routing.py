@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from labkit._internal import names
-from labkit.results.schema.base import Record
+from labkit.results.schema.base import StoredModel
 from labkit.results.schema.blocks import LoadBlock
 
-WRITES = "-writes"
+WRITES_SUFFIX = "-writes"
 """The suffix added to a fault's name for a block that measures writes instead of reads."""
 
 
-class FaultImpact(Record):
+class FaultImpact(StoredModel):
     """The impact of a fault on one route's requests; see labkit.results.checkers.fault_impact. Times are seconds."""
 
     requests: int  # the requests that were due between the fault and the end of the trial
@@ -42,7 +42,7 @@ class RouteBlock(LoadBlock):
     @property
     def kind(self) -> str:
         """The fault's name, with a suffix for writes: failover, failover-writes. Empty in normal operation."""
-        return (self.trouble or "") + WRITES * (self.workload == names.APPEND_ROWS)
+        return (self.trouble or "") + WRITES_SUFFIX * (self.workload == names.APPEND_ROWS)
 
     @property
     def counts(self) -> bool:

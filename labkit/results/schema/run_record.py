@@ -12,7 +12,7 @@ from pydantic import ConfigDict, Field, field_validator, model_validator
 
 from labkit._internal.names import LOAD_TEST
 from labkit.results.schema.answer import Answer
-from labkit.results.schema.base import Record, ReplicationMode, Status
+from labkit.results.schema.base import ReplicationMode, Status, StoredModel
 from labkit.results.schema.blocks import (
     Block,
     LoadBlock,
@@ -23,15 +23,15 @@ from labkit.results.schema.blocks import (
 )
 from labkit.results.schema.consistency import ConsistencyBlock
 from labkit.results.schema.imported import IMPORTED, ImportedBlock
-from labkit.results.schema.interleaved_turns import InterleavedResult
-from labkit.results.schema.managed_failover import FaultKind, ManagedBlock, ManagerPreset, SkippedCase
+from labkit.results.schema.interleaved_time_slices import InterleavedResult
+from labkit.results.schema.managed_failover import FaultKind, ManagedFailoverBlock, ManagerPreset, SkippedCase
 from labkit.results.schema.routing import RouteBlock
 
 Scalar = bool | int | float | str | None
 B = TypeVar("B", bound=Block)
 
 
-class Epoch(Record):
+class Epoch(StoredModel):
     """Time 0 of a run."""
 
     utc: str  # ISO 8601
@@ -45,14 +45,14 @@ class Epoch(Record):
         return utc
 
 
-class Git(Record):
+class Git(StoredModel):
     """The Git checkout that a run was executed from."""
 
     commit: str
     dirty: bool  # whether the checkout had uncommitted changes
 
 
-class Host(Record):
+class Host(StoredModel):
     """The machine that executed a run, without identifying details."""
 
     cores: int
@@ -62,14 +62,14 @@ class Host(Record):
     os: str
 
 
-class Postgresql(Record):
+class Postgresql(StoredModel):
     """The PostgreSQL version and binaries of the servers."""
 
     version: str
     binaries: str | None = None
 
 
-class Server(Record):
+class Server(StoredModel):
     """A server's role and settings at the start of the run."""
 
     name: str
@@ -77,14 +77,14 @@ class Server(Record):
     settings: dict[str, str]  # the relevant settings, as PostgreSQL shows them
 
 
-class NonDefaultSetting(Record):
+class NonDefaultSetting(StoredModel):
     """A setting whose value differs from PostgreSQL's built-in default."""
 
     value: str
     default: str
 
 
-class ServerConfiguration(Record):
+class ServerConfiguration(StoredModel):
     """A server's configuration at the start of a read load: the things that a user may change between runs."""
 
     version: str
@@ -93,7 +93,7 @@ class ServerConfiguration(Record):
     indexes: dict[str, str] | None = None  # schema.name -> table and columns; None: a replica, or too many
 
 
-class RecordedDataset(Record):
+class RecordedDataset(StoredModel):
     """The parameters that determine the rows of the users table."""
 
     users: int
@@ -101,7 +101,7 @@ class RecordedDataset(Record):
     seed: int
 
 
-class Seeding(Record):
+class SeedingStats(StoredModel):
     """The size of the users table and the time taken to load it. The times are zero if it was already loaded."""
 
     spec: RecordedDataset
@@ -123,7 +123,7 @@ class Seeding(Record):
         return self.copy_s + self.index_s + self.analyze_s + self.checkpoint_s + self.catchup_s
 
 
-class ReplicationStatRow(Record):
+class ReplicationStatRow(StoredModel):
     """A row of pg_stat_replication. Columns that labkit's role may not see are None."""
 
     application_name: str
@@ -145,7 +145,7 @@ class ReplicationStatRow(Record):
     backend_start: str | None = None  # ISO 8601
 
 
-class SamplerOverhead(Record):
+class SamplerOverhead(StoredModel):
     """The overhead of metrics sampling."""
 
     interval_s: float
@@ -156,7 +156,7 @@ class SamplerOverhead(Record):
     cost_fraction: float  # the sampler's CPU usage, as a fraction of one core
 
 
-class StoppedReplicaCommit(Record):
+class StoppedReplicaCommit(StoredModel):
     """A quorum-commit demonstration: one commit while some replicas are stopped."""
 
     mode: ReplicationMode
@@ -169,7 +169,7 @@ class StoppedReplicaCommit(Record):
     on_primary: bool | None = None  # whether the primary had the row at that point
 
 
-class SettingDifference(Record):
+class SettingDifference(StoredModel):
     """A setting that differs between two compared arms: `connections: 32 → 64`."""
 
     thing: str
@@ -192,7 +192,7 @@ class SettingDifference(Record):
         return f"{self.thing}: {self.before} → {self.after}"
 
 
-class Comparison(Record):
+class Comparison(StoredModel):
     """Two arms that are compared, and what differs between them. If several things differ, the cause is unknown."""
 
     arm: str
@@ -205,14 +205,14 @@ class Comparison(Record):
         return "; ".join(map(str, self.differs))
 
 
-class LinesDigest(Record):
+class LinesDigest(StoredModel):
     """The length and digest of the complete lines of an append-only file, at the time of recording."""
 
     bytes: int
     digest: str
 
 
-class RunRecord(Record, Generic[B]):
+class RunRecord(StoredModel, Generic[B]):
     """The content of run.json. A field that is None or empty has not been recorded."""
 
     model_config = ConfigDict(frozen=False, validate_assignment=True)
@@ -239,7 +239,7 @@ class RunRecord(Record, Generic[B]):
     postgresql: Postgresql | None = None
     nodes: list[Server] = []
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
-    dataset: Seeding | None = None
+    dataset: SeedingStats | None = None
     comparisons: list[Comparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
     interleaved: list[InterleavedResult] = []  # interleaved comparisons, from which throughput changes are computed
     replication: list[ReplicationStatRow] = []  # pg_stat_replication before the load
@@ -285,7 +285,7 @@ class UpdatableRunFields(TypedDict, total=False):
     postgresql: Postgresql
     nodes: Sequence[Server]
     configured: Mapping[str, ServerConfiguration]
-    dataset: Seeding
+    dataset: SeedingStats
     comparisons: Sequence[Comparison]
     interleaved: Sequence[InterleavedResult]
     replication: Sequence[ReplicationStatRow]
@@ -299,7 +299,7 @@ class UpdatableRunFields(TypedDict, total=False):
     left_out: Sequence[SkippedCase]
 
 
-class Summary(Record):
+class Summary(StoredModel):
     """The machine-readable summary of a run, summary.json. `labkit report` writes it anew each time."""
 
     id: str
@@ -329,7 +329,7 @@ BLOCKS: dict[str, type[Block]] = {
     "failover": TrialBlock,
     "durability-matrix": TrialBlock,
     "promotion-crash": PromotionAttemptBlock,
-    "managed-failover": ManagedBlock,
+    "managed-failover": ManagedFailoverBlock,
     # end of generated
     IMPORTED: ImportedBlock,
     LOAD_TEST: LoadBlock,
@@ -338,6 +338,6 @@ BLOCKS: dict[str, type[Block]] = {
 
 
 @functools.cache
-def record_class(experiment: str) -> type[RunRecord[Any]]:
+def get_run_record_class(experiment: str) -> type[RunRecord[Any]]:
     """Return the RunRecord class for an experiment, parameterized with that experiment's block class."""
     return cast(type[RunRecord[Any]], RunRecord[BLOCKS.get(experiment, Block)])  # type: ignore[misc]

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import ClassVar
 
 from labkit._internal.lsn import format_lsn
-from labkit._internal.replication import ASYNC, Level, Replication
-from labkit._internal.units import count
-from labkit.results.schema.base import VERDICT_WORDS, ReplicationMode, Verdict
-from labkit.results.schema.blocks import CandidateRow, Survivor
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.sync_replication_setting import ASYNC, Replication, SyncCommitLevel
+from labkit.results.schema.base import VERDICT_DESCRIPTIONS, ReplicationMode, Verdict
+from labkit.results.schema.blocks import CandidateRow, SurvivingNodeState
 from labkit.results.schema.events import TrialEvent
 
 
@@ -30,7 +30,7 @@ class SyncReplicationConfigured(StepEvent):
 
     kind: str = "synchronous"
     mode: ReplicationMode | None = None  # None: not recorded, see the run's parameters
-    level: Level | None = None  # synchronous_commit
+    level: SyncCommitLevel | None = None  # synchronous_commit
     states: dict[str, str]  # replica -> sync_state
 
     def describe(self) -> str:
@@ -47,7 +47,7 @@ class WritersStarted(StepEvent):
     writers: int
 
     def describe(self) -> str:
-        return f"{count(self.writers, 'writer appends rows', 'writers append rows')} on {self.node}"
+        return f"{format_quantity(self.writers, 'writer appends rows', 'writers append rows')} on {self.node}"
 
 
 class ReplicasHeldBack(StepEvent):
@@ -60,7 +60,7 @@ class ReplicasHeldBack(StepEvent):
         return f"{', '.join(self.nodes)} held back: WAL streaming is stopped"
 
 
-class Fault(StepEvent):
+class FaultInjected(StepEvent):
     """The fault was injected into the primary."""
 
     kind: str = "fault"
@@ -101,7 +101,7 @@ class WalPositionsRead(StepCompleted):
 
     kind: str = "survey"
     primary_lsn: int | None = None  # the last known LSN of the failed primary
-    survivors: list[Survivor]
+    survivors: list[SurvivingNodeState]
     replication: str  # what commits waited for: <mode>/<level>
     caption = "LSNs of the survivors read, their WAL receivers stopped"
 
@@ -140,7 +140,7 @@ class CandidateChosen(StepCompleted):
         return "\n".join([f"{self.chosen} is chosen{rules}", *lost, *overridden])
 
 
-class Preflight(StepCompleted):
+class PreflightChecked(StepCompleted):
     """The candidate was checked for problems that would make the promotion crash or be refused."""
 
     kind: str = "preflight"
@@ -156,7 +156,7 @@ class Preflight(StepCompleted):
         return f"preflight: {self.describe()}" if self.primary else "preflight: no problem found"
 
 
-class Fence(StepCompleted):
+class OldPrimaryFenced(StepCompleted):
     """The old primary was fenced, so that it cannot return as a second primary."""
 
     kind: str = "fence"
@@ -180,7 +180,7 @@ class PromoteCalled(StepEvent):
     caption = "promotion requested"
 
 
-class Promote(StepCompleted):
+class CandidatePromoted(StepCompleted):
     """The candidate has become the primary."""
 
     kind: str = "promote"
@@ -223,7 +223,7 @@ class FirstWrite(StepEvent):
     fact = "first_after_ns"
 
 
-class Repoint(StepCompleted):
+class ReplicasRepointed(StepCompleted):
     """The other replicas now follow the new primary."""
 
     kind: str = "repoint"
@@ -271,7 +271,7 @@ class WritersStopped(StepEvent):
         return "transactions of the writers: " + ", ".join(f"{n:,} {name}" for name, n in self.outcomes.items() if n)
 
 
-class ReadBack(StepEvent):
+class RowsReadBack(StepEvent):
     """The rows of the new primary are read back."""
 
     kind: str = "read_back"
@@ -279,10 +279,10 @@ class ReadBack(StepEvent):
     rows: int
 
     def describe(self) -> str:
-        return f"{count(self.rows, 'row')} read back from {self.node}"
+        return f"{format_quantity(self.rows, 'row')} read back from {self.node}"
 
 
-class Audited(StepEvent):
+class WritesAudited(StepEvent):
     """The audit's verdict and the row count of each class. The counts are None if nothing was read back."""
 
     kind: str = "audit"
@@ -298,7 +298,7 @@ class Audited(StepEvent):
     unexpected: int | None
 
     def describe(self) -> str:
-        return f"audit {VERDICT_WORDS[self.verdict]}: {self.reason}"
+        return f"audit {VERDICT_DESCRIPTIONS[self.verdict]}: {self.reason}"
 
 
 class UnreplicatedRowsFound(StepEvent):
@@ -310,7 +310,10 @@ class UnreplicatedRowsFound(StepEvent):
     transactions: int
 
     def describe(self) -> str:
-        return f"only {self.node} has {count(self.rows, 'row')}, of {count(self.transactions, 'transaction')}"
+        return (
+            f"only {self.node} has {format_quantity(self.rows, 'row')}, of "
+            f"{format_quantity(self.transactions, 'transaction')}"
+        )
 
 
 class RewindFailed(StepEvent):

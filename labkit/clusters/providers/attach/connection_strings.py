@@ -35,7 +35,7 @@ _PATRONI_RUNNING_STATES = ("running", "streaming", "in archive recovery")
 """The states of Patroni members that accept connections; other members are starting or stopped."""
 
 
-def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -> dict[str, str]:
+def read_connection_strings(environment: Mapping[str, str], *, pools: bool = False) -> dict[str, str]:
     """Return the connection string of each attached server, by node name.
 
     A string with several hosts expands to one node per host, and so does a libpq service
@@ -79,7 +79,7 @@ def connection_strings(environment: Mapping[str, str], *, pools: bool = False) -
 def derive_replicas_parameter(environment: Mapping[str, str]) -> dict[str, int]:
     """Return `{"replicas": N}` for the attached servers, or {} if LABKIT_ATTACH is invalid."""
     with contextlib.suppress(BadInput):
-        return {"replicas": len(connection_strings(environment)) - 1}
+        return {"replicas": len(read_connection_strings(environment)) - 1}
     return {}
 
 

@@ -25,12 +25,12 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql, stall_diagnosis
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
-from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, connection_strings
+from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, read_connection_strings
 from labkit.clusters.providers.attach.node import AttachedNode as AttachedNode
 from labkit.clusters.providers.attach.node import refuse_operation
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import ATTACH
-from labkit.clusters.table_ownership import is_marked_sql
+from labkit.clusters.table_ownership import build_created_by_labkit_sql
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 MIN_MAJOR = 14
@@ -48,7 +48,7 @@ SELECT current_setting('server_version') AS version,
        quote_ident(current_schema()) AS schema,
        coalesce(has_schema_privilege(current_schema(), 'CREATE'), false) AS may_create,
        {} AS made_users,
-       (SELECT conninfo FROM pg_stat_wal_receiver) AS receives_by""").format(is_marked_sql("users"))
+       (SELECT conninfo FROM pg_stat_wal_receiver) AS receives_by""").format(build_created_by_labkit_sql("users"))
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ class AttachProvider:
 
     def _inspect_servers(self, name: str) -> tuple[AttachedCluster, dict[str, _ServerFacts]]:
         """Connect to the attached servers; return the cluster, and the facts of each server that could be queried."""
-        nodes = [AttachedNode(node, dsn) for node, dsn in connection_strings(os.environ).items()]
+        nodes = [AttachedNode(node, dsn) for node, dsn in read_connection_strings(os.environ).items()]
         tags = {f"labkit-{secrets.token_hex(8)}": node for node in nodes}
         facts: dict[str, _ServerFacts] = {}
         opened: list[psycopg.Connection[Any]] = []

@@ -17,11 +17,11 @@ DEADLINE_S = 600.0
 MIN_VERSION = (2, 19)  # the first version that accepts --progress before the subcommand
 
 
-def find_command() -> list[str]:
+def find_compose_command() -> list[str]:
     """Return the Compose command line for labkit's docker-compose.yaml. Raises ProviderUnavailable."""
     for program in (["docker", "compose"], ["docker-compose"]):
-        if shutil.which(program[0]) is not None and _parse_version(version(program)) >= MIN_VERSION:
-            return [*program, "--file", str(paths.home() / "docker-compose.yaml"), "--progress", "quiet"]
+        if shutil.which(program[0]) is not None and _parse_version(read_compose_version(program)) >= MIN_VERSION:
+            return [*program, "--file", str(paths.project_folder() / "docker-compose.yaml"), "--progress", "quiet"]
     raise ProviderUnavailable(
         f"Docker Compose {MIN_VERSION[0]}.{MIN_VERSION[1]} or later is not installed",
         remedy=[
@@ -32,11 +32,11 @@ def find_command() -> list[str]:
     )
 
 
-def version(command: Sequence[str]) -> str:
+def read_compose_version(command: Sequence[str]) -> str:
     """Return the version that a Compose command reports; empty if the command is not Compose."""
     result = subprocess.run(
         [*command, "version", "--short"],
-        env=external_commands.environment(),
+        env=external_commands.build_english_locale_env(),
         capture_output=True,
         text=True,
         check=False,
@@ -48,7 +48,7 @@ def _parse_version(text: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d+", text)[:2])
 
 
-def run(command: Sequence[str], environment: Mapping[str, str]) -> None:
+def run_compose(command: Sequence[str], environment: Mapping[str, str]) -> None:
     """Run Compose. Raises ClusterError with the end of its output."""
     try:
         result = subprocess.run(

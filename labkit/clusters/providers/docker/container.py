@@ -8,15 +8,15 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from labkit._internal import files
+from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.units import MIB
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.providers.docker import engine, stats
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.errors import ClusterError, WaitTimeout
 
-VOLUME = "/var/lib/postgresql"
-DATA = f"{VOLUME}/labkit"
+VOLUME_MOUNT_POINT = "/var/lib/postgresql"
+DATA_DIRECTORY = f"{VOLUME_MOUNT_POINT}/labkit"
 PASSFILE = "/run/labkit/pgpass"
 """The file to which configs/postgresql/node.sh writes the passwords from the node's Docker secret."""
 EXPERIMENT_FILE = "experiment.conf"
@@ -116,7 +116,9 @@ class ContainerServer:
         container = self._require_running_container()
         requested_ns = time.monotonic_ns()
         if scope == "postmaster":
-            engine.execute(container, ["sh", "-c", f'kill -KILL "$(head -n 1 {DATA}/postmaster.pid)"'])
+            engine.execute_in_container(
+                container, ["sh", "-c", f'kill -KILL "$(head -n 1 {DATA_DIRECTORY}/postmaster.pid)"']
+            )
         else:
             with engine.translate_errors(self.name):
                 container.kill(signal="SIGKILL")
@@ -153,7 +155,7 @@ class ContainerServer:
         self._engine.disconnect(self._require_running_container(), self.network)
 
     def is_isolated(self) -> bool:
-        return self.network not in engine.networks(self.container())
+        return self.network not in engine.read_container_networks(self.container())
 
     def rejoin_network(self) -> None:
         """Undo `isolate`. Raises ClusterError."""
@@ -178,7 +180,7 @@ class ContainerServer:
     @property
     def not_measured(self) -> Mapping[str, str]:
         if self.running() and stats.sum_block_io_bytes(self._stats.newest(), "write") is None:
-            return {"read_bytes": stats.NO_BLOCK_IO, "written_bytes": stats.NO_BLOCK_IO}
+            return {"read_bytes": stats.NO_BLOCK_IO_REASON, "written_bytes": stats.NO_BLOCK_IO_REASON}
         return {}
 
     def usage(self) -> ResourceUsage:
@@ -190,7 +192,7 @@ class ContainerServer:
             self._stats.read_now if self._engine.has_stats_on_demand else self._stats.get_newest_reading_with_time
         )
 
-    def _read_usage(self, read: Callable[[], tuple[stats.Reading, int]]) -> ResourceUsage:
+    def _read_usage(self, read: Callable[[], tuple[stats.StatsReading, int]]) -> ResourceUsage:
         try:
             reading, read_at_ns = read()
         except ClusterError as error:
@@ -204,8 +206,11 @@ class ContainerServer:
     def disk_usage(self) -> Mapping[str, int]:
         """Return the bytes allocated on disk, from `du` in the container. Raises ClusterError if it is not running."""
         # Files that the server removes while they are being counted make du complain and exit with 1.
-        count = f"for folder in {DATA} {DATA}/pg_wal; do du -s --block-size=1 $folder 2>/dev/null || true; done"
-        counted = engine.execute(self._require_running_container(), ["sh", "-c", count]).splitlines()
+        count = (
+            f"for folder in {DATA_DIRECTORY} {DATA_DIRECTORY}/pg_wal; do du -s "
+            "--block-size=1 $folder 2>/dev/null || true; done"
+        )
+        counted = engine.execute_in_container(self._require_running_container(), ["sh", "-c", count]).splitlines()
         if len(counted) != 2:
             raise ClusterError(f"its data directory cannot be measured: {' '.join(counted)}", node=self.name)
         data, wal = (int(line.split()[0]) for line in counted)
@@ -215,21 +220,21 @@ class ContainerServer:
 
     @property
     def data(self) -> str:
-        return DATA
+        return DATA_DIRECTORY
 
     def put(self, name: str, text: str, *, append: bool = False) -> None:
         """Write a file of the data directory, as the server's user. Raises ClusterError."""
         container = self.container()
-        before = (engine.read_text(container, f"{DATA}/{name}") or "") if append else ""
-        engine.write_file(container, DATA, name, before + text, owner=_POSTGRES_UID)
+        before = (engine.read_text(container, f"{DATA_DIRECTORY}/{name}") or "") if append else ""
+        engine.write_file(container, DATA_DIRECTORY, name, before + text, owner=_POSTGRES_UID)
 
     def remove_file(self, name: str) -> None:
         """Delete a file of the data directory, if it exists. Raises ClusterError."""
-        engine.execute_in_sidecar(self.container(), ["rm", "-f", f"{DATA}/{name}"])
+        engine.execute_in_sidecar(self.container(), ["rm", "-f", f"{DATA_DIRECTORY}/{name}"])
 
     def list_files(self, folder: str) -> list[str]:
         """List a folder of the data directory. Raises ClusterError."""
-        container, path = self.container(), f"{DATA}/{folder}"
+        container, path = self.container(), f"{DATA_DIRECTORY}/{folder}"
         listing = self._fetch_with_cache(
             container, path, lambda: engine.execute_in_sidecar(container, ["ls", path]).encode()
         )
@@ -237,7 +242,7 @@ class ContainerServer:
 
     def read_file(self, name: str, offset: int, length: int) -> bytes:
         """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
-        container, path, end = self.container(), f"{DATA}/{name}", offset + length
+        container, path, end = self.container(), f"{DATA_DIRECTORY}/{name}", offset + length
         # Copy the whole file: even for a WAL segment, that is faster than starting a sidecar container.
         return self._fetch_with_cache(
             container, path, lambda: (engine.read_bytes(container, path) or b"")[offset:end], offset, end
@@ -269,15 +274,15 @@ class ContainerServer:
     def read_setting(self, name: str) -> str:
         """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
         # The entrypoint node.sh stores the configuration in the data directory.
-        return self.program("postgres", "-D", DATA, "-C", name).strip()
+        return self.program("postgres", "-D", DATA_DIRECTORY, "-C", name).strip()
 
     def copy_to(self, folder: Path) -> None:
         """Copy the data directory out of the container, into a new folder that the current user owns.
 
         Raises BadInput if the folder exists, and ClusterError.
         """
-        with files.create_atomically(folder, f"a copy of {self.name}") as target:
-            engine.copy_from_container(self.container(), f"{DATA}/.", target)
+        with files.create_folder_atomically(folder, f"a copy of {self.name}") as target:
+            engine.copy_from_container(self.container(), f"{DATA_DIRECTORY}/.", target)
             (target / "postmaster.pid").unlink(missing_ok=True)  # this file would block a server's start in the copy
 
     def clear(self) -> None:
@@ -286,7 +291,7 @@ class ContainerServer:
             raise ClusterError(
                 "the server is running", node=self.name, remedy=make_text_remedy("stop it before its data is deleted")
             )
-        engine.execute_in_sidecar(self.container(), ["rm", "-rf", DATA])
+        engine.execute_in_sidecar(self.container(), ["rm", "-rf", DATA_DIRECTORY])
 
     # --- SupportsFileDamage ---------------------------------------------------------------------------------------
 
@@ -296,36 +301,40 @@ class ContainerServer:
 
     def run_as_root(self, script: str) -> None:
         """Run a shell script as root in the data directory, even if the server is down. Raises ClusterError."""
-        engine.execute_as_root(self.container(), DATA, script)
+        engine.execute_as_root(self.container(), DATA_DIRECTORY, script)
 
     # --- used by the provider -------------------------------------------------------------------------------------
 
     def starts_as_primary(self) -> bool | None:
         """Return whether the server would start as a primary; None if it has no data yet."""
         container = self.container()
-        if not engine.file_exists(container, f"{DATA}/PG_VERSION"):
+        if not engine.file_exists(container, f"{DATA_DIRECTORY}/PG_VERSION"):
             return None
-        return not any(engine.file_exists(container, f"{DATA}/{name}") for name in ("standby.signal", "backup_label"))
+        return not any(
+            engine.file_exists(container, f"{DATA_DIRECTORY}/{name}") for name in ("standby.signal", "backup_label")
+        )
 
     def read_experiment_settings(self) -> str:
         """Return the text of the node's experiment.conf."""
-        return engine.read_text(self.container(), f"{VOLUME}/{EXPERIMENT_FILE}") or ""
+        return engine.read_text(self.container(), f"{VOLUME_MOUNT_POINT}/{EXPERIMENT_FILE}") or ""
 
     def write_settings(self, text: str) -> None:
         """Write the node's experiment.conf; a running server applies it on reload."""
-        engine.write_file(self.container(), VOLUME, EXPERIMENT_FILE, text)
+        engine.write_file(self.container(), VOLUME_MOUNT_POINT, EXPERIMENT_FILE, text)
 
     def check_settings(self) -> None:
         """Validate the server's configuration with `postgres -C`. Raises ClusterError with the server's message."""
         try:
-            engine.execute(self._require_running_container(), ["postgres", "-D", DATA, "-C", "max_connections"])
+            engine.execute_in_container(
+                self._require_running_container(), ["postgres", "-D", DATA_DIRECTORY, "-C", "max_connections"]
+            )
         except ClusterError as error:
             raise ClusterError("the server rejects its settings", node=self.name, log_tail=str(error)) from error
 
     def discard_data(self) -> None:
         """Stop the node, and make its next start replace its data by a base backup of the primary."""
         self.stop("immediate")
-        engine.write_file(self.container(), VOLUME, REBUILD_FILE, "")
+        engine.write_file(self.container(), VOLUME_MOUNT_POINT, REBUILD_FILE, "")
 
     def _require_running_container(self) -> Container:
         container = self.container()

@@ -29,16 +29,16 @@ from docker.models.containers import Container
 from docker.tls import TLSConfig
 
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
-from labkit.clusters.providers.docker.limits import EngineCapacity
+from labkit.clusters.providers.docker.container_limits import EngineCapacity
 from labkit.clusters.system.external_commands import FIXED_LOCALE
 from labkit.errors import ClusterError, ProviderUnavailable
 
-__all__ = ["LABEL", "USE_EMBEDDED_REMEDY", "Container", "Engine", "translate_errors"]
+__all__ = ["CLUSTER_LABEL", "USE_EMBEDDED_REMEDY", "Container", "Engine", "translate_errors"]
 
 USE_EMBEDDED_REMEDY = make_text_remedy("use the provider embedded, which needs no Docker")
 """The remedy for every error that is caused by a missing or unusable Docker."""
 
-LABEL = "labkit"
+CLUSTER_LABEL = "labkit"
 """The label whose value is the name of the cluster."""
 SIDECAR_LABEL = "labkit.program"
 """The label of sidecar containers, which run one program on a node's files. Its value is the cluster's name."""
@@ -72,7 +72,7 @@ class Engine:
     def containers(self, cluster: str) -> dict[str, Container]:
         """Return a cluster's containers, running or not, by node name and in node order."""
         with translate_errors():
-            labelled = self._list_labelled_containers(f"{LABEL}={cluster}")
+            labelled = self._list_labelled_containers(f"{CLUSTER_LABEL}={cluster}")
         by_node = {str(container.labels[SERVICE_LABEL]): container for container in labelled}
         self._container_ids.update({(cluster, node): str(container.id) for node, container in by_node.items()})
         return dict(sorted(by_node.items(), key=lambda item: int(item[0].removeprefix("pg"))))
@@ -101,15 +101,15 @@ class Engine:
     def list_cluster_names(self) -> list[str]:
         """Return the sorted names of the clusters that have containers or volumes."""
         with translate_errors():
-            containers = self._list_labelled_containers(LABEL)
-            volumes = self._client.volumes.list(filters={"label": LABEL})
+            containers = self._list_labelled_containers(CLUSTER_LABEL)
+            volumes = self._client.volumes.list(filters={"label": CLUSTER_LABEL})
         labels = [container.labels for container in containers] + [volume.attrs["Labels"] or {} for volume in volumes]
-        return sorted({str(label_set[LABEL]) for label_set in labels})
+        return sorted({str(label_set[CLUSTER_LABEL]) for label_set in labels})
 
     def volumes(self, cluster: str) -> list[str]:
         """Return the names of a cluster's volumes."""
         with translate_errors():
-            volumes = self._client.volumes.list(filters={"label": f"{LABEL}={cluster}"})
+            volumes = self._client.volumes.list(filters={"label": f"{CLUSTER_LABEL}={cluster}"})
         return sorted(str(volume.name) for volume in volumes)
 
     def remove(self, container: Container, volume: str) -> None:
@@ -117,7 +117,7 @@ class Engine:
         with translate_errors():
             container.remove(force=True)
             data_volume = self._client.volumes.get(volume)
-            if LABEL in (data_volume.attrs["Labels"] or {}):
+            if CLUSTER_LABEL in (data_volume.attrs["Labels"] or {}):
                 data_volume.remove()
 
     def _list_labelled_containers(self, label: str) -> list[Container]:
@@ -177,13 +177,13 @@ class Engine:
     def disconnect(self, container: Container, network: str) -> None:
         """Disconnect a container from a network, if it is connected."""
         with translate_errors():
-            if network in networks(container):
+            if network in read_container_networks(container):
                 self._client.networks.get(network).disconnect(container)
 
     def connect(self, container: Container, network: str, aliases: list[str]) -> None:
         """Connect a container to a network under these aliases, unless it is already connected."""
         with translate_errors():
-            if network not in networks(container):
+            if network not in read_container_networks(container):
                 self._client.networks.get(network).connect(container, aliases=aliases)
 
     def stats(self, container: Container) -> dict[str, Any]:
@@ -203,7 +203,7 @@ class Engine:
             client.close()
 
 
-def execute(container: Container, command: list[str]) -> str:
+def execute_in_container(container: Container, command: list[str]) -> str:
     """Run a command as user postgres in a running container, and return its output. Raises ClusterError."""
     with translate_errors():
         code, output = container.exec_run(command, user="postgres", environment=FIXED_LOCALE)
@@ -249,7 +249,7 @@ def _run_sidecar(container: Container, command: list[str], **options: Any) -> st
             command[1:],
             entrypoint=command[:1],
             volumes_from=[str(container.id)],
-            labels={SIDECAR_LABEL: str(container.labels[LABEL])},
+            labels={SIDECAR_LABEL: str(container.labels[CLUSTER_LABEL])},
             **options,
         )
         try:
@@ -433,7 +433,7 @@ def _make_unavailable_error(reason: str, *remedies: Remedy) -> ProviderUnavailab
     )
 
 
-def networks(container: Container) -> Mapping[str, Any]:
+def read_container_networks(container: Container) -> Mapping[str, Any]:
     container.reload()
     attached: Mapping[str, Any] = container.attrs["NetworkSettings"]["Networks"]
     return attached

@@ -16,9 +16,9 @@ from labkit._internal import paths
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import USERS, Node
-from labkit.clusters.providers import checks
-from labkit.clusters.providers.docker import compose_cli, limits
+from labkit.clusters.node import ROLE_NAMES, Node
+from labkit.clusters.providers import startup_checks
+from labkit.clusters.providers.docker import compose_cli, container_limits
 from labkit.clusters.providers.docker.container import PASSFILE, ContainerNetwork, ContainerServer
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.clusters.providers.interface import ClusterSpec
@@ -26,7 +26,7 @@ from labkit.clusters.providers.provider_metadata import DOCKER
 from labkit.clusters.system import conf_files, external_commands, local_ports
 from labkit.errors import ClusterError
 
-IMAGE, DEFAULT_IMAGE = "LABKIT_PG_IMAGE", "postgres:18"
+IMAGE_VARIABLE, DEFAULT_IMAGE = "LABKIT_PG_IMAGE", "postgres:18"
 READY_DEADLINE_S = 120.0
 _SERVER_PORT = 5432
 
@@ -45,21 +45,21 @@ class ComposeProvider:
         the containers with the same data. Raises BadInput, ProviderUnavailable or ClusterError. After a failure, a new
         cluster is removed, whereas the running servers of an existing one keep running.
         """
-        checks.check_spec(spec)
+        startup_checks.check_spec(spec)
         engine = Engine()
-        compose = compose_cli.find_command()
-        limits.check(os.environ, engine.capacity())
-        with checks.lock_cluster(DOCKER.root(), spec.name, self.lock_deadline_s):
+        compose = compose_cli.find_compose_command()
+        container_limits.check_container_limits(os.environ, engine.capacity())
+        with startup_checks.lock_cluster(DOCKER.root(), spec.name, self.lock_deadline_s):
             existing = engine.containers(spec.name)
             is_new = not existing and not engine.volumes(spec.name)
             shrink = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
-            checks.check_replica_count(spec, len(existing), shrink)
+            startup_checks.check_replica_count(spec, len(existing), shrink)
             ports = _assign_ports(spec, existing)
-            engine.ensure_image(os.environ.get(IMAGE) or DEFAULT_IMAGE)
+            engine.ensure_image(os.environ.get(IMAGE_VARIABLE) or DEFAULT_IMAGE)
             environment = self._build_compose_environment(spec.name, ports)
             _ensure_passwords(spec.name, is_new)
             try:
-                compose_cli.run([*compose, "up", "--no-start", "--quiet-pull", *spec.node_names], environment)
+                compose_cli.run_compose([*compose, "up", "--no-start", "--quiet-pull", *spec.node_names], environment)
                 return self._start_cluster(engine, spec)
             except BaseException:
                 if is_new:
@@ -69,7 +69,7 @@ class ComposeProvider:
 
     def find(self, name: str) -> Cluster | None:
         """Return the cluster in its current state, running or not; None if it has no containers."""
-        checks.check_spec(ClusterSpec(name))
+        startup_checks.check_spec(ClusterSpec(name))
         engine = Engine()
         return self._build_cluster(engine, name) if engine.containers(name) else None
 
@@ -82,9 +82,9 @@ class ComposeProvider:
 
         `purge` removes all Compose resources.
         """
-        checks.check_spec(ClusterSpec(name))
+        startup_checks.check_spec(ClusterSpec(name))
         engine = Engine()
-        with checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
+        with startup_checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
             containers = engine.containers(name)
             engine.remove_sidecars(name)
             if containers and not purge:
@@ -92,7 +92,7 @@ class ComposeProvider:
                 for server in sorted(servers, key=lambda server: not server.starts_as_primary()):
                     server.stop()
             elif purge and (containers or engine.volumes(name)):
-                _compose_down(compose_cli.find_command(), self._build_compose_environment(name, {}))
+                _compose_down(compose_cli.find_compose_command(), self._build_compose_environment(name, {}))
                 shutil.rmtree(_password_file_path(name).parent, ignore_errors=True)
 
     # --- replicas -------------------------------------------------------------------------------------------------
@@ -103,7 +103,7 @@ class ComposeProvider:
         Raises ClusterError if the node is the primary, or if there is no primary.
         """
         engine = Engine()
-        with checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
+        with startup_checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
             cluster = self._build_cluster(engine, name)
             target = cluster.node(node)
             primary = cluster.source_for(node)
@@ -115,7 +115,7 @@ class ComposeProvider:
     def remove_replicas(self, name: str) -> list[str]:
         """Remove every node except the primary, with its data and replication slot; return their names."""
         engine = Engine()
-        with checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
+        with startup_checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
             cluster = self._build_cluster(engine, name)
             primary = cluster.primary()
             replicas = [node for node in cluster.nodes if node is not primary]
@@ -131,12 +131,12 @@ class ComposeProvider:
     def _start_cluster(self, engine: Engine, spec: ClusterSpec) -> Cluster:
         cluster = self._build_cluster(engine, spec.name)
         cluster.heal()
-        checks.check_one_primary(
+        startup_checks.check_one_primary(
             cluster, [node.name for node in cluster.nodes if _get_container_server(node).starts_as_primary()]
         )
         settings_before = _apply_settings(cluster, spec.settings)
         try:
-            checks.start_all_nodes(cluster, READY_DEADLINE_S)
+            startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
         except ClusterError:
             # Restore the old settings. The new ones may be the cause, since only running servers validated them.
             for name, text in settings_before.items():
@@ -156,7 +156,7 @@ class ComposeProvider:
                 _read_published_port(container) or 0,
                 ContainerServer(engine, name, node),
                 secrets,
-                checks.CONNECTION_OPTIONS,
+                startup_checks.CONNECTION_OPTIONS,
                 peer=(node, _SERVER_PORT),
                 passfile=PASSFILE,
             )
@@ -168,7 +168,7 @@ class ComposeProvider:
 
     def _build_compose_environment(self, name: str, ports: Mapping[str, int]) -> dict[str, str]:
         return {
-            **external_commands.environment(),
+            **external_commands.build_english_locale_env(),
             "LABKIT_CLUSTER": name,
             "LABKIT_PASSWORDS": str(_password_file_path(name)),
             **{f"LABKIT_PORT_{node.removeprefix('pg')}": str(port) for node, port in ports.items()},
@@ -176,7 +176,7 @@ class ComposeProvider:
 
 
 def _compose_down(compose: Sequence[str], environment: Mapping[str, str]) -> None:
-    compose_cli.run([*compose, "--profile", "*", "down", "--volumes", "--timeout", "0"], environment)
+    compose_cli.run_compose([*compose, "--profile", "*", "down", "--volumes", "--timeout", "0"], environment)
 
 
 def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, int]:
@@ -186,7 +186,7 @@ def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dic
         wanted = {node: spec.base_port + int(node.removeprefix("pg")) - 1 for node in spec.node_names}
         if moved := [node for node in existing if existing[node] != wanted[node]]:
             recreate = Remedy("recreate", "starts over without its rows", name=spec.name, provider="docker")
-            raise checks.make_port_mismatch_error(
+            raise startup_checks.make_port_mismatch_error(
                 spec, existing.values(), recreate, f", which would move {', '.join(moved)}"
             )
     else:
@@ -217,7 +217,7 @@ def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, 
     differing = {line for old in before.values() for line in set(old.splitlines()) ^ set(text.splitlines())}
     names = {line.split(" = ")[0] for line in differing}
     if any(_get_container_server(cluster.node(name)).starts_as_primary() is not None for name in before):
-        checks.check_fixed_settings(cluster, names)
+        startup_checks.check_fixed_settings(cluster, names)
     for name in before:
         _get_container_server(cluster.node(name)).write_settings(text)
     running = [node for node in cluster.nodes if node.name in before and node.control.running()]
@@ -228,7 +228,7 @@ def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, 
         for name, old in before.items():
             _get_container_server(cluster.node(name)).write_settings(old)
         raise
-    for node in checks.reload_and_find_pending_restart(running, names):
+    for node in startup_checks.reload_and_find_pending_restart(running, names):
         node.control.stop()
     return before
 
@@ -263,7 +263,7 @@ def _ensure_passwords(name: str, is_new: bool) -> None:
             f"the passwords of cluster {name} are gone: {file} does not exist, but its volumes do",
             remedy=_suggest_lost_password_remedies(name),
         )
-    script = paths.configs() / "postgresql" / "passwords.sh"
+    script = paths.configs_folder() / "postgresql" / "passwords.sh"
     subprocess.run(["sh", str(script), str(file)], check=True)
 
 
@@ -278,7 +278,7 @@ def _read_passwords(name: str) -> dict[str, str]:
             f"the passwords of cluster {name} cannot be read from {file} ({error})",
             remedy=_suggest_lost_password_remedies(name),
         ) from error
-    if missing := [user for user in USERS.values() if user not in passwords]:
+    if missing := [user for user in ROLE_NAMES.values() if user not in passwords]:
         raise ClusterError(
             f"{file} has no password of {', '.join(missing)}", remedy=make_text_remedy("restore the missing line")
         )

@@ -11,16 +11,16 @@ from typing import Any
 from labkit.clusters.capabilities import ResourceUsage
 from labkit.errors import ClusterError
 
-Reading = Mapping[str, Any]
-STALE_S = 5.0
+StatsReading = Mapping[str, Any]
+STALE_AFTER_S = 5.0
 """The age at which a reading is stale. The engine sends one reading per second."""
-NO_BLOCK_IO = (
+NO_BLOCK_IO_REASON = (
     "the engine's kernel has counted no block I/O for this container; with cgroup v1 newer kernels count none until "
     "some container has an I/O limit"
 )
 
 
-def parse_usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: int | None = None) -> ResourceUsage:
+def parse_usage(reading: StatsReading, cpu_limit: float | None = None, read_at_ns: int | None = None) -> ResourceUsage:
     """Convert a reading of the stats API, from cgroup v1 or v2, into the node's resource usage since its start.
 
     memory_bytes is anonymous plus shared memory, which only swapping could free. cached_bytes is the page cache.
@@ -46,7 +46,7 @@ def parse_usage(reading: Reading, cpu_limit: float | None = None, read_at_ns: in
     )
 
 
-def sum_block_io_bytes(reading: Reading, operation: str) -> int | None:
+def sum_block_io_bytes(reading: StatsReading, operation: str) -> int | None:
     """Return the bytes read from or written to all block devices; None if the kernel does not count them."""
     entries = reading.get("blkio_stats", {}).get("io_service_bytes_recursive") or []
     values = [int(entry["value"]) for entry in entries if entry["op"].lower() == operation]
@@ -63,23 +63,25 @@ class StatsStream:
     The thread ends when the container exits, or when no reading has been requested for a while.
     """
 
-    def __init__(self, request: Callable[[], Reading], stream: Callable[[], Generator[Reading, None, None]]) -> None:
+    def __init__(
+        self, request: Callable[[], StatsReading], stream: Callable[[], Generator[StatsReading, None, None]]
+    ) -> None:
         self._request, self._stream = request, stream
         self._lock = threading.Lock()
-        self._reading: Reading | None = None
+        self._reading: StatsReading | None = None
         self._read_at_ns, self._requested_at = 0, 0.0
         self._thread: threading.Thread | None = None
 
-    def newest(self) -> Reading:
+    def newest(self) -> StatsReading:
         """Return the newest reading. Raises ClusterError if the container is not running."""
         return self.get_newest_reading_with_time()[0]
 
-    def get_newest_reading_with_time(self) -> tuple[Reading, int]:
+    def get_newest_reading_with_time(self) -> tuple[StatsReading, int]:
         """Return the newest reading and its monotonic arrival time; the engine sends each reading without delay."""
         now = time.monotonic()
         with self._lock:
             self._requested_at = now
-            if self._reading is not None and now - self._read_at_ns / 1e9 < STALE_S:
+            if self._reading is not None and now - self._read_at_ns / 1e9 < STALE_AFTER_S:
                 return self._reading, self._read_at_ns
         reading, _ = self.read_now()
         with self._lock:
@@ -89,7 +91,7 @@ class StatsStream:
                 self._thread.start()
             return reading, self._read_at_ns
 
-    def read_now(self) -> tuple[Reading, int]:
+    def read_now(self) -> tuple[StatsReading, int]:
         """Request one reading, and return it with its time. Raises ClusterError if the container does not run."""
         reading = self._request()
         if not _is_running(reading):
@@ -101,15 +103,15 @@ class StatsStream:
         with contextlib.suppress(ClusterError), contextlib.closing(self._stream()) as readings:
             for reading in readings:
                 with self._lock:
-                    if not _is_running(reading) or time.monotonic() - self._requested_at > 6 * STALE_S:
+                    if not _is_running(reading) or time.monotonic() - self._requested_at > 6 * STALE_AFTER_S:
                         self._reading = None
                         return
                     self._store_reading(reading)
 
-    def _store_reading(self, reading: Reading) -> None:
+    def _store_reading(self, reading: StatsReading) -> None:
         self._reading, self._read_at_ns = reading, time.monotonic_ns()
 
 
-def _is_running(reading: Reading) -> bool:
+def _is_running(reading: StatsReading) -> bool:
     # For a container that has exited, the engine sends the same structure with empty values.
     return bool(reading.get("cpu_stats", {}).get("cpu_usage", {}).get("total_usage"))

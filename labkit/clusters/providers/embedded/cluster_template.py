@@ -14,7 +14,7 @@ from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.system import account, local_ports
+from labkit.clusters.system import local_ports, server_account
 
 
 class ClusterTemplate:
@@ -27,16 +27,20 @@ class ClusterTemplate:
     def __init__(self, name: str, replicas: int, settings: Mapping[str, str] | None = None) -> None:
         EmbeddedProvider().up(ClusterSpec(name, replicas, settings=settings or {}))
         EmbeddedProvider().down(name)
-        recorded = state.read(paths.clusters(), name)
+        recorded = state.read_cluster_state(paths.clusters_folder(), name)
         assert recorded is not None
-        self.replicas, self._recorded, self._home = replicas, recorded, state.folder(paths.clusters(), name)
+        self.replicas, self._recorded, self._home = (
+            replicas,
+            recorded,
+            state.get_cluster_folder(paths.clusters_folder(), name),
+        )
 
     def copy(self, clusters: Path, name: str, replicas: int | None = None) -> None:
         """Clone the template into the folder `clusters`, on new ports and optionally with fewer `replicas`."""
         node_count = 1 + (self.replicas if replicas is None else replicas)
         kept, left_out = self._recorded.nodes[:node_count], self._recorded.nodes[node_count:]
-        home = state.folder(clusters, name)
-        servers = account.choose_server_folder(home / "servers", account.choose_server_account())
+        home = state.get_cluster_folder(clusters, name)
+        servers = server_account.choose_server_folder(home / "servers", server_account.choose_server_account())
         servers.mkdir(parents=True)
         servers.chmod(0o711)
         # cp keeps owners and modes, and is quicker than Python.
@@ -54,7 +58,7 @@ class ClusterTemplate:
         for omitted in left_out:
             shutil.rmtree(nodes[0].data / "pg_replslot" / omitted.name)
         shutil.copy2(self._home / "passwords.json", home / "passwords.json")
-        state.write(clusters, replace(self._recorded, name=name, servers=servers, nodes=nodes))
+        state.write_cluster_state(clusters, replace(self._recorded, name=name, servers=servers, nodes=nodes))
 
 
 class TemplateCloner:
@@ -70,5 +74,5 @@ class TemplateCloner:
         if self._template is None or self._template.replicas != replicas:
             provider.down(self.spare, purge=True)
             self._template = ClusterTemplate(self.spare, replicas)
-        self._template.copy(paths.clusters(), name)
+        self._template.copy(paths.clusters_folder(), name)
         return provider.up(ClusterSpec(name, replicas))

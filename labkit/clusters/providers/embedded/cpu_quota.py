@@ -76,7 +76,7 @@ _QUOTAS: dict[Path, CpuQuota] = {}
 """The quotas by data directory, because one server can have several EmbeddedServer objects in a process."""
 
 
-def find(data: Path) -> CpuQuota | None:
+def find_quota(data: Path) -> CpuQuota | None:
     return _QUOTAS.get(data)
 
 

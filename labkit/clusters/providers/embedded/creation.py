@@ -19,14 +19,14 @@ from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_tex
 from labkit.clusters import connection_reuse, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import DATABASE, Node
-from labkit.clusters.providers.checks import CONNECTION_OPTIONS, check_replica_count, make_port_mismatch_error
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.providers.startup_checks import CONNECTION_OPTIONS, check_replica_count, make_port_mismatch_error
 from labkit.clusters.system import conf_files, processes
-from labkit.clusters.system.account import ServerAccount
 from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.clusters.system.server_account_files import make_folder, write_secret
 from labkit.errors import ClusterError
 
@@ -42,7 +42,7 @@ def write_passfile(node: NodeState, account: ServerAccount, user: str, password:
         write_secret(node.passfile, f"*:*:*:{user}:{password}", account)
 
 
-def initdb(
+def run_initdb(
     node: NodeState, binaries: PostgresBinaries, account: ServerAccount, admin: str, password: str, *, sync: bool = True
 ) -> None:
     """Run initdb for a node, with data checksums and SCRAM authentication. Raises ClusterError.
@@ -119,7 +119,7 @@ def start_program(
     return subprocess.Popen(
         command,
         cwd=folder,
-        env=processes.server_environment(variables),
+        env=processes.build_server_environment(variables),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

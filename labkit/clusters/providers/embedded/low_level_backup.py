@@ -15,7 +15,7 @@ from pathlib import Path
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql, wal
 from labkit.clusters.system import conf_files
-from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ClusterError
 
 _EMPTY_FOLDERS = ("pg_wal", "pg_replslot", "pg_dynshmem", "pg_notify", "pg_serial", "pg_snapshots", "pg_subtrans")
@@ -42,7 +42,7 @@ def take_base_backup(
     the server does that before recovery. Backup mode ends at the latest when the connection closes. Raises
     ClusterError, OSError.
     """
-    source = Path(sql.settings(primary, ["data_directory"])["data_directory"])
+    source = Path(sql.read_settings(primary, ["data_directory"])["data_directory"])
     staging = target.with_suffix(".new")
     shutil.rmtree(staging, ignore_errors=True)  # remove the remains of an interrupted backup
     try:
@@ -51,7 +51,7 @@ def take_base_backup(
         ((label, last),) = primary.execute("SELECT labelfile, pg_walfile_name(lsn) FROM pg_backup_stop(false)")
         first = label.partition("(file ")[2][:24]  # START WAL LOCATION: 0/02000028 (file 0000…02)
         for file in (source / "pg_wal").iterdir():
-            if file.suffix == ".history" or (wal.is_segment(file.name) and first <= file.name <= last):
+            if file.suffix == ".history" or (wal.is_segment_file_name(file.name) and first <= file.name <= last):
                 shutil.copyfile(file, staging / "pg_wal" / file.name)
         (staging / "backup_label").write_bytes(label.encode())
         (staging / "standby.signal").touch()

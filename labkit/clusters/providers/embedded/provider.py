@@ -14,21 +14,28 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from labkit._internal import interrupts, paths
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit._internal.units import count
 from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import USERS, Node
-from labkit.clusters.providers import checks
+from labkit.clusters.node import ROLE_NAMES, Node
+from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
-from labkit.clusters.system import account, background_agents, binaries, local_ports, processes, server_account_files
+from labkit.clusters.system import (
+    background_agents,
+    binaries,
+    local_ports,
+    processes,
+    server_account,
+    server_account_files,
+)
 from labkit.errors import ClusterError, WaitTimeout
 
 READY_DEADLINE_S = 60.0
@@ -54,9 +61,9 @@ class EmbeddedProvider:
         Raises BadInput, ProviderUnavailable or ClusterError. After a failure, a new cluster is removed, whereas the
         running servers of an existing one keep running.
         """
-        checks.check_spec(spec)
-        with checks.lock_cluster(paths.clusters(), spec.name, self.lock_deadline_s):
-            recorded = state.read(paths.clusters(), spec.name)
+        startup_checks.check_spec(spec)
+        with startup_checks.lock_cluster(paths.clusters_folder(), spec.name, self.lock_deadline_s):
+            recorded = state.read_cluster_state(paths.clusters_folder(), spec.name)
             if recorded is not None and recorded.phase == "creating":
                 self._remove_cluster(recorded)
                 recorded = None
@@ -64,22 +71,22 @@ class EmbeddedProvider:
 
     def find(self, name: str) -> Cluster | None:
         """Return the cluster, running or not; None if it does not exist or its creation was interrupted."""
-        checks.check_spec(ClusterSpec(name))
-        recorded = state.read(paths.clusters(), name)
+        startup_checks.check_spec(ClusterSpec(name))
+        recorded = state.read_cluster_state(paths.clusters_folder(), name)
         if recorded is None or recorded.phase == "creating":
             return None
         return self._build_cluster(recorded, [node for node in recorded.nodes if node.ready])
 
     def names(self) -> list[str]:
         """Return the sorted names of the existing clusters."""
-        return sorted(file.parent.name for file in paths.clusters().glob("*/cluster.json"))
+        return sorted(file.parent.name for file in paths.clusters_folder().glob("*/cluster.json"))
 
     def down(self, name: str, *, purge: bool = False) -> None:
         """Stop every server; with `purge`, delete their data too. Do nothing if the cluster does not exist."""
-        checks.check_spec(ClusterSpec(name))
-        with checks.lock_cluster(paths.clusters(), name, self.lock_deadline_s):
+        startup_checks.check_spec(ClusterSpec(name))
+        with startup_checks.lock_cluster(paths.clusters_folder(), name, self.lock_deadline_s):
             try:
-                recorded = state.read(paths.clusters(), name)
+                recorded = state.read_cluster_state(paths.clusters_folder(), name)
             except ClusterError:
                 if not purge:
                     raise
@@ -92,7 +99,7 @@ class EmbeddedProvider:
             elif purge or recorded.phase == "creating":
                 # Mark the cluster incomplete, so that the next up or down finishes an interrupted purge.
                 recorded.phase = "creating"
-                state.write(paths.clusters(), recorded)
+                state.write_cluster_state(paths.clusters_folder(), recorded)
                 self._stop_servers(recorded, "immediate")  # skip the clean shutdown: the data is deleted next
                 self._remove_cluster(recorded)
             else:
@@ -105,13 +112,13 @@ class EmbeddedProvider:
 
         Raises ClusterError if the node is the only primary, or if there is no primary that can be backed up.
         """
-        with checks.lock_cluster(paths.clusters(), name, self.lock_deadline_s):
+        with startup_checks.lock_cluster(paths.clusters_folder(), name, self.lock_deadline_s):
             recorded = self._read_state(name)
             cluster = self._build_cluster(recorded, recorded.nodes)
             target = cluster.node(node)
             primary = cluster.source_for(node)
-            user = account.choose_server_account()
-            chosen = account.ensure_accessible_binaries(binaries.find(recorded.extension), user)
+            user = server_account.choose_server_account()
+            chosen = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), user)
             target_state = get_embedded_server(target).state
             with primary.session() as connection:
                 get_embedded_server(target).check_base_backup(connection)
@@ -121,29 +128,29 @@ class EmbeddedProvider:
             get_embedded_server(target).clear()
             pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target_state])
             self._add_replicas(recorded, pair, [target_state], chosen, user)
-            state.write(paths.clusters(), recorded)
+            state.write_cluster_state(paths.clusters_folder(), recorded)
 
     def remove_replicas(self, name: str) -> list[str]:
         """Remove every node except the primary, with its data and replication slot; return their names."""
-        with checks.lock_cluster(paths.clusters(), name, self.lock_deadline_s):
+        with startup_checks.lock_cluster(paths.clusters_folder(), name, self.lock_deadline_s):
             recorded = self._read_state(name)
             cluster = self._build_cluster(recorded, recorded.nodes)
             primary = cluster.primary()
             replicas = [node for node in recorded.nodes if node.name != primary.name]
             for node in replicas:
                 node.ready = False
-            state.write(paths.clusters(), recorded)
+            state.write_cluster_state(paths.clusters_folder(), recorded)
             for node in replicas:
-                server_account_files.kill_and_remove(node.folder)
+                server_account_files.kill_processes_and_delete_folder(node.folder)
             with primary.session() as connection:
                 for node in replicas:
                     sql.drop_slot(connection, node.name)
             recorded.nodes = [get_embedded_server(primary).state]
-            state.write(paths.clusters(), recorded)
+            state.write_cluster_state(paths.clusters_folder(), recorded)
             return [node.name for node in replicas]
 
     def _read_state(self, name: str) -> ClusterState:
-        recorded = state.read(paths.clusters(), name)
+        recorded = state.read_cluster_state(paths.clusters_folder(), name)
         if recorded is None or recorded.phase == "creating":
             raise ClusterError(f"there is no cluster {name}", remedy=Remedy("up", "creates it", name=name))
         return recorded
@@ -151,11 +158,11 @@ class EmbeddedProvider:
     # --- creating -------------------------------------------------------------------------------------------------
 
     def _create(self, spec: ClusterSpec) -> Cluster:
-        user = account.choose_server_account()
-        chosen = account.ensure_accessible_binaries(binaries.find(self.extension), user)
+        user = server_account.choose_server_account()
+        chosen = server_account.ensure_accessible_binaries(binaries.find_binaries(self.extension), user)
         ports = local_ports.find_free_ports(len(spec.node_names), spec.base_port, spec.node_names)
-        clusters = paths.clusters()
-        servers = account.choose_server_folder(state.folder(clusters, spec.name) / "servers", user)
+        clusters = paths.clusters_folder()
+        servers = server_account.choose_server_folder(state.get_cluster_folder(clusters, spec.name) / "servers", user)
         recorded = ClusterState(
             name=spec.name,
             phase="creating",
@@ -168,13 +175,19 @@ class EmbeddedProvider:
             nodes=[NodeState(name, port, servers / name) for name, port in zip(spec.node_names, ports, strict=True)],
         )
         try:
-            checks.check_disk_space(
-                servers, checks.NODE_BYTES * len(recorded.nodes), count(len(recorded.nodes), "server")
+            startup_checks.check_disk_space(
+                servers,
+                startup_checks.DISK_BYTES_PER_NODE * len(recorded.nodes),
+                format_quantity(len(recorded.nodes), "server"),
             )
-            state.write(clusters, recorded)
-            server_account_files.kill_and_remove(servers)  # a cluster that lost its cluster.json may remain
-            passwords = state.make_passwords(clusters, spec.name, list(USERS.values()))
-            creation.initdb(recorded.nodes[0], chosen, user, USERS["admin"], passwords[USERS["admin"]], sync=False)
+            state.write_cluster_state(clusters, recorded)
+            server_account_files.kill_processes_and_delete_folder(
+                servers
+            )  # a cluster that lost its cluster.json may remain
+            passwords = state.make_passwords(clusters, spec.name, list(ROLE_NAMES.values()))
+            creation.run_initdb(
+                recorded.nodes[0], chosen, user, ROLE_NAMES["admin"], passwords[ROLE_NAMES["admin"]], sync=False
+            )
             unsynced = replace(recorded, settings=recorded.settings | creation.INITIALIZATION_SETTINGS)
             creation.initialize_primary(
                 self._build_cluster(unsynced, recorded.nodes[:1]).nodes[0], passwords, READY_DEADLINE_S
@@ -187,7 +200,7 @@ class EmbeddedProvider:
             for node in recorded.nodes:
                 node.ready = True
             recorded.phase = "created"
-            state.write(clusters, recorded)
+            state.write_cluster_state(clusters, recorded)
         except BaseException:
             self._remove_cluster(recorded)
             raise
@@ -199,7 +212,7 @@ class EmbeddedProvider:
         cluster: Cluster,
         nodes: Sequence[NodeState],
         chosen: binaries.PostgresBinaries,
-        user: account.ServerAccount,
+        user: server_account.ServerAccount,
     ) -> None:
         """Take a base backup of the primary into each of `nodes`, start them, and wait until all of them stream."""
         primary = cluster.primary()
@@ -209,7 +222,10 @@ class EmbeddedProvider:
                     sql.drop_slot(connection, node.name)
                     # Create all slots first: one backup's checkpoint may recycle WAL that another needs.
                     sql.create_slot(connection, node.name)
-            login = USERS["replication"], state.read_passwords(paths.clusters(), recorded.name)[USERS["replication"]]
+            login = (
+                ROLE_NAMES["replication"],
+                state.read_passwords(paths.clusters_folder(), recorded.name)[ROLE_NAMES["replication"]],
+            )
             if "pg_basebackup" in chosen.missing_programs:
                 for node in nodes:
                     server_account_files.make_folder(node.folder, user)
@@ -231,33 +247,35 @@ class EmbeddedProvider:
     # --- resuming -------------------------------------------------------------------------------------------------
 
     def _resume(self, recorded: ClusterState, spec: ClusterSpec) -> Cluster:
-        user = account.choose_server_account()
+        user = server_account.choose_server_account()
         recorded.extension = self.extension or recorded.extension
-        chosen = account.ensure_accessible_binaries(binaries.find(recorded.extension), user)
-        clusters = paths.clusters()
+        chosen = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), user)
+        clusters = paths.clusters_folder()
         creation.check_matches_spec(recorded, spec, chosen)
         without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:
-            server_account_files.kill_and_remove(node.folder)  # an earlier attempt to add the node was interrupted
+            server_account_files.kill_processes_and_delete_folder(
+                node.folder
+            )  # an earlier attempt to add the node was interrupted
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = chosen.folder, chosen.version
         OnDemandRelays(recorded.servers, self._build_cluster(recorded, recorded.nodes).nodes).remove()
         # Reassign ports before checking roles, because an old primary needs a port to rejoin. Skip this under an HA
         # manager, which has the ports in its DCS.
-        if not (state.folder(clusters, recorded.name) / "manager.json").exists():
+        if not (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists():
             self.reassign_taken_ports(recorded, spec)
         changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
         cluster = self._build_cluster(recorded, recorded.nodes)
         with_data = [node for node in cluster.nodes if node.name not in without_data]
-        checks.check_one_primary(
+        startup_checks.check_one_primary(
             cluster, [node.name for node in with_data if get_embedded_server(node).starts_as_primary]
         )
         if changed and not without_data:
             self._apply_settings(recorded, spec)
         cluster = self._build_cluster(recorded, recorded.nodes)
-        checks.start_all_nodes(cluster, READY_DEADLINE_S, without_data)
+        startup_checks.start_all_nodes(cluster, READY_DEADLINE_S, without_data)
         if chosen.major >= 16 and (
-            outdated := [node.name for node in recorded.nodes if processes.lacks_require_auth(node.data)]
+            outdated := [node.name for node in recorded.nodes if processes.was_started_without_require_auth(node.data)]
         ):
             with contextlib.redirect_stdout(sys.stderr):
                 print_notice(
@@ -270,8 +288,10 @@ class EmbeddedProvider:
                 low_level_backup.check_no_tablespaces(connection, missing[0])
             taken = [node.port for node in recorded.nodes]
             size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster.nodes)
-            checks.check_disk_space(
-                recorded.servers, len(missing) * (size + checks.NODE_BYTES), count(len(missing), "more replica")
+            startup_checks.check_disk_space(
+                recorded.servers,
+                len(missing) * (size + startup_checks.DISK_BYTES_PER_NODE),
+                format_quantity(len(missing), "more replica"),
             )
             if spec.base_port:
                 ports = [spec.base_port + spec.node_names.index(name) for name in missing]
@@ -281,14 +301,14 @@ class EmbeddedProvider:
                 ports = local_ports.find_free_ports(len(missing), 0, missing, taken)
             added = [NodeState(name, port, recorded.servers / name) for name, port in zip(missing, ports, strict=True)]
             recorded.nodes = sorted([*recorded.nodes, *added], key=lambda node: node.name)
-            state.write(clusters, recorded)
+            state.write_cluster_state(clusters, recorded)
             for node in added:
-                server_account_files.kill_and_remove(node.folder)
+                server_account_files.kill_processes_and_delete_folder(node.folder)
             cluster = self._build_cluster(recorded, recorded.nodes)
             self._add_replicas(recorded, cluster, added, chosen, user)
         else:
             cluster.wait_streaming(READY_DEADLINE_S)
-        state.write(clusters, recorded)
+        state.write_cluster_state(clusters, recorded)
         return cluster
 
     def reassign_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
@@ -312,7 +332,7 @@ class EmbeddedProvider:
                     for server in servers:
                         server.change_upstream_port(node.port, port)
                     node.port, recorded.base_port = port, 0
-                    state.write(paths.clusters(), recorded)
+                    state.write_cluster_state(paths.clusters_folder(), recorded)
                 with contextlib.redirect_stdout(sys.stderr):
                     print_notice(f"{node.name}: {error.reason}; it listens on {port} from now on")
 
@@ -323,7 +343,7 @@ class EmbeddedProvider:
         """
         before, after = recorded.settings, {key: str(value) for key, value in spec.settings.items()}
         differing = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
-        checks.check_fixed_settings(self._build_cluster(recorded, recorded.nodes), differing)
+        startup_checks.check_fixed_settings(self._build_cluster(recorded, recorded.nodes), differing)
         recorded.settings = after
         nodes = self._build_cluster(recorded, recorded.nodes).nodes
         try:
@@ -334,17 +354,19 @@ class EmbeddedProvider:
             for node in self._build_cluster(recorded, recorded.nodes).nodes:
                 get_embedded_server(node).write_settings()
             raise
-        restart = checks.reload_and_find_pending_restart([node for node in nodes if node.control.running()], differing)
-        state.write(paths.clusters(), recorded)
+        restart = startup_checks.reload_and_find_pending_restart(
+            [node for node in nodes if node.control.running()], differing
+        )
+        state.write_cluster_state(paths.clusters_folder(), recorded)
         if restart:
             self._stop_servers(recorded)
 
     def _build_cluster(self, recorded: ClusterState, nodes: Sequence[NodeState]) -> Cluster:
-        user = account.choose_server_account()
-        passwords = state.read_passwords(paths.clusters(), recorded.name)
+        user = server_account.choose_server_account()
+        passwords = state.read_passwords(paths.clusters_folder(), recorded.name)
         for node in nodes:
             if node.folder.exists():  # a new node gets its password file when its folder is created
-                creation.write_passfile(node, user, USERS["replication"], passwords[USERS["replication"]])
+                creation.write_passfile(node, user, ROLE_NAMES["replication"], passwords[ROLE_NAMES["replication"]])
         members = [
             Node(
                 node.name,
@@ -352,7 +374,7 @@ class EmbeddedProvider:
                 node.port,
                 server := EmbeddedServer(node, recorded.binaries, user, recorded.settings),
                 passwords,
-                checks.CONNECTION_OPTIONS,
+                startup_checks.CONNECTION_OPTIONS,
                 passfile=str(node.passfile),
                 socket=server.socket if int(recorded.version.split(".")[0]) < 16 else None,
             )
@@ -375,7 +397,7 @@ class EmbeddedProvider:
     def _stop_servers(self, recorded: ClusterState, mode: StopMode = "fast") -> None:
         """Stop every server, primaries first: in mode `fast` they send their last WAL before they end."""
         background_agents.kill_all_agents(recorded.servers)  # an HA manager would restart the servers, or promote one
-        user = account.choose_server_account()
+        user = server_account.choose_server_account()
         servers = [EmbeddedServer(node, recorded.binaries, user, recorded.settings) for node in recorded.nodes]
         for server in servers:
             with contextlib.suppress(ClusterError):  # the server is not running
@@ -388,14 +410,14 @@ class EmbeddedProvider:
             server.end_orphans()
 
     def _remove_cluster(self, recorded: ClusterState) -> None:
-        server_account_files.kill_and_remove(recorded.servers)
-        shutil.rmtree(state.folder(paths.clusters(), recorded.name), ignore_errors=True)
+        server_account_files.kill_processes_and_delete_folder(recorded.servers)
+        shutil.rmtree(state.get_cluster_folder(paths.clusters_folder(), recorded.name), ignore_errors=True)
 
     def _remove_unrecorded_cluster(self, name: str) -> None:
         """Remove a cluster whose cluster.json is missing or unreadable, from the default location of its files."""
-        home = state.folder(paths.clusters(), name)
+        home = state.get_cluster_folder(paths.clusters_folder(), name)
         if home.exists():
-            server_account_files.kill_and_remove(
-                account.choose_server_folder(home / "servers", account.choose_server_account())
+            server_account_files.kill_processes_and_delete_folder(
+                server_account.choose_server_folder(home / "servers", server_account.choose_server_account())
             )
-            server_account_files.kill_and_remove(home)
+            server_account_files.kill_processes_and_delete_folder(home)

@@ -17,7 +17,7 @@ import psutil
 from labkit.clusters.capabilities import ResourceUsage
 from labkit.clusters.system import procfs
 
-NOT_MEASURED = {
+UNMEASURED_METRIC_REASONS = {
     "cached_bytes": "the page cache belongs to the host; the kernel accounts it to a node only inside a cgroup",
     "received_bytes": "the kernel counts network traffic for an interface, not for a process",
     "sent_bytes": "the kernel counts network traffic for an interface, not for a process",
@@ -25,7 +25,7 @@ NOT_MEASURED = {
     "cpu_limit": "the servers run without a CPU limit",
 }
 if not procfs.AVAILABLE:
-    NOT_MEASURED |= {
+    UNMEASURED_METRIC_REASONS |= {
         "memory_bytes": "this system does not distinguish a process's shared memory from its private memory",
         "read_bytes": "this system does not count storage I/O of a process",
         "written_bytes": "this system does not count storage I/O of a process",
@@ -58,7 +58,9 @@ class UsageMeter:
         try:
             own = _read_counters(pid, with_children=True)
             for _ in range(_ATTEMPTS):
-                children = [counters for child in procfs.children(pid) if (counters := _read_counters_or_none(child))]
+                children = [
+                    counters for child in procfs.list_children(pid) if (counters := _read_counters_or_none(child))
+                ]
                 before, own = own, _read_counters(pid, with_children=True)
                 if own == before:
                     break  # no child was reaped during the reading, so each one is counted exactly once
@@ -81,7 +83,7 @@ class UsageMeter:
         share (Pss_Shmem). That takes half a millisecond per process, so it is done rarely, and the maximum is kept.
         """
         try:
-            segments = _SEGMENT.findall(procfs.read(f"/proc/{pid}/maps"))
+            segments = _SEGMENT.findall(procfs.read_proc_file(f"/proc/{pid}/maps"))
             return sum(
                 Path(f"/proc/{pid}/map_files/{address_range.decode()}").stat().st_blocks * 512
                 for address_range in segments
@@ -89,7 +91,7 @@ class UsageMeter:
         except OSError:
             began_s = time.monotonic()
         if began_s >= self._next_scan_s:
-            mapped = sum(map(_read_pss_shmem_bytes, [pid, *procfs.children(pid)]))
+            mapped = sum(map(_read_pss_shmem_bytes, [pid, *procfs.list_children(pid)]))
             self._shared_bytes = max(self._shared_bytes, mapped)
             now_s = time.monotonic()
             self._next_scan_s = now_s + _SCAN_PAUSE_FACTOR * (now_s - began_s)
@@ -112,7 +114,7 @@ class UsageMeter:
 def _read_pss_shmem_bytes(pid: int) -> int:
     """Return a process's proportional share of shared memory (Pss_Shmem); 0 if it has exited."""
     try:
-        match = _PSS_SHMEM.search(procfs.read(f"/proc/{pid}/smaps_rollup"))
+        match = _PSS_SHMEM.search(procfs.read_proc_file(f"/proc/{pid}/smaps_rollup"))
     except OSError:
         return 0
     return int(match[1]) * 1024 if match else 0
@@ -121,13 +123,13 @@ def _read_pss_shmem_bytes(pid: int) -> int:
 def _read_counters(pid: int, *, with_children: bool = False) -> tuple[float, int, int, int]:
     """Return one process's CPU seconds, private pages, bytes read and bytes written (proc(5))."""
     if with_children:
-        _, fields = procfs.stat(pid)
+        _, fields = procfs.read_stat(pid)
         cpu_s = (procfs.sum_own_cpu_ticks(fields) + procfs.sum_children_cpu_ticks(fields)) / procfs.TICKS_PER_S
     else:
         cpu_s = procfs.read_exact_cpu_s(pid)
-    memory = procfs.read(f"/proc/{pid}/statm").split()
+    memory = procfs.read_proc_file(f"/proc/{pid}/statm").split()
     # The file has name-value pairs: rchar, wchar, syscr, syscw, read_bytes, write_bytes, cancelled_write_bytes.
-    io = procfs.read(f"/proc/{pid}/io").split()
+    io = procfs.read_proc_file(f"/proc/{pid}/io").split()
     return cpu_s, int(memory[1]) - int(memory[2]), int(io[9]), int(io[11])
 
 

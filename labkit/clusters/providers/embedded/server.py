@@ -22,10 +22,10 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import cpu_quota, low_level_backup, resource_usage
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system import conf_files, processes, shared_memory
-from labkit.clusters.system.account import ServerAccount
 from labkit.clusters.system.binaries import has_program
 from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.clusters.system.processes import signal_simultaneously
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ClusterError
 
 STOP_DEADLINE_S = 60.0
@@ -46,7 +46,7 @@ class EmbeddedServer:
     SupportsFileDamage.
     """
 
-    not_measured: Mapping[str, str] = resource_usage.NOT_MEASURED
+    not_measured: Mapping[str, str] = resource_usage.UNMEASURED_METRIC_REASONS
     can_move = True
     """Whether `up` may give the server another port. It may not if an HA manager has the port in its DCS."""
 
@@ -112,7 +112,7 @@ class EmbeddedServer:
             if not psutil.pid_exists(pid) or time.monotonic() > deadline:
                 raise ClusterError("the server did not start", node=self.state.name, log_tail=self.log_tail())
             time.sleep(0.002)
-        if quota := cpu_quota.find(self.state.data):
+        if quota := cpu_quota.find_quota(self.state.data):
             quota.enforce(pid)
 
     def write_settings(self) -> None:
@@ -120,7 +120,7 @@ class EmbeddedServer:
 
         Raises ClusterError with the server's own message if it would reject them.
         """
-        source = paths.configs() / "postgresql" / ("primary" if self.starts_as_primary else "replica")
+        source = paths.configs_folder() / "postgresql" / ("primary" if self.starts_as_primary else "replica")
         for name in ("postgresql.conf", "pg_hba.conf"):
             self._own(shutil.copyfile(source / name, self.state.folder / name))
         if (extra_hba := self.state.folder / _EXTRA_HBA_FILE).exists():
@@ -130,7 +130,9 @@ class EmbeddedServer:
         experiment.write_text(conf_files.render_settings(self.settings), encoding="utf-8")
         self._own(experiment)
         # With -C the server reads and checks its whole configuration, prints one value and ends.
-        checked = processes.run([*self._command(), "-C", "max_connections"], self.account, self.state.folder)
+        checked = processes.run_as_server_account(
+            [*self._command(), "-C", "max_connections"], self.account, self.state.folder
+        )
         if checked.returncode:
             raise ClusterError("the server rejects its settings", node=self.state.name, log_tail=checked.stderr)
 
@@ -190,7 +192,7 @@ class EmbeddedServer:
         else:
             members, signalled = processes.signal_tree(process, signal.SIGKILL)
         processes.wait_for_exit(members, 10.0, self.state.name)
-        shared_memory.release(self.state.data)
+        shared_memory.release_server_segments(self.state.data)
         return signalled
 
     def end_orphans(self) -> bool:
@@ -199,8 +201,8 @@ class EmbeddedServer:
         Raises WaitTimeout.
         """
         data = self.state.data
-        shared_memory.release(data)  # the backends may have exited by themselves
-        return not self.running() and shared_memory.in_use(data) and processes.kill_in_folder(data)
+        shared_memory.release_server_segments(data)  # the backends may have exited by themselves
+        return not self.running() and shared_memory.is_segment_in_use(data) and processes.kill_processes_in_folder(data)
 
     def pause(self) -> SignalTiming:
         """Send SIGSTOP to all server processes: connections stay open but get no response. Raises ClusterError."""
@@ -234,7 +236,7 @@ class EmbeddedServer:
         except psutil.NoSuchProcess:
             self._meter = None
             raise self._make_not_running_error() from None
-        if (quota := cpu_quota.find(self.state.data)) and quota.is_enforced:
+        if (quota := cpu_quota.find_quota(self.state.data)) and quota.is_enforced:
             return dataclasses.replace(used, cpu_limit=quota.cpus, throttled_s=quota.throttled_s)
         return used
 
@@ -250,7 +252,7 @@ class EmbeddedServer:
             raise ClusterError(reason, node=self.state.name)
 
     def cpu_limit(self) -> float | None:
-        quota = cpu_quota.find(self.state.data)
+        quota = cpu_quota.find_quota(self.state.data)
         return quota.cpus if quota and quota.cpus < (psutil.cpu_count() or 1) else None
 
     def disk_usage(self) -> Mapping[str, int]:
@@ -318,7 +320,9 @@ class EmbeddedServer:
         if not self.has_program(name):
             raise ClusterError(f"there is no {name} in {self.binaries}", node=self.state.name)
         extra = {"PGPASSWORD": password} if password else None
-        result = processes.run([str(self.binaries / name), *arguments], self.account, self.state.folder, extra)
+        result = processes.run_as_server_account(
+            [str(self.binaries / name), *arguments], self.account, self.state.folder, extra
+        )
         if result.returncode:
             raise ClusterError(
                 f"{name} failed (exit {result.returncode})",
@@ -341,7 +345,7 @@ class EmbeddedServer:
 
     def copy_to(self, folder: Path) -> None:
         """Copy the data directory, preserving owner and modes. Raises BadInput if `folder` exists, and ClusterError."""
-        with files.create_atomically(folder, f"a copy of {self.state.name}") as target:
+        with files.create_folder_atomically(folder, f"a copy of {self.state.name}") as target:
             command = ["cp", "-Rp", f"{self.state.data}/.", str(target)]
             result = subprocess.run(command, capture_output=True, text=True, check=False)
             if result.returncode:
@@ -357,7 +361,9 @@ class EmbeddedServer:
                 node=self.state.name,
                 remedy=make_text_remedy("stop it before its data is deleted"),
             )
-        processes.kill_in_folder(self.state.folder)  # includes programs that a killed labkit process left there
+        processes.kill_processes_in_folder(
+            self.state.folder
+        )  # includes programs that a killed labkit process left there
         if self.state.data.exists():
             shutil.rmtree(self.state.data)
 
@@ -390,7 +396,7 @@ class EmbeddedServer:
         """Kill a crashed server's leftover processes, and remove the pid and socket files that would block a start."""
         pid_file = self.state.data / "postmaster.pid"
         if pid_file.exists():
-            processes.kill_in_folder(self.state.data)
+            processes.kill_processes_in_folder(self.state.data)
             pid_file.unlink(missing_ok=True)
         # The socket's lock file names a pid that may have been reused.
         for socket_file in self.state.folder.glob(".s.PGSQL.*"):

@@ -68,11 +68,11 @@ class ClusterState:
         return self.settings.get("fsync") != "off"
 
 
-def folder(clusters: Path, name: str) -> Path:
+def get_cluster_folder(clusters: Path, name: str) -> Path:
     return clusters / name
 
 
-def read(clusters: Path, name: str) -> ClusterState | None:
+def read_cluster_state(clusters: Path, name: str) -> ClusterState | None:
     """Read a cluster's state; None if the cluster does not exist. Raises ClusterError if the record is unreadable."""
 
     def parse_cluster_state(content: dict[str, Any]) -> ClusterState:
@@ -80,10 +80,10 @@ def read(clusters: Path, name: str) -> ClusterState | None:
         servers, binaries = Path(content.pop("servers")), Path(content.pop("binaries"))
         return ClusterState(**content, servers=servers, binaries=binaries, nodes=nodes)
 
-    return read_record(folder(clusters, name) / "cluster.json", SCHEMA_VERSION, parse_cluster_state)
+    return read_versioned_json(get_cluster_folder(clusters, name) / "cluster.json", SCHEMA_VERSION, parse_cluster_state)
 
 
-def read_record(file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -> T | None:
+def read_versioned_json(file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -> T | None:
     """Read and parse a versioned JSON file of a cluster; None if it is missing.
 
     Raises ClusterError if it is damaged.
@@ -99,9 +99,9 @@ def read_record(file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -
         raise _make_unreadable_error(file, error) from error
 
 
-def write(clusters: Path, state: ClusterState) -> None:
+def write_cluster_state(clusters: Path, state: ClusterState) -> None:
     """Write a cluster's state atomically: a crash leaves either the old or the new record."""
-    home = folder(clusters, state.name)
+    home = get_cluster_folder(clusters, state.name)
     home.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"schema": SCHEMA_VERSION, **asdict(state)}
     files.write_atomically(home / "cluster.json", json.dumps(content, indent=1, default=str) + "\n")
@@ -109,7 +109,7 @@ def write(clusters: Path, state: ClusterState) -> None:
 
 def read_passwords(clusters: Path, name: str) -> dict[str, str]:
     """Return a cluster's passwords by role name. Raises ClusterError if the file is missing or damaged."""
-    file = folder(clusters, name) / "passwords.json"
+    file = get_cluster_folder(clusters, name) / "passwords.json"
     try:
         return {str(role): str(password) for role, password in json.loads(file.read_text(encoding="utf-8")).items()}
     except (OSError, ValueError, AttributeError) as error:
@@ -121,7 +121,7 @@ def make_passwords(clusters: Path, name: str, roles: list[str], known: Mapping[s
     passwords = {**known, **{role: secrets.token_urlsafe(24) for role in roles if role not in known}}
     if passwords != known:
         files.write_atomically(
-            folder(clusters, name) / "passwords.json", json.dumps(passwords, indent=1) + "\n", mode=0o600
+            get_cluster_folder(clusters, name) / "passwords.json", json.dumps(passwords, indent=1) + "\n", mode=0o600
         )
     return passwords
 

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from labkit.course.exercises.on_runs import capacity, consistency_and_routing, failovers, own_experiments, read_load
-from labkit.course.exercises.on_runs.grading import RunExercise
+from labkit.course.exercises.on_runs.grading import RecordedRunExercise
 from labkit.experiments.catalogue import EXPERIMENTS
 
-RUN_EXERCISES: Mapping[str, RunExercise] = {
+RUN_EXERCISES: Mapping[str, RecordedRunExercise] = {
     exercise.name: replace(exercise, lesson=exercise.lesson or EXPERIMENTS[exercise.experiment].notebook)
     for exercise in (
         *read_load.EXERCISES,

@@ -9,7 +9,7 @@ import numpy as np
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.course.exercises.on_runs.grading import (
-    RunExercise,
+    RecordedRunExercise,
     Worksheet,
     build_choice_check,
     build_missing_data_error,
@@ -110,7 +110,7 @@ def _build_users_worksheet(run: Run) -> Worksheet:
 
 
 EXERCISES = (
-    RunExercise(
+    RecordedRunExercise(
         name="promise-a-rate",
         task="Your service has a p99 latency SLO. What is the highest rate, in requests per second, at which this run "
         "shows that this latency limit is met?",
@@ -129,7 +129,7 @@ EXERCISES = (
             solution="Take the highest rate at which most trials met the limit.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="say-what-grew",
         task="Just above the highest sustainable rate, the p99 latency is too high. What makes up most of it: the "
         "query, or the wait until it is sent on a connection? Answer query or connection.",
@@ -157,7 +157,7 @@ EXERCISES = (
             "Above 0.5 the answer is query; below 0.5 it is connection.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="find-the-plateau",
         task="At how many users does throughput stop growing? If the run has several arms, take the first.",
         experiment="concurrency-sweep",
@@ -174,7 +174,7 @@ EXERCISES = (
             solution="Find the highest requests per second, and take the fewest users that get about 95 % of it.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="work-out-the-latency",
         task="With the most users that were tried, on the first arm: what is the mean latency, in milliseconds? The "
         "requests per second are all that you need. The tolerance is 5 %.",

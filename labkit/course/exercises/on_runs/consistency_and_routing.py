@@ -10,7 +10,7 @@ from labkit._internal import names
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.course.exercises.on_runs.grading import (
     ParameterField,
-    RunExercise,
+    RecordedRunExercise,
     Worksheet,
     build_choice_check,
     build_missing_data_error,
@@ -19,7 +19,7 @@ from labkit.course.exercises.on_runs.grading import (
 from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import BadInput
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, DEFAULT_POLICIES
-from labkit.experiments.read_consistency.tables import guesses
+from labkit.experiments.read_consistency.tables import list_anomaly_predictions
 from labkit.experiments.routing.failure_stats import route_tradeoffs
 from labkit.experiments.service import attribution, pool_size
 from labkit.results.store import Run
@@ -43,7 +43,7 @@ _PART_LABELS: Mapping[str, str] = {
 def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
     """Grade the student's prediction of which read policies show each anomaly, where the run has evidence."""
     require_parameter_digest(run)
-    predictions = guesses(run)
+    predictions = list_anomaly_predictions(run)
     if not predictions:
         raise build_missing_data_error(run, "what you expected", "with the parameters `expect_…` set records it")
     if left_out := [policy for policy in DEFAULT_POLICIES if policy not in predictions[0].policies]:
@@ -69,7 +69,7 @@ def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
 def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     if not answer[0].isdigit() or int(answer[0]) < 1:
         raise BadInput(f"{answer[0]!r} is not a number of connections")
-    chosen, per_s = int(answer[0]), pool_size.rates_by_round(run)
+    chosen, per_s = int(answer[0]), pool_size.tabulate_throughput_by_round_and_size(run)
     if len(per_s.columns) < 2:
         raise build_missing_data_error(run, "how many connections are enough", "with several `pool_sizes` measures it")
     enough = pool_size.find_sufficient_size(per_s)
@@ -94,7 +94,7 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 
 def _read_latency_breakdown(run: Run) -> pd.DataFrame:
     """Return the latency breakdown of the first workload on the first arm."""
-    shares = attribution.latency_breakdown(run)
+    shares = attribution.compute_latency_breakdown(run)
     if shares.empty:
         raise build_missing_data_error(run, "where the time went", "with a `checked_share` above 0 measures it")
     return filter_rows(shares, workload=shares["workload"].iloc[0], arm=shares["arm"].iloc[0])
@@ -124,7 +124,7 @@ def _find_most_available_routes(run: Run) -> set[str]:
 
 
 def _build_pool_size_worksheet(run: Run) -> Worksheet:
-    per_s = pool_size.rates_by_round(run)
+    per_s = pool_size.tabulate_throughput_by_round_and_size(run)
     rows = [[f"{size}", *(f"{rate:,.0f}" for rate in per_s[size])] for size in per_s.columns]
     heads = ["connections", *(f"round {number + 1}" for number in range(len(per_s)))]
     return Worksheet("Requests per second.", heads, rows)
@@ -152,7 +152,7 @@ def _build_routes_worksheet(run: Run) -> Worksheet:
 
 
 EXERCISES = (
-    RunExercise(
+    RecordedRunExercise(
         name="foresee-the-anomalies",
         task="Which read policies show which anomaly? Name them before the run, which keeps your answer in "
         "its parameters `expect_…`. docs/consistency.md says what each policy does.",
@@ -180,7 +180,7 @@ EXERCISES = (
             "write. The others guarantee nothing.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="size-the-pool",
         task="The service was run with pools of several sizes. How many connections per node are enough, and "
         "no more than that?",
@@ -200,7 +200,7 @@ EXERCISES = (
             "as the rounds come to each other.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="follow-a-request",
         task="Take the service's first workload, on the primary alone. Where does a request spend most "
         f"of its time? Answer {', '.join(list(_PART_LABELS.values())[:-1])} or {_PART_LABELS['way_out']}.",
@@ -225,7 +225,7 @@ EXERCISES = (
             solution="Subtract from each time the one before it, and name the part with the largest difference.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="choose-a-route",
         task="You want the fewest seconds with reads that fail or hang, over one failure of each kind. Which route "
         "do you take?",

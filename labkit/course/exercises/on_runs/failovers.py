@@ -11,7 +11,7 @@ import pandas as pd
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.course.exercises.on_runs.grading import (
     ParameterField,
-    RunExercise,
+    RecordedRunExercise,
     Worksheet,
     build_missing_data_error,
     build_number_check,
@@ -21,7 +21,7 @@ from labkit.course.exercises.on_runs.grading import (
     tolerance_bounds,
 )
 from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
-from labkit.experiments.durability_matrix.findings import cells
+from labkit.experiments.durability_matrix.findings import summarize_by_mode_level_and_fault
 from labkit.experiments.failover import findings as failover
 from labkit.experiments.managed_failover import findings as managed
 from labkit.experiments.quorum_commit import findings as quorum_commit
@@ -43,14 +43,14 @@ def _read_outage_bounds_ms(run: Run) -> tuple[float, float]:
 
 def _read_sync_latency_ratio_bounds(run: Run) -> tuple[float, float]:
     """Return bounds on the commit latency at the first synchronous level, as a multiple of a local commit's."""
-    times = quorum_commit.slowdown_limits(run)
+    times = quorum_commit.compute_slowdown_confidence_limits(run)
     if times is None:
         raise build_missing_data_error(run, "what waiting for a replica costs", "with three rounds or more measures it")
     return times
 
 
 def _count_rows_missing_on_other_replica(run: Run) -> tuple[float, float]:
-    other = failover.audits(run).get("other")
+    other = failover.audit_all_servers(run).get("other")
     lost = other.counts["lost"] if other is not None else None
     if not lost:
         what = "which rows the other replica had" if lost is None else "a row that the other replica lacked"
@@ -83,7 +83,7 @@ class _ReplicationSettingResult:
 
 def _summarize_by_replication_setting(run: Run) -> dict[str, _ReplicationSettingResult]:
     settings = {}
-    for (mode, level), group in cells(run).groupby(["mode", "level"], sort=False):
+    for (mode, level), group in summarize_by_mode_level_and_fault(run).groupby(["mode", "level"], sort=False):
         name, commit_ms = f"{mode}/{level}", float(group["commit_p50_ms"].median())
         settings[name] = _ReplicationSettingResult(
             name, int(group["judged"].sum()), int(group["losing"].sum()), commit_ms
@@ -128,7 +128,7 @@ def _check_loss_bound(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 
 def _select_recovered_outages(run: Run) -> pd.DataFrame:
     """Return the results for faults that stopped writes, where writes later resumed."""
-    results = managed.cells(run)
+    results = managed.summarize_by_manager_and_fault(run)
     recovered: pd.DataFrame = results[results["stopped"] & np.isfinite(results["written_ms"])]
     if recovered.empty:
         raise build_missing_data_error(run, "that writes resumed")
@@ -158,7 +158,7 @@ def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 
 
 def _build_audit_worksheet(run: Run) -> Worksheet:
-    other = failover.audits(run).get("other")
+    other = failover.audit_all_servers(run).get("other")
     if other is None:
         raise build_missing_data_error(run, "which rows the other replica had", "with two replicas shows it")
     kept, lost = other.counts["kept"] or 0, other.counts["lost"] or 0
@@ -190,7 +190,7 @@ def _build_phases_worksheet(run: Run) -> Worksheet:
 
 
 EXERCISES = (
-    RunExercise(
+    RecordedRunExercise(
         name="predict-the-outage",
         lesson="00_start_here.ipynb",
         task="The primary is killed once more. How many milliseconds will the write outage last? Predict it "
@@ -213,7 +213,7 @@ EXERCISES = (
             "docs/failover.md, under 'Where the outage goes', has the time of each.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="predict-the-cost",
         repeats=True,
         task="By what factor does commit latency rise when the commit waits for a replica? Predict it before the run "
@@ -240,7 +240,7 @@ EXERCISES = (
             "last two together take about half as long as the first, or as long: predict 1.5 to 2.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="promote-the-other",
         repeats=True,
         task="With `fault=kill-one-behind`, one replica is disconnected before the primary dies. The failover promotes "
@@ -266,7 +266,7 @@ EXERCISES = (
             solution="Subtract the rows that the other replica has from those that were acknowledged.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="pay-for-safety",
         task="Of the modes and levels that lost no acknowledged row in this run: which has the lowest commit latency? "
         "Answer with mode and level, such as 'async/local'.",
@@ -289,7 +289,7 @@ EXERCISES = (
             "commit.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="doubt-a-zero",
         task="Choose a mode and level that lost nothing. With 95 % confidence, at most what percentage of such "
         "failovers could still lose a row? Take the trials of all faults together.",
@@ -310,7 +310,7 @@ EXERCISES = (
             "2 that is 78 %, for n = 30 it is 9.5 %.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="find-the-longest-phase",
         task="Choose a manager. Which phase of its failover takes longest: noticing the failure, choosing a replica, "
         "promoting it, or reconnecting the writers? Take the median of all faults that stopped writes. Answer with the "

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from labkit._internal.remedies import Remedy
-from labkit.analysis.formatting import number
+from labkit.analysis.formatting import format_measurement
 from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import BadInput, RunError
 from labkit.results.store import Run, RunStore
@@ -14,7 +14,7 @@ from labkit.results.store import Run, RunStore
 PREDICTION_FACTOR = 2.0
 """A prediction counts as correct if it is within this factor of the measured value."""
 
-Check = Callable[[Run, Sequence[str]], list[RubricPoint]]
+GradingFunction = Callable[[Run, Sequence[str]], list[RubricPoint]]
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class ParameterField:
 
 
 @dataclass(frozen=True)
-class RunExercise:
+class RecordedRunExercise:
     """An exercise that is graded against a run of `experiment`.
 
     `answer` names the fields of the answer. `parameters` lists the `name=value` pairs that the run must have. `caution`
@@ -54,7 +54,7 @@ class RunExercise:
     name: str
     task: str
     experiment: str
-    check: Check
+    check: GradingFunction
     guide: TeachingNotes
     worksheet: Callable[[Run], Worksheet] | None = None
     blanks: tuple[ParameterField, ...] = ()
@@ -94,7 +94,7 @@ class RunExercise:
         return max(graded, key=lambda candidate: sum(point.right for point in candidate[1]))
 
 
-def build_number_check(template: str, measured: Callable[[Run], tuple[float, float]], hint: str) -> Check:
+def build_number_check(template: str, measured: Callable[[Run], tuple[float, float]], hint: str) -> GradingFunction:
     """Build a check that accepts a number within the (low, high) bounds that `measured` returns.
 
     `template` is the feedback text, with {} in place of the number.
@@ -105,10 +105,10 @@ def build_number_check(template: str, measured: Callable[[Run], tuple[float, flo
         low, high = measured(run)
         return [
             RubricPoint(
-                template.format(number(given)),
+                template.format(format_measurement(given)),
                 low <= given <= high,
                 hint,
-                f"this run does not show that {template.format(number(given))}",
+                f"this run does not show that {template.format(format_measurement(given))}",
             )
         ]
 
@@ -117,7 +117,7 @@ def build_number_check(template: str, measured: Callable[[Run], tuple[float, flo
 
 def build_choice_check(
     template: str, choices: Callable[[Run], Collection[str]], right: Callable[[Run], Collection[str]], hint: str
-) -> Check:
+) -> GradingFunction:
     """Build a check that requires one of `choices`, and accepts those that `right` returns.
 
     `template` is the feedback text, with {} in place of the answer.
@@ -138,7 +138,7 @@ def build_choice_check(
 
 def build_prediction_check(
     parameter: str, unit: str, measured: Callable[[Run], tuple[float, float]], hint: str, above: float = 0.0
-) -> Check:
+) -> GradingFunction:
     """Build a check that compares the prediction in `parameter` with the (low, high) bounds from `measured`.
 
     Only the excess over `above` is compared, and it may be off by `PREDICTION_FACTOR`. For example, with `above=1` and
@@ -149,7 +149,7 @@ def build_prediction_check(
         require_parameter_digest(run)
         low, high = measured(run)
         if high <= above:
-            raise build_missing_data_error(run, f"more than {number(above)} {unit}")
+            raise build_missing_data_error(run, f"more than {format_measurement(above)} {unit}")
         expected = float(run.parameters.get(parameter) or 0)
         predicted = RubricPoint(
             "a prediction was made before the run",
@@ -167,10 +167,10 @@ def build_prediction_check(
         return [
             predicted,
             RubricPoint(
-                f"{number(expected)} {unit} is near what was measured",
+                f"{format_measurement(expected)} {unit} is near what was measured",
                 is_close,
                 direction_hint,
-                f"{number(expected)} {unit} is too far from what was measured",
+                f"{format_measurement(expected)} {unit} is too far from what was measured",
             ),
         ]
 

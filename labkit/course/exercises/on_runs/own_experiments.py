@@ -11,7 +11,7 @@ from typing import get_args
 from labkit._internal.names import BuiltInScript
 from labkit.analysis import frames
 from labkit.analysis.statistics import compare
-from labkit.course.exercises.on_runs.grading import ParameterField, RunExercise, Worksheet, parse_number
+from labkit.course.exercises.on_runs.grading import ParameterField, RecordedRunExercise, Worksheet, parse_number
 from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import RunError
 from labkit.results.checkers.expect_comments import match_expect_comment
@@ -42,7 +42,7 @@ def _check_single_parameter_change(_: Run, answer: Sequence[str]) -> list[Rubric
     return [
         RubricPoint(
             "the baseline and the candidate each have three runs or more",
-            min(len(a), len(b)) >= compare.FEWEST,
+            min(len(a), len(b)) >= compare.MIN_SAMPLES_FOR_INTERVAL,
             "A run counts as one sample, however long it is. Specify several runs, separated by commas.",
             "the baseline or the candidate has fewer than three runs",
         ),
@@ -166,7 +166,7 @@ def _build_recent_runs_worksheet(run: Run) -> Worksheet:
 
 
 EXERCISES = (
-    RunExercise(
+    RecordedRunExercise(
         name="change-one-thing",
         lesson="16_compare_runs.ipynb",
         task="Show that one parameter makes a difference. Run read-scaling three times with a change and three times "
@@ -191,7 +191,7 @@ EXERCISES = (
             "Name the first, third and fifth as the baseline (A), and the others as the candidate (B).",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="ask-your-own-question",
         lesson="15_your_own_queries.ipynb",
         task="What would replicas do for a query of yours? A script is the SQL that each user sends again and again. "
@@ -212,7 +212,7 @@ EXERCISES = (
             solution="\\set id random(1, 10000)\nSELECT total FROM orders WHERE id = :id;",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="look-at-the-answers",
         lesson="15_your_own_queries.ipynb",
         task="A query that finds nothing is fast, and proves nothing. Write a script that reads an order, and have "
@@ -235,7 +235,7 @@ EXERCISES = (
             "-- expect column total is not null",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="repeat-a-run",
         lesson="16_compare_runs.ipynb",
         task="Run read-scaling twice, unchanged. By what percentage do the requests per second of the primary "

@@ -6,12 +6,12 @@ import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
-from labkit.analysis.answers import formatting
-from labkit.analysis.answers.paired_changes import arm_rows
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.statistics import compare
+from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.paired_changes import build_arm_comparison_rows
 from labkit.course.exercises.on_runs.grading import (
-    RunExercise,
+    RecordedRunExercise,
     Worksheet,
     build_choice_check,
     build_missing_data_error,
@@ -21,7 +21,7 @@ from labkit.course.exercises.on_runs.grading import (
 from labkit.course.exercises.rubric import TeachingNotes
 from labkit.experiments.cpu_budget import findings as cpu_budget
 from labkit.experiments.measuring_honestly import findings as honesty
-from labkit.results.checkers.comparisons import OPEN
+from labkit.results.checkers.arm_comparisons import OPEN
 from labkit.results.store import Run
 
 _DIRECTIONS = ("more", "fewer", "unknown")
@@ -93,12 +93,12 @@ def _build_throughput_change_worksheet(run: Run) -> Worksheet:
     rows = [
         [
             row.label,
-            formatting.number(row.before),
-            formatting.number(row.value),
+            formatting.format_number(row.before),
+            formatting.format_number(row.value),
             "none" if row.change is None else _format_change(row.change),
             "none" if row.low is None or row.high is None else _format_interval(row.low, row.high),
         ]
-        for row in arm_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[:1]
+        for row in build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[:1]
     ]
     heads = ["query", "primary alone", "replicas", "change", "95 % confidence interval"]
     return Worksheet("Requests per second.", heads, rows, {"ANSWER": _DIRECTIONS})
@@ -152,7 +152,7 @@ def _build_self_comparisons_worksheet(run: Run) -> Worksheet:
 
 
 EXERCISES = (
-    RunExercise(
+    RecordedRunExercise(
         name="more-or-not",
         task="Did the replicas serve more requests per second than the primary alone, or fewer? Answer unknown if this "
         "run is inconclusive. If it has several queries, the first counts.",
@@ -177,7 +177,7 @@ EXERCISES = (
             "unknown.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="find-the-queue",
         task="There are more users than connections. On the primary alone, for what percentage of its time "
         "does a request wait for a connection? If the run has several queries, the first counts.",
@@ -201,7 +201,7 @@ EXERCISES = (
             "connections that is 92 %.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="choose-the-budget",
         task="Under which CPU budget did the largest cluster serve clearly more requests than the primary alone? "
         "Answer "
@@ -226,7 +226,7 @@ EXERCISES = (
             "its interval is above 1.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="count-the-nodes",
         task="Each node has a CPU budget of its own. How many times as many requests as the primary alone did the "
         "largest cluster serve? Compute it from the requests per second; within a tenth is right.",
@@ -250,7 +250,7 @@ EXERCISES = (
             "with a budget for each node.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="p99-of-a-stall",
         task="Requests arrived at a constant rate, and the server stalled meanwhile. What was the p99 latency of all "
         "of them, in milliseconds? Within 2 % is right.",
@@ -275,7 +275,7 @@ EXERCISES = (
             "when it was due, and read the 99th percentile of those.",
         ),
     ),
-    RunExercise(
+    RecordedRunExercise(
         name="count-the-false-alarms",
         task="A server was compared with itself, many times. How many of these comparisons found a difference?",
         experiment="measuring-honestly",

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from labkit.course.exercises.on_servers import broken_replicas, connection_strings, promotion, synchronous_commit
-from labkit.course.exercises.on_servers.exercise import Exercise
+from labkit.course.exercises.on_servers.exercise import LiveClusterExercise
 
-EXERCISES: Mapping[str, Exercise] = {
+EXERCISES: Mapping[str, LiveClusterExercise] = {
     exercise.name: exercise
     for exercise in (
         connection_strings.FIND_PRIMARY,

@@ -10,8 +10,8 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.course.exercises.on_servers.exercise import (
     RELOAD_DELAY_S,
-    Exercise,
     ExerciseRows,
+    LiveClusterExercise,
     becomes_true_within,
     count_rows,
     is_streaming_from,
@@ -100,7 +100,7 @@ def _check_replicas_stream_with_slots(cluster: Cluster, _: Sequence[str]) -> lis
     ]
 
 
-FIND_THE_STALE_REPLICA = Exercise(
+FIND_THE_STALE_REPLICA = LiveClusterExercise(
     name="find-the-stale-replica",
     lesson="06_streaming_replication.ipynb",
     task="Both replicas stream, and both have received everything. Yet readers of one of them do not see the newest "
@@ -122,7 +122,7 @@ FIND_THE_STALE_REPLICA = Exercise(
         "SELECT count(*) FROM exercise;",
     ),
 )
-BRING_A_REPLICA_BACK = Exercise(
+BRING_A_REPLICA_BACK = LiveClusterExercise(
     name="bring-a-replica-back",
     lesson="06_streaming_replication.ipynb",
     task="A replica was down, and somebody tidied up on the primary meanwhile. The replica runs again and serves "

@@ -16,8 +16,8 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM
 from labkit.clusters.system import binaries, local_ports
 from labkit.course.exercises.on_servers.exercise import (
-    Exercise,
     ExerciseRows,
+    LiveClusterExercise,
     count_rows,
     frozen_server,
     kill_primary_and_promote,
@@ -204,7 +204,7 @@ def _query_port(cluster: Cluster, conninfo: str) -> subprocess.CompletedProcess[
         return None
 
 
-FIND_PRIMARY = Exercise(
+FIND_PRIMARY = LiveClusterExercise(
     name="find-the-primary",
     lesson="00_start_here.ipynb",
     task="In the night the primary was lost, and somebody promoted a replica. Which server accepts writes now, and how "
@@ -226,7 +226,7 @@ FIND_PRIMARY = Exercise(
         "SELECT count(*) FROM exercise;",
     ),
 )
-SURVIVE_A_PAUSE = Exercise(
+SURVIVE_A_PAUSE = LiveClusterExercise(
     name="survive-a-pause",
     lesson="09_who_chooses_the_replica.ipynb",
     task="Readers find the replicas with one libpq connection string. Write it: both replicas get work, the primary "
@@ -249,7 +249,7 @@ SURVIVE_A_PAUSE = Exercise(
         solution="host=127.0.0.1,127.0.0.1 port=PORT_OF_PG2,PORT_OF_PG3 load_balance_hosts=random connect_timeout=2",
     ),
 )
-FOLLOW_THE_PRIMARY = Exercise(
+FOLLOW_THE_PRIMARY = LiveClusterExercise(
     name="follow-the-primary",
     lesson="14_who_should_promote.ipynb",
     task="Writers must find the new primary. One server was lost and another one was promoted. Write a libpq "

@@ -40,7 +40,7 @@ _FAST_RETRY = {"wal_retrieve_retry_interval": "1s"}
 
 
 @dataclass(frozen=True)
-class Exercise:
+class LiveClusterExercise:
     """An exercise on a dedicated cluster of one primary and two replicas.
 
     `prepare` sets up the problem on the healthy cluster. `check` queries the servers without undoing the solution; its
@@ -63,9 +63,9 @@ class Exercise:
         """Prepare the cluster for this exercise. Raises ClusterError."""
         for replica in cluster.replicas():
             replica.configure(_FAST_RETRY)
-        record_exercise(cluster, _UNFINISHED)
+        record_current_exercise(cluster, _UNFINISHED)
         self.prepare(cluster)
-        record_exercise(cluster, self.name)
+        record_current_exercise(cluster, self.name)
 
     def require_prepared(self, cluster: Cluster) -> None:
         """Raise BadInput unless the cluster was prepared for this exercise and still has its original size."""
@@ -97,7 +97,7 @@ def build_start_exercise_remedy(exercise: str, cluster: str = "", *, discard: bo
     return Remedy("begin", effect, exercise=named, **{option: value for option, value in options.items() if value})
 
 
-def record_exercise(cluster: Cluster, exercise: str) -> None:
+def record_current_exercise(cluster: Cluster, exercise: str) -> None:
     """Record which exercise the cluster is prepared for. The file is deleted with the cluster's data."""
     _solved_marker_path(cluster).unlink(missing_ok=True)
     files.write_atomically(_exercise_name_path(cluster), exercise)
@@ -135,7 +135,7 @@ def refuse_during_exercise(cluster: Cluster) -> None:
 
 
 def _exercise_name_path(cluster: Cluster) -> Path:
-    return state.folder(paths.clusters(), cluster.name) / "exercise"
+    return state.get_cluster_folder(paths.clusters_folder(), cluster.name) / "exercise"
 
 
 def _solved_marker_path(cluster: Cluster) -> Path:
@@ -210,7 +210,7 @@ def is_streaming_from(node: Node, primary: Node) -> bool:
     The status in pg_stat_wal_receiver is not enough: it also reads `streaming` while the primary rejects the replica.
     """
     with node.session() as connection:
-        conninfo = conninfo_to_dict(sql.settings(connection, ["primary_conninfo"])["primary_conninfo"])
+        conninfo = conninfo_to_dict(sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"])
         # primary_conninfo may list several servers.
         if str(primary.port) not in str(conninfo.get("port")).split(","):
             return False

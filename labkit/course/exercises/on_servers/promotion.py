@@ -9,10 +9,15 @@ from labkit.clusters import promotion, sql
 from labkit.clusters.capabilities import Killable, SupportsFileDamage
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.course.exercises.on_servers.exercise import Exercise, ExerciseRows, has_all_exercise_rows, is_streaming_from
+from labkit.course.exercises.on_servers.exercise import (
+    ExerciseRows,
+    LiveClusterExercise,
+    has_all_exercise_rows,
+    is_streaming_from,
+)
 from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import ClusterError
-from labkit.ha.failover.faults import stop_receiving
+from labkit.ha.failover.faults import stop_wal_receiver
 
 _SPLIT_BRAIN_HINT = (
     "Two servers accept writes: what is written to one of them will be lost. A promotion cannot be undone; begin "
@@ -29,7 +34,7 @@ def _kill_primary_with_replica_behind(cluster: Cluster) -> None:
         rows.create(connection)
         rows.write(connection, 0, 300)
         cluster.wait_for_catchup(20)
-        stop_receiving(behind)
+        stop_wal_receiver(behind)
         rows.write(connection, 300, len(rows.words))
     cluster.without(behind.name).wait_for_catchup(20)
     assert isinstance(primary.control, Killable)
@@ -113,12 +118,12 @@ def _list_preflight_problems(node: Node) -> list[str]:
     """Return the problems that the promotion preflight check finds on a replica."""
     try:
         with node.session() as connection:
-            return promotion.find_preflight_problems(connection) if sql.role(connection) == "replica" else []
+            return promotion.find_preflight_problems(connection) if sql.read_role(connection) == "replica" else []
     except ClusterError as error:
         return [error.reason]
 
 
-PROMOTE_BY_HAND = Exercise(
+PROMOTE_BY_HAND = LiveClusterExercise(
     name="promote-by-hand",
     lesson="11_failover.ipynb",
     task="The primary was killed and will not come back. Both replicas run, and one of them received less WAL than the "
@@ -148,7 +153,7 @@ PROMOTE_BY_HAND = Exercise(
         "SELECT pg_reload_conf();",
     ),
 )
-MAKE_IT_PROMOTABLE = Exercise(
+MAKE_IT_PROMOTABLE = LiveClusterExercise(
     name="make-it-promotable",
     lesson="13_the_promotion_that_crashed.ipynb",
     task="Both replicas stream. If the primary failed now, the promotion of one of them would crash that server. Find "

@@ -21,7 +21,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.system import binaries
-from labkit.course.exercises.on_servers.exercise import REPLICAS, Exercise
+from labkit.course.exercises.on_servers.exercise import REPLICAS, LiveClusterExercise
 from labkit.ha import cluster_leases
 
 PSQL_TIMEOUT_S = 10.0
@@ -30,7 +30,7 @@ _MAX_OUTPUT_BYTES = 20_000
 
 
 @contextlib.contextmanager
-def exercise_cluster(exercise: Exercise) -> Iterator[Cluster]:
+def create_exercise_cluster(exercise: LiveClusterExercise) -> Iterator[Cluster]:
     """Yield a new temporary cluster that is prepared for the exercise. Raises ClusterError."""
     name = cluster_leases.make_temporary_cluster_name()
     with cluster_leases.reserve_temporary_cluster(EMBEDDED.name, name):

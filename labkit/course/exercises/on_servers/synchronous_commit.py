@@ -12,7 +12,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.course.exercises.on_servers.exercise import (
     RELOAD_DELAY_S,
-    Exercise,
+    LiveClusterExercise,
     becomes_true_within,
     frozen_server,
     is_streaming_from,
@@ -189,7 +189,7 @@ def _start_replica(replica: Node, primary: Node) -> None:
     is_streaming_from(replica, primary)
 
 
-SURVIVE_A_REPLICA = Exercise(
+SURVIVE_A_REPLICA = LiveClusterExercise(
     name="survive-a-replica",
     lesson="10_quorum_commit.ipynb",
     task="Commits wait for no replica: a row that was acknowledged is lost with its primary. Make every commit reach "
@@ -216,7 +216,7 @@ SURVIVE_A_REPLICA = Exercise(
         "SELECT pg_reload_conf();",
     ),
 )
-BE_SEEN_BY_ALL = Exercise(
+BE_SEEN_BY_ALL = LiveClusterExercise(
     name="be-seen-by-all",
     lesson="07_what_users_see.ipynb",
     task="Users save on the primary and read from either replica a moment later; some of them see what was there "
@@ -241,7 +241,7 @@ BE_SEEN_BY_ALL = Exercise(
         "SELECT pg_reload_conf();",
     ),
 )
-HAVE_COMMITS_END = Exercise(
+HAVE_COMMITS_END = LiveClusterExercise(
     name="have-commits-end",
     lesson="13_the_promotion_that_crashed.ipynb",
     task="The primary was killed, and a replica was promoted at once, without a crash. Reads work, but no "

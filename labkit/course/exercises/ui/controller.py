@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from labkit._internal import paths
 from labkit._internal.error_text import escape_controls
 from labkit.course.exercises.on_runs.grading import ParameterField
-from labkit.course.exercises.on_servers.exercise import Exercise
+from labkit.course.exercises.on_servers.exercise import LiveClusterExercise
 from labkit.course.exercises.rubric import RubricPoint
 from labkit.course.exercises.ui import registry, submissions
 from labkit.course.exercises.ui.view import CardView, ExerciseTab, FeedbackLine, InputField, SolvedPanel
@@ -61,7 +61,9 @@ class ExerciseCardController:
 
     def __init__(self, notebook: str, run: Run | None, show: Callable[[CardView], None]) -> None:
         self._pages = {
-            task.name: _ExerciseState(ClusterWorkspace(task) if isinstance(task, Exercise) else RunWorkspace(task, run))
+            task.name: _ExerciseState(
+                ClusterWorkspace(task) if isinstance(task, LiveClusterExercise) else RunWorkspace(task, run)
+            )
             for task in registry.list_lesson_exercises(notebook)
         }
         solved = submissions.solved_exercises()
@@ -142,7 +144,7 @@ class ExerciseCardController:
             raise BadInput(f"give your answer first: {' and '.join(missing)}")
         attempt, page.points = page.work.check(answer)
         try:
-            paths.data().mkdir(parents=True, exist_ok=True)
+            paths.data_folder().mkdir(parents=True, exist_ok=True)
             submissions.append_submission(task.name, attempt, solved=page.is_right)
         except (OSError, BadInput) as error:  # Show the grade even if it cannot be saved.
             page.problem = _format_as_sentence(f"your progress could not be saved: {error}")
@@ -169,7 +171,7 @@ class ExerciseCardController:
             offers=offers,
             about=_describe_workspace(work),
             servers=servers,
-            first_sql=task.first_sql if isinstance(task, Exercise) else "",
+            first_sql=task.first_sql if isinstance(task, LiveClusterExercise) else "",
             printed=work.printed if isinstance(work, ClusterWorkspace) and servers else [],
             worksheet=worksheet,
             blanks=[_build_parameter_field(blank) for blank in work.task.blanks]
@@ -208,7 +210,7 @@ def _describe_workspace(work: ClusterWorkspace | RunWorkspace) -> str:
         other = f" It deletes the servers of {work.exercise_to_be_replaced}." if work.exercise_to_be_replaced else ""
         return f"Start creates three servers for this task, in about 5 s.{other}"
     if work.run is not None:
-        is_sample = work.run.path.is_relative_to(paths.sample_runs())
+        is_sample = work.run.path.is_relative_to(paths.sample_runs_folder())
         return f"From {'the recorded sample' if is_sample else 'your run'} {work.run.id}."
     if not work.has_searched:
         return ""
@@ -239,11 +241,11 @@ def _build_parameter_field(blank: ParameterField) -> InputField:
     return InputField(blank.parameter, blank.label, kind, blank.choices, blank.first)
 
 
-def _build_tab(task: registry.Task, is_solved: bool) -> ExerciseTab:
+def _build_tab(task: registry.AnyExercise, is_solved: bool) -> ExerciseTab:
     return ExerciseTab(task.name, registry.format_title(task), task.guide.difficulty, task.guide.minutes, is_solved)
 
 
-def _build_solved_panel(task: registry.Task, solved: set[str]) -> SolvedPanel:
+def _build_solved_panel(task: registry.AnyExercise, solved: set[str]) -> SolvedPanel:
     is_code = registry.has_code_solution(task)
     name, next_label, lesson = "", "You have solved them all.", ""
     if following := registry.find_next_unsolved(task, solved):

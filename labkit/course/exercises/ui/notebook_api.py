@@ -73,7 +73,7 @@ class ExercisesDisplay:
 def _render_progress_html() -> str:
     solved = submissions.solved_exercises()
     lessons = [
-        tag("a", notebook.partition("_")[0], href=notebook, title=outline.lesson_question(notebook))
+        tag("a", notebook.partition("_")[0], href=notebook, title=outline.read_lesson_question(notebook))
         + "\N{NO-BREAK SPACE}"
         + "".join("●" if task.name in solved else "○" for task in lesson_tasks)
         for notebook in outline.LESSONS

@@ -8,30 +8,30 @@ from functools import cache
 from typing import TYPE_CHECKING, TypeAlias, get_args
 
 from labkit.course.exercises.on_servers import EXERCISES
-from labkit.course.exercises.on_servers.exercise import Exercise
+from labkit.course.exercises.on_servers.exercise import LiveClusterExercise
 from labkit.course.exercises.rubric import Difficulty
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
-    from labkit.course.exercises.on_runs.grading import RunExercise
+    from labkit.course.exercises.on_runs.grading import RecordedRunExercise
 
-Task: TypeAlias = "Exercise | RunExercise"
+AnyExercise: TypeAlias = "LiveClusterExercise | RecordedRunExercise"
 
 
 @cache
-def all_exercises() -> Mapping[str, Task]:
+def all_exercises() -> Mapping[str, AnyExercise]:
     """Return all exercises by name, ordered by lesson and difficulty. Those that repeat a lesson question come last."""
     from labkit.course.exercises.on_runs import RUN_EXERCISES  # imported here because it loads pandas
 
-    def sort_key(task: Task) -> tuple[str, bool, int, int]:
-        repeats = not isinstance(task, Exercise) and task.repeats
+    def sort_key(task: AnyExercise) -> tuple[str, bool, int, int]:
+        repeats = not isinstance(task, LiveClusterExercise) and task.repeats
         return task.lesson, repeats, get_args(Difficulty).index(task.guide.difficulty), task.guide.minutes
 
-    exercises: list[Task] = [*EXERCISES.values(), *RUN_EXERCISES.values()]
+    exercises: list[AnyExercise] = [*EXERCISES.values(), *RUN_EXERCISES.values()]
     return {task.name: task for task in sorted(exercises, key=sort_key)}
 
 
-def get_exercise(name: str) -> Task:
+def get_exercise(name: str) -> AnyExercise:
     """Return the exercise with this name. Raises BadInput with a close match or the list of names."""
     if name in EXERCISES:
         return EXERCISES[name]
@@ -42,23 +42,23 @@ def get_exercise(name: str) -> Task:
     raise BadInput(f"unknown exercise {name!r}; {hint}")
 
 
-def list_lesson_exercises(notebook: str) -> list[Task]:
+def list_lesson_exercises(notebook: str) -> list[AnyExercise]:
     return [task for task in all_exercises().values() if task.lesson == notebook]
 
 
-def find_next_unsolved(task: Task, solved: Collection[str]) -> Task | None:
+def find_next_unsolved(task: AnyExercise, solved: Collection[str]) -> AnyExercise | None:
     """Return the next unsolved exercise. Search the same lesson first, then later lessons, then earlier ones."""
     unsolved = [other for other in all_exercises().values() if other.name != task.name and other.name not in solved]
     return min(unsolved, key=lambda other: (other.lesson < task.lesson, other.lesson), default=None)
 
 
-def format_title(task: Task) -> str:
+def format_title(task: AnyExercise) -> str:
     return task.name.replace("-", " ").capitalize().replace("P99", "p99")
 
 
-def has_code_solution(task: Task) -> bool:
+def has_code_solution(task: AnyExercise) -> bool:
     """Return whether the model solution is code rather than prose."""
-    return isinstance(task, Exercise) or any(blank.file for blank in task.blanks)
+    return isinstance(task, LiveClusterExercise) or any(blank.file for blank in task.blanks)
 
 
 def format_progress(solved: Collection[str]) -> str:
@@ -66,7 +66,7 @@ def format_progress(solved: Collection[str]) -> str:
     return f"{len(all_exercises().keys() & solved)} of {len(all_exercises())}"
 
 
-def format_listing(tasks: Collection[Task], solved: Collection[str]) -> list[str]:
+def format_listing(tasks: Collection[AnyExercise], solved: Collection[str]) -> list[str]:
     """Format one line per exercise for the terminal."""
     return [
         f"{task.name:<24} {task.lesson.removesuffix('.ipynb'):<30} {task.guide.difficulty:<6} "

@@ -35,7 +35,7 @@ class Submission:
 
 def log_path() -> Path:
     """Return the path of the log. Raises BadInput if it is a special file such as a pipe, which could block."""
-    path = paths.data() / "checks.jsonl"
+    path = paths.data_folder() / "checks.jsonl"
     if path.exists() and not path.is_file():
         raise BadInput(f"{path} is not a regular file", remedy=make_text_remedy("remove it"))
     return path

@@ -11,11 +11,11 @@ from typing import ClassVar
 
 from labkit._internal import background_tasks, paths
 from labkit.clusters.cluster import Cluster
-from labkit.course.exercises.on_runs.grading import RunExercise, Worksheet, require_parameter_digest
+from labkit.course.exercises.on_runs.grading import RecordedRunExercise, Worksheet, require_parameter_digest
 from labkit.course.exercises.on_servers import psql_console
-from labkit.course.exercises.on_servers.exercise import Exercise
+from labkit.course.exercises.on_servers.exercise import LiveClusterExercise
 from labkit.course.exercises.rubric import RubricPoint
-from labkit.course.exercises.ui import run_process
+from labkit.course.exercises.ui import experiment_subprocess
 from labkit.course.exercises.ui.submissions import Submission
 from labkit.course.exercises.ui.view import ConsoleOutput, ServerStatus
 from labkit.course.runtime.lesson_spec import load_lesson
@@ -41,7 +41,7 @@ class ClusterWorkspace:
     _active: ClassVar[_ActiveCluster | None] = None
     _lock: ClassVar[threading.RLock] = threading.RLock()
 
-    def __init__(self, task: Exercise) -> None:
+    def __init__(self, task: LiveClusterExercise) -> None:
         self.task = task
         self.printed: list[ConsoleOutput] = []
 
@@ -58,7 +58,7 @@ class ClusterWorkspace:
         with self._lock, contextlib.ExitStack() as cleanup:
             self.end()
             self.printed = []
-            cluster = cleanup.enter_context(psql_console.exercise_cluster(self.task))
+            cluster = cleanup.enter_context(psql_console.create_exercise_cluster(self.task))
             ClusterWorkspace._active = _ActiveCluster(self.task.name, cluster, cleanup.pop_all())
 
     @classmethod
@@ -102,7 +102,7 @@ atexit.register(ClusterWorkspace.end)
 class RunWorkspace:
     """The run against which an answer is graded, and its worksheet. `unsuitable_reason` says why no run qualified."""
 
-    def __init__(self, task: RunExercise, lesson_run: Run | None) -> None:
+    def __init__(self, task: RecordedRunExercise, lesson_run: Run | None) -> None:
         self.task = task
         self.run: Run | None = None
         self.worksheet: Worksheet | None = None
@@ -112,7 +112,7 @@ class RunWorkspace:
         self._lesson_run = (
             lesson_run if lesson_run and lesson_run.experiment == task.experiment and not task.of_several_runs else None
         )
-        self._process: run_process.RunProcess | None = None
+        self._process: experiment_subprocess.ExperimentSubprocess | None = None
 
     def find_run(self) -> None:
         """Select the lesson's run if it suits the exercise, and otherwise the student's newest suitable run."""
@@ -127,13 +127,13 @@ class RunWorkspace:
             with contextlib.suppress(RunError):
                 self.use_run(self._lesson_run)
                 return
-        if own := self._find_newest_suitable_run(RunStore(paths.runs())):
+        if own := self._find_newest_suitable_run(RunStore(paths.runs_folder())):
             self.use_run(own)
         elif not self.task.of_several_runs:
             # Keep the reason why the student's run is unsuitable; searching the samples could replace it.
             reason = self.unsuitable_reason
             self.sample = self._find_newest_suitable_run(
-                RunStore(paths.sample_runs()), load_lesson(self.task.lesson).sample
+                RunStore(paths.sample_runs_folder()), load_lesson(self.task.lesson).sample
             )
             self.unsuitable_reason = reason
 
@@ -143,8 +143,8 @@ class RunWorkspace:
         self.unsuitable_reason, self.sample = "", None
 
     def record_run(self, filled: Mapping[str, str], on_progress: Callable[[str], None]) -> None:
-        self._process = run_process.RunProcess()
-        with run_process.prepare_run_parameters(self.task, filled) as values:
+        self._process = experiment_subprocess.ExperimentSubprocess()
+        with experiment_subprocess.prepare_run_parameters(self.task, filled) as values:
             background_tasks.stop_all()
             self.use_run(self._process.make(self.task.experiment, values, on_progress))
 
@@ -155,7 +155,7 @@ class RunWorkspace:
     def check(self, answer: Sequence[str]) -> tuple[Submission, list[RubricPoint]]:
         if self.run is not None:
             run, points = self.run, self.task.check(self.run, answer)
-        elif (store := RunStore(paths.runs())).ids(self.task.experiment):
+        elif (store := RunStore(paths.runs_folder())).ids(self.task.experiment):
             run, points = self.task.grade_own_runs(store, answer)
         else:
             raise BadInput("there is no run of yours to check; make one first")

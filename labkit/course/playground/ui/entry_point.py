@@ -58,10 +58,10 @@ def playground(
         return _open_in_cell(options)
     if progress.is_unattended_notebook():
         return Playground(note=_BATCH_NOTE)
-    from labkit.course.playground.ui.web_server import serve
+    from labkit.course.playground.ui.web_server import serve_playground
 
     with interrupts.raise_on_sigterm():
-        serve(options, browser=browser, say=lambda line: print(line, flush=True))
+        serve_playground(options, browser=browser, say=lambda line: print(line, flush=True))
     return Playground()
 
 

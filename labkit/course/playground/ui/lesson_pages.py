@@ -60,7 +60,7 @@ def _render_report(notebook: str) -> str:
     from labkit.results.store import read_run
 
     experiments = [name for name, kind in catalogue.EXPERIMENTS.items() if kind.notebook == notebook]
-    records = sorted(file for name in experiments for file in (paths.sample_runs() / name).glob(f"*/{RECORD}"))
+    records = sorted(file for name in experiments for file in (paths.sample_runs_folder() / name).glob(f"*/{RECORD}"))
     if not records:
         return ""
     with interrupts.raise_on_sigterm(), tempfile.TemporaryDirectory() as folder:

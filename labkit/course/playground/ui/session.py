@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 
-from labkit.analysis.animation import Frame, to_json
+from labkit.analysis.animation import Frame, frames_to_json
 from labkit.course.playground import cluster_control
 from labkit.course.playground.engine import PlaygroundEngine
 from labkit.course.playground.settings import PlaygroundOptions
@@ -119,7 +119,7 @@ class FrameFeed:
         if not frames:
             return ""
         self.last = frames[-1]
-        return to_json(downsample_frames(frames))
+        return frames_to_json(downsample_frames(frames))
 
 
 def downsample_frames(frames: Sequence[Frame]) -> list[Frame]:

@@ -75,7 +75,7 @@ def make_app(session: PlaygroundSession, lessons: LessonPages) -> Starlette:
 
 def render_page() -> HTMLResponse:
     """Return the self-contained page. Its Content-Security-Policy allows only this script and same-origin requests."""
-    script = animation.build_script() + Path(__file__).with_name("page.js").read_text(encoding="utf-8")
+    script = animation.build_animation_script() + Path(__file__).with_name("page.js").read_text(encoding="utf-8")
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     body = Markup("<main></main><noscript><p>The playground needs JavaScript.</p></noscript><script>{}</script>")
     return _build_html_response(
@@ -87,7 +87,7 @@ def _render_lesson_placeholder(notebook: str, *, is_rendering: bool) -> HTMLResp
     body = Markup("<p><b>{}</b></p>{}<p>To do this lesson, run <code>labkit lab</code> and open {}.</p>")
     notice = Markup("<p>Rendering a recorded run, which takes a few seconds …</p>") if is_rendering else ""
     response = _build_html_response(
-        outline.lesson_question(notebook), body.format(outline.lesson_question(notebook), notice, notebook)
+        outline.read_lesson_question(notebook), body.format(outline.read_lesson_question(notebook), notice, notebook)
     )
     if is_rendering:
         response.headers["refresh"] = "1"

@@ -168,7 +168,7 @@ class TimeoutH11Protocol(H11Protocol):
             self.transport.abort()
 
 
-def serve(options: PlaygroundOptions, *, browser: bool, say: Callable[[str], object]) -> None:
+def serve_playground(options: PlaygroundOptions, *, browser: bool, say: Callable[[str], object]) -> None:
     """Run the playground and serve its page until the playground ends or Ctrl-C is pressed. Raises LabkitError.
 
     Call this within `interrupts.raise_on_sigterm()`.

@@ -37,7 +37,7 @@ class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
     notebook's directory.
     """
 
-    _esm = animation.build_script() + Path(__file__).with_name("cell.js").read_text(encoding="utf-8")
+    _esm = animation.build_animation_script() + Path(__file__).with_name("cell.js").read_text(encoding="utf-8")
     lessons = traitlets.List(traitlets.Unicode()).tag(sync=True)
     still = traitlets.Unicode("[]").tag(sync=True)
     ended = traitlets.Unicode().tag(sync=True)
@@ -62,13 +62,13 @@ class NotebookPlayground:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self._log,
-            env=os.environ | {"LABKIT_DATA": str(paths.data())},
+            env=os.environ | {"LABKIT_DATA": str(paths.data_folder())},
             start_new_session=True,  # Jupyter sends its signals to the kernel's whole process group
         )
         assert self._process.stdin is not None
         self._input = self._process.stdin
         self._input_cleanup.callback(self._input.close)
-        self._input_cleanup.enter_context(files.drop_on_fork(self._input.fileno()))
+        self._input_cleanup.enter_context(files.drop_descriptor_on_fork(self._input.fileno()))
         settings = options.settings()
         self._send_to_backend(
             {"switches": dict(settings.switches), "quests": settings.quests, "manager": options.manager}

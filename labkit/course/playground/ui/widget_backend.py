@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from typing import BinaryIO
 
 from labkit._internal import interrupts
-from labkit.analysis.animation import to_json
+from labkit.analysis.animation import frames_to_json
 from labkit.course.playground.settings import PlaygroundOptions
 from labkit.course.playground.ui.session import POLL_INTERVAL_S, FrameFeed, PlaygroundSession, handle_exit_signals
 from labkit.errors import LabkitError
@@ -75,7 +75,9 @@ def _write_messages(session: PlaygroundSession, messages: queue.SimpleQueue[_Mes
                 send_to_widget(kind="frames", frames=frames or "[]")
                 sent_at = time.monotonic()
         send_to_widget(
-            kind="ended", words=session.ended, still=to_json([feed.last] if feed.last and feed.last.servers else [])
+            kind="ended",
+            words=session.ended,
+            still=frames_to_json([feed.last] if feed.last and feed.last.servers else []),
         )
 
 

@@ -12,10 +12,10 @@ from pathlib import Path
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.relays.control import Relays
-from labkit.clusters.system import account
+from labkit.clusters.system import server_account
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.errors import ClusterError
-from labkit.ha.failover import journal
+from labkit.ha.failover import progress_journal
 from labkit.ha.failover.switchover import check_successor, switch_over
 from labkit.ha.managers.builtin import log
 from labkit.ha.managers.builtin.watcher import STATUS_FILE
@@ -53,7 +53,9 @@ class BuiltinCluster(ManagedCluster):
         inherited = {name: os.environ[name] for name in ("LABKIT_PG_USER",) if name in os.environ}
         command = [sys.executable, "-P", "-m", "labkit.ha.managers.builtin", self.name]
         # Run as the user who runs labkit, who may kill the servers and read their passwords.
-        self.watcher.start(command, account.get_current_account(), inherited | {"LABKIT_DATA": str(paths.data())})
+        self.watcher.start(
+            command, server_account.get_current_account(), inherited | {"LABKIT_DATA": str(paths.data_folder())}
+        )
 
     # --- status -----------------------------------------------------------------------------------------------------
 
@@ -92,7 +94,9 @@ class BuiltinCluster(ManagedCluster):
             streaming = query_streaming_replicas(primary)
             if absent := [n.name for n in self.nodes if n is not primary and n.application_name not in streaming]:
                 return f"{', '.join(absent)} does not stream from {primary.name}"
-            if returning := [node.name for node in self.nodes if journal.read_rejoin_state(self, node.name).begun]:
+            if returning := [
+                node.name for node in self.nodes if progress_journal.read_rejoin_state(self, node.name).begun
+            ]:
                 return f"the rejoin of {', '.join(returning)} has not finished"
         except ClusterError as error:
             return error.reason

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.providers import checks
+from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.interface import ClusterSpec
@@ -27,7 +27,7 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
     declared = BUILTIN
 
     def check(self) -> str:
-        return f"PostgreSQL {binaries.find().version}"
+        return f"PostgreSQL {binaries.find_binaries().version}"
 
     def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
         return spec
@@ -36,10 +36,10 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
         folder = manager_record.read_cluster_state(cluster.name).servers
         return BuiltinCluster(cluster, folder, control.find_relays(folder) if stored.links else None)
 
-    def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
+    def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:
         pass
 
-    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
+    def adopt(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
         return self.resume(cluster, stored)
 
     def resume(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
@@ -55,7 +55,7 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
             control.start_relays(cluster_state.servers, {node.name: node.port for node in cluster.nodes})
         managed = self.wrap_cluster(cluster, stored)
         if not any(node.control.running() for node in managed.nodes):
-            checks.check_one_primary(
+            startup_checks.check_one_primary(
                 managed, [n.name for n in managed.nodes if get_embedded_server(n).starts_as_primary]
             )
             for node in managed.nodes:

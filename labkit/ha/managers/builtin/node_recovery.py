@@ -6,9 +6,9 @@ import socket
 
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, explain_why_detached, query_role_or_none
+from labkit.clusters.node import Node, explain_why_not_following_primary, query_role_or_none
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import followers, journal, rejoining, surviving_replicas
+from labkit.ha.failover import followers, progress_journal, rejoining, surviving_replicas
 from labkit.ha.failover.rules import format_commit_count
 
 _READY_TIMEOUT_S = 20.0
@@ -32,7 +32,7 @@ def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
         and not _is_detached_from_primary(cluster, node, primary)
         and not _needs_rejoin(cluster, node, primary)
     ):
-        if not journal.read_rejoin_state(cluster, node.name).begun:
+        if not progress_journal.read_rejoin_state(cluster, node.name).begun:
             return ""
         with rejoining.restore_sync_replication_on_exit(cluster, node, primary), node.session() as session:
             node.wait_following(primary, session, _READY_TIMEOUT_S)
@@ -70,7 +70,9 @@ def _has_data_directory(node: Node) -> bool:
 
 
 def _is_detached_from_primary(cluster: Cluster, node: Node, primary: Node) -> bool:
-    return explain_why_detached(node, [other for other in cluster.nodes if other is not primary]) is not None
+    return (
+        explain_why_not_following_primary(node, [other for other in cluster.nodes if other is not primary]) is not None
+    )
 
 
 def _needs_rejoin(cluster: Cluster, node: Node, primary: Node) -> bool:

@@ -24,7 +24,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.errors import ClusterError, LabkitError
-from labkit.ha.failover import FailoverSteps, journal, offline_state
+from labkit.ha.failover import FailoverSteps, offline_state, progress_journal
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.ha.managers.builtin import log, node_recovery
 
@@ -100,7 +100,9 @@ class FailoverWatcher:
         if self._returning is not None and self._returning.is_alive():
             return
         now = time.monotonic()
-        healthy = [node for node in streaming_nodes if not journal.read_rejoin_state(self.cluster, node.name).begun]
+        healthy = [
+            node for node in streaming_nodes if not progress_journal.read_rejoin_state(self.cluster, node.name).begun
+        ]
         absent = [node for node in replicas if node not in healthy and now >= self._retry_at.get(node.name, 0.0)]
         if absent:
             node = min(absent, key=lambda node: self._retry_at.get(node.name, 0.0))
@@ -147,7 +149,7 @@ class FailoverWatcher:
 
         Without a running primary, resume an interrupted failover or restart the last primary. Raises ClusterError.
         """
-        if (unfinished := journal.read_failover_progress(self.cluster)) is not None:
+        if (unfinished := progress_journal.read_failover_progress(self.cluster)) is not None:
             if unfinished.promoting is not None:
                 self._start_node(
                     self.cluster.node(unfinished.promoting), "an interrupted failover had requested its promotion"

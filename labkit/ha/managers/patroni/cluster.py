@@ -17,7 +17,7 @@ import yaml
 
 from labkit._internal import names
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.replication import Level, Mode, Replication
+from labkit._internal.sync_replication_setting import Replication, StandbySelectionMode, SyncCommitLevel
 from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
@@ -25,7 +25,7 @@ from labkit.clusters.node import query_role_or_none
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.relays import port_owner
 from labkit.clusters.relays.control import Relays
-from labkit.clusters.system import account
+from labkit.clusters.system import server_account
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
@@ -210,7 +210,13 @@ class PatroniCluster(ManagedCluster):
         self.agents[node].relaunch()
 
     def synchronous(
-        self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0, *, wait: bool = True
+        self,
+        mode: StandbySelectionMode | str = "ANY",
+        k: int = 1,
+        level: SyncCommitLevel = "on",
+        deadline_s: float = 60.0,
+        *,
+        wait: bool = True,
     ) -> dict[str, str]:
         """Make commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`). `level` is synchronous_commit.
 
@@ -243,7 +249,7 @@ class PatroniCluster(ManagedCluster):
                 sync_states = {
                     row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)
                 }
-                current_level = sql.settings(connection, ["synchronous_commit"])["synchronous_commit"]
+                current_level = sql.read_settings(connection, ["synchronous_commit"])["synchronous_commit"]
             chosen, members = (
                 sorted(name for name, sync_state in sync_states.items() if sync_state in ("sync", "quorum")),
                 self._get_members(),
@@ -307,7 +313,9 @@ class PatroniCluster(ManagedCluster):
         """Send an authenticated request to the agent of `node`, or the leader's. Raises ClusterError."""
         target = node or self.leader() or next(iter(self.rest))
         self._check_agents_running([target])  # never send the password to a dead agent's port, which anyone may own
-        if port_owner.belongs_to_other_user((HOST, self.rest[target]), account.choose_server_account().uid):
+        if port_owner.is_port_owned_by_other_user(
+            (HOST, self.rest[target]), server_account.choose_server_account().uid
+        ):
             raise ClusterError(f"another user listens on port {self.rest[target]} of its Patroni", node=target)
         try:
             request_json(

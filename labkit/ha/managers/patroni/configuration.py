@@ -9,8 +9,8 @@ from typing import Any
 
 import yaml
 
-from labkit._internal.replication import Replication
-from labkit.clusters.node import USERS
+from labkit._internal.sync_replication_setting import Replication
+from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system.local_ports import HOST
 
@@ -82,8 +82,8 @@ def render_node_config(
             "pgpass": str(node.folder / "patroni.pgpass"),
             "parameters": {"hba_file": str(node.folder / "pg_hba.conf"), "unix_socket_directories": socket or ""},
             "authentication": {
-                "superuser": build_login_settings(USERS["admin"]),
-                "replication": build_login_settings(USERS["replication"]),
+                "superuser": build_login_settings(ROLE_NAMES["admin"]),
+                "replication": build_login_settings(ROLE_NAMES["replication"]),
             },
         },
         # A watchdog would reset the whole machine, which all nodes and the user share.

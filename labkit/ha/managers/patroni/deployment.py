@@ -14,15 +14,15 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
-from labkit.clusters.system import account, background_agents, local_ports, server_account_files
+from labkit.clusters.system import background_agents, local_ports, server_account, server_account_files
 from labkit.errors import ClusterError
 from labkit.ha.managers import manager_record
+from labkit.ha.managers.adoption_rollback import restore_cluster, save_node_state
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.patroni import configuration, etcd, interpreter
 from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.ha.managers.patroni.etcd import Etcd
-from labkit.ha.managers.takeover_undo import restore_cluster, save_node_state
 
 PASSWORD_NAMES = [configuration.REST_USER, "etcd"]
 _STARTUP_TIMINGS = {
@@ -51,7 +51,7 @@ def start_etcd_and_relays(cluster: Cluster, stored: ManagerRecord) -> PatroniDep
             direct.folder, {node.name: node.port for node in cluster.nodes}, direct.etcd.ports, direct.cluster.rest
         )
     deployment = PatroniDeployment(cluster, stored)
-    deployment.etcd.start(etcd.find_etcd()[0], account.choose_server_account())
+    deployment.etcd.start(etcd.find_etcd()[0], server_account.choose_server_account())
     return deployment
 
 
@@ -60,7 +60,7 @@ class PatroniDeployment:
 
     def __init__(self, cluster: Cluster, stored: ManagerRecord) -> None:
         self.known, self.folder = stored, manager_record.read_cluster_state(cluster.name).servers
-        self._passwords = state.read_passwords(paths.clusters(), cluster.name)
+        self._passwords = state.read_passwords(paths.clusters_folder(), cluster.name)
         self._relays = control.find_relays(self.folder) if stored.links else None
         rest = {node.name: stored.ports[f"{node.name}.rest"] for node in cluster.nodes}
         self.etcd = self._build_etcd()
@@ -101,10 +101,10 @@ class PatroniDeployment:
         """Return whether etcd has the dynamic configuration, which marks the cluster as Patroni's."""
         return self.etcd.get(self._build_etcd_key("config")) is not None
 
-    def take_over(self) -> None:
+    def adopt(self) -> None:
         """Stop the servers and write their configuration to etcd, keeping the synchronous replication setting."""
         with self.cluster.primary().session() as connection:
-            replication = sync_replication.read_setting(connection)
+            replication = sync_replication.read_sync_setting(connection)
         parameters = self.cluster.primary().settings(configuration.COMMAND_LINE_SETTINGS)
         for node in self.cluster.nodes:
             save_node_state(node, self.known.manager)
@@ -117,13 +117,13 @@ class PatroniDeployment:
             json.dumps(configuration.build_dynamic_config(_STARTUP_TIMINGS, parameters, replication)),
         )
 
-    def undo_takeover(self) -> None:
+    def roll_back_adoption(self) -> None:
         """Stop Patroni, etcd and the relays, and leave the servers stopped and ready for the embedded provider."""
         background_agents.kill_all_agents(self.folder)
         for node in self.cluster.nodes:
             node.control.stop()
         for agent in self.etcd.agents:
-            server_account_files.kill_and_remove(agent.folder)
+            server_account_files.kill_processes_and_delete_folder(agent.folder)
         restore_cluster(self.cluster.name, self.known.manager)
 
     # --- startup ----------------------------------------------------------------------------------------------------
@@ -154,7 +154,7 @@ class PatroniDeployment:
             self.cluster.wait_healthy(_HEALTHY_TIMEOUT_S)
 
     def _start_agent(self, node: Node) -> None:
-        user, server = account.choose_server_account(), get_embedded_server(node)
+        user, server = server_account.choose_server_account(), get_embedded_server(node)
         python, node_state = interpreter.find_interpreter(user), server.state
         if not server.running():
             server.write_settings()

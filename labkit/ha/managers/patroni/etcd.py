@@ -17,9 +17,9 @@ from typing import Any
 
 from labkit.clusters.providers.embedded import creation
 from labkit.clusters.system import program_versions, server_account_files
-from labkit.clusters.system.account import ServerAccount
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.system.local_ports import HOST
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.ha.managers.patroni.http import HttpStatusError, NoHttpResponse, request_json

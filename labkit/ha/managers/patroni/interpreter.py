@@ -25,8 +25,8 @@ from importlib import metadata
 from pathlib import Path
 
 from labkit._internal.remedies import Remedy, make_env_variable_remedy
-from labkit.clusters.system import account, processes
-from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system import processes, server_account
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ProviderUnavailable
 
 PYTHON_VARIABLE = "LABKIT_PYTHON"
@@ -135,7 +135,7 @@ class _ProbeResult:
 def _probe_interpreter(program: str, user: ServerAccount, packages: Path | None = None) -> _ProbeResult:
     extra = {"PYTHONPATH": str(packages)} if packages else None
     try:
-        completed = processes.run([program, "-P", "-c", _PROBE_SCRIPT], user, Path("/"), extra, 60)
+        completed = processes.run_as_server_account([program, "-P", "-c", _PROBE_SCRIPT], user, Path("/"), extra, 60)
     except (OSError, subprocess.SubprocessError) as error:
         return _ProbeResult(problem=getattr(error, "strerror", "") or str(error))
     printed = str(completed.stdout).splitlines()
@@ -161,7 +161,7 @@ def _copy_patroni_packages() -> Path:
     """Copy Patroni and its dependencies to a world-readable folder, and return it. Raises ProviderUnavailable."""
     needed = _list_required_distributions()
     key = hashlib.sha256(repr((sorted((d.name, d.version) for d in needed), sys.version_info[:2])).encode())
-    copy = account.ensure_fallback_folder() / f"patroni-{metadata.version('patroni')}-{key.hexdigest()[:10]}"
+    copy = server_account.ensure_fallback_folder() / f"patroni-{metadata.version('patroni')}-{key.hexdigest()[:10]}"
     if copy.exists():
         return copy
     staging = copy.with_name(f"{copy.name}.{os.getpid()}")
@@ -177,7 +177,7 @@ def _copy_patroni_packages() -> Path:
     compileall.compile_dir(staging, quiet=2)
     for path in [staging, *staging.rglob("*")]:
         path.chmod(0o755 if path.is_dir() else 0o644)
-    account.rename_into_place(staging, copy)
+    server_account.rename_into_place(staging, copy)
     return copy
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded import state
-from labkit.clusters.system import account, program_versions
+from labkit.clusters.system import program_versions, server_account
 from labkit.errors import BadInput
 from labkit.ha.managers.embedded_manager import EmbeddedManager
 from labkit.ha.managers.managed_cluster import ManagedSpec
@@ -32,9 +32,9 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
     declared = PATRONI
 
     def check(self) -> str:
-        return program_versions.check_all(
+        return program_versions.check_all_programs(
             [
-                lambda: f"Patroni {interpreter.find_interpreter(account.choose_server_account()).version}",
+                lambda: f"Patroni {interpreter.find_interpreter(server_account.choose_server_account()).version}",
                 lambda: f"etcd {etcd.find_etcd()[1]}",
             ]
         )
@@ -46,7 +46,7 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
 
     def build_manager_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:
         state.add_passwords(
-            paths.clusters(), cluster.name, deployment.PASSWORD_NAMES
+            paths.clusters_folder(), cluster.name, deployment.PASSWORD_NAMES
         )  # they must exist before the record does
         ports = deployment.allocate_ports(
             [node.name for node in cluster.nodes], spec.stores, [node.port for node in cluster.nodes]
@@ -56,20 +56,20 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
     def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:
         return PatroniDeployment(cluster, stored).cluster
 
-    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:
+    def adopt(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:
         patroni = deployment.start_etcd_and_relays(cluster, stored)
-        patroni.take_over()
+        patroni.adopt()
         return _start_cluster(patroni)
 
     def resume(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster | None:
         patroni = deployment.start_etcd_and_relays(cluster, stored)
         if stored.ready or patroni.has_config_in_etcd():
             return _start_cluster(patroni)
-        patroni.undo_takeover()  # the interrupted `up` may have reset settings
+        patroni.roll_back_adoption()  # the interrupted `up` may have reset settings
         return None
 
-    def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
-        PatroniDeployment(cluster, stored).undo_takeover()
+    def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:
+        PatroniDeployment(cluster, stored).roll_back_adoption()
 
 
 def _start_cluster(patroni: PatroniDeployment) -> PatroniCluster:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from labkit._internal import names
-from labkit._internal.replication import Level, Mode, Replication
+from labkit._internal.sync_replication_setting import Replication, StandbySelectionMode, SyncCommitLevel
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
@@ -163,7 +163,13 @@ class PgAutoFailoverCluster(ManagedCluster):
         return self.agents[self._in_transition[0]].log_tail() if self._in_transition else ""
 
     def synchronous(
-        self, mode: Mode | str = "ANY", k: int = 1, level: Level = "on", deadline_s: float = 60.0, *, wait: bool = True
+        self,
+        mode: StandbySelectionMode | str = "ANY",
+        k: int = 1,
+        level: SyncCommitLevel = "on",
+        deadline_s: float = 60.0,
+        *,
+        wait: bool = True,
     ) -> dict[str, str]:
         """Set synchronous replication like `Cluster.synchronous`, but through the monitor.
 

@@ -18,23 +18,24 @@ from labkit._internal import paths
 from labkit._internal.remedies import make_env_variable_remedy
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import USERS
+from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
 from labkit.clusters.relays.control import Relays
 from labkit.clusters.system import (
-    account,
     background_agents,
     binaries,
     local_ports,
     program_versions,
+    server_account,
     server_account_files,
 )
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.managers import manager_record
+from labkit.ha.managers.adoption_rollback import restore_cluster, save_node_state
 from labkit.ha.managers.embedded_manager import EmbeddedManager
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.manager_metadata import PG_AUTO_FAILOVER
@@ -42,14 +43,13 @@ from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
 from labkit.ha.managers.pg_auto_failover.monitor import EXTENSION, NODE_USER, STARTUP_TIMINGS, Monitor
 from labkit.ha.managers.pg_auto_failover.server import (
-    HEALTH_USER,
+    HEALTH_CHECK_USER,
     MAX_SOCKET_PATH_BYTES,
     PROGRAM,
     REPLICATION_USER,
     KeeperManagedServer,
     PgAutoctlKeeper,
 )
-from labkit.ha.managers.takeover_undo import restore_cluster, save_node_state
 
 MONITOR = "monitor"
 _MIN_VERSION = (2, 0)
@@ -63,7 +63,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
     extension = EXTENSION
 
     def check(self) -> str:
-        return program_versions.check_all([_check_pg_autoctl, _check_postgresql])
+        return program_versions.check_all_programs([_check_pg_autoctl, _check_postgresql])
 
     def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
         if spec.stores != 1:
@@ -81,7 +81,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
     def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
         cluster_state = manager_record.read_cluster_state(cluster.name)
         user, relays = (
-            account.choose_server_account(),
+            server_account.choose_server_account(),
             control.find_relays(cluster_state.servers) if stored.links else None,
         )
         program = shutil.which(PROGRAM) or PROGRAM
@@ -89,28 +89,28 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
             keeper = PgAutoctlKeeper(program, get_embedded_server(node).state, cluster_state.binaries, user)
             node.control = KeeperManagedServer(keeper, cluster_state.settings)
             node.application_name = keeper.slot
-        password = state.read_passwords(paths.clusters(), cluster.name)[USERS["admin"]]
+        password = state.read_passwords(paths.clusters_folder(), cluster.name)[ROLE_NAMES["admin"]]
         return PgAutoFailoverCluster(cluster, Monitor(cluster_state.servers, stored.ports[MONITOR], password), relays)
 
-    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
+    def adopt(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
         """Create a monitor and register every node with it, keeping the synchronous replication setting.
 
         Raises BadInput if pg_auto_failover does not support that setting, ClusterError, WaitTimeout.
         """
-        cluster_state, user = manager_record.read_cluster_state(cluster.name), account.choose_server_account()
+        cluster_state, user = manager_record.read_cluster_state(cluster.name), server_account.choose_server_account()
         primary = cluster.primary()
         replicas = [node for node in cluster.nodes if node is not primary]
         with primary.session() as connection:
-            replication = sync_replication.read_setting(connection)
+            replication = sync_replication.read_sync_setting(connection)
         if problem := PG_AUTO_FAILOVER.waits(replication, len(replicas)):
             raise BadInput(f"commits of cluster {cluster.name} wait for {replication}: {problem}", subject="cluster")
         relays = _start_relays(cluster, stored) if stored.links else None
-        passwords = state.add_passwords(paths.clusters(), cluster.name, [NODE_USER, REPLICATION_USER])
+        passwords = state.add_passwords(paths.clusters_folder(), cluster.name, [NODE_USER, REPLICATION_USER])
         with primary.session() as connection:
             sql.ensure_login_role(connection, REPLICATION_USER, passwords[REPLICATION_USER], "SUPERUSER REPLICATION")
             # Create this role without LOGIN, which it does not need: pg_autoctl would give it a well-known password.
             connection.execute(
-                f"DO $$ BEGIN CREATE ROLE {HEALTH_USER}; EXCEPTION WHEN duplicate_object THEN NULL; END $$"
+                f"DO $$ BEGIN CREATE ROLE {HEALTH_CHECK_USER}; EXCEPTION WHEN duplicate_object THEN NULL; END $$"
             )
         cluster.wait_for_catchup()
         for node in cluster.nodes:
@@ -123,10 +123,10 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         monitor = managed.monitor
         postgres = binaries.PostgresBinaries(cluster_state.binaries, cluster_state.version, "")
         monitor.create(postgres, user, passwords[NODE_USER], STARTUP_TIMINGS)
-        logins = {name: passwords[name] for name in (USERS["admin"], REPLICATION_USER, NODE_USER)}
+        logins = {name: passwords[name] for name in (ROLE_NAMES["admin"], REPLICATION_USER, NODE_USER)}
         for node in [primary, *replicas]:
             server = managed.server(node.name)
-            server.prepare_takeover(logins)
+            server.prepare_adoption(logins)
             monitor_address = relays.dcs_address(node.name) if relays else (HOST, monitor.port)
             server.keeper.register(monitor_address, relays.peer_address(node.name)[0] if relays else HOST)
             if node is primary:
@@ -152,7 +152,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
 
     def resume(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster | None:
         if not stored.ready:
-            self.undo_takeover(cluster, stored)
+            self.roll_back_adoption(cluster, stored)
             return None
         if stored.links:
             _start_relays(cluster, stored)
@@ -165,7 +165,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
             managed.set_timings(stored.all_timings)
         return managed
 
-    def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:
+    def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:
         """Remove pg_autoctl and the monitor, and leave the servers stopped and ready for the embedded provider."""
         background_agents.kill_all_agents(get_embedded_server(cluster.nodes[0]).state.folder.parent)
         managed = self.wrap_cluster(cluster, stored)
@@ -173,7 +173,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
             server = managed.server(node.name)
             server.stop()
             server.remove_keeper_files()
-        server_account_files.kill_and_remove(managed.monitor.state.folder)
+        server_account_files.kill_processes_and_delete_folder(managed.monitor.state.folder)
         restore_cluster(cluster.name, stored.manager)
 
 
@@ -221,8 +221,8 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
 
 def _check_socket_path(spec: ManagedSpec) -> None:
     """Raise BadInput if the path of a server's Unix socket, which pg_autoctl uses, would be too long."""
-    servers = account.choose_server_folder(
-        state.folder(paths.clusters(), spec.name) / "servers", account.choose_server_account()
+    servers = server_account.choose_server_folder(
+        state.get_cluster_folder(paths.clusters_folder(), spec.name) / "servers", server_account.choose_server_account()
     )
     socket = f"{servers}/pg{spec.replicas + 1}/.s.PGSQL.65535"
     if len(socket.encode()) > MAX_SOCKET_PATH_BYTES:
@@ -243,5 +243,5 @@ def _check_pg_autoctl() -> str:
 
 def _check_postgresql() -> str:
     """Describe the PostgreSQL installation that has the extension. Raises ProviderUnavailable if there is none."""
-    postgres = binaries.find(EXTENSION)
+    postgres = binaries.find_binaries(EXTENSION)
     return f"PostgreSQL {postgres.version} in {postgres.folder}"

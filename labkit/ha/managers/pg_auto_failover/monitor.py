@@ -18,14 +18,14 @@ from psycopg.rows import dict_row
 
 from labkit._internal import files
 from labkit.clusters import sql
-from labkit.clusters.node import SCRAM, USERS
+from labkit.clusters.node import ROLE_NAMES, SCRAM
 from labkit.clusters.providers.embedded import creation
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system import server_account_files
-from labkit.clusters.system.account import ServerAccount
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST, check_port_free
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 
@@ -68,14 +68,14 @@ class Monitor:
         self, binaries: PostgresBinaries, user: ServerAccount, node_password: str, timings: Mapping[str, int]
     ) -> None:
         """Create and start the monitor, and wait until nodes can register. Raises ClusterError, WaitTimeout."""
-        server_account_files.kill_and_remove(self.state.folder)
-        creation.initdb(self.state, binaries, user, USERS["admin"], self.password)
+        server_account_files.kill_processes_and_delete_folder(self.state.folder)
+        creation.run_initdb(self.state, binaries, user, ROLE_NAMES["admin"], self.password)
         with (self.state.data / "postgresql.conf").open("a", encoding="utf-8") as file:
             file.write(f"include '../{self.timings_file.name}'\n")
         self.configure(timings)
         self.start(binaries.folder, user)
         with self.session("postgres") as connection:
-            sql.ensure_login_role(connection, USERS["admin"], self.password)
+            sql.ensure_login_role(connection, ROLE_NAMES["admin"], self.password)
             sql.ensure_login_role(connection, NODE_USER, node_password)
             connection.execute(f"CREATE DATABASE {DATABASE} TEMPLATE template0")
         with self.session() as connection:
@@ -139,7 +139,7 @@ class Monitor:
             host=HOST,
             port=self.port,
             dbname=database,
-            user=USERS["admin"],
+            user=ROLE_NAMES["admin"],
             password=self.password,
             connect_timeout=2,
             sslmode="disable",

@@ -13,19 +13,19 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from labkit.clusters.capabilities import StopMode
-from labkit.clusters.node import DATABASE, USERS
+from labkit.clusters.node import DATABASE, ROLE_NAMES
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system import conf_files, processes, server_account_files
-from labkit.clusters.system.account import ServerAccount
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.system.local_ports import HOST, check_port_free
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.managers.pg_auto_failover import monitor
 
 PROGRAM = "pg_autoctl"
-REPLICATION_USER, HEALTH_USER = "pgautofailover_replicator", "pgautofailover_monitor"
+REPLICATION_USER, HEALTH_CHECK_USER = "pgautofailover_replicator", "pgautofailover_monitor"
 SLOT_PREFIX = "pgautofailover_standby_"
 """The prefix of pg_auto_failover's slot names, which end with the node ID."""
 MAX_SOCKET_PATH_BYTES = 103
@@ -35,7 +35,7 @@ _HBA_RULES = f"""\
 # Rules for pg_auto_failover. Its health checks disconnect at the password request, which counts as a response.
 host    all          {REPLICATION_USER}  samehost   scram-sha-256
 host    replication  {REPLICATION_USER}  samehost   scram-sha-256
-host    postgres     {HEALTH_USER}     samehost   scram-sha-256
+host    postgres     {HEALTH_CHECK_USER}     samehost   scram-sha-256
 """
 _POSTGRESQL_CONF = """\
 # pg_auto_failover puts its own settings above this line, so the settings below take precedence.
@@ -80,7 +80,7 @@ class PgAutoctlKeeper:
             "pghost": self.state.folder,
             "pgport": self.state.port,
             "listen": HOST,
-            "username": USERS["admin"],
+            "username": ROLE_NAMES["admin"],
             "dbname": DATABASE,
             "name": self.state.name,
             "hostname": hostname,
@@ -121,7 +121,7 @@ class PgAutoctlKeeper:
 
     def _run_pg_autoctl(self, *arguments: str) -> None:
         command = [self.program, *arguments, "--pgdata", str(self.state.data)]
-        completed = processes.run(command, self.user, self.state.folder, self.environment, 60)
+        completed = processes.run_as_server_account(command, self.user, self.state.folder, self.environment, 60)
         if completed.returncode:
             output = completed.stderr or completed.stdout
             raise ClusterError(f"pg_autoctl {' '.join(arguments)} failed", node=self.state.name, log_tail=output)
@@ -205,7 +205,7 @@ class KeeperManagedServer(EmbeddedServer):
         self.state.log.touch()
         self._own(self.state.log)
 
-    def prepare_takeover(self, passwords: Mapping[str, str]) -> None:
+    def prepare_adoption(self, passwords: Mapping[str, str]) -> None:
         """Prepare a stopped embedded server for pg_autoctl. `passwords` are those of the roles that pg_autoctl uses."""
         self.prepare()
         self.put("postgresql.conf", _POSTGRESQL_CONF)

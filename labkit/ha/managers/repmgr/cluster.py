@@ -19,7 +19,7 @@ from typing import get_args
 from labkit._internal import names
 from labkit.clusters import sql, timeline_history
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import USERS, Node, query_role_or_none
+from labkit.clusters.node import ROLE_NAMES, Node, query_role_or_none
 from labkit.clusters.relays.control import Relays
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.managers.managed_cluster import (
@@ -45,7 +45,7 @@ _PHASE_BY_MESSAGE: Mapping[str, names.FailoverPhase] = {
 _PHASE_ORDER = get_args(names.FailoverPhase)
 
 
-def parse_logs(
+def parse_repmgr_failover_logs(
     repmgrd_logs: Iterable[Iterable[str]], server_logs: Mapping[str, Iterable[str]]
 ) -> list[FailoverLogEntry]:
     """Return the log entries about failovers and switchovers, in time order.
@@ -101,7 +101,7 @@ class RepmgrCluster(ManagedCluster):
         """Parse the logs of repmgrd and of the servers."""
         repmgrd_logs = [read_log_lines(programs.agent.log) for programs in self.programs.values()]
         server_logs = {name: read_log_lines(programs.server.state.log) for name, programs in self.programs.items()}
-        return parse_logs(repmgrd_logs, server_logs)
+        return parse_repmgr_failover_logs(repmgrd_logs, server_logs)
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
         """Run `repmgr standby switchover` on `to`, or else on the replica with the most WAL: repmgr does not choose."""
@@ -174,7 +174,12 @@ class RepmgrCluster(ManagedCluster):
     def _clone_standby(self, programs: RepmgrNodeControl, source: Node, deadline_s: float) -> None:
         """Replace the node's data with a base backup of `source`, using `repmgr standby clone`."""
         host, port = source.peer
-        source_options = [f"--host={host}", f"--port={port}", f"--username={USERS['admin']}", f"--dbname={DATABASE}"]
+        source_options = [
+            f"--host={host}",
+            f"--port={port}",
+            f"--username={ROLE_NAMES['admin']}",
+            f"--dbname={DATABASE}",
+        ]
         programs.server.stop("immediate")
         programs.run_repmgr("standby", "clone", *source_options, "--force", "--fast-checkpoint", deadline_s=deadline_s)
         programs.server.start()
@@ -191,7 +196,7 @@ class RepmgrCluster(ManagedCluster):
         ranks = {}
         for node in self.nodes:
             with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
-                ranks[node.name] = sql.read_newest_timeline(connection), sql.role(connection) == "primary"
+                ranks[node.name] = sql.read_newest_timeline(connection), sql.read_role(connection) == "primary"
         if not ranks:
             raise ClusterError(f"no node of cluster {self.name} responds, and repmgr keeps its state there")
         return self.node(max(ranks, key=lambda name: ranks[name]))

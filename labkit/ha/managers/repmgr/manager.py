@@ -19,21 +19,27 @@ from psycopg.conninfo import conninfo_to_dict
 from labkit._internal import paths
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import USERS, Node
+from labkit.clusters.node import ROLE_NAMES, Node
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
-from labkit.clusters.system import account, background_agents, binaries, program_versions
+from labkit.clusters.system import background_agents, binaries, program_versions, server_account
 from labkit.errors import BadInput
 from labkit.ha.managers import manager_record
+from labkit.ha.managers.adoption_rollback import read_newest_timeline
 from labkit.ha.managers.embedded_manager import EmbeddedManager
 from labkit.ha.managers.managed_cluster import ManagedSpec
 from labkit.ha.managers.manager_metadata import REPMGR
 from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.repmgr.cluster import RepmgrCluster
-from labkit.ha.managers.repmgr.node_control import DATABASE, SENDER_TIMEOUT, RepmgrNodeControl, RepmgrServer, slot_name
-from labkit.ha.managers.takeover_undo import read_newest_timeline
+from labkit.ha.managers.repmgr.node_control import (
+    DATABASE,
+    SENDER_TIMEOUT,
+    RepmgrNodeControl,
+    RepmgrServer,
+    format_slot_name,
+)
 
 EXTENSION = "repmgr"
 _MIN_VERSION = (5, 3)
@@ -47,7 +53,9 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
     extension = EXTENSION
 
     def check(self) -> str:
-        postgres = account.ensure_accessible_binaries(binaries.find(EXTENSION), account.choose_server_account())
+        postgres = server_account.ensure_accessible_binaries(
+            binaries.find_binaries(EXTENSION), server_account.choose_server_account()
+        )
         version = program_versions.check_version(
             postgres.program("repmgr"), "repmgr", _MIN_VERSION, f"postgresql-{postgres.major}-repmgr"
         )
@@ -63,7 +71,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
     def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
         cluster_state, user, programs = (
             manager_record.read_cluster_state(cluster.name),
-            account.choose_server_account(),
+            server_account.choose_server_account(),
             {},
         )
         relays = control.find_relays(cluster_state.servers) if stored.links else None
@@ -76,7 +84,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
             )
         return RepmgrCluster(cluster, programs, relays, stored.all_timings["monitor_interval_secs"])
 
-    def take_over(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
+    def adopt(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
         managed = self._start_relays(cluster, stored)
         _register_nodes(managed, stored.all_timings)
         managed.wait_healthy(_HEALTHY_TIMEOUT_S)
@@ -86,7 +94,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         """Start only the servers, and return None so that `up` runs the remaining steps as an adoption."""
         _start_servers(self._start_relays(cluster, stored))
 
-    def undo_takeover(self, cluster: Cluster, stored: ManagerRecord) -> None:  # noqa: ARG002
+    def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:  # noqa: ARG002
         """Remove repmgr's processes, database and slots, and restore labkit's own replication settings."""
         background_agents.kill_all_agents(manager_record.read_cluster_state(cluster.name).servers)
         unmanaged = EmbeddedProvider().find(cluster.name)
@@ -108,7 +116,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         with primary.session(dbname="postgres") as connection:
             connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
             for number in range(1, len(unmanaged.nodes) + 1):
-                sql.drop_slot(connection, slot_name(number))
+                sql.drop_slot(connection, format_slot_name(number))
 
     def _start_relays(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
         """Start the cluster's relays, if it has any, and return it as a RepmgrCluster."""
@@ -164,8 +172,8 @@ def _find_old_primaries(cluster: RepmgrCluster) -> list[str]:
 
 def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
     """Configure and register every node with repmgr, and start its repmgrd."""
-    passwords = state.read_passwords(paths.clusters(), managed.name)
-    logins = {name: passwords[name] for name in (USERS["admin"], USERS["replication"])}
+    passwords = state.read_passwords(paths.clusters_folder(), managed.name)
+    logins = {name: passwords[name] for name in (ROLE_NAMES["admin"], ROLE_NAMES["replication"])}
     for programs in managed.programs.values():
         programs.configure(timings, logins)
     primary = managed.primary()

@@ -12,7 +12,7 @@ from pathlib import Path
 from psycopg.conninfo import make_conninfo
 
 from labkit._internal import files
-from labkit.clusters.node import USERS
+from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.system import conf_files, processes
 from labkit.clusters.system.background_agents import BackgroundAgent
@@ -89,7 +89,7 @@ class RepmgrNodeControl:
     @property
     def slot(self) -> str:
         """The name of the node's replication slot on its primary."""
-        return slot_name(self.number)
+        return format_slot_name(self.number)
 
     @property
     def conninfo(self) -> str:
@@ -99,7 +99,7 @@ class RepmgrNodeControl:
             host=host,
             port=port,
             dbname=DATABASE,
-            user=USERS["admin"],
+            user=ROLE_NAMES["admin"],
             connect_timeout=2,
             sslmode="disable",
             gssencmode="disable",
@@ -127,7 +127,7 @@ class RepmgrNodeControl:
             "node_name": self.name,
             "conninfo": self.conninfo,
             "data_directory": self.server.state.data,
-            "replication_user": USERS["replication"],
+            "replication_user": ROLE_NAMES["replication"],
             "passfile": self._passfile,
             "use_replication_slots": "yes",
             "pg_bindir": self.server.binaries,
@@ -152,10 +152,10 @@ class RepmgrNodeControl:
     def run_repmgr(self, *arguments: str, deadline_s: float = 120.0, accepted: tuple[int, ...] = (0,)) -> str:
         """Run repmgr on this node and return its output. Raises ClusterError with its message, WaitTimeout."""
         command = [str(self.server.binaries / "repmgr"), "-f", str(self.folder / "repmgr.conf"), *arguments]
-        path = f"{self.folder / 'bin'}:{processes.server_environment().get('PATH', '/usr/bin:/bin')}"
+        path = f"{self.folder / 'bin'}:{processes.build_server_environment().get('PATH', '/usr/bin:/bin')}"
         extra = {**self._environment, "PATH": path}
         try:
-            completed = processes.run(command, self.server.account, self.folder, extra, deadline_s)
+            completed = processes.run_as_server_account(command, self.server.account, self.folder, extra, deadline_s)
         except subprocess.TimeoutExpired as error:
             subcommand = " ".join(arguments[:2])
             raise WaitTimeout(
@@ -187,6 +187,6 @@ class RepmgrNodeControl:
             self.server.account.chown(self.folder / name)
 
 
-def slot_name(number: int) -> str:
+def format_slot_name(number: int) -> str:
     """Return the name of the replication slot that repmgr creates for a node_id."""
     return f"repmgr_slot_{number}"

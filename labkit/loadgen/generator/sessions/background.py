@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from labkit._internal.names import ReadPolicy
 from labkit.clusters.cluster import Cluster
 from labkit.loadgen.generator import target_selection
-from labkit.loadgen.generator.background import BackgroundJob
+from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions.event_loop import run_sessions
 from labkit.loadgen.generator.sessions.spec import SessionsSpec, SessionWorkload

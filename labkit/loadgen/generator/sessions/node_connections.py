@@ -11,9 +11,9 @@ from typing import Any
 import asyncpg
 
 from labkit._internal.lsn import format_lsn
-from labkit._internal.replication import Level
+from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.cancellation import CANCEL_TIMEOUT_S
+from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.sessions import registers
 from labkit.loadgen.generator.sessions.spec import SessionsSpec
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
@@ -93,7 +93,7 @@ class NodeConnections:
     Each statement is prepared once per connection.
     """
 
-    def __init__(self, nodes: NodeTracker, level: Level | None = None) -> None:
+    def __init__(self, nodes: NodeTracker, level: SyncCommitLevel | None = None) -> None:
         self._nodes = nodes
         self._settings = {"synchronous_commit": level, "client_min_messages": "warning"} if level else {}
         self._query_task: asyncio.Task[Any] | None = None
@@ -113,7 +113,7 @@ class NodeConnections:
         if self._nodes.replayed[replica] >= lsn:
             return True
         try:
-            (position,) = await self.fetch_row(replica, registers.REPLAY_LSN)
+            (position,) = await self.fetch_row(replica, registers.SELECT_REPLAY_LSN)
         except (NotConnected, *CONNECT_ERRORS):
             return False
         self.record_replay_lsn(replica, position or 0)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
-from labkit.clusters.table_ownership import is_marked, mark_table
+from labkit.clusters.table_ownership import is_created_by_labkit, mark_as_created_by_labkit
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
@@ -17,12 +17,12 @@ TABLE = "labkit_registers"
 _LSN_EXPRESSION = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_insert_lsn() END"
 WRITE = f"UPDATE {TABLE} SET version = $2 WHERE key = $1"
 READ = f"SELECT version FROM {TABLE} WHERE key = $1"
-READ_WITH_POSITION = f"SELECT version, {_LSN_EXPRESSION} FROM {TABLE} WHERE key = $1"
+READ_WITH_LSN = f"SELECT version, {_LSN_EXPRESSION} FROM {TABLE} WHERE key = $1"
 """The LSN is read after the snapshot is taken, so it covers every commit that the snapshot shows."""
-POSITION = f"SELECT {_LSN_EXPRESSION}"
+SELECT_CURRENT_LSN = f"SELECT {_LSN_EXPRESSION}"
 READ_SHARED = f"SELECT array_agg(version ORDER BY key) FROM {TABLE} WHERE key < $1"
-INSERT_LSN = "SELECT pg_current_wal_insert_lsn()"
-REPLAY_LSN = "SELECT pg_last_wal_replay_lsn()"
+SELECT_WAL_INSERT_LSN = "SELECT pg_current_wal_insert_lsn()"
+SELECT_REPLAY_LSN = "SELECT pg_last_wal_replay_lsn()"
 _MAY_DROP_SQL = """
 SELECT pg_has_role(relowner, 'USAGE') OR pg_has_role(nspowner, 'USAGE')
 FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_class.oid = to_regclass(%s)"""
@@ -33,7 +33,7 @@ def check_table_replaceable(cluster: Cluster) -> None:
     if PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
         return
     with cluster.primary().session() as connection:
-        if is_marked(connection, TABLE) is False:
+        if is_created_by_labkit(connection, TABLE) is False:
             remedy = make_text_remedy(f"rename it, or use a database without it; labkit would replace {TABLE}")
             raise BadInput(f"{TABLE}: that table already exists, and labkit did not create it", remedy=remedy)
         if connection.execute(_MAY_DROP_SQL, [TABLE]).fetchone() == (False,):
@@ -53,7 +53,7 @@ def create_table(cluster: Cluster, count: int, deadline_s: float = 30.0) -> None
         connection.execute(
             f"CREATE TABLE {TABLE} (key int PRIMARY KEY, version bigint NOT NULL) WITH (fillfactor = 20)"
         )
-        mark_table(connection, TABLE, "registers of read-consistency")
+        mark_as_created_by_labkit(connection, TABLE, "registers of read-consistency")
         connection.execute(f"INSERT INTO {TABLE} SELECT key, 0 FROM generate_series(0, %s) AS key", [count - 1])
     cluster.wait_for_catchup(deadline_s)
 

@@ -12,14 +12,14 @@ from typing import Literal
 import numpy as np
 from psycopg import OperationalError
 
-from labkit._internal.replication import Level
+from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.loadgen.generator import records, script_transport
 from labkit.loadgen.generator.connections import CONNECTION_ERRORS, RequestFailure
-from labkit.loadgen.generator.polling import IN, OUT
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.script_connection import ScriptConnection
 from labkit.loadgen.generator.script_steps import CompiledScript
 from labkit.loadgen.generator.sessions.node_connections import CONNECT_TIMEOUT_S, NodeTracker, NotConnected
+from labkit.loadgen.generator.socket_polling import IN, OUT
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 ScriptKind = Literal["reads", "writes"]
@@ -50,7 +50,9 @@ class SessionScripts:
 class ScriptRunner:
     """Runs the scripts of one session, with one connection per node and synchronous_commit set to `level`."""
 
-    def __init__(self, session_scripts: SessionScripts, nodes: NodeTracker, session: int, level: Level) -> None:
+    def __init__(
+        self, session_scripts: SessionScripts, nodes: NodeTracker, session: int, level: SyncCommitLevel
+    ) -> None:
         self._scripts, self._nodes = session_scripts, nodes
         variables = {**dict(session_scripts.workload.variables), "client_id": session}
         statements = [(None, f"SET synchronous_commit = {level}".encode()), *session_scripts.statements]
@@ -112,7 +114,7 @@ class ScriptRunner:
                     slot.consume()
         except CONNECTION_ERRORS as error:
             self._disconnect(node)
-            state = records.DEADLINE if isinstance(error, TimeoutError) else records.CONNECTION_LOST
+            state = records.DEADLINE_EXCEEDED if isinstance(error, TimeoutError) else records.CONNECTION_LOST
             raise ScriptFailed(state, str(error).strip() or records.CLIENT_ERROR_MESSAGES[state]) from error
         result, slot.result = slot.result, None
         failure: RequestFailure | None = slot.diagnose(result, 0) if result.status else None

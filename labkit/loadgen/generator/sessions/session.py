@@ -19,7 +19,7 @@ import asyncpg
 
 from labkit.clusters.wal import find_last_record_end
 from labkit.loadgen.generator import records
-from labkit.loadgen.generator.cancellation import CANCEL_TIMEOUT_S
+from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.records import FAIL, OK, UNKNOWN, RowBuffer
 from labkit.loadgen.generator.sessions import registers
 from labkit.loadgen.generator.sessions.node_connections import (
@@ -87,7 +87,7 @@ class SharedSessionState:
         if self.is_over:
             return
         sqlstate = getattr(error, "sqlstate", None) or (
-            records.DEADLINE if isinstance(error, TimeoutError) else records.CONNECTION_LOST
+            records.DEADLINE_EXCEEDED if isinstance(error, TimeoutError) else records.CONNECTION_LOST
         )
         self.sqlstates[sqlstate] += 1
         # The text of an InternalClientError describes only asyncpg's internal state.
@@ -114,7 +114,7 @@ class Session:
         self.connections = NodeConnections(nodes, level)
         self._script_runner = ScriptRunner(scripts, nodes, number, level) if scripts else None
         self._memory = routing.SessionState(turn=number)
-        self._route = routing.make_router(
+        self._route = routing.make_read_router(
             spec.policy, self.connections, after_write_s=spec.after_write_s, wait_s=spec.wait_s, poll_s=spec.poll_s
         )
         self._carries_tokens = routing.uses_lsn_tokens(spec.policy)
@@ -193,7 +193,7 @@ class Session:
             self._memory.record_write(0)
             return
         _, position, _ = await self._query_with_retry(
-            self._pick_primary, lambda node: self.connections.fetch_row(node, registers.INSERT_LSN)
+            self._pick_primary, lambda node: self.connections.fetch_row(node, registers.SELECT_WAL_INSERT_LSN)
         )
         self._memory.record_write(find_last_record_end(position[0]) if position else routing.UNKNOWN_LSN)
 
@@ -206,7 +206,7 @@ class Session:
         if await self._think_and_check_end():
             return None
         start_ns = time.monotonic_ns()
-        statement = registers.READ_WITH_POSITION if self._carries_tokens and not self._script_runner else registers.READ
+        statement = registers.READ_WITH_LSN if self._carries_tokens and not self._script_runner else registers.READ
         node, row, outcome = await self._query_with_retry(
             lambda: self._route(self._memory), lambda node: self.connections.fetch_row(node, statement, key)
         )
@@ -238,7 +238,9 @@ class Session:
         """Run the next read-only script on `node`. Return its LSN row, if the policy needs it, and the outcome."""
         try:
             await runner.run(node, "reads")
-            return await self.connections.fetch_row(node, registers.POSITION) if self._carries_tokens else (), OK
+            return await self.connections.fetch_row(
+                node, registers.SELECT_CURRENT_LSN
+            ) if self._carries_tokens else (), OK
         except (NotConnected, ScriptFailed, *CONNECT_ERRORS) as error:
             self._state.record_error(error, self._nodes.names[node])
             return (), FAIL

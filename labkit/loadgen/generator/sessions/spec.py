@@ -6,7 +6,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from labkit._internal.names import ReadPolicy
-from labkit._internal.replication import Level
+from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.routing.session_policies import POLL_S
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
@@ -31,7 +31,7 @@ class SessionWorkload:
     think_s: float
     registers: int
     reloads: int
-    levels: tuple[Level, ...]
+    levels: tuple[SyncCommitLevel, ...]
     after_write_s: float
     wait_s: float
     warmup_s: float

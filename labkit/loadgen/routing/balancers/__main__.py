@@ -27,7 +27,7 @@ def main() -> None:
         print(json.dumps({"error": error.as_dict()}), flush=True)
     finally:
         workdir.stop_balancer(Path(settings["folder"]), signal.Signals(settings["ended_by"]))
-        server_account_files.kill_and_remove(Path(settings["folder"]))
+        server_account_files.kill_processes_and_delete_folder(Path(settings["folder"]))
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from labkit._internal.remedies import make_env_variable_remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM, Node, User
-from labkit.clusters.system import account, local_ports, program_versions
+from labkit.clusters.system import local_ports, program_versions, server_account
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
@@ -65,7 +65,7 @@ class Balancer:
         )
         if spec.check:
             spec.check(version, mode or self.modes[0])
-        if not (user := account.choose_server_account()).can_access(Path(str(program))):
+        if not (user := server_account.choose_server_account()).can_access(Path(str(program))):
             remedies = [
                 make_text_remedy(f"install {self.title} where every user can run it"),
                 make_env_variable_remedy("LABKIT_PG_USER", "another user"),

@@ -27,9 +27,9 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
-from labkit.clusters.system import account, background_agents, local_ports, server_account_files
-from labkit.clusters.system.account import ServerAccount
+from labkit.clusters.system import background_agents, local_ports, server_account, server_account_files
 from labkit.clusters.system.background_agents import BackgroundAgent
+from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ClusterError, LabkitError
 from labkit.loadgen.routing.balancers.spec import BalancerSpec, ProcessSpec
 
@@ -101,7 +101,7 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
 
     The log is written to `logs`. Raises ClusterError if this balancer already runs in this mode for the cluster.
     """
-    name, user = balancer.name, account.choose_server_account()
+    name, user = balancer.name, server_account.choose_server_account()
     log = logs.resolve() / f"{name}-{mode}.log"
     folder = _choose_workdir_path(cluster, f"{name}-{mode}", user)
 
@@ -111,21 +111,23 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
 
     with files.hold_lock(folder.with_name(f".{folder.name}.lock"), build_already_running_error):
         # Remove what an earlier labkit process left behind if it was killed.
-        server_account_files.kill_and_remove(folder)
+        server_account_files.kill_processes_and_delete_folder(folder)
         server_account_files.make_folder(folder, user)
         log.parent.mkdir(parents=True, exist_ok=True)
         try:
             yield BalancerWorkdir(balancer, folder, user, log)
         finally:
-            server_account_files.kill_and_remove(folder)
+            server_account_files.kill_processes_and_delete_folder(folder)
 
 
 def _choose_workdir_path(cluster: Cluster, name: str, user: ServerAccount) -> Path:
     """Return the path of the working directory, next to the servers' directories if there are any."""
-    recorded = state.read(paths.clusters(), cluster.name) if cluster.provider == EMBEDDED.name else None
+    recorded = (
+        state.read_cluster_state(paths.clusters_folder(), cluster.name) if cluster.provider == EMBEDDED.name else None
+    )
     if recorded is not None:
         return recorded.servers / name
-    return account.choose_server_folder(
+    return server_account.choose_server_folder(
         PROVIDER_DECLARATIONS[cluster.provider].root() / f"{cluster.name}-balancers" / name, user
     )
 

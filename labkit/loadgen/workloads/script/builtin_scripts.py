@@ -21,7 +21,7 @@ _INSERT_HISTORY = """INSERT INTO pgbench_history (tid, bid, aid, delta, mtime)
 VALUES (:tid, :bid, :aid, :delta, CURRENT_TIMESTAMP);
 """
 
-BUILTINS: Final[dict[BuiltInScript, str]] = {
+PGBENCH_BUILTIN_SCRIPTS: Final[dict[BuiltInScript, str]] = {
     "select-only": r"""\set aid random(1, 100000 * :scale)
 SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
 """,

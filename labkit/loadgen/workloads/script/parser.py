@@ -31,7 +31,7 @@ from labkit.loadgen.workloads.script.steps import (
     PipelineCommand,
     Script,
     SetVariable,
-    Sleep,
+    SleepCommand,
     Statement,
     ValuesFromQuery,
 )
@@ -204,7 +204,7 @@ class _ScriptParser(SqlParser):
         if not re.fullmatch(rf"\d+|:{NAME}", written := self._text[first.start() : until]):
             raise ParseError(first.start(), f"{written!r} is neither a whole number nor a variable")
         time = self._parse_expression(first.start(), until)
-        self._steps.append(Sleep(time, _UNITS[unit], self._get_line_number(at)))
+        self._steps.append(SleepCommand(time, _UNITS[unit], self._get_line_number(at)))
 
     def _parse_if(self, at: int, begin: int, end: int) -> None:
         self._branches.append(_OpenIfBlock(at, None))

@@ -12,7 +12,7 @@ from pathlib import Path
 from labkit._internal import paths
 from labkit._internal.input_files import read_text
 from labkit.errors import BadInput
-from labkit.loadgen.workloads.script.builtin_scripts import BUILTINS, EXAMPLE_SCRIPTS, EXAMPLE_SETUPS
+from labkit.loadgen.workloads.script.builtin_scripts import EXAMPLE_SCRIPTS, EXAMPLE_SETUPS, PGBENCH_BUILTIN_SCRIPTS
 from labkit.loadgen.workloads.script.parser import parse_script, parse_setup
 from labkit.loadgen.workloads.script.steps import Script
 from labkit.loadgen.workloads.script.values import Value
@@ -38,7 +38,7 @@ class ScriptMix:
     @property
     def is_built_in(self) -> bool:
         """Whether all scripts are pgbench's built-in ones, which need only pgbench's tables."""
-        return all(script.name in BUILTINS for script in self.scripts)
+        return all(script.name in PGBENCH_BUILTIN_SCRIPTS for script in self.scripts)
 
 
 def read_script_mix(named: str, defined: Collection[str] = (), known: Collection[str] = ()) -> ScriptMix:
@@ -82,7 +82,7 @@ def read_script_mix(named: str, defined: Collection[str] = (), known: Collection
 
 def _find_workload_folder(named: str, known: Collection[str]) -> Path | None:
     """Return the folder that `named` refers to if it contains weights.txt, otherwise None."""
-    if named in (*BUILTINS, *known) or _UNPRINTABLE.search(named):
+    if named in (*PGBENCH_BUILTIN_SCRIPTS, *known) or _UNPRINTABLE.search(named):
         return None
     folder = Path(os.path.abspath(paths.resolve_in_project(Path(os.path.expanduser(named.strip())))))  # noqa: PTH100, PTH111
     return folder if os.access(folder / WEIGHTS_FILE, os.F_OK) else None
@@ -113,8 +113,8 @@ def read_setup(setup: str) -> Script:
 
 def _load_script(source: str, known: Collection[str]) -> tuple[str, str]:
     """Return the name and text of a built-in script, an example or a file."""
-    if source in BUILTINS:
-        return source, BUILTINS[source]
+    if source in PGBENCH_BUILTIN_SCRIPTS:
+        return source, PGBENCH_BUILTIN_SCRIPTS[source]
     if source in EXAMPLE_SCRIPTS:
         return source, EXAMPLE_SCRIPTS[source]
     if source in known:
@@ -128,7 +128,7 @@ def _load_script(source: str, known: Collection[str]) -> tuple[str, str]:
         raise BadInput(_describe_unreadable_pipe(path))
     if path.suffix or os.access(path, os.F_OK):
         return path.name, read_text(path, MAX_SCRIPT_MIB)
-    choices = [*known, *BUILTINS]
+    choices = [*known, *PGBENCH_BUILTIN_SCRIPTS]
     similar = difflib.get_close_matches(source, [*choices, *EXAMPLE_SCRIPTS], n=1)
     hint = f"did you mean {similar[0]!r}?" if similar else f"there are: {', '.join(choices)}, and paths of scripts"
     raise BadInput(f"{source!r} is not a workload; {hint}")

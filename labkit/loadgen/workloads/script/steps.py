@@ -126,7 +126,7 @@ class SetVariable:
 
 
 @dataclass(frozen=True)
-class Sleep:
+class SleepCommand:
     """A \\sleep command."""
 
     time: Expression
@@ -164,7 +164,7 @@ class ValuesFromQuery:
     """The query's result, filled in by validation."""
 
 
-Step = Statement | SetVariable | Sleep | JumpStep | PipelineCommand | ValuesFromQuery
+Step = Statement | SetVariable | SleepCommand | JumpStep | PipelineCommand | ValuesFromQuery
 
 
 @dataclass(frozen=True)
@@ -187,7 +187,7 @@ class Script:
         sleeps = {
             i: to_double(step.time.value) * step.unit_s
             for i, step in enumerate(self.steps)
-            if isinstance(step, Sleep) and isinstance(step.time, Constant)
+            if isinstance(step, SleepCommand) and isinstance(step.time, Constant)
         }
         jumps = [(i, step.to) for i, step in enumerate(self.steps) if isinstance(step, JumpStep)]
         unconditional = (seconds for i, seconds in sleeps.items() if not any(begin < i < end for begin, end in jumps))

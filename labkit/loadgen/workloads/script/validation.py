@@ -16,7 +16,7 @@ from typing import Final
 
 from psycopg import generators, pq
 
-from labkit._internal.units import count
+from labkit._internal.number_formatting import format_quantity
 from labkit.clusters.node import Node
 from labkit.clusters.sql import Connection
 from labkit.errors import BadInput
@@ -139,7 +139,7 @@ def _find_problems_by_reparsing(scripts: Sequence[Script], names: set[str]) -> l
 def _build_replica_lag_hint(replica: Node, primary: Node) -> list[str]:
     """Return a hint if the replica lags behind the primary, because a new table may not have reached it yet."""
     behind = (primary.lsn().flushed or 0) - (replica.lsn().replayed or 0)
-    message = f"{replica.name} is {count(behind, 'byte')} of WAL behind {primary.name}"
+    message = f"{replica.name} is {format_quantity(behind, 'byte')} of WAL behind {primary.name}"
     return [f"{message}; if it lacks a new table, let it catch up, or leave it out"] if behind > 0 else []
 
 

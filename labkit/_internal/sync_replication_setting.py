@@ -1,0 +1,147 @@
+"""The synchronous replication setting (mode, k, level): parsing, formatting, validation and its guarantee."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal, cast, get_args
+
+from labkit._internal.number_formatting import format_quantity
+from labkit.errors import BadInput
+
+StandbySelectionMode = Literal["off", "FIRST", "ANY"]
+
+
+SyncCommitLevel = Literal["off", "local", "remote_write", "on", "remote_apply"]
+
+
+MODES = get_args(StandbySelectionMode)
+
+
+LEVELS = get_args(SyncCommitLevel)
+
+
+REMOTE_LEVELS = LEVELS[2:]
+
+
+ASYNC = "async"
+"""The text form of mode `off`, in which commits wait for no replica."""
+
+
+@dataclass(frozen=True, eq=False)
+class Replication(str):
+    """The replicas that a commit waits for: none (`off`), the first `k` connected (`FIRST`), or any `k` (`ANY`).
+
+    `level` is the value of synchronous_commit. The object is also a string, such as `ANY 1`, without the level.
+    """
+
+    mode: StandbySelectionMode = "off"
+    k: int = 1
+    level: SyncCommitLevel = "on"
+
+    def __new__(cls, mode: str = "off", k: int = 1, level: str = "on") -> Replication:
+        del level
+        return super().__new__(cls, ASYNC if mode == "off" else f"{mode} {k}")
+
+    def __getnewargs__(self) -> tuple[str, int, str]:  # type: ignore[override]
+        return self.mode, self.k, self.level
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, str):
+            return NotImplemented
+        return str.__eq__(self, other) and (not isinstance(other, Replication) or self.level == other.level)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = str.__hash__
+
+    @classmethod
+    def from_arguments(cls, mode: StandbySelectionMode | str, k: int, level: SyncCommitLevel) -> Replication:
+        """Build from the arguments of `Cluster.synchronous`, whose mode may include the count: `ANY 1`, or `async`."""
+        has_count = isinstance(mode, str) and (mode == ASYNC or " " in mode) and k == 1
+        return cls.parse(mode, level) if has_count else cls(cast("StandbySelectionMode", mode), k, level)
+
+    @classmethod
+    def parse(cls, text: str, level: str = "on") -> Replication:
+        """Parse `off`, `async`, `FIRST 1` or `ANY 2`. Raises BadInput."""
+        match = re.fullmatch(r"\s*(?:(off|async)|(FIRST|ANY)\s+(\d+))\s*", text, re.IGNORECASE)
+        if match is None:
+            raise BadInput(f"{text!r} is not a replication mode; there are: {ASYNC}, FIRST k, ANY k")
+        parsed = cls("off") if match[1] else cls(match[2].upper(), int(match[3]))  # type: ignore[arg-type]
+        return cls(parsed.mode, parsed.k, level)  # type: ignore[arg-type]
+
+    @classmethod
+    def from_setting(cls, names: str, level: str = "on") -> Replication:
+        """Parse any value of synchronous_standby_names, whether or not labkit set it. Raises BadInput.
+
+        As in PostgreSQL, a bare list is FIRST 1, and `2 (…)` is FIRST 2.
+        """
+        if not names.strip():
+            return cls.parse("off", level)
+        before, listed, _ = names.partition("(")
+        method = before.strip() if listed else "FIRST 1"
+        return cls.parse(f"FIRST {method}" if method.isdigit() else method, level)
+
+    def with_level(self, level: SyncCommitLevel) -> Replication:
+        """Return a copy with another synchronous_commit level."""
+        return replace(self, level=level)
+
+    @property
+    def guaranteed_replicas(self) -> int:
+        """The number of replicas that are guaranteed to have an acknowledged commit."""
+        return self.k if self.mode != "off" and self.level in REMOTE_LEVELS else 0
+
+    def standby_names(self, replicas: Sequence[str]) -> str:
+        """Return the value of synchronous_standby_names for these replicas."""
+        return "" if self.mode == "off" else f"{self.mode} {self.k} ({', '.join(replicas)})"
+
+    def sync_states(self, replicas: Sequence[str]) -> dict[str, str]:
+        """Return the expected pg_stat_replication.sync_state of connected replicas, given in priority order."""
+        if self.mode == "off":
+            return dict.fromkeys(replicas, "async")
+        if self.mode == "ANY":
+            return dict.fromkeys(replicas, "quorum")
+        return {name: "sync" if place < self.k else "potential" for place, name in enumerate(replicas)}
+
+    def check(self, replicas: int, down: Sequence[str] = (), cut: Sequence[str] = ()) -> None:
+        """Raise BadInput if the setting is invalid or needs more than the available `replicas`.
+
+        `down` and `cut` name the stopped and the partitioned replicas, which are not counted in `replicas`.
+        """
+        problems = []
+        if self.mode not in MODES:
+            problems.append(f"mode: {self.mode!r} is not among {', '.join(MODES)}")
+        if self.level not in LEVELS:
+            problems.append(f"level: {self.level!r} is not among {', '.join(LEVELS)}")
+        if isinstance(self.k, bool) or not isinstance(self.k, int):
+            problems.append(f"k: {self.k!r} is not a whole number")
+        elif self.mode != "off" and self.k < 1:
+            problems.append(f"k: {self.k} is out of range, it must be at least 1")
+        elif self.mode != "off" and self.k > replicas:
+            existing = format_quantity(replicas, "replica there is", "replicas there are")
+            available = format_quantity(replicas, "replica that runs", "replicas that run") if down else existing
+            alternative = f"start {', '.join(down)}" if down else "add replicas"
+            if cut:
+                available = f"{format_quantity(replicas, 'replica')} reachable from the primary"
+                alternative = f"heal the partition between the primary and {', '.join(cut)}"
+            excess = f"{self.mode} {self.k} asks for more than the {available}"
+            problems.append(f"k: {excess}; no commit would complete. Lower k, or {alternative}")
+        if problems:
+            raise BadInput(problems, subject="synchronous replication")
+
+
+def choose_strictest_setting(settings: Sequence[Replication]) -> Replication:
+    """Return the first setting with the most guaranteed replicas, then the highest level; `off` if there is none.
+
+    The number of replicas in synchronous_standby_names ranks between those two, even if the level does not wait for
+    them. The list still matters then, because a session may raise its own synchronous_commit.
+    """
+
+    def rank_by_durability(setting: Replication) -> tuple[int, int, int]:
+        return setting.guaranteed_replicas, 0 if setting.mode == "off" else setting.k, LEVELS.index(setting.level)
+
+    best = max(settings, key=rank_by_durability, default=Replication("off"))
+    # The winner may have synchronous_commit = off. If another setting flushed WAL locally, keep that guarantee.
+    return best.with_level("local") if best.level == "off" and any(each.level != "off" for each in settings) else best

@@ -1,0 +1,305 @@
+"""Readers that build a FailoverRecord from each kind of run, using as much detail as the run has stored."""
+
+from __future__ import annotations
+
+import bisect
+import dataclasses
+import itertools
+from collections.abc import Iterable, Mapping
+
+import numpy as np
+import pandas as pd
+
+from labkit._internal import names
+from labkit.analysis.failover_playback.failover_record import (
+    NEVER_NS,
+    AcknowledgedRows,
+    FailoverRecord,
+    FaultEffect,
+    MissingRows,
+    NodeSample,
+    int_array,
+)
+from labkit.results import failover_steps
+from labkit.results.checkers import audit
+from labkit.results.layout import View
+from labkit.results.schema import Block, ConsistencyBlock, ManagedFailoverBlock, RouteBlock, TrialBlock
+from labkit.results.schema import trial_events as happened
+from labkit.results.store import Run
+
+_KILLED = FaultEffect("{} is dead", "kill", "dead")
+_UNRESPONSIVE = FaultEffect("{} is unresponsive", "freeze", "frozen")
+_FAULT_EFFECTS: Mapping[str, FaultEffect] = {
+    "kill": _KILLED,
+    "server-killed": _KILLED,
+    "postmaster": _KILLED,
+    "postgres-killed": _KILLED,
+    "node-killed": FaultEffect("{} is dead, and so is its agent", "plug", "dead"),
+    "pause": _UNRESPONSIVE,
+    "host-silent": _UNRESPONSIVE,
+    "isolate": FaultEffect("{} is isolated from the network", "cut", cuts="everything"),
+    "switchover": FaultEffect("{} is shut down cleanly", "switch", "dead"),
+    "agent-killed": FaultEffect("The agent of {} is dead"),
+    "agent-paused": FaultEffect("The agent of {} is paused", "freeze"),
+    "store-gone": FaultEffect("The manager's DCS is down", "plug"),
+    "primary-cut-off": FaultEffect("{} is partitioned from its replicas, not from its clients", "cut", cuts="wires"),
+    "replica-cut-off": FaultEffect("{} is partitioned from the other nodes", "cut", cuts="wires"),
+    "slow-link": FaultEffect("The links of {} are slow", "switch"),
+    "lossy-link": FaultEffect("The links of {} fail repeatedly", "cut"),
+}
+"""The effect of each fault, keyed by a prefix of the fault's name."""
+_DEFAULT_EFFECT = FaultEffect("The operator is in control of the servers", "switch")
+_STEP_TEXTS = {
+    failover_steps.SURVEY: "Each replica is queried for its WAL position.",
+    failover_steps.DECIDE: "A replica is being chosen.",
+    failover_steps.PREFLIGHT: "The chosen replica is checked once more.",
+    failover_steps.FENCE: "The old primary is being fenced, so that it cannot return as a second primary.",
+    failover_steps.PROMOTE: "The chosen replica is being promoted.",
+}
+_PHASE_TEXTS = {
+    "detected": "The manager has detected the fault.",
+    "elected": "The manager has chosen a replica and is promoting it.",
+}
+
+
+def find_failovers(run: Run) -> list[Block]:
+    """Return the blocks that contain a failover. For a routing trial, return only its first block."""
+    blocks: list[Block] = []
+    trials = set()
+    for block in sorted(run.blocks, key=lambda b: b.block):
+        if isinstance(block, RouteBlock):
+            if block.trouble in ("failover", "patroni-failover") and block.trouble_ns not in trials:
+                trials.add(block.trouble_ns)
+                blocks.append(block)
+        elif isinstance(block, TrialBlock | ManagedFailoverBlock) or (
+            isinstance(block, ConsistencyBlock) and block.promoted
+        ):
+            blocks.append(block)
+    return blocks
+
+
+def read_failover(run: Run, block: Block) -> FailoverRecord | None:
+    """Read the failover in a block from `find_failovers`; None if too little was stored. Raises RunUnreadable."""
+    if isinstance(block, TrialBlock):
+        return _read_builtin_failover(run, block)
+    if isinstance(block, ManagedFailoverBlock):
+        return _read_managed_failover(run, block)
+    if isinstance(block, ConsistencyBlock):
+        return _read_consistency_failover(run, block)
+    return _read_routing_failover(run, block) if isinstance(block, RouteBlock) else None
+
+
+def _read_audited_trial(
+    run: Run, block: TrialBlock | ManagedFailoverBlock, spans: list[tuple[str, int, int, int]]
+) -> FailoverRecord:
+    """Read the data that all audited trials share. `spans` replace the write ledger if it was not stored."""
+    writes = run.table("writes", block=block.block) if run.has("writes", block.block) else None
+    confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
+    # Without the write ledger, commit times are estimates, so WAL samples cannot bound the lost rows.
+    samples = {} if writes is None else _read_samples(run, block.block)
+    faults = [event for event in run.events_of(happened.FaultInjected) if event.block == block.block]
+    node_names = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]
+    record = FailoverRecord(
+        block=block.block,
+        title=block.cell,
+        nodes=[name for name in dict.fromkeys(node_names) if name],
+        old=block.old,
+        new=block.new,
+        victim=faults[-1].node if faults else block.old,
+        harm=next((effect for name, effect in _FAULT_EFFECTS.items() if block.fault.startswith(name)), _DEFAULT_EFFECT),
+        from_ns=block.from_ns,
+        fault_ns=block.fault_ns,
+        to_ns=block.to_ns,
+        confirmed=confirmed,
+        samples=samples,
+        replication=block.replication,
+        rows_per_tx=int(writes["rows"].max()) if writes is not None and len(writes) else 1,
+        estimated=writes is None,
+        lost=block.counts.lost if block.counts else None,
+        back_ns=block.back_ns or NEVER_NS,
+    )
+    views: dict[View, tuple[str | None, int | None]] = {"promoted": (block.new, record.lost)}
+    if isinstance(block, TrialBlock):
+        others = (s.node for s in block.decision if s.answers and s.node != block.new and not s.replay_paused)
+        views["other"] = next(others, None), block.other_lost
+    missed = {}
+    for view, (node, rows) in views.items():
+        present = None if writes is None else audit.read_present_keys(run, view, block.block)
+        if node and writes is not None and present is not None:
+            read = run.table("survivors", ["node"], block.block, view)["node"]
+            missed[str(read.iloc[0]) if len(read) else node] = MissingRows(_group_acknowledged_rows(writes, present))
+        elif node and rows is not None:
+            missed[node] = MissingRows(_infer_lost_rows(block, confirmed, rows))
+    return dataclasses.replace(record, missed=missed)
+
+
+def _infer_lost_rows(
+    block: TrialBlock | ManagedFailoverBlock, confirmed: Mapping[str, AcknowledgedRows], rows: int
+) -> dict[str, AcknowledgedRows]:
+    """Return the lost rows if only their number was stored: a primary loses the rows that it acknowledged last."""
+    lost = {block.old: rows}
+    if isinstance(block, ManagedFailoverBlock):
+        lost = dict.fromkeys(confirmed, 0)
+        for span in block.acknowledged:
+            lost[span.node] += 0 if span.survived is None else span.rows - span.survived
+    tails = {node: confirmed[node].done_ns[-n:] for node, n in lost.items() if n and node in confirmed}
+    return {node: AcknowledgedRows(done, done) for node, done in tails.items()}
+
+
+def _read_builtin_failover(run: Run, block: TrialBlock) -> FailoverRecord:
+    last_ns, first_ns = block.last_before_ns or block.fault_ns, block.first_after_ns or block.to_ns
+    total = block.counts.kept + block.counts.lost
+    before = min(total, round(block.rate_per_s * (min(last_ns, block.fault_ns) - block.from_ns) / 1e9))
+    spans = [(block.old, block.from_ns, last_ns, before), (block.new, first_ns, block.to_ns, total - before)]
+    record = _read_audited_trial(run, block, spans)
+    ended = {step: block.times.get(f"{step}_ns", block.promoted_ns) for step in failover_steps.FAILOVER}
+    events = [event for event in run.events_of(happened.StepEvent) if event.block == block.block]
+    held = {
+        node: event.t_ns for event in events if isinstance(event, happened.ReplicasHeldBack) for node in event.nodes
+    }
+    detected = [event.t_ns for event in events if isinstance(event, happened.FailureDetected)]
+    begun = [detected[0] if detected else block.fault_ns, *(ended[step] for step in _STEP_TEXTS)]
+    texts = zip(begun, _STEP_TEXTS.values(), strict=False)
+    samples, missed = {node: list(taken) for node, taken in record.samples.items()}, dict(record.missed)
+    for report in block.decision:
+        lsn, at_ns = max(report.received or -1, report.replayed or -1), ended[failover_steps.SURVEY]
+        if report.node in missed:
+            since_ns = held.get(report.node, at_ns)
+            missed[report.node] = MissingRows(missed[report.node].rows, lsn if lsn > 0 else None, since_ns)
+        if report.answers and report.node in samples:  # a failover may be shorter than the sampling interval
+            surveyed = NodeSample(
+                at_ns, at_ns, "replica", report.timeline, report.received or -1, report.replayed or -1
+            )
+            bisect.insort(samples[report.node], surveyed, key=lambda sample: sample.asked_ns)
+    return dataclasses.replace(
+        record,
+        nodes=list(dict.fromkeys([*record.nodes, *(report.node for report in block.decision)])),
+        samples=samples,
+        missed=missed,
+        promoted_ns=block.promoted_ns,
+        fenced_ns=ended[failover_steps.FENCE],
+        follow_ns=ended[failover_steps.REPOINT],
+        held_ns=held,
+        steps=[(block.fault_ns, "The fault has not been detected yet."), *texts],
+        by_steps=True,
+    )
+
+
+def _read_managed_failover(run: Run, block: ManagedFailoverBlock) -> FailoverRecord:
+    record = _read_audited_trial(run, block, [(s.node, s.from_ns, s.to_ns, s.rows) for s in block.acknowledged])
+    title = next((item.title for item in run.record.managers if item.manager == block.manager), block.manager)
+    texts = [] if block.manager == "external" else [(block.fault_ns, f"Handling the fault is up to {title}.")]
+    phase_texts = _PHASE_TEXTS | ({"elected": "The manager has elected the primary."} if block.new == block.old else {})
+    texts += [(item.at_ns, phase_texts[item.phase]) for item in block.phases if item.phase in phase_texts]
+    return dataclasses.replace(
+        record,
+        healed_ns=block.healed_ns or NEVER_NS,
+        claims=block.claims,
+        steps=sorted(step for step in texts if step[0] >= block.fault_ns),
+    )
+
+
+def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRecord | None:
+    killed = [item for item in block.disturbances if item.node == block.primary]
+    if not killed:
+        return None
+    if kept := run.has("sessions", block.block):
+        done = run.table("sessions", ["op", "node", "start_ns", "end_ns", "outcome"], block.block)
+        writes = done[done["op"] == "write"].rename(columns={"start_ns": "intent_ns", "end_ns": "done_ns"})
+        confirmed = _group_acknowledged_rows(writes.assign(rows=1))
+    else:
+        commits = (item for item in block.served if item.what == "commits")
+        confirmed = _estimate_evenly_spaced_rows(
+            (item.node, item.from_ns, item.to_ns, item.operations) for item in commits
+        )
+    return FailoverRecord(
+        block=block.block,
+        title=block.cell,
+        nodes=sorted(block.nodes),
+        old=block.primary,
+        new=block.promoted,
+        victim=block.primary,
+        harm=_KILLED,
+        from_ns=block.from_ns,
+        fault_ns=killed[0].from_ns,
+        to_ns=block.to_ns,
+        confirmed=confirmed,
+        samples=_read_samples(run, block.block) if kept else {},
+        estimated=not kept,
+        promoted_ns=block.promoted_ns,
+        follow_ns=killed[0].to_ns,
+    )
+
+
+def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None:
+    """Read the failover of a routing trial, combining the writes of all routes."""
+    trial = [block for block in run.blocks_of(RouteBlock) if block.trouble_ns == first.trouble_ns]
+    writing = [block for block in trial if block.workload == names.APPEND_ROWS and run.has("ops", block.block)]
+    confirmed = {}
+    if writing:
+        ops = pd.concat([run.table("ops", block=block.block).astype({"node": str}) for block in writing])
+        times = {"intent_ns": ops["start_ns"] + ops["wait_ns"], "done_ns": ops["start_ns"] + ops["latency_ns"]}
+        confirmed = _group_acknowledged_rows(ops.assign(rows=1, **times))
+    samples = _read_samples(run, first.block)
+    primaries = [node for node, taken in samples.items() if taken[0].role == "primary"]
+    old = next(iter(primaries or sorted(confirmed, key=lambda node: confirmed[node].done_ns[0])), None)
+    if old is None or first.trouble_ns is None:
+        return None
+    return FailoverRecord(
+        block=first.block,
+        title=str(first.trouble),
+        nodes=sorted({old, *samples, *itertools.chain(*(block.nodes for block in trial))}),
+        old=old,
+        new=first.node,
+        victim=old,
+        harm=_KILLED,
+        from_ns=first.from_ns,
+        fault_ns=first.trouble_ns,
+        to_ns=first.to_ns,
+        confirmed=confirmed,
+        samples=samples,
+    )
+
+
+def _group_acknowledged_rows(writes: pd.DataFrame, present: np.ndarray | None = None) -> dict[str, AcknowledgedRows]:
+    """Return a ledger's acknowledged rows by node. If `present` is given, return only rows with other keys."""
+    by_node = {}
+    for node, group in writes[writes["outcome"] == "ok"].sort_values("done_ns").groupby("node", observed=True):
+        rows = int_array(group["rows"])
+        sent, done = (np.repeat(int_array(group[name]), rows) for name in ("intent_ns", "done_ns"))
+        if present is not None:
+            keys = np.repeat(int_array(group["key"]) - (np.cumsum(rows) - rows), rows) + np.arange(len(done))
+            missing = ~np.isin(keys, present)
+            sent, done = sent[missing], done[missing]
+        by_node[str(node)] = AcknowledgedRows(sent, done)
+    return by_node
+
+
+def _estimate_evenly_spaced_rows(spans: Iterable[tuple[str, int, int, int]]) -> dict[str, AcknowledgedRows]:
+    """Estimate evenly spaced rows from spans of (node, first time, last time, row count)."""
+    times: dict[str, list[np.ndarray]] = {}
+    for node, first_ns, last_ns, rows in spans:
+        times.setdefault(node, []).append(np.linspace(last_ns, first_ns, max(rows, 0)).round())
+    done = {node: np.sort(int_array(np.concatenate(parts))) for node, parts in times.items()}
+    return {node: AcknowledgedRows(times_ns, times_ns) for node, times_ns in done.items()}
+
+
+def _read_samples(run: Run, block: int) -> dict[str, list[NodeSample]]:
+    """Return each node's samples in time order; empty if the run has no `positions` for the block."""
+    by_node: dict[str, list[NodeSample]] = {}
+    if not run.has("positions", block):
+        return by_node
+    columns = ["node", "asked_ns", "t_ns", "role", "timeline", "streams", "waits_for"]
+    lsns = ["received", "replayed", "flushed", "inserted"]
+    table = run.table("positions", [*columns, *lsns], block).sort_values("asked_ns", kind="stable")
+    for node, asked_ns, t_ns, role, reported, streams, waits_for, *positions in table.itertuples(
+        index=False, name=None
+    ):
+        samples = by_node.setdefault(node, [])
+        # A streaming replica may hide its timeline from this database user, so the last known one may be outdated.
+        timeline = reported if reported > 0 else samples[-1].timeline if samples and not streams else None
+        received, replayed, flushed, inserted = positions
+        samples.append(
+            NodeSample(asked_ns, t_ns, role, timeline, received, replayed, flushed, inserted, bool(streams), waits_for)
+        )
+    return by_node

@@ -1,0 +1,278 @@
+"""`labkit.replay`: chooses failover trials, builds their animation frames, and shows them in notebooks and reports.
+
+A failover has one frame for every sample near an event, and few in between.
+"""
+
+from __future__ import annotations
+
+import bisect
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from html import escape
+
+import numpy as np
+
+from labkit.analysis.animation import (
+    Clip,
+    Frame,
+    ServerView,
+    WriterStats,
+    build_replay_cell_output,
+    render_replay_html,
+    to_plain_text,
+)
+from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
+from labkit.analysis.failover_playback import narration, run_reader
+from labkit.analysis.failover_playback.failover_record import NS_PER_MS, NS_PER_SECOND, FailoverRecord
+from labkit.analysis.failover_playback.loss_bounds import LossEstimator
+from labkit.analysis.failover_playback.server_views import ServerViewBuilder
+from labkit.errors import BadInput
+from labkit.results.schema import AuditedBlock, Block, ManagedFailoverBlock, TrialBlock
+from labkit.results.store import Run, open_run
+
+_MAX_LISTED = 12
+_MAX_CLIPS = 6
+
+_EVENLY_SPACED_FRAMES = 70
+_STEP_NS = 50 * NS_PER_MS
+_DENSE_WINDOW_NS = 200 * NS_PER_MS
+_MARGIN_NS = 5 * NS_PER_SECOND
+_MIN_ROWS_PER_RATE = 40
+
+
+def build_clip(record: FailoverRecord, label: str, about: str = "") -> Clip:
+    """Build the clip of a failover.
+
+    The first frame shown is the split brain, if there was one. Otherwise it is the frame just before the promotion
+    or, without a promotion, the frame with the most rows at risk.
+    """
+    views = ServerViewBuilder(LossEstimator(record))
+    times = choose_frame_times(views)
+    marks = tuple(
+        mark for mark in narration.build_event_marks(views, times[0]) if mark.time_s <= (times[-1] - times[0]) / 1e9
+    )
+    frames = []
+    for before_ns, at_ns in zip([times[0], *times], times, strict=False):
+        servers = views.servers(at_ns)
+        headline, hint = narration.narrate_moment(views, servers, at_ns)
+        frames.append(
+            Frame(
+                (at_ns - times[0]) / 1e9,
+                headline,
+                hint,
+                servers,
+                _compute_writer_stats(views, servers, before_ns, at_ns),
+                at_risk=_count_rows_at_risk(servers, record.new),
+                marks=marks,
+                noun="row",
+            )
+        )
+    opening = max(frames[bisect.bisect_left(times, record.fault_ns) :], key=lambda frame: frame.at_risk or 0)
+    for successor in views.losses.tenures[1:2]:
+        opening = frames[max(0, bisect.bisect_left(times, successor.from_ns) - 1)]
+    split_brain = [
+        frame for frame in frames if any(server.alone for server in frame.servers if server.name != record.new)
+    ]
+    return Clip(
+        label,
+        frames,
+        (split_brain or [opening])[-1].time_s,
+        f"{about} {narration.explain_row_count_precision(views)}".strip(),
+    )
+
+
+def choose_frame_times(views: ServerViewBuilder) -> list[int]:
+    """Choose the times of the frames. Use only events and sampling times, because the state between is uncertain."""
+    record, later = views.record, views.losses.tenures[1:]
+    key_times = [record.fault_ns, *record.held_ns.values(), *(tenure.from_ns for tenure in later)]
+    key_times += [int(tenure.confirmed.done_ns[0]) for tenure in later if len(tenure.confirmed.done_ns)]
+    key_times += [
+        int(rows.done_ns[-1]) for node, rows in record.confirmed.items() if node != record.new and len(rows.done_ns)
+    ]
+    # Ignore events long after the writers stopped: they would squeeze the failover into a corner of the time slider.
+    latest_ns = record.to_ns + (record.to_ns - record.from_ns) // 2
+    ends = [at_ns for at_ns in (record.healed_ns, views.recovered_ns, record.back_ns) if at_ns < latest_ns]
+    sampled = sorted({sample.asked_ns for samples in record.samples.values() for sample in samples})
+    first_ns = max(
+        record.from_ns,
+        min(key_times) - _MARGIN_NS,
+        *(min(samples[0].asked_ns, record.from_ns + NS_PER_SECOND) for samples in record.samples.values()),
+    )
+    first_ns = min(max(first_ns, record.from_ns + 2 * _STEP_NS), record.fault_ns)  # A write rate needs earlier rows.
+    last_ns = max(key_times + ends) + _MARGIN_NS if later or ends else record.to_ns
+    last_ns = max(min(last_ns, max(record.to_ns, *ends, first_ns)), *key_times)
+    sampled = [at_ns for at_ns in sampled or range(first_ns, last_ns + 1, _STEP_NS) if first_ns <= at_ns <= last_ns]
+    evenly = np.searchsorted(sampled, np.linspace(first_ns, last_ns, _EVENLY_SPACED_FRAMES))
+    chosen = {sampled[min(place, len(sampled) - 1)] for place in evenly.tolist() if sampled}
+    for key_ns in key_times:
+        chosen.update(
+            sampled[
+                bisect.bisect(sampled, key_ns - _DENSE_WINDOW_NS) : bisect.bisect(sampled, key_ns + _DENSE_WINDOW_NS)
+            ]
+        )
+    events = {
+        *key_times,
+        *ends,
+        *(at_ns for at_ns, _ in record.steps),
+        *(tenure.from_ns - NS_PER_MS for tenure in later),
+    }
+    events |= {record.follow_ns, record.to_ns, last_ns} if not record.samples else set()
+    # Frame times are stored in milliseconds. Of two frames in the same millisecond, keep the later.
+    candidates = sorted(at_ns for at_ns in chosen | events if first_ns <= at_ns <= last_ns)
+    kept = [candidates[-1]]
+    for at_ns in reversed(candidates):
+        if kept[-1] - at_ns >= NS_PER_MS:
+            kept.append(at_ns)
+    return kept[::-1]
+
+
+def _compute_writer_stats(
+    views: ServerViewBuilder, servers: Sequence[ServerView], before_ns: int, at_ns: int
+) -> WriterStats:
+    """Compute the write rate since the previous frame, or over a longer window if writes are too few for that."""
+    record, per_s, to = views.record, 0.0, []
+    for server in servers:
+        rows = record.confirmed.get(server.name)
+        if rows is None or server.role != "primary" or server.state != "up" or server.cut_off or at_ns > record.to_ns:
+            continue
+        if not (done := rows.count_until(at_ns)):
+            continue
+        enough_ns = max(int(rows.done_ns[max(0, done - _MIN_ROWS_PER_RATE)]), at_ns - NS_PER_SECOND)
+        since_ns = min(before_ns, at_ns - _STEP_NS, enough_ns)
+        since_ns = min(max(since_ns, int(rows.done_ns[0])), at_ns - _STEP_NS)
+        usual_ns = (int(rows.done_ns[done - 1]) - since_ns) / max(1, done - rows.count_until(since_ns))
+        if at_ns - rows.done_ns[done - 1] <= max(2 * _STEP_NS, 20 * usual_ns):
+            per_s += (done - rows.count_until(since_ns)) / (at_ns - since_ns) * NS_PER_SECOND
+            to.append(server.name)
+    to = to or [views.losses.tenure_at(at_ns).node] * (at_ns <= record.to_ns)
+    return WriterStats(views.losses.acknowledged_count(at_ns), round(per_s), tuple(to))
+
+
+def _count_rows_at_risk(servers: Sequence[ServerView], final_primary: str | None) -> int:
+    """Count the rows that the most advanced replica is certainly missing.
+
+    During a split brain, count instead the rows that exist only on the primary that will be discarded.
+    """
+    alone = [server.alone for server in servers if server.alone and server.name != final_primary]
+    missing = [server.lacks for server in servers if server.role == "replica" and server.lacks is not None]
+    return min(alone or missing, default=0)
+
+
+@dataclass(frozen=True, repr=False)
+class Replay:
+    """The failovers of a run as animations. A notebook shows them with a time slider. Falsy if there are none."""
+
+    run_id: str
+    reels: Sequence[Clip]
+
+    def __bool__(self) -> bool:
+        return bool(self.reels)
+
+    def html(self, *, with_script: bool = True) -> str:
+        """Return self-contained HTML. Without the script, the page must include `animation.build_script()` below it."""
+        return render_replay_html(self.reels, with_script=with_script) if self else f"<p>{escape(repr(self))}</p>"
+
+    def _repr_html_(self) -> str:
+        return self.html()
+
+    def _ipython_display_(self) -> None:
+        """Show the replay, and below it how each failover ended: that text remains where scripts are removed."""
+        replays = [CellOutput(build_replay_cell_output(self.reels))] if self else []
+        display_outputs([*replays, html_output(*repr(self).splitlines())])
+
+    def __repr__(self) -> str:
+        lines = [f"{clip.label}: {to_plain_text(clip.frames[-1].story)}" for clip in self.reels]
+        return "\n".join(lines) or f"{self.run_id} has no failover to replay."
+
+
+def replay(run: Run | str, trial: int | None = None) -> Replay:
+    """Replay a run's failover with a time slider, showing at each moment what promoting each replica would lose.
+
+    Of many trials, a few of the most instructive are offered; `trial` selects one by its block number. The replay uses
+    only recorded data and needs no server. Raises BadInput if there is no such trial, RunNotFound, RunUnreadable.
+    """
+    if not isinstance(run, Run | str):
+        raise BadInput(f"run: a {type(run).__name__} is not a run or a run id")
+    run = open_run(run) if isinstance(run, str) else run
+    blocks = run_reader.find_failovers(run)
+    requested = [(block.cell, block) for block in blocks if block.block == trial and not isinstance(trial, bool)]
+    if trial is not None and not requested:
+        known = [str(block.block) for block in blocks]
+        listed = ", ".join(known if len(known) <= _MAX_LISTED else [*known[:3], "…", known[-1]])
+        raise BadInput(
+            f"trial: {trial!r} is not a failover of {run.id}; " + (f"there are {listed}" if known else "it has none")
+        )
+    records = ((label, run_reader.read_failover(run, block)) for label, block in requested or _select_trials(blocks))
+    several = len(blocks) > 1
+    return Replay(
+        run.id,
+        [
+            build_clip(record, label, f"Trial {record.block}: {record.title}." * several)
+            for label, record in records
+            if record
+        ],
+    )
+
+
+def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
+    """Choose a few instructive trials, each with a short label."""
+    trials = [block for block in blocks if isinstance(block, AuditedBlock)]
+    if len(blocks) == 1 or not trials:
+        kinds = {getattr(block, "trouble", None) or block.cell: block for block in reversed(blocks)}
+        return sorted(kinds.items(), key=lambda item: item[1].block)[:_MAX_CLIPS]
+    losing = [trial for trial in trials if _count_lost_rows(trial)]
+    lossless = [trial for trial in trials if trial.counts and not _count_lost_rows(trial) and trial.new != trial.old]
+    criteria: list[tuple[str, Sequence[AuditedBlock], Callable[[AuditedBlock], object]]] = [
+        (
+            "Synchronous, yet rows lost",
+            [trial for trial in losing if trial.replication.guaranteed_replicas],
+            _count_lost_rows,
+        ),
+        ("Most rows lost", losing, _count_lost_rows),
+        (
+            "Synchronous, none lost",
+            [trial for trial in lossless if trial.replication.guaranteed_replicas],
+            _rank_lossless_trial,
+        ),
+        ("Two primaries", [trial for trial in trials if _count_split_brain_rows(trial)], _count_split_brain_rows),
+        ("Fewest rows lost", losing, lambda trial: -_count_lost_rows(trial)),
+        ("Longest outage", trials, _outage_ms),
+        (
+            "Asynchronous, none lost",
+            [trial for trial in lossless if not trial.replication.guaranteed_replicas],
+            _rank_lossless_trial,
+        ),
+        ("Shortest outage", trials, lambda trial: -_outage_ms(trial)),
+    ]
+    chosen: dict[int, tuple[str, Block]] = {}
+    for label, candidates, key in criteria:
+        if candidates:
+            best = max(candidates, key=key)  # type: ignore[arg-type]
+            chosen.setdefault(best.block, (label, best))
+    for trial in trials if len(trials) <= _MAX_CLIPS else ():
+        chosen.setdefault(trial.block, (f"Trial {trial.block}: {trial.fault}", trial))
+    return list(chosen.values())[:_MAX_CLIPS]
+
+
+def _count_lost_rows(trial: AuditedBlock) -> int:
+    return trial.counts.lost if trial.counts else 0
+
+
+def _rank_lossless_trial(trial: AuditedBlock) -> tuple[int, bool, bool]:
+    """Return a sort key that favours instructive trials among those that lost no rows.
+
+    Prefer a large loss on the replica that was not promoted, then a lagging replica, then `synchronous_commit=on`.
+    """
+    other = trial.other_lost or 0 if isinstance(trial, TrialBlock) else 0
+    return other, trial.fault.endswith(("behind", "cut-off")), trial.level == "on"
+
+
+def _count_split_brain_rows(trial: AuditedBlock) -> int:
+    """Return the rows acknowledged by the less used primary of a split brain; 0 without a split brain."""
+    both = trial.split_brain if isinstance(trial, ManagedFailoverBlock) else None
+    return min(both.acknowledged.values(), default=0) if both else 0
+
+
+def _outage_ms(trial: AuditedBlock) -> float:
+    return math.inf if trial.rto_ms is None else trial.rto_ms

@@ -1,0 +1,184 @@
+"""The state of each server at one moment of a recorded failover, in the form that the animation draws."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+
+from labkit.analysis.animation import PotentialLoss, RichText, ServerView, failure_span, format_count
+from labkit.analysis.failover_playback.failover_record import NEVER_NS, NS_PER_MS, FailoverRecord
+from labkit.analysis.failover_playback.loss_bounds import LossEstimator, RowCountBounds
+
+_DEMOTED_CAPTION = "no longer the primary"
+_OUTAGE_GAP_NS = 300 * NS_PER_MS
+_CLAIM_INTERVAL_NS = 150 * NS_PER_MS  # polling interval of the monitor that records which nodes claim to be primary
+
+
+class ServerViewBuilder:
+    """A builder of ServerViews for any moment. `recovered_ns` is when the faulted node responded again."""
+
+    def __init__(self, losses: LossEstimator) -> None:
+        self.losses, self.record = losses, losses.record
+        self.recovered_ns = _recovery_time_ns(self.record)
+
+    def servers(self, at_ns: int) -> tuple[ServerView, ...]:
+        losses, tenure = self.losses, self.losses.tenure_at(at_ns)
+        views = [self._build_base_view(node, at_ns) for node in self.record.nodes]
+        serving = [view.name for view in views if view.role == "primary" and view.state == "up"]
+        lost, missing = losses.lost_rows(tenure, at_ns), losses.potential_losses(at_ns)
+        rows = losses.acknowledged_count(at_ns) - (lost.least if lost else 0)
+        is_split = len(serving) > 1 and tenure.node in serving
+        filled = []
+        for view in views:
+            if view.name == tenure.node and view.role == "replica":
+                view = dataclasses.replace(
+                    self._with_primary_rows(view, rows, 0), caption=view.caption or _DEMOTED_CAPTION
+                )
+            elif view.name == tenure.node:
+                view = self._with_primary_rows(view, rows, tenure.confirmed.count_until(at_ns) * is_split)
+            elif view.role == "primary":
+                own = losses.acknowledged_count(at_ns) - tenure.confirmed.count_until(at_ns)
+                view = self._with_primary_rows(view, own, lost.least if lost and view.state == "up" else 0)
+            else:
+                view = self._with_replica_rows(self._with_upstream(view, serving, at_ns), rows, missing.get(view.name))
+            filled.append(view)
+        return tuple(_with_consistent_lsn(view, filled) for view in filled)
+
+    def is_fault_active(self, at_ns: int) -> bool:
+        return self.record.fault_ns <= at_ns < self.recovered_ns
+
+    def _build_base_view(self, node: str, at_ns: int) -> ServerView:
+        """Return a view with the node's role, state and WAL positions."""
+        record, state = self.record, self.losses.observe(node, at_ns)
+        faulted = node == record.victim and self.is_fault_active(at_ns)
+        stopped = faulted and (record.harm.state != "up" or record.by_steps)
+        sample = self.losses.last_sample(node, record.fault_ns) if stopped else state.sample if state else None
+        sample = sample or self.losses.last_sample(node, at_ns)
+        if stopped or at_ns < record.fault_ns:
+            is_primary = node == record.old
+        elif node == self.losses.tenure_at(at_ns).node != record.old:
+            is_primary = sample is None or sample.role == "primary" or not self._was_sampled_as_primary(node, at_ns)
+        elif not any(tenure.node == node and tenure.from_ns <= at_ns for tenure in self.losses.tenures):
+            is_primary = False
+        else:
+            is_primary = sample.role == "primary" if sample else self._claims_primary(node, at_ns)
+        view = ServerView(node, "primary" if is_primary else "replica")
+        if sample is not None:
+            lsn = sample.flushed if is_primary and sample.flushed > 0 else sample.wal_end
+            replayed = sample.replayed if not is_primary and sample.replayed > 0 else None
+            # Near a promotion, the sample may show the node in its other role.
+            same_role = (
+                sample if is_primary == (sample.role == "primary") else self.losses.last_sample(node, record.fault_ns)
+            )
+            timeline = same_role.timeline if same_role and is_primary == (same_role.role == "primary") else None
+            view = dataclasses.replace(view, timeline=timeline, wal_lsn=lsn if lsn > 0 else None, replayed_lsn=replayed)
+        if stopped and at_ns >= record.fenced_ns:
+            return dataclasses.replace(view, state="dead", caption="dead and fenced")
+        if stopped or (faulted and record.harm.cuts == "everything"):
+            return dataclasses.replace(view, state=record.harm.state, cut_off=record.harm.cuts == "everything")
+        if sample is not None and (state is None or (is_primary and self._stopped_before_promotion(node, at_ns))):
+            return dataclasses.replace(view, state="dead", caption="unresponsive")
+        return view
+
+    def _was_sampled_as_primary(self, node: str, at_ns: int) -> bool:
+        """Return whether a sample has shown the newly promoted node as primary yet.
+
+        Until then, samples that still show it as a replica are out of date.
+        """
+        from_ns = self.losses.tenure_at(at_ns).from_ns
+        return any(sample.role == "primary" and from_ns <= sample.t_ns <= at_ns for sample in self.record.samples[node])
+
+    def _stopped_before_promotion(self, node: str, at_ns: int) -> bool:
+        """Return whether an old primary last responded before the promotion, and so is not a second primary."""
+        tenure, last = self.losses.tenure_at(at_ns), self.losses.last_sample(node, at_ns + _OUTAGE_GAP_NS)
+        return node != tenure.node and last is not None and last.t_ns < tenure.from_ns
+
+    def _claims_primary(self, node: str, at_ns: int) -> bool:
+        """Return whether a former primary still claims that role, for runs without WAL positions."""
+        if not self.record.claims:
+            return node == self.losses.tenure_at(at_ns).node
+        claims = (claim for claim in self.record.claims if claim.node == node)
+        return any(claim.from_ns - _CLAIM_INTERVAL_NS <= at_ns <= claim.to_ns + _CLAIM_INTERVAL_NS for claim in claims)
+
+    def _with_upstream(self, view: ServerView, serving: list[str], at_ns: int) -> ServerView:
+        """Add the replica's upstream node, and whether WAL is streaming from it."""
+        record, tenure = self.record, self.losses.tenure_at(at_ns)
+        state, first = self.losses.observe(view.name, at_ns), tenure is self.losses.tenures[0]
+        follows: str | None = tenure.node
+        if state is not None:
+            streaming = state.sample.streams
+            if not first and not (streaming and tenure.is_followed_by(state.sample)):
+                rivals = (other for other in self.losses.tenures if other.node in serving and other is not tenure)
+                follows = next(
+                    (other.node for other in rivals if streaming and other.is_followed_by(state.sample)), None
+                )
+        else:
+            streaming = not first or at_ns < record.held_ns.get(view.name, NEVER_NS)
+            since_ns = record.back_ns if view.name == record.old else record.follow_ns
+            if view.name == record.old and at_ns < since_ns and view.state == "up":
+                return dataclasses.replace(view, caption=_DEMOTED_CAPTION)
+            if len(serving) > 1:
+                return dataclasses.replace(view, caption="upstream not recorded")
+            if not first and at_ns < since_ns < NEVER_NS:
+                follows = None
+        cut = self.is_fault_active(at_ns) and record.harm.cuts and record.victim in (view.name, follows)
+        return dataclasses.replace(
+            view, follows=follows, wire="whole" if streaming and follows in serving and not cut else "cut"
+        )
+
+    def _with_primary_rows(self, view: ServerView, rows: int, alone: int) -> ServerView:
+        holds: RichText = ()
+        if self.record.estimated:
+            holds = (
+                (failure_span(_format_approximate_rows(alone)), " only here")
+                if alone
+                else (f"{_format_approximate_rows(rows)} acknowledged",)
+            )
+        return dataclasses.replace(view, has=rows, lacks=0, alone=alone, holds=holds)
+
+    def _with_replica_rows(self, view: ServerView, rows: int, bounds: RowCountBounds | None) -> ServerView:
+        if bounds is None or view.state != "up":
+            return view
+        view = dataclasses.replace(view, has=max(0, rows - bounds.least), lacks=bounds.least)
+        missed = self.record.missed.get(view.name)
+        if (
+            self.record.estimated
+            and missed
+            and 0 < bounds.least < sum(len(part.done_ns) for part in missed.rows.values())
+        ):
+            # An estimate is not a bound, so it is not shown as a potential loss.
+            return dataclasses.replace(view, holds=(failure_span(_format_approximate_rows(bounds.least)), " missing"))
+        holds: RichText = ()
+        if bounds.most and not bounds.least:
+            holds = (f"at most {format_count(bounds.most, 'row')} missing",)
+        at_most = None if bounds.is_exact else bounds.most
+        return dataclasses.replace(view, price=PotentialLoss(bounds.least, not bounds.is_exact, at_most), holds=holds)
+
+
+def _with_consistent_lsn(view: ServerView, views: list[ServerView]) -> ServerView:
+    """Raise a primary's LSN to that of its most advanced replica, which may have been sampled later."""
+    if view.role != "primary" or view.wal_lsn is None:
+        return view
+    sent = [other.wal_lsn or 0 for other in views if other.follows == view.name and other.timeline == view.timeline]
+    return dataclasses.replace(view, wal_lsn=max([view.wal_lsn, *sent]))
+
+
+def _format_approximate_rows(rows: int) -> str:
+    return f"about {format_count(int(float(f'{rows:.2g}')), 'row')}"
+
+
+def _recovery_time_ns(record: FailoverRecord) -> int:
+    if record.by_steps:
+        return record.back_ns
+    if record.harm.state == "up":
+        return record.healed_ns
+    responses = [sample.t_ns for sample in record.samples.get(record.victim, ())]
+    again = [
+        b
+        for a, b in itertools.pairwise(responses)
+        if b > record.fault_ns and b - max(a, record.fault_ns) > _OUTAGE_GAP_NS
+    ]
+    again += [
+        claim.from_ns for claim in record.claims if claim.node == record.victim and claim.from_ns > record.fault_ns
+    ]
+    return min([*again, record.back_ns])

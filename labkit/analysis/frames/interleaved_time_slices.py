@@ -1,0 +1,63 @@
+"""Throughput measured by alternating between the arms in short time slices, which run.json calls turns."""
+
+from __future__ import annotations
+
+import pandas as pd
+
+from labkit.results.checkers.offered_load import ERROR_LIMIT
+from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, ArmTimeSlices
+from labkit.results.store import Run
+
+_COLUMNS = {"workload": "str", "node_cpus": "float64", "arm": "str", "batch": "int64"}
+_COLUMNS |= dict.fromkeys(["turn_s", "measured_s", "requests_per_s"], "float64")
+
+
+def interleaved(run: Run) -> pd.DataFrame:
+    """Return one row per workload, arm and batch of alternating time slices (turns); empty if the run has none.
+
+    - workload, arm (str).
+    - node_cpus (float): the CPU quota of each node; NaN on shared cores.
+    - batch (int): counted from 0. Batches with the same number cover the same period on all arms.
+    - turn_s, measured_s (float): the duration of one time slice, and the measured time of the batch.
+    - requests_per_s (float): switching between arms lowers it, so use it only for ratios.
+    """
+    rows = [
+        (result.workload, result.node_cpus, arm, batch, result.turn_s, seconds, rate)
+        for result in run.record.interleaved
+        for arm, turns in result.arms.items()
+        for batch, (seconds, rate) in enumerate(zip(turns.seconds, turns.rates, strict=True))
+    ]
+    return pd.DataFrame(rows, columns=list(_COLUMNS)).astype(_COLUMNS)
+
+
+def get_paired_throughputs(run: Run, workload: str, arm: str, against: str) -> tuple[list[float], list[float]] | None:
+    """Return the requests/s in each interleaved batch for the arms `against` and `arm`.
+
+    Return None if either arm was not interleaved, or had a wrong response or too many errors.
+    """
+    for result in run.record.interleaved:
+        if result.workload == workload and {arm, against} <= result.arms.keys():
+            baseline, candidate = result.arms[against], result.arms[arm]
+            return (
+                None
+                if _has_failed_requests_over_limit(baseline) or _has_failed_requests_over_limit(candidate)
+                else (baseline.rates, candidate.rates)
+            )
+    return None
+
+
+def describe_failures(run: Run) -> list[str]:
+    """List the arms whose time slices had a wrong response or an error rate above 1 %, one sentence each."""
+    return [
+        f"{result.workload}, {arm}: {turns.errors:,} of {turns.errors + sum(turns.responses):,} requests failed in the "
+        "interleaved turns" + "".join(f"; on {' '.join(text.split())}" for text in list(turns.problems.values())[:1])
+        for result in run.record.interleaved
+        for arm, turns in result.arms.items()
+        if _has_failed_requests_over_limit(turns)
+    ]
+
+
+def _has_failed_requests_over_limit(turns: ArmTimeSlices) -> bool:
+    return SQLSTATE_WRONG_RESPONSE in turns.sqlstates or turns.errors > ERROR_LIMIT * (
+        turns.errors + sum(turns.responses)
+    )

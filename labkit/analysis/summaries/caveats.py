@@ -1,0 +1,139 @@
+"""Warnings that make a run's result less trustworthy, such as shared CPU, noise or a saturated load generator."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis import frames
+from labkit.analysis.formatting import arm_with_article
+from labkit.analysis.frames import block_stats
+from labkit.analysis.frames.diagnostics import ERROR_LIMIT, describe_first_error
+from labkit.analysis.frames.host_cpu import MIN_STEADY_SPEED, slowest_relative_speed, summarize_disturbance
+from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.statistics import compare
+from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries.line_wrapping import truncate
+from labkit.results.schema.answer import Caveat
+from labkit.results.store import Run
+
+_MAX_PHRASE_CHARS = 140  # length limit for a warning that quotes a server's error message
+MANUAL_RUN_TAG = "by hand"
+"""The tag of the warning that a person stepped through the run manually.
+
+This warning is listed before the one about shared CPU, because a person's pauses distort the timings more than other
+programs do.
+"""
+
+
+def add_cpu_warnings(run: Run, own: Sequence[Caveat]) -> list[Caveat]:
+    """Return the warnings `own`, plus warnings about a CPU quota and about other programs that used the CPU.
+
+    The warning about other programs comes first if they affected at least half of the measurements.
+    """
+    own = [*own, *_warn_about_cpu_quota(run)]
+    if (sharing := summarize_disturbance(run)) is None:
+        return own
+    blocks, total, mean = sharing
+    culprit = "Other virtual machines" if (mean.stolen or 0) > (mean.others or 0) else "Other programs"
+    when = "" if blocks == total else f" in {blocks} of {total} measurements"
+    usage = f"{culprit} used {formatting.format_percent(mean.taken / mean.cores)} of the CPU{when}"
+    doubt = Caveat(phrase=f"{usage}: times and rates may be off", tag="shared CPU")
+    comes_first = 2 * blocks >= total and all(warning.tag != MANUAL_RUN_TAG for warning in own)
+    return [doubt, *own] if comes_first else [*own, doubt]
+
+
+def _warn_about_cpu_quota(run: Run) -> list[Caveat]:
+    if (host := run.record.host) is None or host.cores_given is None:
+        return []
+    phrase = f"The run was limited to {host.cores_given:g} of {host.cores} cores: times and rates reflect that quota"
+    return [Caveat(phrase=phrase, tag="CPU quota")]
+
+
+def warn_about_unknown_cpu_use(run: Run) -> list[Caveat]:
+    """Warn if other programs' CPU use was not measured, unless some block already shows that they used CPU."""
+    phrase = "The run did not record whether other programs used the machine"
+    return [Caveat(phrase=phrase, tag="")] if frames.unaccounted(run) and summarize_disturbance(run) is None else []
+
+
+def warn_about_noisy_machine(run: Run) -> list[Caveat]:
+    """Warn if the machine's speed varied between rounds."""
+    if (speed := slowest_relative_speed(run)) >= MIN_STEADY_SPEED:
+        return []
+    times = formatting.format_number(1 / speed, 2)
+    return [Caveat(phrase=f"The machine's speed changed by a factor of {times} between rounds", tag="noisy")]
+
+
+def warn_about_too_few_rounds(rounds: int) -> Caveat:
+    """Return the warning that this number of rounds gives no confidence interval."""
+    return Caveat(
+        phrase=paired_changes.explain_no_interval(rounds).removesuffix("."), tag=format_quantity(rounds, "round")
+    )
+
+
+def warn_about_confounded_arms(run: Run) -> list[Caveat]:
+    """Warn about the first comparison whose arms differ in more than one factor."""
+    return [
+        Caveat(
+            phrase=f"The arms differ in {' and in '.join(what.thing for what in pair.differs)}: the cause is unknown",
+            tag=f"{len(pair.differs)} things differ",
+        )
+        for pair in compare.comparisons(run)
+        if len(pair.differs) > 1
+    ][:1]
+
+
+def collect_load_warnings(run: Run) -> list[Caveat]:
+    """Warn about a growing request queue, a violation of Little's law, errors and a saturated load generator."""
+    warnings = [
+        Caveat(
+            phrase=f"Requests queued on {arm_with_article(row.arm)}, at {formatting.format_number(row.ended_per_s)} of "
+            f"{formatting.format_number(row.offered_per_s)} a second: latency grows with the run's length",
+            tag="overloaded",
+        )
+        for row in iter_rows(frames.piled_up(run))
+    ]
+    warnings += [
+        Caveat(
+            phrase=f"Little's law is off by {formatting.format_relative_change(row.deviation_percent / 100)} "
+            f"for {row.workload} on "
+            f"{arm_with_article(row.arm)}: rounds may be too short",
+            tag="short rounds",
+        )
+        for row in iter_rows(frames.littles_law(run))
+        if not row.ok and formatting.finite_or_none(row.deviation_percent) is not None
+    ][:1]
+    return warnings + warn_about_failed_requests(run) + warn_about_busy_generator(run)
+
+
+def warn_about_failed_requests(run: Run) -> list[Caveat]:
+    """Warn if some requests failed, but too few to make the run invalid."""
+    loads = [load for load in iter_rows(frames.headline(run)) if load.errors > 0]
+    if not loads or any(load.errors > ERROR_LIMIT * load.requests for load in loads):
+        return []
+    failed = f"{sum(load.errors for load in loads):,} of {frames.headline(run)['requests'].sum():,} requests failed"
+    return [
+        Caveat(
+            phrase=truncate(f"{failed}{describe_first_error(list_result_blocks(run))}", _MAX_PHRASE_CHARS), tag="errors"
+        )
+    ]
+
+
+def warn_about_busy_generator(run: Run) -> list[Caveat]:
+    """Warn if the load generator's CPU was nearly saturated. This does not prove that it was the bottleneck."""
+    phrase = "The load generator's core was near 100 % and may be the bottleneck: raise `processes` to check"
+    return [Caveat(phrase=phrase, tag="busy generator")] if block_stats.list_loads_with_busy_generator(run) else []
+
+
+def warn_about_unflushed_commits(run: Run) -> list[Caveat]:
+    """Warn if labkit's servers ran on macOS with a `wal_sync_method` other than `fsync_writethrough`."""
+    record = run.record
+    if record.host is None or not record.host.os.startswith("Darwin") or record.provider == "attach":
+        return []
+    if {node.settings.get("wal_sync_method") for node in record.nodes if node.settings} == {"fsync_writethrough"}:
+        return []
+    cause = "Commit times on macOS exclude flushing the drive's cache: wal_sync_method was not fsync_writethrough"
+    if record.provider == "docker":
+        cause = "Commit times on macOS may exclude flushing the drive's cache: Docker's virtual machine decides that"
+    return [Caveat(phrase=cause, tag="no cache flush")]

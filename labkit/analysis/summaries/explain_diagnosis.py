@@ -1,0 +1,270 @@
+"""Diagnosis of why a statement's execution time differs between the primary and a replica.
+
+It is based on EXPLAIN (ANALYZE, BUFFERS). A cause is named only if the plans, page counts and timings show it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import statistics
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+from markupsafe import Markup
+
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.charts import Bar, BarChart, Chart, Tone
+from labkit.analysis.charts.markup import tag
+from labkit.analysis.charts.notebook_output import CellOutput, html_output
+from labkit.analysis.statistics import intervals
+from labkit.analysis.summaries import formatting
+from labkit.results.schema.events import CONTROL_ROWS, MIN_EXPLAIN_EXECUTIONS, StatementExplained, StatementTimings
+
+Cause = Literal[
+    "no difference", "another plan", "colder cache", "visibility check", "replay conflicts", "less CPU", "cannot tell"
+]
+NON_CAUSES: tuple[Cause, ...] = ("no difference", "cannot tell")
+_Evidence = dict[Cause, str]
+"""The evidence for each cause, the main cause first."""
+_DIFFERENT_FACTOR, _SIMILAR_FACTOR = 1.05, 1.15
+"""Two times differ if their ratio's confidence interval is entirely beyond `_DIFFERENT_FACTOR`.
+
+Otherwise they count as equal if the interval is within `_SIMILAR_FACTOR`.
+"""
+_BATCHES = MIN_EXPLAIN_EXECUTIONS
+_PAGE_TOLERANCE = 0.1
+_MIN_MS = 0.001  # the resolution of EXPLAIN's timings
+_VISIBILITY_NOTE = (
+    "In a sequential scan the primary trusts a page's all-visible flag. A replica does not, and checks each row."
+)
+_VACUUM_HINT = (
+    " If the rows changed recently, try again after VACUUM (FREEZE): checking such rows costs a replica more."
+)
+
+
+@dataclass(frozen=True)
+class Explanation(Chart):
+    """A statement's timing on the primary and on a replica, with the cause of any difference.
+
+    A notebook displays it as a chart; `str()` returns its sentences.
+
+    Attributes:
+        ratio: the replica's time ÷ the primary's, from the fastest of each of six batches of executions. `low` and
+            `high` are its 95 % confidence interval, NaN for fewer than six executions per server.
+        says: a sentence that compares the times.
+        because: the `cause` with its evidence, or why the cause is unknown.
+        also: further causes that the evidence supports.
+        is_held_up: whether mean times show that the replica gets less CPU, even if `ratio` (from minimums) does not.
+    """
+
+    measured: StatementExplained
+    ratio: float
+    low: float
+    high: float
+    cause: Cause
+    says: str
+    because: str
+    also: tuple[Cause, ...] = ()
+    is_held_up: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.says} {self.because}".strip()
+
+    def _repr_pretty_(self, printer: object, _: bool) -> None:
+        printer.text(str(self))  # type: ignore[attr-defined]
+
+    @property
+    def is_ratio_known(self) -> bool:
+        """Whether the confidence interval shows that the times differ, or that they are about equal."""
+        return _do_times_differ(self.low, self.high) or _are_times_similar(self.low, self.high)
+
+    def bars(self) -> BarChart:
+        """Return a bar chart of the time on each server, labelled with its scan types and page count."""
+        sides: list[tuple[StatementTimings, str, Tone]] = [
+            (self.measured.primary, "primary", "blue"),
+            (self.measured.replica, "replica", "red"),
+        ]
+        bars = []
+        for side, role, tone in sides:
+            took_ms, small = (
+                _estimate_typical_ms(side.took_ms),
+                f"{list_scan_types(side)}, {format_quantity(side.hit + side.read, 'page')}",
+            )
+            bars.append(Bar(f"{side.node}, {role}", took_ms, formatting.format_duration(took_ms), small, tone=tone))
+        turns = format_quantity(len(self.measured.primary.took_ms), "turn")
+        return BarChart(f"Execution time of {self.measured.statement}", bars, f"the fastest of {turns}")
+
+    def html(self) -> Markup:
+        return tag("div", self.bars().html(), tag("p", tag("b", self.says), " ", self.because))
+
+    def outputs(self) -> list[CellOutput]:
+        return [*self.bars().outputs(), html_output(tag("b", self.says) + f" {self.because}")]
+
+
+def diagnose_replica_slowdown(measured: StatementExplained) -> Explanation:
+    """Compare a statement's executions on the primary and the replica, and find the cause of any difference."""
+    primary, replica = measured.primary, measured.replica
+    ratio, low, high = _estimate_time_ratio(primary.took_ms, replica.took_ms)
+    times = f"{formatting.format_number(ratio, 3)} times as long"
+    says = (
+        f"The replica takes {times} ({formatting.format_number(low, 3, math.floor)} "
+        f"to {formatting.format_number(high, 3, math.ceil)})."
+    )
+    evidence: _Evidence = {}
+    if replica.cancelled:
+        tries = format_quantity(replica.cancelled + len(replica.took_ms), "execution")
+        evidence["replay conflicts"] = f"Replay conflicts cancelled {replica.cancelled:,} of {tries} on {replica.node}."
+    if math.isnan(low):
+        says = "The timing comparison is inconclusive." if evidence else "Inconclusive."
+        evidence["cannot tell"] = (
+            f"Time allowed only {format_quantity(len(primary.took_ms), 'turn')}; a confidence interval needs six."
+        )
+    elif _do_times_differ(low, high):
+        evidence |= _find_causes(primary, replica, low)
+    elif _are_times_similar(low, high):
+        says = f"Both take about as long: the replica takes {ratio:.2f} times as long."
+        evidence["no difference"] = (
+            ""
+            if primary.plan == replica.plan
+            else f"Yet the plans differ: {_describe_plan_difference(primary, replica)}."
+        )
+    else:
+        evidence["cannot tell"] = "The times vary too much to name a cause."
+    if held_up := "" if "less CPU" in evidence else _describe_cpu_throttling(primary, replica):
+        says, evidence["less CPU"] = f"At best: {says[0].lower()}{says[1:]}", held_up
+    cause, *also = [name for name in evidence if name not in NON_CAUSES] or list(evidence)
+    because = " ".join(filter(None, [*evidence.values(), _describe_cold_start(primary, replica)]))
+    return Explanation(measured, ratio, low, high, cause, says, because, tuple(also), bool(held_up))
+
+
+def list_scan_types(side: StatementTimings) -> str:
+    """List the scan types in the plan, such as `Seq Scan`."""
+    kinds = [line.strip().partition(" Scan")[0] + " Scan" for line in side.plan if " Scan" in line]
+    return " + ".join(dict.fromkeys(kinds)) or "no scan"
+
+
+def _find_fastest_per_batch(took_ms: tuple[float, ...]) -> list[float]:
+    """Return the fastest execution time in each batch. Interference only adds time, so the minimum is most reliable."""
+    return _aggregate_per_batch(took_ms, min)
+
+
+def _aggregate_per_batch(took_ms: tuple[float, ...], aggregate: Callable[[list[float]], float]) -> list[float]:
+    return [max(aggregate(batch.tolist()), _MIN_MS) for batch in np.array_split(took_ms, min(_BATCHES, len(took_ms)))]
+
+
+def _estimate_typical_ms(took_ms: tuple[float, ...]) -> float:
+    return statistics.geometric_mean(_find_fastest_per_batch(took_ms))
+
+
+def _average_per_batch(took_ms: tuple[float, ...]) -> list[float]:
+    return _aggregate_per_batch(took_ms, statistics.fmean)
+
+
+def _estimate_time_ratio(
+    before: tuple[float, ...],
+    after: tuple[float, ...],
+    per_batch: Callable[[tuple[float, ...]], list[float]] = _find_fastest_per_batch,
+) -> tuple[float, float, float]:
+    middle, low, high = map(float, intervals.paired_ratio(per_batch(before), per_batch(after)))
+    if len(before) < _BATCHES:
+        return middle, math.nan, math.nan
+    return (middle, middle, middle) if math.isnan(low) else (middle, low, high)  # low is NaN if all ratios are equal.
+
+
+def _do_times_differ(low: float, high: float) -> bool:
+    return low > _DIFFERENT_FACTOR or high < 1 / _DIFFERENT_FACTOR
+
+
+def _are_times_similar(low: float, high: float) -> bool:
+    return low > 1 / _SIMILAR_FACTOR and high < _SIMILAR_FACTOR
+
+
+def _find_causes(primary: StatementTimings, replica: StatementTimings, low: float) -> _Evidence:
+    slow, fast = (replica, primary) if low > 1 else (primary, replica)
+    if primary.plan != replica.plan:
+        return {"another plan": f"The plans differ: {_describe_plan_difference(primary, replica)}."}
+    pages, others = (side.hit + side.read + side.temporary for side in (slow, fast))
+    if abs(pages - others) > _PAGE_TOLERANCE * max(pages, others):
+        differ = f"{slow.node} handles {format_quantity(pages, 'page')} and {fast.node} {others:,}"
+        return {"cannot tell": f"Cause unknown: the plan is the same, but {differ}. Compare their data and work_mem."}
+    evidence: _Evidence = {}
+    if slow.read - fast.read > _PAGE_TOLERANCE * pages:
+        fetches = f"{slow.node} fetches {slow.read:,} of its {pages:,} pages from outside shared_buffers"
+        evidence["colder cache"] = (
+            f"The plan is the same, but one cache is colder: {fetches}, {fast.node} {fast.read:,}."
+        )
+        if slow is replica and primary.all_visible_rows:
+            evidence["colder cache"] += " The added cost of the replica's visibility checks is unknown."
+    cpu, cpu_low, _ = _estimate_time_ratio(fast.control_ms, slow.control_ms)
+    control = f"a statement that reads no table takes {formatting.format_number(cpu, 3)} times as long there"
+    if cpu_low > _DIFFERENT_FACTOR:
+        evidence["less CPU"] = f"{slow.node} gets less CPU: {control}."
+    if "colder cache" in evidence:
+        return evidence
+    # Estimate the slowdown that remains after normalising for CPU speed.
+    rest, rest_low, _ = _estimate_time_ratio(_normalise_by_control_time(fast), _normalise_by_control_time(slow), list)
+    same = "the plan and the pages are the same"
+    if not rest_low > (_DIFFERENT_FACTOR if evidence else 1):
+        return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. It may get less CPU."}
+    extra_ms = _estimate_typical_ms(slow.took_ms) * (1 - 1 / rest)
+    # Checking a row's visibility is cheaper than generating and counting a row, as the control statement does.
+    # So a larger extra cost per row must have another cause.
+    if slow is primary or extra_ms > primary.all_visible_rows * _estimate_typical_ms(replica.control_ms) / CONTROL_ROWS:
+        why = "" if slow is primary else ", and no sequential scan reads enough all-visible pages to explain it"
+        hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)
+        reason = f"The rest is unexplained: {same}{why}." if evidence else f"Cause unknown: {same}{why}.{hint}"
+        return evidence | {"cannot tell": reason}
+    per_row_ns = formatting.format_two_significant_digits(1e6 * extra_ms / primary.all_visible_rows)
+    cost = (
+        f"Cost: {per_row_ns} ns for each of {format_quantity(primary.all_visible_rows, 'row')}; frozen rows cost least."
+    )
+    lead_in = (
+        "Part of the gap is unexplained."
+        if evidence
+        else "Plan, page count and CPU speed do not explain the difference."
+    )
+    return evidence | {"visibility check": f"{lead_in} {_VISIBILITY_NOTE} {cost}"}
+
+
+def _normalise_by_control_time(side: StatementTimings) -> tuple[float, ...]:
+    """Divide each batch's fastest time by that of the control statement, which reads no table."""
+    return tuple(
+        took / control
+        for took, control in zip(
+            _find_fastest_per_batch(side.took_ms), _find_fastest_per_batch(side.control_ms), strict=True
+        )
+    )
+
+
+def _describe_cpu_throttling(primary: StatementTimings, replica: StatementTimings) -> str:
+    """Return evidence that the replica gets less CPU on average; empty if there is none.
+
+    CPU throttling or contention slows only some executions, so compare means, not minimums.
+    """
+    took, took_low, _ = _estimate_time_ratio(primary.took_ms, replica.took_ms, _average_per_batch)
+    cpu, cpu_low, _ = _estimate_time_ratio(primary.control_ms, replica.control_ms, _average_per_batch)
+    if not (took_low > _SIMILAR_FACTOR and cpu_low > _SIMILAR_FACTOR):
+        return ""
+    times = (
+        f"{formatting.format_number(took, 3)} times as long there, and one that reads "
+        f"no table {formatting.format_number(cpu, 3)} times"
+    )
+    return f"{replica.node} gets less CPU: on average the statement takes {times}."
+
+
+def _describe_plan_difference(primary: StatementTimings, replica: StatementTimings) -> str:
+    """Describe the first line in which the two plans differ."""
+    pairs = itertools.zip_longest(primary.plan, replica.plan, fillvalue="nothing")
+    one, other = next(pair for pair in pairs if pair[0] != pair[1])
+    return f"{primary.node} has {one.strip()} where {replica.node} has {other.strip()}"
+
+
+def _describe_cold_start(primary: StatementTimings, replica: StatementTimings) -> str:
+    """Describe a colder cache on the replica, if any. Only the first execution shows it: later ones find it warm."""
+    more = replica.first_read - replica.read - (primary.first_read - primary.read)
+    if more <= max(_PAGE_TOLERANCE * (replica.hit + replica.read), 10):
+        return ""
+    return f"On its first run, the replica also had to fetch {format_quantity(more, 'page')} more than the primary."

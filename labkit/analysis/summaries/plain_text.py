@@ -1,0 +1,199 @@
+"""Plain-text rendering of an Answer, for terminals."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.formatting import Sentences, describe_validity_problems
+from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH, truncate, wrap_lines
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
+
+_TRACK_WIDTHS = (21, 16, 11)  # A confidence interval is drawn at the largest of these widths that fits.
+_SCALE_HEADER = "less │ more"
+_TYPICAL_HEADER = "in a typical round"
+_TURNS_HEADER = "change is from turns"
+_MAX_PROBLEMS = 3
+_MIN_CELL_WIDTH = 12  # A cell is never truncated to fewer characters.
+
+Style = Callable[[str], str]
+Column = tuple[list[str], str]
+"""A table column: its header followed by its cells, and its alignment character."""
+
+
+def list_all_sentences(answer: Answer) -> Sentences:
+    """Return all sentences of an Answer: validity problems, heading, warnings, follow-up questions and notes."""
+    doubts = [f"{doubt.phrase}." for doubt in answer.doubts]
+    follow_ups = [f"{item.question} {item.answer}" for item in answer.next]
+    return Sentences(
+        [*describe_validity_problems(answer.problems), answer.heading, *doubts, *follow_ups, *answer.notes]
+    )
+
+
+def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, bold: Style = str) -> str:
+    """Render the question, conclusion, table, main warning and first follow-up question in at most `most` lines.
+
+    To fit, drop the follow-up question first, then the blank lines, then the last rows. The conclusion, the first
+    validity problems and the warning are always kept.
+    """
+    question = f"{answer.question}  ({answer.setup})"
+    head = [question if answer.setup and len(question) <= width else truncate(answer.question, width)]
+    head += _format_validity_problems(answer.problems, width)
+    head += map(bold, _wrap_heading(answer, width))
+    doubt = wrap_lines(f"! {answer.doubt}.", width, "  ") if answer.doubt else []
+    rows = render_table(answer.rows, answer.sides, width)
+    follow_up = [line for item in answer.next[:1] for line in wrap_lines(f"{item.question} {item.answer}", width)]
+    rows_and_note = rows + [
+        line for note in formatting.explain_machine_drift(answer.rows) for line in wrap_lines(note, width)
+    ]
+    layouts = (
+        [head, rows_and_note, doubt + follow_up],
+        [head, rows_and_note, doubt],
+        [head + rows_and_note, doubt],
+        [head + rows_and_note + doubt],
+    )
+    for parts in (*layouts, [head + rows + doubt]):
+        if (rendered := _join_paragraphs(parts)).count("\n") < most:
+            return rendered
+    header_lines = len(rows) - len(answer.rows)
+    kept = max(0, most - len(head) - len(doubt) - header_lines - 1)
+    rows = render_table(answer.rows[:kept], answer.sides, width)
+    left_out = (
+        [f"… and {format_quantity(len(answer.rows) - kept, 'more row')}"] if most > len(head) + len(doubt) else []
+    )
+    return "\n".join([*head, *rows, *(left_out if answer.rows else ()), *doubt])
+
+
+def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style = str) -> str:
+    """Render the complete Answer, without truncation."""
+    head = wrap_lines(f"{answer.question}  ({answer.setup})" if answer.setup else answer.question, width)
+    head += [line for item in describe_validity_problems(answer.problems) for line in wrap_lines(item, width, "  ")]
+    head += map(bold, _wrap_heading(answer, width))
+    doubts = [line for doubt in answer.doubts for line in wrap_lines(f"! {doubt.phrase}.", width, "  ")]
+    follow_ups = [line for item in answer.next for line in _format_follow_up(item, width)]
+    notes = [
+        line
+        for note in (*formatting.explain_machine_drift(answer.rows), *answer.notes)
+        for line in wrap_lines(f"- {note}", width, "  ")
+    ]
+    return _join_paragraphs(
+        [head, render_table(answer.rows, answer.sides, width, whole=True), doubts, follow_ups, notes]
+    )
+
+
+def _format_validity_problems(problems: Sequence[str], width: int) -> list[str]:
+    """Format the first few validity problems: one line each, or up to two lines if there is only one."""
+    messages = describe_validity_problems(problems[:_MAX_PROBLEMS])
+    if len(messages) == 1:
+        return wrap_lines(truncate(messages[0], 2 * width - 30), width, "  ")
+    lines = [truncate(message, width) for message in messages]
+    if left_out := len(problems) - len(messages):
+        others = f" (and {format_quantity(left_out, 'more problem')})"
+        lines[-1] = truncate(lines[-1], width - len(others)) + others
+    return lines
+
+
+def _wrap_heading(answer: Answer, width: int) -> list[str]:
+    if len(answer.heading) > width >= max(len(answer.says), len(answer.adds)):
+        return [answer.says, answer.adds]
+    return wrap_lines(answer.heading, width)
+
+
+def _format_follow_up(follow_up: FollowUp, width: int) -> Iterator[str]:
+    yield follow_up.question
+    yield from wrap_lines(f"  {follow_up.answer}", width, "  ")
+    if follow_up.command:
+        yield f"  $ {follow_up.command}"
+
+
+def _join_paragraphs(parts: Sequence[Sequence[str]]) -> str:
+    return "\n\n".join("\n".join(part) for part in parts if part)
+
+
+def render_table(
+    rows: Sequence[KeyFigure], sides: tuple[str, str], width: int = TERMINAL_WIDTH, *, whole: bool = False
+) -> list[str]:
+    """Format rows as aligned columns, omitting empty columns.
+
+    The confidence intervals are also drawn if the width allows. If the table is still too wide, its cells are
+    truncated, unless `whole` is true.
+    """
+    label, measure, remark = (["", *(getattr(row, name) for row in rows)] for name in ("label", "measure", "remark"))
+    # Add a header to the label column only if that does not widen it.
+    if (
+        rows
+        and all(row.rounds and not row.interleaved for row in rows)
+        and _max_line_width(label) >= len(_TYPICAL_HEADER)
+    ):
+        label[0] = _TYPICAL_HEADER
+    elif any(row.interleaved for row in rows) and _max_line_width(label) >= len(_TURNS_HEADER):
+        label[0] = _TURNS_HEADER
+    before = [sides[0], *("" if row.before is None else formatting.format_number(row.before) for row in rows)]
+    value = [sides[1], *(formatting.format_number(row.value) for row in rows)]
+    change = ["change", *("" if row.change is None else formatting.format_relative_change(row.change) for row in rows)]
+    intervals = ["95 % CI", *map(formatting.format_row_interval, rows)]
+    columns = [
+        (label, "<"),
+        (measure, "<"),
+        (before, ">"),
+        (value, ">"),
+        (change, ">"),
+        (intervals, "<"),
+        (remark, "<"),
+    ]
+    for length in _TRACK_WIDTHS:
+        if (
+            _max_line_width(drawn := _align_columns([*columns[:-1], (_draw_intervals(rows, length), "<"), columns[-1]]))
+            <= width
+        ):
+            return drawn
+    for cells in () if whole else (remark, before, value, label, measure):
+        if (excess := _max_line_width(_align_columns(columns)) - width) > 0:
+            left = max(_MIN_CELL_WIDTH, _max_line_width(cells) - excess)
+            cells[:] = [truncate(cell, left) for cell in cells]
+    return _align_columns(columns)
+
+
+def _max_line_width(lines: Sequence[str]) -> int:
+    return max(map(len, lines), default=0)
+
+
+def _align_columns(columns: Sequence[Column]) -> list[str]:
+    padded = [
+        [f"{cell:{align}{_max_line_width(cells)}}" for cell in cells] for cells, align in columns if any(cells[1:])
+    ]
+    return [line for cells in zip(*padded, strict=True) if (line := "  ".join(cells).rstrip())]
+
+
+def _draw_intervals(rows: Sequence[KeyFigure], length: int) -> list[str]:
+    """Return a header, and each row's change and confidence interval drawn on a common scale: `──┼●──`."""
+    spans = [
+        None if row.before is None or None in (row.low, row.high) else (row.low or 0, row.change or 0, row.high or 0)
+        for row in rows
+    ]
+    ends = list(itertools.chain.from_iterable(filter(None, spans)))
+    less, more, margin = -min([-0.01, *ends]), max([0.01, *ends]), _SCALE_HEADER.index("│")
+    zero = min(max(round((length - 1) * less / (less + more)), margin), length - 1 - margin)
+    step = max(less / zero, more / (length - 1 - zero))
+    return [
+        " " * (zero - margin) + _SCALE_HEADER,
+        *(_draw_interval(span, zero, step, length) if span else "" for span in spans),
+    ]
+
+
+def _draw_interval(span: tuple[float, float, float], zero: int, step: float, length: int) -> str:
+    places = [zero + round(share / step) for share in span]
+    # An interval that excludes zero must not touch the zero line.
+    if span[0] > 0:
+        places = [max(place, zero + 1) for place in places]
+    if span[2] < 0:
+        places = [min(place, zero - 1) for place in places]
+    low, middle, high = places
+    if span[0] < 0 < span[2]:  # an interval that includes zero must cross the line
+        low, high = min(low, zero - 1), max(high, zero + 1)
+    cells = ["─" if low <= place <= high else " " for place in range(length)]
+    cells[zero] = "┼" if low <= zero <= high else "│"
+    cells[middle] = "●"
+    return "".join(cells).rstrip()

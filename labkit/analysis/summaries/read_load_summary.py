@@ -1,0 +1,151 @@
+"""The parts that the summaries of all read-load experiments share."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis import frames
+from labkit.analysis.charts import Bar, BarChart, Chart
+from labkit.analysis.formatting import arm_with_article, capitalize_first
+from labkit.analysis.frames import node_outages
+from labkit.analysis.frames.host_cpu import pooled_cpu_usage
+from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm, list_result_blocks
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.report.tables import original_differences
+from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, UNKNOWN, bottleneck
+from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.analysis.summaries import formatting, paired_changes
+from labkit.results.checkers import offered_load
+from labkit.results.schema import DROPPED
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
+from labkit.results.schema.events import RoundsEnded
+from labkit.results.store import Run
+
+_BOTTLENECK_EVIDENCE = {
+    "offered": "All load was served.",
+    "pool": "More connections raised throughput.",
+    "users": "Halving users raised throughput.",
+    "client": "Adding a generator raised throughput.",
+    "servers": "A higher limit raised throughput.",
+    "host": "The CPU was saturated, and no other intervention helped.",
+}
+
+
+def inconclusive_on_failure(answer: Callable[[Run], Answer]) -> Callable[[Run], Answer]:
+    """Decorate an experiment's `summarize_run`: the summary is inconclusive if a node was down or requests failed.
+
+    Failed requests have no latency and cost the servers nothing, so they can make an arm look better or worse.
+    """
+
+    @functools.wraps(answer)
+    def answer_unless_failed(run: Run) -> Answer:
+        result = answer(run)
+        rows = tuple(row.changed(change=None, low=None, high=None) for row in result.rows)
+        no_verdict = result.changed(says="Inconclusive.", rows=rows, next=(), notes=())
+        for _, arm, blocks in group_blocks_by_workload_and_arm(run):
+            sent = sum(block.requests - block.errors[DROPPED] for block in blocks)
+            failed = sent - sum(block.right for block in blocks)
+            if failed > offered_load.ERROR_LIMIT * sent or (
+                not sent and offered_load.has_too_many_errors([block.facts for block in blocks])
+            ):
+                how_many = f"{failed:,} of {sent:,} requests" if sent else "Requests"
+                adds = f"{how_many} to {arm_with_article(arm)} failed."
+                return no_verdict.changed(adds=adds, short="requests failed")
+        if node_outages.find_outages(run):
+            return no_verdict.changed(says="The result is inconclusive.", adds="", short="inconclusive")
+        return result
+
+    return answer_unless_failed
+
+
+def describe_load(run: Run) -> str:
+    """Describe the load, such as `1,000 users` or `200 requests/s`; empty if it varied during the run."""
+    loads = {
+        format_quantity(round(block.vus), "user")
+        if block.vus
+        else f"{formatting.format_number(block.offered_per_s)} requests/s"
+        for block in list_result_blocks(run)
+    }
+    return loads.pop() if len(loads) == 1 else ""
+
+
+def build_margin_of_error_question(rows: Sequence[KeyFigure], section: str) -> FollowUp:
+    """Build the follow-up question about precision: the number of rounds and the margin of error."""
+    n = min((len(row.rounds) for row in rows), default=0)
+    widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
+    margin = f"The change is known to about ± {formatting.format_abs_percent(max(widths))} %." if widths else ""
+    text = (
+        f"{format_quantity(n, 'round')} per arm, interleaved. "
+        f"{margin or f'A confidence interval needs {MIN_ROUNDS} that differ.'}"
+    )
+    if any(row.interleaved for row in rows):
+        text = f"The arms alternated in short turns, so the machine's drift cancels out. {margin}".strip()
+    return FollowUp(
+        question="How sure is this?", answer=text if n else paired_changes.explain_no_interval(n), section=section
+    )
+
+
+def explain_early_stopping(run: Run) -> list[str]:
+    """Explain why a run with early stopping ended, and how much its intervals were widened; empty for other runs."""
+    notes = []
+    for event in run.events_of(RoundsEnded):
+        within = run.parameter("within_percent", float)
+        reasons = {
+            "within_percent": f"the change was known to ± {within:g} %",
+            "time_limit_s": "the time limit was reached",
+            "rounds": "the round limit was reached",
+        }
+        notes.append(f"Measuring ended after {format_quantity(event.rounds, 'round')}: {reasons[event.why]}.")
+    if (factor := paired_changes.get_interval_widening_factor(run)) > 1:
+        notes.append(f"Confidence intervals are {factor:g} times as wide, to allow for stopping early by chance.")
+    return [" ".join(notes)] if notes else []
+
+
+def explain_skipped_interleaving(run: Run) -> list[str]:
+    """Explain why workloads were compared in whole rounds although the user asked for finely interleaved arms."""
+    workloads = {block.workload for block in list_result_blocks(run)}
+    skipped = (result for result in run.record.interleaved if result.skipped and result.workload in workloads)
+    return [f"{result.workload} was compared in rounds, not in turns: {result.skipped}." for result in skipped]
+
+
+def build_bottleneck_question(run: Run, arm: str, question: str, section: str = "What was the bottleneck?") -> FollowUp:
+    """Build the follow-up question about an arm's bottleneck.
+
+    A bottleneck is stated only if changing one factor has confirmed it. Otherwise saturated CPU is named as probable.
+    """
+    table = bottleneck(run)
+    limits = dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
+    kinds = set(limits.values())
+    if len(kinds) > 1:
+        text = capitalize_first(
+            "; ".join(f"for {workload}: {LIMIT_DESCRIPTIONS[kind]}" for workload, kind in limits.items()) + "."
+        )
+    elif kinds - {UNKNOWN}:
+        text = f"The bottleneck was {LIMIT_DESCRIPTIONS[kind := kinds.pop()]}. {_BOTTLENECK_EVIDENCE[kind]}"
+    else:
+        blocks = [block for block in list_result_blocks(run) if block.arm == arm]
+        account, is_healthy = (
+            pooled_cpu_usage(run, blocks),
+            not (node_outages.find_outages(run) or offered_load.has_too_many_errors(blocks)),
+        )
+        text = "This run does not identify the bottleneck."
+        if is_healthy and account is not None and account.servers and account.is_saturated:
+            text = f"Probably CPU: the machine's {format_quantity(account.cores, 'core was', 'cores were')} busy."
+    return FollowUp(question=question, answer=text, section=section)
+
+
+def describe_reference_report_gain(run: Run) -> str:
+    """Describe how replicas changed these workloads' throughput in the reference report; empty if it lacks them."""
+    original = original_differences(run).query("metric == 'requests_per_s'").dropna()
+    original = original[original["workload"].isin(frames.headline(run)["workload"])]
+    return " and ".join(
+        f"{formatting.format_relative_change(row.relative)} for {row.workload}" for row in iter_rows(original)
+    )
+
+
+def build_throughput_bar_chart(rows: Sequence[KeyFigure]) -> Chart | None:
+    """Return a bar chart of requests per second, for rows that have no baseline."""
+    bars = [Bar(row.label, row.value) for row in rows if row.measure == "requests/s"]
+    return BarChart("Requests per second", bars) if bars else None

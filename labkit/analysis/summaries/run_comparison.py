@@ -1,0 +1,333 @@
+"""The summary of `labkit compare`: whether the candidate runs (B) differ from the baseline runs (A)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis import frames
+from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySide
+from labkit.analysis.formatting import arm_label
+from labkit.analysis.frames.diagnostics import ERROR_LIMIT
+from labkit.analysis.frames.host_cpu import summarize_disturbance
+from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
+from labkit.analysis.frames.request_stats import compute_request_stats
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.statistics import compare
+from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
+from labkit.analysis.summaries import formatting, offered_rates, paired_changes
+from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
+from labkit.analysis.thresholds.estimates import MIN_RUN_NOISE
+from labkit.analysis.thresholds.results import ThresholdReport
+from labkit.results.schema import IMPORTED, ImportedBlock
+from labkit.results.schema.answer import Answer, BetterDirection, Caveat, FollowUp, KeyFigure
+from labkit.results.store import Run
+
+_MAX_LISTED = 3
+_LOAD_PARAMETERS = ("vus", "rate", "users", "connections", "workloads", "workload", "think_s", "hit_ratio", "replicas")
+"""Differences in these parameters are listed first: they affect the results more than duration or rounds do."""
+
+
+class _MetricWording(NamedTuple):
+    name: str
+    better: BetterDirection
+    noun: str
+    up: str = "higher"
+    down: str = "lower"
+
+
+_MEASURES = {
+    "requests_per_s": _MetricWording("requests/s", "more", "throughput"),
+    "mean_ms": _MetricWording("mean, ms", "less", "mean latency"),
+    "p50_ms": _MetricWording("p50, ms", "less", "median latency"),
+    "p90_ms": _MetricWording("p90, ms", "less", "p90 latency"),
+    "p95_ms": _MetricWording("p95, ms", "less", "p95 latency"),
+    "p99_ms": _MetricWording("p99, ms", "less", "p99 latency"),
+    "max_ms": _MetricWording("longest, ms", "less", "maximum latency"),
+    "errors": _MetricWording("errors", "less", "errors", "more", "fewer"),
+}
+
+
+class _ComparisonConclusion(NamedTuple):
+    says: str
+    adds: str
+    short: str
+
+
+@compare.accept_single_runs
+def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) -> Answer:
+    """Compare B with A for each workload and arm that all runs share.
+
+    Each run counts as one value, and a confidence interval needs three runs each of A and B. `metrics` are names from
+    `compare.METRICS`. The default is throughput and p99 latency, or only the latency if any run had a fixed request
+    rate.
+    """
+    if not metrics:
+        metrics = ["p99_ms"] if any(map(_has_fixed_rate, [*a, *b])) else ["requests_per_s", "p99_ms"]
+    by_measure = {_MEASURES[metric]: _build_metric_rows(a, b, metric) for metric in metrics}
+    all_rows = [row for rows in by_measure.values() for row in rows]
+    shown = sorted(sorted(all_rows, key=lambda row: row.shows == "nothing")[:MAX_SUMMARY_ROWS], key=all_rows.index)
+    n, sides = min(len(a), len(b)), compare.name_baseline_and_candidate(a, b)
+    (first, _), (second, _) = compare.pair_display_names_with_runs(a, b)
+    is_same_run = len(a) == len(b) == 1 and bool(compare.explain_duplicate_run(a[0], b[0]))
+    disturbed, errors = [] if is_same_run else _warn_about_shared_cpu(a, b), _warn_about_failed_requests(a, b)
+    problems = tuple(dict.fromkeys(f"{run.id}: {why}" for run in (*a, *b) for why in run.answer.problems))
+    offered = (
+        _find_offered_load_rows(a, b)
+        if "requests_per_s" in metrics and n >= MIN_SAMPLES_FOR_INTERVAL and not errors
+        else offered_rates.OfferedLoadRows()
+    )
+    if is_same_run:
+        result = _ComparisonConclusion("A and B are the same run.", "Name two different runs.", "the same run")
+    elif not all_rows:
+        result = _ComparisonConclusion(
+            "Nothing was compared.", "No workload and arm is in all runs.", "nothing compared"
+        )
+    elif n < MIN_SAMPLES_FOR_INTERVAL:
+        result = _ComparisonConclusion(
+            f"Inconclusive with {_describe_run_counts(a, b)}.",
+            f"At least {MIN_SAMPLES_FOR_INTERVAL} runs of each are needed.",
+            "cannot tell",
+        )
+    elif errors and problems:
+        result = _ComparisonConclusion("Inconclusive.", "Too many requests failed.", "cannot tell")
+    else:
+        deciding = {measure: [r for r in rows if r not in offered.undeciding] for measure, rows in by_measure.items()}
+        deciding = {measure: rows for measure, rows in deciding.items() if rows} or by_measure
+        result = _state_conclusion(
+            deciding, second, disturbed=any(summarize_disturbance(run) is not None for run in (*a, *b))
+        )
+    return Answer(
+        question=f"Does {second} differ from {first}?",
+        says=result.says,
+        adds=result.adds,
+        short=paired_changes.truncate_short_summary(result.short),
+        setup=f"{format_quantity(len(a), 'run')} of {first} and {len(b)} of {second}",
+        rows=tuple(shown),
+        sides=sides,
+        doubts=(
+            *errors,
+            *[offered_rates.DIFFERENT_LOADS_WARNING] * bool(offered.other_loads),
+            *_warn_about_confounders(a, b),
+            *disturbed,
+        ),
+        next=() if is_same_run else (_build_parameters_follow_up(a, b), _build_precision_follow_up(a, b)),
+        notes=() if is_same_run else (*_collect_user_notes(a, b), *compare.disturbances(a, b)),
+        problems=problems,
+    )
+
+
+def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: RunGroup, b: RunGroup) -> Answer:
+    """Replace an inconclusive heading with the thresholds' verdict, if one is broken or all of them held.
+
+    If the verdict relies on an assumed noise between runs, the new heading states that assumption.
+    """
+    broken = [row for row in decisions.rows if row.verdict == "broken"]
+    all_held = decisions.passed and all(row.verdict == "held" for row in decisions.rows)
+    if summary.short != "cannot tell" or not (broken or all_held):
+        return summary
+    rows, (_, (name, _)) = broken or decisions.rows, compare.pair_display_names_with_runs(a, b)
+    texts = list(dict.fromkeys(row.threshold.text for row in rows))
+    verdict = (
+        f"{name} {'breaks' if broken else 'meets'} "
+        f"{texts[0] if len(texts) == 1 else format_quantity(len(texts), 'threshold')}"
+    )
+    short = paired_changes.truncate_short_summary(verdict)
+    if min(len(a), len(b)) >= MIN_SAMPLES_FOR_INTERVAL or all(row.threshold.of != "change" for row in rows):
+        return summary.changed(says=f"{verdict}.", adds="", short=short)
+    assumes = f"That assumes {100 * MIN_RUN_NOISE:g} % noise between runs, or the noise between rounds if larger."
+    return summary.changed(says=f"{verdict}.", adds=assumes, short=short)
+
+
+def build_comparison_chart(summary: Answer) -> Chart | None:
+    """Chart each change with its confidence interval, or the values of A and B as bars if there are no intervals."""
+    rows = summary.rows
+    if any(row.low is not None for row in rows):
+        return ChangeChart(rows, summary.sides, "run")
+    bars: dict[str, list[Bar]] = {}
+    for row in rows:
+        first, second = (f"{row.label}: {side}" for side in summary.sides)
+        pair = [Bar(first, row.before, tone="grey"), Bar(second, row.value)]
+        bars.setdefault(row.measure, []).extend(pair)
+    return SideBySide([BarChart(measure, pairs) for measure, pairs in bars.items()]) if bars else None
+
+
+def _has_fixed_rate(run: Run) -> bool:
+    return frames.is_open(run) or any(isinstance(block, ImportedBlock) and block.paced for block in run.blocks)
+
+
+def _find_offered_load_rows(a: RunGroup, b: RunGroup) -> offered_rates.OfferedLoadRows:
+    """Find throughput rows that only reflect the offered load, which imported runs do not record."""
+    if not (blocks := [block for run in (*a, *b) for block in run.blocks if isinstance(block, ImportedBlock)]):
+        return offered_rates.OfferedLoadRows()
+    rows = [row for metric in ("requests_per_s", "mean_ms", "p99_ms") for row in _build_metric_rows(a, b, metric)]
+    return offered_rates.find_offered_load_rows(rows, blocks)
+
+
+def _collect_user_notes(a: RunGroup, b: RunGroup) -> list[str]:
+    """Return the users' notes on the runs, without duplicates."""
+    sides = compare.pair_display_names_with_runs(a, b)
+    notes = (f"Note on {name}: {run.record.note}" for name, side in sides for run in side if run.record.note)
+    return list(dict.fromkeys(notes))
+
+
+def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]:
+    """Build the rows of one metric. They show geometric means of the runs, whose ratio equals the reported change."""
+    sides = [
+        [
+            {
+                (load, arm): compute_request_stats(blocks)[metric]
+                for load, arm, blocks in group_blocks_by_workload_and_arm(run)
+            }
+            for run in s
+        ]
+        for s in (a, b)
+    ]
+    rows = []
+    for diff in iter_rows(compare.runs(a, b, [metric])):
+        before, value = (
+            paired_changes.geometric_mean([run[diff.workload, diff.arm] for run in side]) for side in sides
+        )
+        low, high = formatting.finite_or_none(diff.relative_low), formatting.finite_or_none(diff.relative_high)
+        rows.append(
+            KeyFigure(
+                label=f"{diff.workload}, {arm_label(diff.arm)}",
+                measure=_MEASURES[metric].name,
+                before=before,
+                value=value,
+                change=None if low is None else formatting.finite_or_none(diff.relative),
+                low=low,
+                high=high,
+                better=_MEASURES[metric].better,
+            )
+        )
+    return rows
+
+
+def _state_conclusion(
+    by_measure: dict[_MetricWording, list[KeyFigure]], side: str, *, disturbed: bool
+) -> _ComparisonConclusion:
+    """State what the confidence intervals show.
+
+    Unlike rounds, runs are not paired, so other programs' CPU use can cause or hide any difference. If that CPU use is
+    merely unknown, as with attached servers on this machine, the result only gets a warning.
+    """
+    differences = [text for measure, rows in by_measure.items() if (text := _describe_difference(measure, rows))]
+    if disturbed:
+        caveat = "The runs differ, but other programs may be the cause." if differences else ""
+        return _ComparisonConclusion("Inconclusive.", caveat or "Other programs may hide a difference.", "cannot tell")
+    if differences:
+        first, *more = differences
+        return _ComparisonConclusion(
+            f"{side} has {first}.", f"{side} has {more[0]}." if more else "", f"{side}: {first}"
+        )
+    measure, rows = next(iter(by_measure.items()))
+    limits = [limit for row in rows for limit in (row.low, row.high) if limit is not None]
+    if not rows or len(limits) < 2 * len(rows):
+        return _ComparisonConclusion(
+            "Inconclusive.", paired_changes.explain_no_interval(MIN_SAMPLES_FOR_INTERVAL, "run"), "cannot tell"
+        )
+    where = f"in {measure.noun}"
+    return _ComparisonConclusion(
+        *paired_changes.describe_no_effect("difference", rows, max(map(abs, limits)), where, f" {where}")
+    )
+
+
+def _describe_difference(measure: _MetricWording, rows: Sequence[KeyFigure]) -> str:
+    """Describe significant changes, such as `18 to 22 % higher throughput in 2 of 4 loads`; empty if none is."""
+    moved = [row.change for row in rows if row.shows != "nothing" and row.change is not None]
+    if not moved:
+        return ""
+    up, loads = sum(change > 0 for change in moved), format_quantity(len(rows), "load")
+    if 0 < up < len(moved):
+        return f"{measure.up} {measure.noun} in {up} of {loads}, {measure.down} in {len(moved) - up}"
+    sizes = formatting.format_min_to_max(map(abs, moved), formatting.format_abs_percent)
+    where = "" if len(moved) == len(rows) else f" in {len(moved)} of {loads}"
+    return f"{sizes} % {measure.up if up else measure.down} {measure.noun}{where}"
+
+
+def _warn_about_failed_requests(a: RunGroup, b: RunGroup) -> list[Caveat]:
+    """Warn about failed requests. They have no latency, so a run with many failures can look faster."""
+    warnings = []
+    for name, side in compare.pair_display_names_with_runs(a, b):
+        loads = [load for run in side for load in iter_rows(frames.headline(run)) if load.requests]
+        if (worst := max((load.errors / load.requests for load in loads), default=0.0)) > ERROR_LIMIT:
+            share = formatting.format_percent(worst, math.ceil)
+            phrase = f"Up to {share} of the requests of {name} failed: latency excludes them"
+            warnings.append(Caveat(phrase=phrase, tag="errors"))
+    return warnings
+
+
+def _warn_about_shared_cpu(a: RunGroup, b: RunGroup) -> list[Caveat]:
+    runs, warnings = [*a, *b], []
+    if affected := sum(summarize_disturbance(run) is not None for run in runs):
+        phrase = f"Other programs used the CPU in {affected} of {len(runs)} runs: times and rates may be off"
+        warnings.append(Caveat(phrase=phrase, tag="shared CPU"))
+    if unknown := sum(bool(frames.unaccounted(run)) for run in runs):
+        phrase = f"For {unknown} of {len(runs)} runs it is unknown whether other programs used the machine"
+        warnings.append(Caveat(phrase=phrase, tag="CPU unknown"))
+    return warnings
+
+
+def _warn_about_confounders(a: RunGroup, b: RunGroup) -> list[Caveat]:
+    warnings = []
+    if mixed := compare.mixed(a, b):
+        phrase = f"Runs within A or B differ in {_list_names(mixed)}: they are not repetitions"
+        warnings.append(Caveat(phrase=phrase, tag="mixed side"))
+    if len(differing := _list_differing_parameters(a, b)) > 1:
+        things = "things" if compare.list_server_differences(a, b) else "parameters"
+        phrase = f"{len(differing)} {things} differ: any of them may be the cause of a difference"
+        warnings.append(Caveat(phrase=phrase, tag=f"{len(differing)} things differ"))
+    return warnings
+
+
+def _list_differing_parameters(a: RunGroup, b: RunGroup) -> list[str]:
+    rows = [row for row in iter_rows(compare.parameters(a, b)) if row.parameter != "seed"]
+    places = {name: place for place, name in enumerate(_LOAD_PARAMETERS)}
+    # List parameters that an earlier release did not record last: they may not differ at all.
+    rows.sort(key=lambda row: (row.A is None or row.B is None, places.get(row.parameter.split()[0], len(places))))
+    return [f"{row.parameter} ({_format_parameter(row.A)} → {_format_parameter(row.B)})" for row in rows]
+
+
+def _format_parameter(parameter: object) -> str:
+    """Format a parameter's value. None means that the run is from a release without that parameter."""
+    return "not recorded" if parameter is None else str(parameter) or "empty"
+
+
+def _list_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return ", ".join(names[:_MAX_LISTED]) + more
+
+
+def _build_parameters_follow_up(a: RunGroup, b: RunGroup) -> FollowUp:
+    same = "No parameter differs. A difference would come from the machine, or from another version of the software."
+    if all(run.experiment == IMPORTED for run in (*a, *b)):
+        is_noted = all(run.record.label or run.record.note for run in (*a, *b))
+        same = "Imported runs record no settings." + (
+            "" if is_noted else " Add a label or a note to record the change."
+        )
+    elif compare.have_server_details([*a, *b]):
+        same = "No parameter differs, nor any setting or index that labkit records. The data or machine may differ."
+    differing = _list_differing_parameters(a, b)
+    return FollowUp(question="What was changed?", answer=f"{_list_names(differing)}." if differing else same)
+
+
+def _describe_run_counts(a: RunGroup, b: RunGroup) -> str:
+    return (
+        f"{format_quantity(len(a), 'run')} each"
+        if len(a) == len(b)
+        else f"{format_quantity(len(a), 'run')} against {len(b)}"
+    )
+
+
+def _build_precision_follow_up(a: RunGroup, b: RunGroup) -> FollowUp:
+    if min(len(a), len(b)) >= MIN_SAMPLES_FOR_INTERVAL:
+        text = f"{_describe_run_counts(a, b)}. Each run is one value, so the intervals include the noise between runs."
+        return FollowUp(question="How sure is this?", answer=text)
+    text = (
+        "Runs with the same parameters differ too. Estimating that noise "
+        f"takes {MIN_SAMPLES_FOR_INTERVAL} runs of each."
+    )
+    return FollowUp(question="Why more runs?", answer=text, command="labkit compare A1,A2,A3 B1,B2,B3")

@@ -1,0 +1,106 @@
+"""DataFrames as text for a terminal. A table that is too wide is split into blocks that repeat the index."""
+
+from __future__ import annotations
+
+import itertools
+import textwrap
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import pandas as pd
+
+from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH
+
+_GAP = "  "
+_MIN_WRAP_WIDTH = 24  # cells are never wrapped narrower than this, however wide the index is
+_DEPENDENT_PREFIXES = ("95 %", "of ", "paired ")
+"""A column whose header starts with one of these is meaningless without the previous column."""
+
+
+class _TextColumn(NamedTuple):
+    head: str
+    cells: list[str]
+    width: int
+    align: str = ">"
+
+
+def fit_to_width(table: pd.DataFrame, width: int = TERMINAL_WIDTH) -> str:
+    """Format the whole table within `width`. Headers and long cells are wrapped; nothing is truncated."""
+    if max(map(len, (text := table.to_string()).splitlines())) <= width:
+        return text
+    names = _make_index_columns(table)
+    room = max(width - _sum_column_widths(names), _MIN_WRAP_WIDTH + len(_GAP))
+    columns = [_make_column(str(head), [*map(str, cells)], room - len(_GAP)) for head, cells in table.items()]
+    return "\n\n".join(
+        _format_block(names, block, str(table.columns.name or "") * (not place))
+        for place, block in enumerate(_split_into_blocks(columns, room))
+    )
+
+
+def _make_index_columns(table: pd.DataFrame) -> list[_TextColumn]:
+    levels = [[*map(str, table.index.get_level_values(level))] for level in range(table.index.nlevels)]
+    return [
+        _make_column(str(head or ""), cells, TERMINAL_WIDTH // 2)._replace(align="<")
+        for head, cells in zip(table.index.names, levels, strict=True)
+    ]
+
+
+def _make_column(head: str, cells: list[str], max_width: int) -> _TextColumn:
+    widest = max(map(len, [*cells, *head.split(), " "]))
+    is_prose = widest > _MIN_WRAP_WIDTH
+    return _TextColumn(head, cells, min(widest, max_width), "<" if is_prose else ">")
+
+
+def _sum_column_widths(columns: Sequence[_TextColumn]) -> int:
+    return sum(column.width + len(_GAP) for column in columns)
+
+
+def _split_into_blocks(columns: Sequence[_TextColumn], room: int) -> list[list[_TextColumn]]:
+    """Split the columns into blocks that fit `room`, keeping related columns together where possible."""
+    groups: list[list[_TextColumn]] = []
+    for column in columns:
+        if (
+            groups
+            and _are_headers_related(column.head, groups[-1][-1].head)
+            and _sum_column_widths([*groups[-1], column]) <= room
+        ):
+            groups[-1].append(column)
+        else:
+            groups.append([column])
+    blocks: list[list[_TextColumn]] = []
+    for group in groups:
+        if blocks and _sum_column_widths([*blocks[-1], *group]) <= room:
+            blocks[-1] += group
+        else:
+            blocks.append(group)
+    return blocks
+
+
+def _are_headers_related(head: str, before: str) -> bool:
+    return head.startswith(_DEPENDENT_PREFIXES) or (":" in head and head.partition(":")[0] == before.partition(":")[0])
+
+
+def _format_block(names: Sequence[_TextColumn], block: Sequence[_TextColumn], title: str) -> str:
+    """Format one block without its empty rows. Repeated index labels are omitted, as pandas does."""
+    columns = [*names, *block]
+    lines = [title] * bool(title) + _format_row(columns, [column.head for column in columns], head=True)
+    above: list[str] = []
+    for cells in zip(*(column.cells for column in columns), strict=True):
+        named, values = list(cells[: len(names)]), cells[len(names) :]
+        if any(values):
+            same = len([*itertools.takewhile(bool, (a == b for a, b in zip(named[:-1], above, strict=False)))])
+            lines += _format_row(columns, [""] * same + [*named[same:], *values])
+            above = named
+    return "\n".join(lines)
+
+
+def _format_row(columns: Sequence[_TextColumn], cells: Sequence[str], *, head: bool = False) -> list[str]:
+    wrapped = [
+        textwrap.wrap(cell, column.width, break_on_hyphens=False) for column, cell in zip(columns, cells, strict=True)
+    ]
+    if head:  # align headers to the bottom, next to the values
+        wrapped = [[""] * (max(map(len, wrapped)) - len(parts)) + parts for parts in wrapped]
+    return [
+        _GAP.join(f"{part:{column.align}{column.width}}" for column, part in zip(columns, parts, strict=True)).rstrip()
+        for parts in itertools.zip_longest(*wrapped, fillvalue="")
+    ]

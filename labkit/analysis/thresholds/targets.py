@@ -1,0 +1,102 @@
+"""The targets of thresholds (a workload on an arm, or one kind of trial), and checks that each threshold has one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from labkit._internal.names import PRIMARY_ONLY
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis.formatting import arm_label
+from labkit.analysis.thresholds.parser import TRIAL_METRICS, Threshold, format_problem
+from labkit.results.schema import BLOCKS, AuditedBlock, Block, LoadBlock, RouteBlock
+
+_MAX_NAMES_SHOWN = 12
+_NO_BASELINE_MESSAGE = "this run has no baseline for it; for a change between runs use `labkit compare`"
+NO_COUNTERPART_MESSAGE = "measured in only the baseline or the candidate, so there is no change to evaluate"
+
+
+@dataclass(frozen=True)
+class ThresholdTarget:
+    """A load or a kind of trial that a threshold can apply to.
+
+    For a load, `names` holds the workload, the arm and, in a sweep, the number of users.
+    """
+
+    names: tuple[str, ...]
+
+    @classmethod
+    def for_load(cls, workload: str, arm: str, vus: float | None = None) -> ThresholdTarget:
+        return cls((workload, arm, *([] if vus is None else [format_quantity(round(vus), "user").replace(",", "")])))
+
+    def with_arm(self, arm: str) -> ThresholdTarget:
+        """Return the target for the same load on another arm."""
+        return ThresholdTarget((self.names[0], arm, *self.names[2:]))
+
+    def is_selected_by(self, threshold: Threshold) -> bool:
+        """Return whether this target has all the threshold's names, either as recorded or as shown in tables."""
+        aliases = [*self.names, *map(arm_label, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
+        return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
+
+    def title(self, among: Sequence[ThresholdTarget]) -> str:
+        """Join the names that distinguish this target from the others, or all its names if it is the only one."""
+        own = [name for name in self.names if not all(name in other.names for other in among)]
+        return ", ".join(map(arm_label, own or self.names))
+
+
+def has_failover_trials(experiment: str) -> bool:
+    return issubclass(BLOCKS.get(experiment, Block), AuditedBlock)
+
+
+def repeats_one_load_per_round(experiment: str) -> bool:
+    """Return whether every round of the experiment repeats the same load.
+
+    This excludes max-throughput, which varies the rate, and routing, which injects faults.
+    """
+    kind = BLOCKS.get(experiment, Block)
+    return issubclass(kind, LoadBlock) and not issubclass(kind, RouteBlock) and experiment != "max-throughput"
+
+
+def list_unmatched_threshold_errors(
+    thresholds: Sequence[Threshold],
+    experiment: str,
+    subjects: Sequence[ThresholdTarget] | None,
+    compared: Sequence[ThresholdTarget] | None,
+    uncompared: str = _NO_BASELINE_MESSAGE,
+) -> list[str]:
+    """Return an error message for each threshold that applies to nothing.
+
+    `compared` lists the targets that have a baseline. Pass None for `subjects` or `compared` if they are not known
+    yet.
+    """
+
+    def lacks_baseline(threshold: Threshold) -> bool:
+        return (
+            threshold.of == "change"
+            and compared is not None
+            and not any(other.is_selected_by(threshold) for other in compared)
+        )
+
+    problems = (
+        (threshold, _explain_mismatch(threshold, experiment, subjects) or uncompared * lacks_baseline(threshold))
+        for threshold in thresholds
+    )
+    return [format_problem(threshold.text, problem) for threshold, problem in problems if problem]
+
+
+def _explain_mismatch(threshold: Threshold, experiment: str, subjects: Sequence[ThresholdTarget] | None) -> str:
+    if not has_failover_trials(experiment) and not repeats_one_load_per_round(experiment):
+        supported = ", ".join(name for name in BLOCKS if has_failover_trials(name) or repeats_one_load_per_round(name))
+        return f"{experiment} takes no thresholds; these experiments do: {supported}"
+    if (threshold.metric in TRIAL_METRICS) != has_failover_trials(experiment):
+        metrics = (
+            ", ".join(TRIAL_METRICS)
+            if has_failover_trials(experiment)
+            else "requests/s, mean, percentiles, max and errors"
+        )
+        return f"{experiment} has no such metric; it has {metrics}"
+    if subjects is not None and not any(subject.is_selected_by(threshold) for subject in subjects):
+        names = [*dict.fromkeys(arm_label(name) for subject in subjects for name in subject.names)]
+        available = ", ".join(names[:_MAX_NAMES_SHOWN]) + " and more" * (len(names) > _MAX_NAMES_SHOWN)
+        return f"no measurement is named {' and '.join(threshold.names)}; there are: {available}"
+    return ""

@@ -1,0 +1,81 @@
+"""Validation of the container limits in LABKIT_NODE_CPUS and LABKIT_NODE_MEMORY against the engine's capacity."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from labkit._internal.number_formatting import GIB, MIB
+from labkit.errors import BadInput
+
+CPUS_VARIABLE, MEMORY_VARIABLE = "LABKIT_NODE_CPUS", "LABKIT_NODE_MEMORY"
+MIN_CPUS = 0.01
+MIN_MEMORY_BYTES = 128 * MIB
+"""With less memory, a server is killed while it is being created."""
+_UNITS = {"": 1, "b": 1, "k": 2**10, "kb": 2**10, "m": MIB, "mb": MIB, "g": GIB, "gb": GIB}
+
+
+@dataclass(frozen=True)
+class EngineCapacity:
+    """The CPUs and memory of a Docker engine's host, and whether its kernel can limit them."""
+
+    cpus: int
+    memory_bytes: int
+    limits_cpus: bool = True
+    limits_memory: bool = True
+
+
+def check_container_limits(environment: Mapping[str, str], capacity: EngineCapacity) -> None:
+    """Raise BadInput, with all problems, if the requested limits are invalid or the engine cannot enforce them."""
+    results = [
+        _find_cpu_limit_problem(environment.get(CPUS_VARIABLE, ""), capacity),
+        _find_memory_limit_problem(environment.get(MEMORY_VARIABLE, ""), capacity),
+    ]
+    if problems := [problem for problem in results if problem]:
+        raise BadInput(problems, subject="limits")
+
+
+def parse_memory(text: str) -> int:
+    """Parse an amount of memory, such as `512m`, `1g` or `1073741824`, into bytes. Raises ValueError."""
+    number = text.strip().rstrip("bkmgBKMG")
+    unit = text.strip()[len(number) :].lower()
+    if unit not in _UNITS:
+        raise ValueError(f"{text!r} has no known unit")
+    return int(float(number) * _UNITS[unit])
+
+
+def _find_cpu_limit_problem(text: str, capacity: EngineCapacity) -> str | None:
+    if not text:
+        return None
+    try:
+        cpus = float(text)
+    except ValueError:
+        return f"{CPUS_VARIABLE}: {text!r} is not a number of CPUs, such as 0.25"
+    if cpus == 0:
+        return None
+    if not MIN_CPUS <= cpus <= capacity.cpus:
+        return (
+            f"{CPUS_VARIABLE}: {text} is out of range, the engine can give a "
+            f"node between {MIN_CPUS} and {capacity.cpus}"
+        )
+    return (
+        None if capacity.limits_cpus else f"{CPUS_VARIABLE}: the engine's kernel cannot limit CPU (CFS quota); unset it"
+    )
+
+
+def _find_memory_limit_problem(text: str, capacity: EngineCapacity) -> str | None:
+    if not text:
+        return None
+    try:
+        wanted = parse_memory(text)
+    except (ValueError, OverflowError):
+        return f"{MEMORY_VARIABLE}: {text!r} is not an amount of memory, such as 512m or 1g"
+    if wanted == 0:
+        return None
+    if not MIN_MEMORY_BYTES <= wanted <= capacity.memory_bytes:
+        max_mib = capacity.memory_bytes // MIB
+        return (
+            f"{MEMORY_VARIABLE}: {text} is out of range, a node can have between "
+            f"{MIN_MEMORY_BYTES // MIB}m and {max_mib}m"
+        )
+    return None if capacity.limits_memory else f"{MEMORY_VARIABLE}: the engine's kernel cannot limit memory; unset it"

@@ -1,0 +1,202 @@
+"""Checks and start-up steps that providers share: validating a specification, locking, disk space, starting nodes."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import psutil
+
+from labkit._internal import files
+from labkit._internal.number_formatting import MIB, format_quantity
+from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
+from labkit.clusters import sql
+from labkit.clusters.node import Node, find_upstream
+from labkit.clusters.providers import provider_metadata
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.errors import BadInput, ClusterError, WaitTimeout
+
+if TYPE_CHECKING:
+    from labkit.clusters.cluster import Cluster
+DISK_BYTES_PER_NODE = 200 * MIB
+"""Disk space for a new node: 40 MB of catalogs, and up to ten WAL segments before a checkpoint recycles them."""
+PER_NODE_SETTINGS = (
+    "port",
+    "listen_addresses",
+    "unix_socket_directories",
+    "cluster_name",
+    "config_file",
+    "hba_file",
+    "data_directory",
+)
+"""Settings that labkit passes on each node's command line; an experiment cannot set them."""
+
+CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
+"""Local traffic needs no encryption, and negotiating it costs two round trips per connection."""
+DISK_FULL_REMEDIES = (
+    make_text_remedy("free some disk space"),
+    make_env_variable_remedy("LABKIT_DATA", "a folder on a larger disk"),
+)
+
+
+def check_spec(spec: ClusterSpec) -> None:
+    """Raise BadInput that lists everything invalid in a cluster specification."""
+    problems = [f"name: {problem}" for problem in provider_metadata.find_cluster_name_problems(spec.name)]
+    if not 0 <= spec.replicas <= 8:
+        problems.append(f"replicas: {spec.replicas} is out of range, it must be between 0 and 8")
+    if spec.base_port and not 1024 <= spec.base_port <= 65535 - 8:
+        problems.append(f"base_port: {spec.base_port} is out of range, it must be 0 (any) or between 1024 and 65527")
+    if all_problems := problems + find_settings_problems(spec.settings):
+        raise BadInput(all_problems, subject="cluster specification")
+
+
+def find_settings_problems(settings: Mapping[str, str]) -> list[str]:
+    """Return the problems of an experiment's settings that can be found without a server, one sentence each."""
+    problems = []
+    for name, value in settings.items():
+        if not name.replace("_", "").replace(".", "").isalnum() or not name.isascii():
+            problems.append(f"settings: {name!r} is not the name of a PostgreSQL setting")
+        elif name.lower() in PER_NODE_SETTINGS:
+            problems.append(f"settings: {name} is chosen by labkit for each node and cannot be set")
+        if any(character in str(value) for character in "\n\r\0"):
+            problems.append(f"settings: the value of {name} must be one line")
+    return problems
+
+
+# Changing one of these settings needs a new cluster: a replica pauses replay if its value is lower than the primary's.
+SETTINGS_FIXED_AT_CREATION = (
+    "max_connections",
+    "max_worker_processes",
+    "max_wal_senders",
+    "max_prepared_transactions",
+    "max_locks_per_transaction",
+)
+
+
+class TooManyReplicas(ClusterError):
+    """An existing cluster has more replicas than were requested."""
+
+
+def check_replica_count(spec: ClusterSpec, nodes: int, shrink: Remedy) -> None:
+    """Raise TooManyReplicas if the cluster has more nodes than requested; `shrink` is the remedy that removes some."""
+    if nodes > len(spec.node_names):
+        raise TooManyReplicas(
+            f"cluster {spec.name} has {format_quantity(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
+            remedy=[make_text_remedy(f"ask for {nodes - 1}"), make_text_remedy("choose another name"), shrink],
+        )
+
+
+def make_port_mismatch_error(
+    spec: ClusterSpec, ports: Iterable[int], recreate: Remedy, effect: str = ""
+) -> ClusterError:
+    """Return (not raise) the error for an existing cluster whose ports do not match the requested base port."""
+    actual = f"cluster {spec.name} listens on {', '.join(map(str, ports))}"
+    reason = f"{actual}, but the request is for base port {spec.base_port}{effect}"
+    return ClusterError(reason, remedy=[make_text_remedy("omit the base port"), recreate])
+
+
+def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
+    """Raise ClusterError if more than one node would start as a primary; `primaries` names those that would."""
+    if len(primaries) < 2:
+        return
+    running = [name for name in primaries if cluster.node(name).control.running()]
+    outdated = [name for name in primaries if name not in running] if len(running) == 1 else ["NODE"]
+    effect = "makes it a replica" if running else "makes NODE, the outdated one, a replica while the other runs"
+    raise ClusterError(
+        f"{' and '.join(primaries)} each have a primary's data: one was promoted while the other was down. "
+        "Running both would split the cluster",
+        remedy=[cluster.remedy("rejoin", effect, node=name) for name in outdated],
+    )
+
+
+def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collection[str] = ()) -> None:
+    """Start all nodes that can be started and wait for them, and only then report the first one that failed.
+
+    Nodes in `without_data` are not tried. The remedy for a failed node depends on the others: a rejoin if a primary is
+    running, or else a failover to a replica. Raises ClusterError, WaitTimeout.
+    """
+    problems = {name: ClusterError("its data is gone or damaged", node=name) for name in without_data}
+    starts: Sequence[Callable[[Node], None]] = (
+        lambda node: node.control.start(),
+        lambda node: node.wait_ready(deadline_s),
+    )
+    for start in starts:
+        for node in cluster.nodes:
+            if node.name not in problems:
+                try:
+                    start(node)
+                except ClusterError as error:
+                    problems[node.name] = error
+    if not problems:
+        _repoint_to_sockets(cluster)
+        return
+    name, problem = next(iter(problems.items()))
+    if not problem.remedies:
+        others = cluster.without(name).roles().values()
+        if "primary" in others:
+            problem.remedies = (cluster.remedy("rejoin", "copies the primary's data to it", node=name),)
+        elif "replica" in others:
+            problem.remedies = (cluster.remedy("failover", "promotes a replica", old=name),)
+    raise problem
+
+
+def _repoint_to_sockets(cluster: Cluster) -> None:
+    """Point primary_conninfo at the Unix socket where `Node.upstream` prefers it. Older releases always used TCP."""
+    for node in cluster.nodes:
+        if node.upstream != node.peer:
+            with node.session() as connection:
+                conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
+                source = find_upstream(conninfo, cluster.nodes)
+                # A primary_conninfo without labkit's passfile was set by an HA manager, so leave it unchanged.
+                if source and source.upstream[0] not in conninfo and str(node.passfile) in conninfo:
+                    sql.configure(connection, {"primary_conninfo": node.source(source)})
+
+
+def check_fixed_settings(cluster: Cluster, differing: Collection[str]) -> None:
+    """Raise ClusterError if any of the `differing` settings cannot be changed in an existing cluster."""
+    if fixed := sorted(set(differing) & set(SETTINGS_FIXED_AT_CREATION)):
+        raise ClusterError(
+            f"{', '.join(fixed)} cannot change in cluster {cluster.name}, whose replicas depend on it",
+            remedy=cluster.remedy("recreate", "with the new value"),
+        )
+
+
+def reload_and_find_pending_restart(nodes: Sequence[Node], differing: Collection[str]) -> list[Node]:
+    """Reload running servers, and return those that need a restart to apply the `differing` settings."""
+    pending = []
+    for node in nodes:
+        with node.session() as connection:
+            sql.reload(connection)
+            pending += [node] if sql.needs_restart(connection, differing) else []
+    return pending
+
+
+def lock_cluster(folder: Path, cluster: str, deadline_s: float) -> contextlib.AbstractContextManager[None]:
+    """Return the lock that serializes `up` and `down` of a cluster. Its file is in `folder`, next to the cluster.
+
+    Raises WaitTimeout, which names the process that still holds the lock at the deadline.
+    """
+    return files.hold_lock(
+        folder / f".{cluster}.lock",
+        lambda holder: WaitTimeout(
+            f"timed out after {deadline_s:g} s waiting for another labkit (process {holder}) that is working on "
+            f"cluster {cluster}",
+            remedy=make_text_remedy("try again when that process has ended"),
+        ),
+        deadline_s,
+    )
+
+
+def check_disk_space(folder: Path, needed_bytes: int, what: str) -> None:
+    """Raise ClusterError if the file system of `folder` has less than `needed_bytes` free."""
+    while not folder.exists():
+        folder = folder.parent
+    free = psutil.disk_usage(str(folder)).free
+    if free < needed_bytes:
+        raise ClusterError(
+            f"not enough disk for {what}: about {needed_bytes / MIB:,.0f} MB needed, {free / MIB:,.0f} MB free at "
+            f"{folder}",
+            remedy=DISK_FULL_REMEDIES,
+        )

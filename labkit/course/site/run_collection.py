@@ -1,0 +1,142 @@
+"""Finds the runs that a site shows, and the machine that each run belongs to."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from labkit._internal import paths
+from labkit._internal.error_text import escape_controls
+from labkit.errors import BadInput, LabkitError
+from labkit.experiments import catalogue
+from labkit.results.layout import RECORD
+from labkit.results.store import Run, open_run, read_run
+
+LOCAL_MACHINE = "this machine"
+SAMPLES_MACHINE = "samples"
+# These folder names occur on every machine, so they cannot serve as a machine's name.
+_STANDARD_FOLDERS = {"data", "runs", *catalogue.EXPERIMENTS}
+
+
+@dataclass(frozen=True)
+class CollectedRun:
+    """A run and the machine name under which the site lists it. For a student's run, this is the student's folder."""
+
+    run: Run
+    machine: str
+
+    @property
+    def path(self) -> Path:
+        return self.run.path
+
+
+@dataclass(frozen=True)
+class UnreadableRun:
+    """A run or folder that cannot be read, with the machine to list it under and the reason."""
+
+    path: Path
+    machine: str
+    reason: str
+
+
+def collect_runs(names: Sequence[str]) -> list[CollectedRun | UnreadableRun]:
+    """Return the sample runs, followed by the runs in `names`: run names as for `open_run`, or folders of runs.
+
+    Each subfolder of a named folder counts as one machine (`class/ann`, `class/ben`). An unreadable run inside a folder
+    is returned as such and does not affect the others. Raises BadInput listing every name that is neither a readable
+    run nor a folder with runs.
+    """
+    entries = _find_runs(paths.sample_runs_folder())
+    problems: list[str] = []
+    for name in names:
+        folder = Path(name).expanduser()
+        try:
+            if folder.is_dir() and not (folder / RECORD).exists():
+                below = _find_runs(folder)
+                if not below:
+                    problems.append(f"{name} holds no run: there is no run.json in it or its subfolders")
+                entries += below
+            else:
+                run = _require_known_experiment(open_run(name))
+                runs_folder = run.path.resolve().parent
+                entries.append(CollectedRun(run, _infer_machine_name(runs_folder, runs_folder)))
+        except LabkitError as error:
+            problems.append(error.reason)
+        except OSError as error:
+            problems.append(f"{name} cannot be read: {error.strerror}")
+    if problems:
+        raise BadInput(problems, subject="command")
+    return _deduplicate_runs(entries)
+
+
+def _try_read_run(path: Path, machine: str) -> CollectedRun | UnreadableRun:
+    try:
+        return CollectedRun(_require_known_experiment(read_run(path)), machine)
+    except Exception as error:
+        return UnreadableRun(path, machine, describe_error(error))
+
+
+def describe_error(error: Exception) -> str:
+    """Describe why a run cannot be shown. Accepts any exception, because an untrusted run may raise anything."""
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror  # omit the path, which may be one of the build's temporary files
+    return error.reason if isinstance(error, LabkitError) else f"{type(error).__name__}: {error}"
+
+
+def _require_known_experiment(run: Run) -> Run:
+    """Return the run. Raises BadInput if this version of labkit does not have its experiment."""
+    catalogue.get_run_kind(run)
+    return run
+
+
+def _deduplicate_runs(entries: Sequence[CollectedRun | UnreadableRun]) -> list[CollectedRun | UnreadableRun]:
+    """Remove runs that were named twice or copied: `scp -r` turns the `latest` symlink into a second copy."""
+    directories = {entry.path: entry for entry in entries}
+    runs: dict[object, CollectedRun | UnreadableRun] = {}
+    for path, entry in directories.items():
+        identity = (entry.machine, entry.run.record.epoch) if isinstance(entry, CollectedRun) else path
+        runs.setdefault(identity, entry)
+    return list(runs.values())
+
+
+def _find_runs(folder: Path) -> list[CollectedRun | UnreadableRun]:
+    """Return every run below a folder, oldest first, and every subfolder that cannot be read.
+
+    Symlinks are not followed, because one in a student's folder may point to someone else's runs. They are reported as
+    unreadable, unless they point inside the folder, as `latest` does.
+    """
+    folder = folder.resolve()
+    entries: list[CollectedRun | UnreadableRun] = []
+
+    def add_unreadable(path: Path, reason: str | None) -> None:
+        runs_folder = path.parent if path.parent.name in catalogue.EXPERIMENTS else path
+        entries.append(UnreadableRun(path, _infer_machine_name(folder, runs_folder), str(reason)))
+
+    for name, folders, names in os.walk(
+        folder, onerror=lambda error: add_unreadable(Path(error.filename), error.strerror)
+    ):
+        here = Path(name)
+        if RECORD in names:
+            entries.append(_try_read_run(here, _infer_machine_name(folder, here.parent)))
+            folders.clear()
+        for link in (here / each for each in folders if (here / each).is_symlink()):
+            if not (target := link.resolve()).is_relative_to(folder):
+                add_unreadable(link, f"this path is a link, and links are not followed; specify {target} as well")
+    return sorted(entries, key=lambda each: each.path.name)
+
+
+def _infer_machine_name(named: Path, runs_folder: Path) -> str:
+    """Return the machine name for the runs in `runs_folder`.
+
+    Use the first folder name below `named` that is not in `_STANDARD_FOLDERS`: `class/ann/data/runs` gives `ann` if the
+    user named `class`. If there is none, use the nearest such name at or above `named`.
+    """
+    for ours, machine in ((paths.sample_runs_folder(), SAMPLES_MACHINE), (paths.runs_folder(), LOCAL_MACHINE)):
+        if runs_folder.is_relative_to(ours.resolve()):
+            return machine
+    candidates = [*runs_folder.relative_to(named).parts, *(above.name for above in (named, *named.parents))]
+    return escape_controls(
+        next((name for name in candidates if name and name not in _STANDARD_FOLDERS), named.name), keep=""
+    )

@@ -1,0 +1,88 @@
+"""The declaration of an experiment, which each experiment's parameters.py assigns to `EXPERIMENT`.
+
+The same folder holds runner.py, findings.py, answer.py, report.md, and the presets quick.yaml and sample.yaml. `make
+generated` writes every list of experiments from these declarations.
+"""
+
+from __future__ import annotations
+
+import importlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from labkit._internal import paths
+from labkit._internal.names import LOAD_TEST
+from labkit.experiments.server_parameters import ServerParameters
+from labkit.results.schema import IMPORTED, Block, LoadBlock
+
+if TYPE_CHECKING:  # imports pandas, which the parameter modules must not load
+    from labkit.analysis.report.run_summary import Findings, SummaryModule
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """An experiment's parameter class, question and other metadata, with access to its modules."""
+
+    parameters: type[ServerParameters]
+    question: str
+    notebook: str
+    """The file name of the lesson that teaches it. Only the course opens that file."""
+    duration: str
+    """How long a run with the defaults takes on 2 cores, in words: `four minutes`."""
+    key_parameters: tuple[str, ...]
+    """The parameters that are shown in a list of runs."""
+    blocks: type[Block] = LoadBlock
+    entry_point: str = ""
+    """The name of the function in runner.py that runs the experiment; empty if it is named like the folder."""
+
+    @property
+    def name(self) -> str:
+        return self.parameters.experiment
+
+    @property
+    def package(self) -> str:
+        return self.parameters.__module__.removesuffix(".parameters")
+
+    @property
+    def findings(self) -> Findings:
+        return cast("Findings", importlib.import_module(f"{self.package}.findings"))
+
+    @property
+    def answers(self) -> SummaryModule:
+        return cast("SummaryModule", importlib.import_module(f"{self.package}.answer"))
+
+    @property
+    def notebook_path(self) -> Path:
+        return paths.notebooks_folder() / self.notebook
+
+    @property
+    def report_template(self) -> Path:
+        return Path(__file__).with_name(self.package.rpartition(".")[2]) / "report.md"
+
+
+@dataclass(frozen=True)
+class RunKind:
+    """The counterpart of `Experiment` for imports and load tests. `folder` holds their analysis and report.md."""
+
+    folder: str
+    question: str
+    key_parameters: tuple[str, ...]
+
+    @property
+    def report_template(self) -> Path:
+        return Path(__file__).with_name(self.folder) / "report.md"
+
+    @property
+    def findings(self) -> Findings:
+        return cast("Findings", importlib.import_module(f"labkit.experiments.{self.folder}.findings"))
+
+    @property
+    def answers(self) -> SummaryModule:
+        return cast("SummaryModule", importlib.import_module(f"labkit.experiments.{self.folder}.answer"))
+
+
+RUN_KINDS = {
+    IMPORTED: RunKind("imported", "What do these requests show?", ("tool",)),
+    LOAD_TEST: RunKind("load_test", "How does this load perform?", ("workload", "on", "vus", "rate", "connections")),
+}

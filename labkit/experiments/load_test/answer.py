@@ -1,0 +1,88 @@
+"""The summary of a load test: its throughput and latency, or how its targets differ."""
+
+from __future__ import annotations
+
+from labkit._internal.number_formatting import format_quantity
+from labkit.analysis import frames
+from labkit.analysis.charts import ChangeChart, Chart
+from labkit.analysis.formatting import arm_label, arm_with_article, capitalize_first
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.statistics import compare
+from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
+from labkit.results.schema.answer import Answer, KeyFigure
+from labkit.results.store import Run
+
+_MAX_OPERATIONS = 3
+
+
+def summarize_run(run: Run) -> Answer:
+    return (
+        read_load_summary.inconclusive_on_failure(_summarize_target_comparison)(run)
+        if compare.comparisons(run)
+        else _summarize_single_target(run)
+    )
+
+
+def build_summary_chart(run: Run) -> Chart | None:
+    """Plot the changes with their confidence intervals. Return None for a single target, which is plotted over time."""
+    run_answer = summarize_run(run)
+    return (
+        ChangeChart(paired_changes.select_rows_to_plot(run_answer.rows), run_answer.sides)
+        if run_answer.sides[0]
+        else None
+    )
+
+
+def _summarize_single_target(run: Run) -> Answer:
+    load = next(iter(iter_rows(frames.headline(run))))
+    rate, p99 = f"{formatting.format_number(load.requests_per_s)} requests/s", formatting.format_duration(load.p99_ms)
+    says = f"{rate}, with a median latency of {formatting.format_duration(load.p50_ms)} and a p99 of {p99}."
+    failed = f"{format_quantity(int(load.errors), 'request')} of {load.requests:,} failed." if load.errors else ""
+    if load.dropped:
+        failed += f" {load.dropped:,} of these were dropped unsent, because `max_in_flight` were already waiting."
+    operations = [f"{row.what} at {row.second:.1f} s" for row in iter_rows(frames.faults(run))]
+    more = [f"{len(operations) - _MAX_OPERATIONS} more"] * (len(operations) > _MAX_OPERATIONS)
+    during = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""
+    return Answer(
+        question=f"How does {load.workload} perform on {arm_with_article(load.arm)}?",
+        says=says if load.requests > load.errors else "No request succeeded.",
+        adds=f"{during} {failed}".strip(),
+        short=f"{load.workload} on {arm_label(load.arm)}: {rate}, p99 {p99}",
+        setup=read_load_summary.describe_load(run),
+        rows=tuple(
+            KeyFigure(label=load.workload, measure=measure, value=formatting.finite_or_none(getattr(load, metric)))
+            for metric, (measure, _) in paired_changes.METRIC_LABELS_AND_DIRECTIONS.items()
+        ),
+        # A fault breaks the steady state that the other warnings assume.
+        doubts=tuple(caveats.warn_about_busy_generator(run) if operations else caveats.collect_load_warnings(run)),
+    )
+
+
+def _summarize_target_comparison(run: Run) -> Answer:
+    pairs = compare.comparisons(run)
+    # At a fixed rate the throughput equals the offered load, so compare the latency instead.
+    metric, noun = ("p99_ms", "p99 latency") if frames.is_open(run) else ("requests_per_s", "throughput")
+    rows, results = [], []
+    for pair in pairs:
+        for row in paired_changes.build_arm_comparison_rows(run, pair.arm, pair.against, metric):
+            rows.append(row.changed(label=arm_label(pair.arm)) if len(pairs) > 1 else row)
+            results.append(f"{arm_label(pair.arm)} against {arm_label(pair.against)}: {_describe_change(row, noun)}")
+    says, *adds = [f"{capitalize_first(result)}." for result in results] or ["Nothing was compared."]
+    return Answer(
+        question=f"Do the targets differ in the {noun} of {run.parameters['workload']}?",
+        says=says,
+        adds=" ".join(adds),
+        short=results[0] if results else "nothing compared",
+        setup=read_load_summary.describe_load(run),
+        rows=tuple(rows[: paired_changes.MAX_SUMMARY_ROWS]),
+        sides=(arm_label(pairs[0].against), arm_label(pairs[0].arm) if len(pairs) == 1 else "other"),
+        doubts=(*caveats.warn_about_confounded_arms(run), *caveats.collect_load_warnings(run)),
+        notes=tuple(read_load_summary.explain_skipped_interleaving(run)),
+    )
+
+
+def _describe_change(row: KeyFigure, noun: str) -> str:
+    if row.low is None:
+        return f"inconclusive, as there is no confidence interval for the {noun}"
+    change = f"{formatting.format_relative_change(row.change)} {noun} (95 % CI {formatting.format_row_interval(row)} %)"
+    return change if row.shows != "nothing" else f"{change}, no significant difference"

@@ -1,0 +1,286 @@
+"""The arguments of a load test: their validation, and the lookup of the target nodes."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import re
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Executor
+from dataclasses import dataclass, replace
+from typing import Any
+
+from pydantic import Field
+
+from labkit._internal import names
+from labkit._internal.error_text import escape_controls
+from labkit._internal.names import INSERT, LOAD_TEST, Policy
+from labkit.clusters import connection_reuse
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.sql import Role
+from labkit.errors import BadInput, ClusterError
+from labkit.experiments import notebook_parameters
+from labkit.experiments.capacity_checks import check_connections
+from labkit.experiments.load_parameters import InterventionParameters, SearchParameters, WorkloadOrScriptParameters
+from labkit.experiments.offered_load import OfferedLoadParameters
+from labkit.experiments.parameters import param, param_like
+from labkit.loadgen import dataset
+from labkit.loadgen.generator.spec import ClientSpec, LoadSpec, Target
+from labkit.loadgen.routing import ServingNodes
+from labkit.loadgen.routing.arms import Arm
+from labkit.loadgen.workloads import READ_WORKLOADS
+from labkit.loadgen.workloads.script.parser import parse_script
+from labkit.loadgen.workloads.script.script_files import ScriptMix, parse_variable_definitions
+from labkit.results import labels
+from labkit.results.schema import SeedingStats
+
+INLINE_SCRIPT_NAME = "script"
+"""The workload name of a script that is given as text. It is always the same, so that two versions can be compared."""
+_NOT_OPTIONS = ("run_id", "keep_cluster", "locale", "fail_if", "script")
+_FROM_ARGUMENTS = ("provider", "cluster", "replicas", "users", "workload", "on")
+
+NodeSelection = str | Node | Sequence[str | Node]
+Targets = NodeSelection | Mapping[str, NodeSelection]
+
+_NODE_GROUPS = {"primary": names.PRIMARY_ONLY, "replicas": names.REPLICAS, "all": names.ALL_NODES}
+_MAX_NAME_LENGTH = 40
+_FOREVER_S = 1e9
+
+
+class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchParameters):
+    """The options of a load test, which are validated like the parameters of an experiment."""
+
+    experiment = LOAD_TEST
+    named = (*READ_WORKLOADS, INSERT)
+
+    workload: str = param("get-user", "a built-in workload, or the name of a script")
+    script: str = Field(default="", exclude=True)
+    on: str = param("", "the names of the targets")
+    vus: int = param_like(OfferedLoadParameters, "vus", 10)
+    duration_s: float = param(10.0, "measured seconds on each target", low=0.5, high=86_400)
+    rounds: int = param_like(OfferedLoadParameters, "rounds", 1)
+    policy: Policy = param_like(InterventionParameters, "policy", "round-robin")
+    repeat_disturbed: int = param_like(InterventionParameters, "repeat_disturbed", 0)
+    rows_per_tx: int = param(1, "rows that one transaction of the workload insert writes", low=1, high=10_000)
+    payload_bytes: int = param(64, "bytes of text in each inserted row", low=0, high=1_000_000)
+
+    @classmethod
+    def names(cls) -> list[str]:
+        """Return the options that a caller may give."""
+        return [name for name in cls.model_fields if name not in (*_NOT_OPTIONS, *_FROM_ARGUMENTS)]
+
+    @functools.cached_property
+    def own(self) -> ScriptMix | None:
+        if not self.script:
+            return super().own
+        return ScriptMix(
+            INLINE_SCRIPT_NAME,
+            (parse_script(self.script, INLINE_SCRIPT_NAME, parse_variable_definitions(self.define)),),
+            (1,),
+            ((INLINE_SCRIPT_NAME, self.script),),
+        )
+
+    @property
+    def measured(self) -> tuple[Arm, ...]:
+        """An empty tuple: a load test's targets are running nodes, which `validate_load_test` checks."""
+        return ()
+
+    @property
+    def interleaves(self) -> bool:
+        is_default = self.comparison == "auto" and (self.rounds == 1 or bool(self.turns_s))
+        return self.comparison == "turns" or is_default
+
+    def as_dict(self) -> dict[str, Any]:
+        unused = (*_NOT_OPTIONS, *(() if self.workload in READ_WORKLOADS else ("users", "hit_ratio")))
+        return {name: value for name, value in super().as_dict().items() if name not in unused}
+
+    def conflicts(self) -> list[str]:
+        problems = super().conflicts()
+        if self.workload == INSERT and self.processes > 1:
+            problems.append("processes: the workload insert logs all its keys in one process; set processes to 1")
+        if self.workload != INSERT:
+            given = sorted(self.model_fields_set & {"rows_per_tx", "payload_bytes"})
+            problems += [f"{name}: applies only to the workload {INSERT}" for name in given]
+        return problems
+
+
+def is_script_text(workload: str) -> bool:
+    """Return whether a workload is the text of a script, rather than a name, a path or a list of paths."""
+    looks_like_text = re.match(r"\s*(\\|--|/\*|\(|[A-Za-z]+[\s(;])", workload) is not None
+    looks_like_path = re.search(r"\.sql(@\d+)?\s*$", workload) is not None or os.path.lexists(workload)
+    return "\n" in workload.strip() or (looks_like_text and not looks_like_path)
+
+
+@dataclass(frozen=True)
+class ValidatedLoadTest:
+    """A load test whose arguments are valid. `seeded` describes the users table, if the workload reads it."""
+
+    cluster: Cluster
+    options: LoadTestOptions
+    serving: Mapping[Arm, ServingNodes]
+    seeded: SeedingStats | None
+    executor: Executor | None
+    label: str
+    note: str
+
+
+@dataclass(frozen=True)
+class PrimaryWithFailover(ServingNodes):
+    """A target that follows the primary: a broken connection also tries the `standbys`, as libpq does."""
+
+    standbys: Sequence[Node] = ()
+
+    def apply_routing(self, load: LoadSpec) -> LoadSpec:
+        (primary,) = self.nodes
+        targets = tuple(
+            Target(node.name, self.conninfo(node), 0, (primary.name,)) for node in (primary, *self.standbys)
+        )
+        clients = ClientSpec(self.connections, lifetime_s=_FOREVER_S, session="primary", name=primary.name)
+        return replace(load, targets=targets, clients=clients)
+
+
+@connection_reuse.reuse_connections()
+def validate_load_test(
+    cluster: Cluster,
+    workload: str | os.PathLike[str],
+    on: Targets,
+    arguments: Mapping[str, Any],
+    *,
+    in_background: bool,
+) -> ValidatedLoadTest:
+    """Check all arguments against each other and against the servers. Raises BadInput with every problem."""
+    if not isinstance(cluster, Cluster):
+        raise BadInput(f"cluster: {cluster!r:.60} is not a cluster; `labkit.up()` returns one")
+    given = {name: value for name, value in arguments.items() if value is not None}
+    executor, label, note = given.pop("executor", None), given.pop("label", ""), given.pop("note", "")
+    known = LoadTestOptions.names()
+    problems = [
+        notebook_parameters.describe_unknown_parameter(name, known) for name in given if name not in known
+    ] + labels.validate_label_and_note(label, note)
+    values = {
+        name: _convert_to_plain_value(value) for name, value in given.items() if name in known
+    } | _convert_workload_to_options(workload)
+    roles = cluster.roles()
+    targets = _resolve_targets(cluster, roles, on, problems)
+    problems += _list_unsupported_combinations(values, targets, roles, executor, in_background=in_background)
+    seeded = None
+    if values["workload"] in READ_WORKLOADS and targets:
+        if seeded := dataset.find(next(iter(targets.values()))[0]):
+            values["users"] = max(100, seeded.spec.users)
+        else:
+            hint = "`labkit.seed(cluster, users=100_000)` fills it"
+            problems.append(f"workload: {values['workload']} needs an up-to-date users table; {hint}")
+    values |= {"provider": cluster.provider, "cluster": cluster.name, "on": ", ".join(targets)}
+    values |= {"replicas": min(8, len(cluster.nodes) - 1)} | (
+        {"vus": 0} if given.get("rate") and "vus" not in given else {}
+    )
+    try:
+        options = LoadTestOptions.build(values)
+    except BadInput as error:
+        raise BadInput([*problems, *error.problems], subject="arguments") from None
+    if problems:
+        raise BadInput(problems, subject="arguments")
+    if "connections" not in given and options.vus and not options.stages:
+        # More than one connection per user and node would stay idle. A writing script also connects to the primary.
+        max_nodes = len(cluster.nodes) if options.own and on != "primary" else max(map(len, targets.values()))
+        options = options.model_copy(update={"connections": min(options.connections, options.vus * max_nodes)})
+    serving: dict[Arm, ServingNodes] = {}
+    for name, nodes in targets.items():
+        replicas = sum(roles[node.name] == "replica" for node in nodes)
+        arm = Arm(name, primary=replicas < len(nodes), replicas=replicas)
+        serving[arm] = ServingNodes(nodes, options.connections, options.policy)
+        if in_background and on == "primary":
+            standbys = [node for node in cluster.nodes if node not in nodes]
+            serving[arm] = PrimaryWithFailover(nodes, options.connections, standbys=standbys)
+    check_connections(options, serving)
+    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note)
+
+
+def _convert_to_plain_value(value: Any) -> Any:
+    """Convert a path or a numpy number, such as an element of `np.arange`, to a plain Python value."""
+    return os.fspath(value) if isinstance(value, os.PathLike) else value.item() if hasattr(value, "item") else value
+
+
+def _convert_workload_to_options(workload: object) -> dict[str, Any]:
+    if isinstance(workload, str) and is_script_text(workload):
+        return {"workload": INLINE_SCRIPT_NAME, "script": workload}
+    return {"workload": _convert_to_plain_value(workload) or repr(workload)}
+
+
+def _resolve_targets(
+    cluster: Cluster, roles: Mapping[str, Role | None], on: Targets, problems: list[str]
+) -> dict[str, list[Node]]:
+    """Return the nodes of each target by target name, and append any errors in `on` to `problems`."""
+    targets = {}
+    if isinstance(on, Mapping) and not on:
+        problems.append("on: the dict names no target")
+    for name, chosen in on.items() if isinstance(on, Mapping) else [(None, on)]:
+        is_name = (
+            isinstance(name, str) and 0 < len(name.strip()) <= _MAX_NAME_LENGTH and escape_controls(name, "") == name
+        )
+        if isinstance(on, Mapping) and not is_name:
+            problems.append(
+                f"on: {name!r:.60} is not a target name; use a string of 1 to {_MAX_NAME_LENGTH} characters"
+            )
+        try:
+            nodes = _resolve_nodes(cluster, roles, chosen)
+        except BadInput as error:
+            problems += [f"on: {problem}" for problem in error.problems]
+        else:
+            group = _NODE_GROUPS.get(chosen) if isinstance(chosen, str) else None
+            targets[str(name) if is_name else group or "+".join(node.name for node in nodes)] = nodes
+    return targets
+
+
+def _resolve_nodes(cluster: Cluster, roles: Mapping[str, Role | None], chosen: object) -> list[Node]:
+    """Resolve one target to its running nodes. Raises BadInput."""
+    state = ", ".join(
+        f"{name} is {'the primary' if role == 'primary' else 'a replica' if role else 'down'}"
+        for name, role in roles.items()
+    )
+    if isinstance(chosen, str) and chosen in _NODE_GROUPS:
+        wanted = {"primary": ["primary"], "replicas": ["replica"], "all": ["primary", "replica"]}[chosen]
+        nodes = [node for node in cluster.nodes if roles[node.name] in wanted]
+        if not nodes or (chosen == "primary" and len(nodes) > 1):
+            raise BadInput(f"{chosen!r} matches {len(nodes) or 'no'} running nodes: {state}")
+        return nodes
+    nodes = []
+    for each in chosen if isinstance(chosen, list | tuple) and chosen else [chosen]:
+        node = None
+        with contextlib.suppress(ClusterError, BadInput):
+            node = cluster.node(each) if isinstance(each, str | Node) else None
+        if node is None:
+            choices = ", ".join([*map(repr, _NODE_GROUPS), *(each.name for each in cluster.nodes)])
+            raise BadInput(f"{each!r:.60} is not a target; use {choices}, a list of nodes, or a dict of these")
+        if roles[node.name] is None:
+            raise BadInput(f"{node.name} does not respond: {state}")
+        nodes.append(node)
+    return list(dict.fromkeys(nodes))
+
+
+def _list_unsupported_combinations(
+    values: Mapping[str, Any],
+    targets: Mapping[str, Sequence[Node]],
+    roles: Mapping[str, Role | None],
+    executor: object,
+    *,
+    in_background: bool,
+) -> list[str]:
+    """List the combinations of workload, targets and executor that cannot run."""
+    problems = []
+    if executor is not None and not isinstance(executor, Executor):
+        problems.append(f"executor: {executor!r:.60} is not a concurrent.futures.Executor; use `client.get_executor()`")
+    if values["workload"] == names.INSERT:
+        if replicas := {node.name for nodes in targets.values() for node in nodes if roles[node.name] == "replica"}:
+            problems.append(
+                f"on: insert needs the primary, and replicas take no writes ({', '.join(sorted(replicas))})"
+            )
+        if executor is not None:
+            problems.append("executor: insert records each key on this machine before it is sent; omit executor")
+    if in_background and executor is not None:
+        problems.append("executor: a load on other machines cannot be stopped on request; use load_test")
+    if in_background and (len(targets) > 1 or values.get("rounds", 1) != 1 or values.get("repeat_disturbed")):
+        problems.append("a background load has one target and one round, which is not repeated; use load_test")
+    return problems

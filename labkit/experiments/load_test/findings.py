@@ -1,0 +1,38 @@
+"""The tables and the validity check for the report of a load test."""
+
+from __future__ import annotations
+
+import pandas as pd
+
+from labkit.analysis import frames
+from labkit.analysis.formatting import OmittedTable, Table, build_placeholder_table, format_measurement
+from labkit.analysis.frames.diagnostics import find_error_rate_problems
+from labkit.analysis.report import tables
+from labkit.analysis.statistics import compare
+from labkit.results.store import Run
+
+headline = frames.headline
+differences = compare.arms
+
+
+def table(run: Run) -> pd.DataFrame:
+    """Tabulate all metrics of each target."""
+    frame = tables.headline(run)
+    frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
+    return Table(frame.rename_axis(columns="targets: all requests"))
+
+
+def tabulate_cluster_operations(run: Run) -> pd.DataFrame:
+    """Tabulate the cluster operations, such as a kill or a promotion, that happened during the load."""
+    if (faults := frames.faults(run)).empty:
+        return OmittedTable(build_placeholder_table("operations", "none during the load"))
+    return Table(
+        {"operation": faults["what"].to_numpy()},
+        index=pd.Index(faults["second"].map(format_measurement), name="second"),
+    )
+
+
+def validity(run: Run) -> list[str]:
+    """List the problems that invalidate the run. Ignore request errors if a fault was injected."""
+    expected = () if frames.faults(run).empty else find_error_rate_problems(run).values()
+    return [problem for problem in frames.validity(run) if problem not in expected]

@@ -1,0 +1,264 @@
+"""`labkit.load_test` and `labkit.background_load`: one workload on a running cluster, recorded as a run."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+from labkit._internal import interrupts, names
+from labkit._internal.progress import Progress, print_notice
+from labkit.clusters import connection_reuse, operation_events
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
+from labkit.errors import LabkitError, LoadError
+from labkit.experiments import user_scripts
+from labkit.experiments.interleaved_time_slices import compare_arms_per_workload
+from labkit.experiments.load_test.arguments import Targets, ValidatedLoadTest, validate_load_test
+from labkit.experiments.load_test.seeding import precompute_user_keys
+from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
+from labkit.experiments.offered_load import build_arrival_process
+from labkit.experiments.read_load import ReadLoad, start_measurement
+from labkit.experiments.run_setup import run_on_existing_cluster, save_logs
+from labkit.loadgen.dataset import DatasetSpec
+from labkit.loadgen.generator import generator_pool, write_load
+from labkit.loadgen.workloads import create_workload as read_workload
+from labkit.loadgen.workloads.append_rows import InsertWorkload
+from labkit.loadgen.workloads.base import Workload
+from labkit.results import labels, layout
+from labkit.results.schema.events import InsertTarget, UserOperation
+from labkit.results.store import Run
+
+_LOG_LINES = 1000
+
+
+def load_test(
+    cluster: Cluster,
+    workload: str | os.PathLike[str],
+    on: Targets = "primary",
+    *,
+    vus: int | None = None,
+    rate: float | None = None,
+    duration_s: float = 10.0,
+    connections: int | None = None,
+    **options: Any,
+) -> Run:
+    """Run one load test on a cluster, sample its nodes and the host meanwhile, and return the recorded run.
+
+        run = labkit.load_test(cluster, "get-user", on="replicas", vus=100, duration_s=10)
+        run.plot(["throughput", "latency", "cpu"])
+
+    Args:
+        cluster: from `labkit.up()` or `labkit.cluster()`.
+        workload: "get-user" or "search-users" (both need `labkit.seed`); "insert", whose acknowledged keys are recorded
+            for `labkit.audit`; one of pgbench's built-ins, such as "select-only"; the path of a pgbench script; or the
+            text of one.
+        on: "primary", "replicas", "all", a node or its name, or a list of nodes. A dict of these compares its targets:
+            each gets `duration_s` of continuous load, then they alternate in short turns, and `run.answer` has the
+            change of throughput against the first, with a confidence interval.
+        vus: virtual users, each of which waits for its response before it sends the next request; 10 by default.
+        rate: requests per second, sent whether or not earlier ones were served; in place of `vus`.
+        duration_s: the measured seconds, which follow `warmup_s` (0.5).
+        connections: the total, divided among the nodes; by default as many as the users can keep busy, at most 32.
+        options: the other load options of the experiments: `think_s`, `stages`, `arrival`, `max_in_flight`, `policy`,
+            `timeout_s`, `warmup_s`, `rounds`, `hit_ratio`, `define`, `setup`, `seed`, `processes`, `sample_interval_s`,
+            `comparison`, `turns_s`, `repeat_disturbed`; for "insert", `rows_per_tx` and `payload_bytes`. Also `label`
+            and `note` for the run, and an `executor` whose workers generate the load. `stages="100:10,500:30"`
+            ramps the users or the rate to 100 in 10 s, and then to 500 in 30 s.
+
+    A request that fails is recorded, not raised. Raises BadInput listing all invalid arguments before anything
+    starts, and LoadError if the load cannot connect.
+    """
+    arguments = {"vus": vus, "rate": rate, "duration_s": duration_s, "connections": connections, **options}
+    request = validate_load_test(cluster, workload, on, arguments, in_background=False)
+    p, targets = request.options, len(request.serving)
+    interleaved_s = (p.warmup_s + p.interleaved_duration_s) * (p.interleaves and targets > 1)
+    where = on if isinstance(on, str) else p.on
+    bar = Progress(f"{p.asked[0]} on {where}", targets * (p.duration_s + p.rounds * p.warmup_s + interleaved_s), "s")
+    with _open_load_session(request, bar) as load, bar:
+        _run_load_rounds(load, request)
+    return load.run
+
+
+def background_load(
+    cluster: Cluster,
+    workload: str | os.PathLike[str],
+    on: Targets = "primary",
+    *,
+    vus: int | None = None,
+    rate: float | None = None,
+    connections: int | None = None,
+    **options: Any,
+) -> BackgroundLoad:
+    """Run a load test for as long as a with-block lasts. Several can run at once.
+
+    For example::
+
+        with labkit.background_load(cluster, "insert", vus=10) as writes:
+            time.sleep(5)
+            cluster.primary().kill()
+        writes.run.plot(["throughput", "errors"])
+
+    The arguments are those of `load_test`, with one target and no `executor`. There is no warm-up unless `warmup_s` is
+    given, and `duration_s` is only an upper limit (24 hours). With `on="primary"` the connections find the new primary
+    after a failover; to keep a load on one node, name that node.
+
+    The load is running when the block is entered. Operations on the cluster, such as a kill, are recorded as events of
+    the run. An exception or Ctrl-C stops the load too; the run is then marked failed, and keeps what was measured.
+    """
+    defaults = {"duration_s": write_load.MAX_DURATION_S, "warmup_s": 0.0}
+    arguments = {**defaults, "vus": vus, "rate": rate, "connections": connections, **options}
+    return BackgroundLoad(validate_load_test(cluster, workload, on, arguments, in_background=True))
+
+
+class BackgroundLoad:
+    """A load that runs while its caller does something else; from `labkit.background_load`.
+
+    Use it in a with-block, or call `start()` in one notebook cell and `stop()` in a later one.
+    """
+
+    def __init__(self, request: ValidatedLoadTest) -> None:
+        self._request, self._exit_stack = request, contextlib.ExitStack()
+        self._run: Run | None = None
+
+    def __repr__(self) -> str:
+        return f"<BackgroundLoad {self._request.options.asked[0]}: {self._run.state if self._run else 'not started'}>"
+
+    @property
+    def run(self) -> Run:
+        """The recorded run. Its results are available once the load has stopped."""
+        if self._run is None:
+            raise LoadError("the background load has not started: use it in a with-block, or call its start()")
+        return self._run
+
+    def start(self) -> Self:
+        """Start the load, and return when it is running. Raises LoadError if it cannot connect."""
+        if self._run is not None:
+            raise LoadError("this background load has already run: call labkit.background_load again")
+        with contextlib.ExitStack() as stack:
+            load = stack.enter_context(
+                _open_load_session(self._request, Progress("", 0, "s"))
+            )  # Hide the progress bar.
+            stack.enter_context(_run_load_in_thread(load, self._request))
+            self._run, self._exit_stack = load.run, stack.pop_all()
+        # `atexit` would be too late: its functions run only after Python has waited for the load generator's pool.
+        threading._register_atexit(self._stop_at_exit, os.getpid())  # type: ignore[attr-defined]
+        return self
+
+    def stop(self) -> Run:
+        """Stop the load, and return its run. Raises LoadError if the load generator has died."""
+        self._exit_stack.close()
+        return self.run
+
+    def _stop_at_exit(self, pid: int) -> None:
+        if os.getpid() == pid:  # A forked child inherits this exit hook, but does not own the load.
+            self._exit_stack.close()
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._exit_stack.__exit__(kind, error, trace)
+
+
+def _run_load_rounds(load: ReadLoad, request: ValidatedLoadTest) -> None:
+    p = request.options
+    plan = plan_rounds(load, p.rounds, build_arrival_process(p), p.block_s)
+    measure_rounds(load, plan, p.repeat_disturbed)
+    if len(load.serving) > 1:
+        compare_arms_per_workload(load, plan, p)
+
+
+@contextlib.contextmanager
+def _run_load_in_thread(load: ReadLoad, request: ValidatedLoadTest) -> Iterator[None]:
+    """Run the load in a thread. Enter the with-block once it is being measured, and stop it on exit."""
+    started, ended, stop_file = Future[int](), Future[None](), layout.make_stop_file_path(load.run.path)
+    load = dataclasses.replace(load, stop_file=stop_file, on_start=started.set_result)
+
+    def run_load_and_set_futures() -> None:
+        try:
+            _run_load_rounds(load, request)
+        except BaseException as error:
+            ended.set_exception(error)
+            if not started.done():
+                started.set_exception(error)
+        else:
+            ended.set_result(None)
+
+    threading.Thread(target=run_load_and_set_futures, name="labkit-background-load", daemon=True).start()
+    try:
+        time.sleep(max(0, started.result() - time.monotonic_ns()) / 1e9)
+        yield
+        load.sampler.sample_now()  # Take a last sample while the connections are still open.
+    finally:
+        _stop_load_and_wait(stop_file, ended)
+    ended.result()
+
+
+def _stop_load_and_wait(stop_file: Path, ended: Future[None]) -> None:
+    with interrupts.defer_sigterm():
+        stop_file.touch()
+        ended.exception()
+        stop_file.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def _open_load_session(request: ValidatedLoadTest, bar: Progress) -> Iterator[ReadLoad]:
+    """Create the run, start generators and sampler, and record the operations on the cluster until the block ends."""
+    cluster, p = request.cluster, request.options
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(interrupts.raise_on_sigterm())
+        generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
+        with connection_reuse.reuse_connections(), labels.label_new_runs(request.label, request.note):
+            run = stack.enter_context(run_on_existing_cluster(p, cluster))
+        stack.callback(_save_logs_after_operation_or_error, run, cluster)
+        scripts, serving = user_scripts.prepare_workload(p, run, cluster, request.serving)
+        data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
+        loads: Mapping[str, Workload] = {p.asked[0]: scripts or _prepare_built_in_workload(request, run, data)}
+        if request.seeded:
+            stack.enter_context(user_scripts.lock_users_table(p, cluster, data))
+
+        def record_cluster_operation(operation: str, started_ns: int) -> None:
+            run.note(UserOperation(what=operation, at_ns=started_ns - run.epoch_ns))
+
+        with connection_reuse.reuse_connections():
+            load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, data, loads))
+        stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_cluster_operation))
+        yield dataclasses.replace(load, live=None)
+
+
+def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: DatasetSpec) -> Workload:
+    """Prepare and return a built-in workload: a read workload on the users table, or insert."""
+    p = request.options
+    if p.workload != names.INSERT:
+        assert request.seeded is not None
+        run.update(dataset=request.seeded)
+        if request.executor is None:
+            precompute_user_keys(data, "ids" if p.workload == names.GET_USER else "names")
+        return read_workload(p.workload, data, hit_ratio=p.hit_ratio)
+    inserts = InsertWorkload(p.rows_per_tx, p.payload_bytes, load=run.path.name)
+    (primary, *_), *_ = (each.nodes for each in request.serving.values())
+    if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        print_notice(f"writes on {primary.name}, to the table {inserts.table}, which is not dropped afterwards")
+    run.note(
+        InsertTarget(
+            table=inserts.table, load=inserts.load, system_identifier=write_load.ensure_insert_table(primary, inserts)
+        )
+    )
+    return inserts
+
+
+def _save_logs_after_operation_or_error(run: Run, cluster: Cluster) -> None:
+    """Save the server logs if the run saw a cluster operation or an SQL error."""
+    with interrupts.defer_sigterm(), contextlib.suppress(LabkitError):
+        if run.events_of(UserOperation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
+            save_logs(run, cluster, lines=_LOG_LINES)

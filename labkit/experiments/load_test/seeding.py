@@ -1,0 +1,65 @@
+"""`labkit.seed`: fill the users table, and prepare for load tests on it."""
+
+from __future__ import annotations
+
+import numbers
+from collections.abc import Callable
+
+from labkit._internal.progress import Progress
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
+from labkit.errors import BadInput
+from labkit.loadgen import dataset
+from labkit.loadgen.dataset import DatasetSpec
+from labkit.loadgen.generator.generator_pool import start_spare_generators
+from labkit.results.schema import SeedingStats
+
+_MAX_PRECOMPUTED_USERS = 5_000_000
+
+
+def seed(
+    cluster: Cluster,
+    spec: DatasetSpec | int | None = None,
+    progress: Callable[[str, float, str], Progress] = Progress,
+    *,
+    users: int = 1_000_000,
+    locale: str = DatasetSpec.locale,
+    seed: int = DatasetSpec.seed,
+) -> SeedingStats:
+    """Fill the table `users`, which the workloads get-user and search-users read, and wait until all nodes have it.
+
+        labkit.seed(cluster, users=1_000_000)
+
+    Args:
+        cluster: from `labkit.up()` or `labkit.cluster()`.
+        users: the number of rows.
+        locale: the language of the names, such as "ru_RU".
+        seed: the seed of the random rows.
+        spec: `users`, `locale` and `seed` as a `DatasetSpec`. Without one, the nodes' caches and the load generator are
+            warmed too, so that the first load test does not differ from later ones.
+        progress: a factory for the progress bars.
+
+    The same rows are not loaded twice, and seeding that was interrupted is done again by the next call. Raises
+    BadInput, and ClusterError if the disk is too small or a server refuses.
+    """
+    if isinstance(spec, DatasetSpec):
+        return dataset.seed(cluster, spec, progress)
+    rows = users if spec is None else spec
+    if isinstance(rows, bool) or not isinstance(rows, numbers.Real) or rows % 1:
+        raise BadInput(f"users: {rows!r} is not a whole number", subject="dataset")
+    seeded = dataset.seed(cluster, data := DatasetSpec(int(rows), locale, seed), progress)
+    start_spare_generators()
+    precompute_user_keys(data, "ids", "names")
+    dataset.warm_caches(
+        [cluster.primary(), *cluster.replicas()], is_own=PROVIDER_DECLARATIONS[cluster.provider].owns_servers
+    )
+    return seeded
+
+
+def precompute_user_keys(data: DatasetSpec, *columns: str) -> None:
+    """Compute the users' `ids` or `names` in this process, which caches them and passes them to its generators.
+
+    Each generator would otherwise spend a second on a million users before its first request.
+    """
+    for column in columns if data.users <= _MAX_PRECOMPUTED_USERS else ():
+        getattr(data, column)

@@ -1,0 +1,278 @@
+"""DataFrames of a read-consistency run: anomaly rates, staleness, the cost of each policy, and stalls."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Literal
+
+import numpy as np
+import pandas as pd
+
+from labkit._internal.names import PRIMARY_ONLY, Anomaly
+from labkit.analysis.frames.diagnostics import ERROR_LIMIT
+from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.statistics import intervals
+from labkit.errors import RunUnreadable
+from labkit.experiments.read_consistency.guarantees import ANOMALIES, list_ruled_out_anomalies
+from labkit.results.checkers.consistency import PAUSE_NS
+from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, AnomalySummary, ConsistencyBlock
+from labkit.results.store import Run
+
+ABSENT_BELOW_RATE = 1e-3
+"""An anomaly that never occurred counts as absent once the upper bound on its rate is below this."""
+COST_METRICS = (
+    "reads_per_s",
+    "read_p50_ms",
+    "read_p99_ms",
+    "commits_per_s",
+    "commit_p50_ms",
+    "commit_p99_ms",
+    "write_read_p50_ms",
+    "write_read_p99_ms",
+    "on_primary",
+)
+TimeSpanNs = tuple[int, int]
+
+
+def list_completed_blocks(run: Run) -> list[ConsistencyBlock]:
+    """Return the run's completed blocks. Raises RunUnreadable if there are none."""
+    completed = [block for block in run.blocks_of(ConsistencyBlock) if block.is_complete]
+    if not completed:
+        raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
+    return completed
+
+
+def list_unavailable_nodes(run: Run, block: ConsistencyBlock) -> list[str]:
+    """Return the nodes that were up when the run began but not throughout this block. Injected faults do not count."""
+    return [node.name for node in run.record.nodes if node.name in block.gone or node.name not in block.nodes]
+
+
+def describe_failures(block: ConsistencyBlock) -> str:
+    """Describe a block's failed or timed-out operations; empty if there were hardly any, or a fault was injected."""
+    if block.disturbances:
+        return ""
+    failed = sum(block.sqlstates.values())
+    attempted = block.reads + block.commits + failed
+    if block.sqlstates.get(SQLSTATE_WRONG_RESPONSE) or failed > ERROR_LIMIT * attempted:
+        worst = max(block.sqlstates, key=lambda state: (state == SQLSTATE_WRONG_RESPONSE, block.sqlstates[state]))
+        return (
+            f"with {block.policy} {failed:,} of {attempted:,} operations failed in round {block.round + 1}, such as "
+            f"{block.problems[worst]}"
+        )
+    no_commits = f"with {block.policy} no commit succeeded on {block.primary} in round {block.round + 1}"
+    return "" if block.commits else no_commits
+
+
+def _has_failures(run: Run, group: Iterable[ConsistencyBlock]) -> bool:
+    """Return whether failed operations or an unavailable node make the blocks' anomaly counts meaningless.
+
+    If replicas are down, a policy reads from the primary and so hides its anomalies. primary-only is unaffected.
+    """
+    return any(
+        describe_failures(block) or (block.policy != PRIMARY_ONLY and list_unavailable_nodes(run, block))
+        for block in group
+    )
+
+
+def compute_anomaly_rates(run: Run) -> pd.DataFrame:
+    """Return one row per scenario, policy and anomaly, pooled over all rounds.
+
+    Columns:
+        scenario, policy, anomaly: str.
+        levels: the writers' synchronous_commit, on which the rate depends, such as `on` or `on and off, mixed`.
+        chances: the number of operations that could have shown the anomaly.
+        count: the number of operations that showed it.
+        share, low, high: the rate and its 95 % confidence interval over rounds.
+        ruled_out: whether the policy guarantees that the anomaly cannot occur.
+        verdict: `seen`, `absent` (shown to be rarer than `ABSENT_BELOW_RATE`) or `unknown`.
+        more: the number of further operations needed for a verdict.
+        worst_ms: the age of the oldest missed commit; NaN if none was missed.
+        spoiled: whether a server was unavailable or operations failed, in which case nothing is counted.
+    """
+    rows = []
+    for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
+        spoiled = _has_failures(run, group)
+        counted = [] if spoiled else group
+        for anomaly in ANOMALIES:
+            found = pool_anomaly_counts(counted, anomaly)
+            rounds = _collect_anomaly_counts_per_block(counted, anomaly)
+            low, high = intervals.clustered_proportion_interval([r.count for r in rounds], [r.chances for r in rounds])
+            more = max(0, intervals.count_trials_needed(ABSENT_BELOW_RATE) - found.chances)
+            verdict = "seen" if found.count else "unknown" if more else "absent"
+            rows.append(
+                {"scenario": scenario, "policy": policy, "anomaly": anomaly, "levels": _describe_commit_levels(group)}
+                | {"chances": found.chances, "count": found.count}
+                | {"share": found.count / found.chances if found.chances else np.nan, "low": low, "high": high}
+                | {"ruled_out": all(anomaly in list_ruled_out_anomalies(block) for block in group), "verdict": verdict}
+                | {"more": 0 if found.count or spoiled else more, "spoiled": spoiled}
+                | {"worst_ms": np.nan if found.worst_ms is None else found.worst_ms}
+            )
+    return pd.DataFrame(rows)
+
+
+def _describe_commit_levels(group: Iterable[ConsistencyBlock]) -> str:
+    levels = dict.fromkeys(level for block in group for level in block.levels)
+    return " and ".join(levels) + ", mixed" * (len(levels) > 1)
+
+
+def filter_first_scenario(frame: pd.DataFrame) -> pd.DataFrame:
+    """Return the rows of the first scenario, which is `steady` if that scenario was requested."""
+    first: pd.DataFrame = frame[frame["scenario"] == frame["scenario"].iloc[0]]
+    return first
+
+
+def stale_first_read_rates(run: Run) -> pd.DataFrame:
+    """Return how often the first read after a session's write missed it, by scenario, policy and commit level.
+
+    The frame is empty if the run did not count first reads. Columns:
+        scenario, policy, level: str.
+        reads, missed: the number of first reads, and of those that missed the write.
+        share, low, high: the rate and its 95 % confidence interval over rounds.
+        pause_ms: the time from the commit's acknowledgement to the read, as the median of the rounds' medians.
+    """
+    rows = []
+    for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
+        counts = [first for block in group for first in block.first_reads if not _has_failures(run, group)]
+        for level, at_level in group_by(counts, lambda first: first.level).items():
+            reads, missed = [first.reads for first in at_level], [first.missed for first in at_level]
+            share = (sum(missed) / sum(reads), *intervals.clustered_proportion_interval(missed, reads))
+            pause_ms = float(np.median([first.pause_p50_ms for first in at_level]))
+            rows.append((scenario, policy, level, sum(reads), sum(missed), *share, pause_ms))
+    columns = ["scenario", "policy", "level", "reads", "missed", "share", "low", "high", "pause_ms"]
+    return pd.DataFrame(rows, columns=columns)
+
+
+def compute_anomaly_rate_ratio(
+    pairs: Sequence[tuple[ConsistencyBlock, ConsistencyBlock]], anomaly: Anomaly
+) -> tuple[float, ...]:
+    """Return the ratio of an anomaly's rate in the second to the first block of each pair, with its 95 % CI.
+
+    Adds 0.5 to each count, so that a round without the anomaly also has a ratio.
+    """
+    groups = (_collect_anomaly_counts_per_block(group, anomaly) for group in zip(*pairs, strict=True))
+    before, after = ([(found.count + 0.5) / (found.chances + 1) for found in group] for group in groups)
+    return tuple(map(float, intervals.paired_ratio(before, after)))
+
+
+def pool_anomaly_counts(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> AnomalySummary:
+    """Sum an anomaly's counts over several blocks, and keep the example from the first block that has one."""
+    per_block = _collect_anomaly_counts_per_block(group, anomaly)
+    worst = [found.worst_ms for found in per_block if found.worst_ms is not None]
+    return AnomalySummary(
+        anomaly=anomaly,
+        chances=sum(found.chances for found in per_block),
+        count=sum(found.count for found in per_block),
+        versions=dict(sum((Counter(found.versions) for found in per_block), Counter())),
+        ms=dict(sum((Counter(found.ms) for found in per_block), Counter())),
+        worst_ms=max(worst) if worst else None,
+        witness=next((found.witness for found in per_block if found.witness), []),
+    )
+
+
+def _collect_anomaly_counts_per_block(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> list[AnomalySummary]:
+    return [found for block in group for found in block.found if found.anomaly == anomaly]
+
+
+def staleness_per_policy(run: Run) -> pd.DataFrame:
+    """Return how stale the reads were, with one row per scenario and policy.
+
+    Percentiles are rounded up to the bounds of the run's histogram buckets. Columns:
+        scenario, policy: str.
+        share: the share of reads that missed a commit already acknowledged to any session.
+        versions_p50, versions_p99: how many versions of a register these reads were behind.
+        ms_p50, ms_p99, ms_worst: the time since the first missed commit was acknowledged; NaN if none was missed.
+    """
+    rows = []
+    for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
+        # The histograms of `unseen-write` cover every stale read, regardless of bound_ms.
+        found = pool_anomaly_counts(group, "unseen-write")
+        reads = sum(span.operations for block in group for span in block.served if span.what == "reads")
+        worst = np.nan if found.worst_ms is None else found.worst_ms
+        row = {"scenario": scenario, "policy": policy, "ms_worst": worst}
+        row["share"] = sum(found.versions.values()) / reads if reads else np.nan
+        for percent in (50, 99):
+            row[f"versions_p{percent}"] = _compute_histogram_percentile(found.versions, percent)
+            row[f"ms_p{percent}"] = min(_compute_histogram_percentile(found.ms, percent), worst)
+        rows.append(row)
+    return pd.DataFrame(rows)
+
+
+def _compute_histogram_percentile(counts: Mapping[Any, int], percent: int) -> float:
+    """Return a percentile of a histogram that maps upper bucket bounds to counts; NaN if it is empty."""
+    if not counts:
+        return np.nan
+    bounds = sorted(counts)
+    up_to = np.cumsum([counts[bound] for bound in bounds])
+    return float(bounds[int(np.searchsorted(up_to, up_to[-1] * percent / 100))])
+
+
+def compute_policy_costs(run: Run) -> pd.DataFrame:
+    """Return throughput and latency, with one row per scenario and policy.
+
+    Columns:
+        workload, scenario, policy: str. rounds: int.
+        reads_per_s and the other throughput and latency metrics: the mean over rounds (for a p99, the median). The
+            columns ending in `_low` and `_high` hold the 95 % confidence interval, NaN for fewer than three rounds.
+        on_primary: the share of reads that the primary served.
+        ratio, ratio_low, ratio_high: reads per second relative to primary-only, over paired rounds.
+    """
+    rows = []
+    blocks_by_policy = _group_by_scenario_and_policy(run)
+    for (scenario, policy), group in blocks_by_policy.items():
+        row = {"workload": group[0].workload, "scenario": scenario, "policy": policy, "rounds": len(group)}
+        for name in COST_METRICS:
+            values = [value for block in group if (value := getattr(block, name)) is not None]
+            estimate = intervals.median if name.endswith("p99_ms") else intervals.mean
+            middle, low, high = map(float, estimate(values)) if values else (np.nan,) * 3
+            row |= {name: middle, f"{name}_low": low, f"{name}_high": high}
+        alone = {block.round: block.reads_per_s for block in blocks_by_policy.get((scenario, PRIMARY_ONLY), [])}
+        pairs = [(alone[block.round], block.reads_per_s) for block in group if block.round in alone]
+        ratio, low, high = np.nan, np.nan, np.nan
+        if pairs and policy != PRIMARY_ONLY:
+            ratio, low, high = map(float, intervals.paired_ratio(*zip(*pairs, strict=True)))
+        rows.append(row | {"ratio": ratio, "ratio_low": low, "ratio_high": high})
+    return pd.DataFrame(rows)
+
+
+def longest_stalls_per_block(run: Run) -> pd.DataFrame:
+    """Return the longest stalls, with one row per block in which a fault was injected.
+
+    Columns:
+        block, round: int. scenario, policy, cause: str.
+        disturbed_s: the duration of the fault.
+        reads_s: the longest time in which no session completed a read.
+        commits_s: the longest time in which no commit was acknowledged.
+    """
+    rows = []
+    for block in list_completed_blocks(run):
+        if not block.disturbances:
+            continue
+        longest = [
+            max((end - begin for begin, end in find_stall_intervals(block, what)), default=0) / 1e9
+            for what in _OPERATION_KINDS
+        ]
+        begins, ends = min(d.from_ns for d in block.disturbances), max(d.to_ns for d in block.disturbances)
+        cause = "; ".join(dict.fromkeys(f"{each.cause} ({each.node})" for each in block.disturbances))
+        place = (block.block, block.round, block.scenario, block.policy)
+        rows.append((*place, cause, (ends - begins) / 1e9, *longest))
+    columns = ["block", "round", "scenario", "policy", "cause", "disturbed_s", "reads_s", "commits_s"]
+    return pd.DataFrame(rows, columns=columns)
+
+
+_OPERATION_KINDS: Sequence[Literal["reads", "commits"]] = ("reads", "commits")
+
+
+def find_stall_intervals(block: ConsistencyBlock, what: Literal["reads", "commits"]) -> list[TimeSpanNs]:
+    """Return the time spans longer than `PAUSE_NS` in which no node completed a session's read, or a commit."""
+    gaps, reached = [], block.from_ns
+    for span in sorted((span for span in block.served if span.what == what), key=lambda span: span.from_ns):
+        if span.from_ns - reached > PAUSE_NS:
+            gaps.append((reached, span.from_ns))
+        reached = max(reached, span.to_ns)
+    return [*gaps, (reached, block.to_ns)] if block.to_ns - reached > PAUSE_NS else gaps
+
+
+def _group_by_scenario_and_policy(run: Run) -> dict[tuple[str, str], list[ConsistencyBlock]]:
+    """Group the blocks by scenario and policy, in the order in which each pair was first measured."""
+    return group_by(list_completed_blocks(run), lambda block: (block.scenario, block.policy))

@@ -1,0 +1,80 @@
+"""Recorded measurements of five ways to read after a write on PostgreSQL 19, for lesson 07 and docs/results.md.
+
+Most machines do not have PostgreSQL 19 yet, so the lesson shows these recorded rounds. They were measured with
+configs/experiments/wait_for_lsn.yaml.
+"""
+
+from __future__ import annotations
+
+import pandas as pd
+
+from labkit._internal import deprecation, paths
+from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide, Stacked
+from labkit.analysis.frames.row_helpers import filter_rows
+from labkit.analysis.statistics import intervals
+from labkit.analysis.summaries import formatting
+
+RECORDED_BLOCKS_FILE = "wait_for_lsn_blocks.csv"
+FEW_SESSIONS, MANY_SESSIONS = 2, 16
+"""With `FEW_SESSIONS` no session queues behind another, while `MANY_SESSIONS` saturate the machine."""
+POLICY_LABELS = {
+    "primary-only": "the primary",
+    "sticky-replica": "a replica, no wait",
+    "token-wait": "polling, each ms",
+    "wait-for-lsn": "WAIT FOR LSN",
+    "remote-apply": "remote_apply",
+}
+
+
+def load_recorded_blocks(sessions: int, delay_s: float) -> pd.DataFrame:
+    """Load the recorded blocks for a number of sessions and a replay delay, with the columns of `labkit export`."""
+    return filter_rows(
+        pd.read_csv(paths.reference_data_folder() / RECORDED_BLOCKS_FILE), sessions=sessions, delay_s=delay_s
+    )
+
+
+def estimate_with_interval(blocks: pd.DataFrame, policy: str, measure: str) -> tuple[float, float, float]:
+    """Return a policy's mean over rounds (for a p99, the median) and its 95 % confidence interval."""
+    estimate = intervals.median if "p99" in measure else intervals.mean
+    middle, low, high = map(float, estimate(filter_rows(blocks, policy=policy)[measure]))
+    return middle, low, high
+
+
+def ratio_with_interval(blocks: pd.DataFrame, policy: str, against: str, measure: str) -> tuple[float, float, float]:
+    """Return the ratio of a measure between two policies over paired rounds, and its 95 % confidence interval."""
+    by_round = blocks.pivot_table(index="round", columns="policy", values=measure)
+    middle, low, high = map(float, intervals.paired_ratio(by_round[against], by_round[policy]))
+    return middle, low, high
+
+
+def build_read_after_write_chart() -> Chart:
+    """Chart each policy's write-and-read-back latency and its read throughput. Policies that missed writes are red."""
+    rows = []
+    for title, sessions, measure in (
+        ("Write and read back, ms", FEW_SESSIONS, "write_read_p50_ms"),
+        ("Reads per second", MANY_SESSIONS, "reads_per_s"),
+    ):
+        panels = {
+            f"{title}: {state}": _build_policy_bars(load_recorded_blocks(sessions, delay_s), measure)
+            for state, delay_s in (("replica keeps up", 0), ("replica 10 ms behind", 0.01))
+        }
+        axis_max = max(bar.high or 0 for bars in panels.values() for bar in bars)
+        rows.append(
+            SideBySide(
+                [BarChart(name, bars, f"{sessions}\N{NO-BREAK SPACE}users", axis_max) for name, bars in panels.items()]
+            )
+        )
+    return Stacked(rows)
+
+
+def _build_policy_bars(blocks: pd.DataFrame, measure: str) -> list[Bar]:
+    bars = []
+    for policy, name in POLICY_LABELS.items():
+        middle, low, high = estimate_with_interval(blocks, policy, measure)
+        missed, reads = filter_rows(blocks, policy=policy)[["first_missed", "first_reads"]].sum()
+        small = f"misses {formatting.format_percent(missed / reads)}" if missed else ""
+        bars.append(Bar(name, middle, formatting.format_number(middle), small, low, high, "red" if missed else "blue"))
+    return bars
+
+
+deprecation.support_legacy_names(__name__)

@@ -1,0 +1,158 @@
+"""The implementation of `Cluster.failover`, `Cluster.switchover` and `Cluster.rejoin`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.progress import log
+from labkit._internal.remedies import Remedy, make_text_remedy
+from labkit.clusters import sql, sync_replication
+from labkit.clusters.capabilities import Isolatable
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node, query_role_or_none
+from labkit.errors import ClusterError
+from labkit.ha.failover import FailoverSteps, Policy, Refused, logical_slots, progress_journal, rejoining, switchover
+from labkit.ha.failover.rules import format_commit_count
+from labkit.ha.managers.builtin.node_recovery import recover_node
+from labkit.results.event_types import build_event
+
+
+def fail_over(
+    cluster: Cluster, successor: str, failed: str, policy: Policy, on_promoted: Callable[[Node], None] | None
+) -> Node:
+    """Promote `successor`, or else the replica with the most WAL, and set the cluster's `lost_commits`.
+
+    `successor` and `failed` may be empty, in which case the nodes are found automatically.
+    """
+    with contextlib.ExitStack() as frozen:
+        frozen.enter_context(_freeze_partitioned_nodes(cluster))
+
+        def handle_promotion(new: Node) -> None:
+            # Unfreeze the partitioned nodes now: the later steps query only nodes that have responded.
+            frozen.close()
+            if on_promoted is not None:
+                on_promoted(new)
+
+        if (
+            not failed
+            and progress_journal.read_failover_progress(cluster) is None
+            and "primary" in cluster.roles().values()
+        ):
+            remedies = [
+                make_text_remedy("kill, freeze or partition it first"),
+                make_text_remedy("`cluster.switchover()` replaces it"),
+            ]
+            serving = next(name for name, role in cluster.roles().items() if role == "primary")
+            raise ClusterError(
+                "the node is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
+            )
+        if successor:
+            cluster.check_connected(cluster.node(successor), "no replica could follow it")
+            cluster.node(successor).role()  # raises if it does not respond
+        with contextlib.closing(FailoverSteps(cluster, failed or None, policy, log=_log_step)) as steps:
+            if steps.serves_again():
+                steps.give_up()
+                unresponsive = [cluster.node(name) for name, role in cluster.roles().items() if role is None]
+                reason = "the node is running as primary again: the failover is aborted"
+                reason += "".join(f"; {node.name} does not respond" for node in unresponsive)
+                raise ClusterError(
+                    reason, node=steps.old.name, remedy=[build_rejoin_remedy(cluster, n) for n in unresponsive]
+                )
+            new = steps.run(handle_promotion)
+    assert steps.decision is not None
+    loss, unproven = steps.decision.loss, bool(steps.decision.refusals)
+    cluster.lost_commits = loss.commits if loss else None if unproven else 0
+    if cluster.lost_commits != 0:
+        log.warning("the failover to %s has lost %s", new.name, format_commit_count(cluster.lost_commits))
+    for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):
+        log.warning("%s", warning)
+    logical_slots.warn_about_lost_slots(logical_slots.read_slot_names(steps.old), steps.old, new)
+    return new
+
+
+def switch_over(cluster: Cluster, successor: str) -> Node:
+    """Stop the primary cleanly, promote `successor` or any replica, and rejoin the old primary."""
+    old = cluster.primary()
+    check_all_reachable(cluster, "a switchover is not possible")
+    switchover.check_successor(cluster, old, successor)
+    _check_quorum_survives_switchover(cluster, old)
+    try:
+        new = switchover.switch_over(cluster, old, successor, Policy.deadline_s, _log_step)
+    except Refused:
+        old.start()
+        raise
+    logical_slots.warn_about_lost_slots(logical_slots.read_slot_names(old), old, new)
+    rejoin(cluster, old)
+    return new
+
+
+def rejoin(cluster: Cluster, node: Node) -> str:
+    """Heal, resume, start or rewind a node until it streams from the primary; return what was done."""
+    with progress_journal.hold_failover_lock(cluster):
+        primary = rejoining.find_source_primary(cluster, node)
+        cluster.check_connected(primary, f"{node.name} cannot follow it")
+        cluster.heal(node)
+        if node.control.running():
+            node.resume()
+            # Kill a running server that refuses connections, or the recovery below would wait for it.
+            if query_role_or_none(node) is None:
+                node.kill()
+        outcome = recover_node(cluster, node, primary) or "the node follows the primary again"
+        with node.session() as connection:
+            node.wait_following(primary, connection)
+        rejoining.restore_sync_if_lowered(cluster, node, primary)
+    log.info("%s: %s", node.name, outcome)
+    return outcome
+
+
+def build_rejoin_remedy(cluster: Cluster, node: Node) -> Remedy:
+    return cluster.remedy("rejoin", "brings it back", node=node.name)
+
+
+def check_all_reachable(cluster: Cluster, consequence: str) -> None:
+    """Raise ClusterError if a node is partitioned or frozen: the primary's shutdown would wait for that node."""
+    for node in cluster.nodes:
+        cluster.check_connected(node, consequence)
+        if node.is_frozen():
+            remedies = make_text_remedy("its `resume()` unfreezes it")
+            raise ClusterError(f"the node is frozen, so {consequence}", node=node.name, remedy=remedies)
+
+
+def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
+    """Raise ClusterError if too few replicas would follow a new primary for `synchronous_standby_names`."""
+    with primary.session() as connection:
+        setting, streaming = sync_replication.read_sync_setting(connection), sql.list_streaming_replicas(connection, 0)
+    not_streaming = [n for n in cluster.nodes if n is not primary and not (n.name in streaming and n.control.running())]
+    if (left := len(cluster.nodes) - 1 - len(not_streaming)) < setting.guaranteed_replicas:
+        reason = f"a switchover would lower {setting}: {format_quantity(left, 'replica')} would follow the new primary"
+        remedies = [
+            *(build_rejoin_remedy(cluster, node) for node in not_streaming),
+            make_text_remedy("`cluster.synchronous()` can require fewer replicas"),
+        ]
+        raise ClusterError(reason, remedy=remedies)
+
+
+@contextlib.contextmanager
+def _freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
+    """Freeze the nodes that a relay has partitioned.
+
+    The failover connects to nodes directly, past the relays, and must not see nodes that their peers cannot reach.
+    """
+    cut = [node for node in map(cluster.node, cluster.partitioned()) if not isinstance(node.control, Isolatable)]
+    frozen = [node for node in cut if node.control.running() and not node.is_frozen()]
+    try:
+        for node in frozen:
+            node.control.pause()
+        yield
+    finally:
+        for node in frozen:
+            # Resuming fails if fencing has killed the node.
+            with contextlib.suppress(ClusterError):
+                node.control.resume()
+
+
+def _log_step(kind: str, **details: object) -> None:
+    if "took_ms" in details:
+        log.info("%s: %s", kind, build_event(kind, **details).describe())

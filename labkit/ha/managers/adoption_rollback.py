@@ -1,0 +1,125 @@
+"""Rollback of a failed or interrupted adoption, that is, of putting an existing cluster under an HA manager.
+
+The servers' state is saved before the adoption, so that it can be restored.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from pathlib import Path
+from typing import Any
+
+from labkit._internal import files
+from labkit.clusters import sql
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
+from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
+from labkit.clusters.system import processes
+from labkit.ha.managers import manager_record
+
+_AUTO_CONF, _SLOT_FOLDER = "postgresql.auto.conf", "pg_replslot"
+
+
+def save_node_state(node: Node, manager: str) -> None:
+    """Save a node's role, replication slots and postgresql.auto.conf before the adoption changes them."""
+    server = get_embedded_server(node)
+    saved = {"primary": server.starts_as_primary, "slots": server.list_files(_SLOT_FOLDER)}
+    files.write_atomically(_get_saved_state_path(node, manager, "json"), json.dumps(saved), mode=0o600)
+    files.write_atomically(
+        _get_saved_state_path(node, manager, "conf"),
+        (server.state.data / _AUTO_CONF).read_text(encoding="utf-8"),
+        mode=0o600,
+    )
+
+
+def restore_cluster(name: str, manager: str) -> None:
+    """Restore a primary, the settings and the slots of a stopped cluster, and delete its manager record.
+
+    The servers are left stopped. The saved files are deleted last, so that the next `up` repeats an interrupted
+    restore.
+    """
+    cluster = EmbeddedProvider().find(name)
+    assert cluster is not None
+    for node in cluster.nodes:
+        processes.kill_processes_in_folder(
+            get_embedded_server(node).state.data
+        )  # a server that was only just starting has no pid file yet
+        if (saved := _get_saved_state_path(node, manager, "conf")).exists():
+            get_embedded_server(node).put(_AUTO_CONF, saved.read_text(encoding="utf-8"))
+    primary = max(
+        cluster.nodes,
+        key=lambda node: (
+            *_rank_by_latest_write(get_embedded_server(node)),
+            _read_saved_node_state(node, manager).get("primary", False),
+        ),
+    )
+    get_embedded_server(primary).remove_file(
+        "standby.signal"
+    )  # Patroni starts even the primary as a standby, and then promotes it
+    primary.control.start()
+    primary.wait_ready(READY_DEADLINE_S)
+    names, replaced = (
+        {node.name for node in cluster.nodes},
+        not _read_saved_node_state(primary, manager).get("primary", True),
+    )
+    for other in cluster.without(primary.name).nodes:
+        with primary.session() as connection:
+            sql.create_slot(connection, other.name)  # the adoption replaced labkit's slots with the manager's
+        _drop_slots(
+            other, names if replaced else names - set(_read_saved_node_state(other, manager).get("slots", names))
+        )
+        if replaced and not get_embedded_server(other).starts_as_primary:
+            _repoint_stopped_replica(other, primary)
+    primary.control.stop()
+    for node in cluster.nodes:
+        for suffix in ("conf", "json"):
+            _get_saved_state_path(node, manager, suffix).unlink(missing_ok=True)
+    manager_record.delete(name)
+
+
+def read_newest_timeline(server: EmbeddedServer) -> int:
+    """Return the highest timeline in a server's pg_wal; 0 if it has no WAL."""
+    return max(
+        (int(file[:8], 16) for file in server.list_files("pg_wal") if re.fullmatch("[0-9A-F]{24}", file)), default=0
+    )
+
+
+def _rank_by_latest_write(server: EmbeddedServer) -> tuple[int, bool, int]:
+    """Return a sort key that is highest for the stopped server that accepted writes last.
+
+    The manager may have promoted another node meanwhile. A replica's latest checkpoint comes from its primary, so it is
+    never later than the primary's.
+    """
+    if not server.state.has_data:
+        return 0, False, 0
+    control_data = server.program("pg_controldata", "-D", server.data)
+    lsn = re.search(r"Latest checkpoint location:\s+(\w+)/(\w+)", control_data)
+    assert lsn is not None
+    return read_newest_timeline(server), server.starts_as_primary, int(lsn[1], 16) << 32 | int(lsn[2], 16)
+
+
+def _drop_slots(stopped: Node, names: set[str]) -> None:
+    """Delete slots of a stopped node. Patroni creates one for every other node, and unused slots retain WAL forever."""
+    for name in names:
+        if (slot := get_embedded_server(stopped).state.data / _SLOT_FOLDER / name).exists():
+            shutil.rmtree(slot)
+
+
+def _repoint_stopped_replica(replica: Node, primary: Node) -> None:
+    """Point a stopped replica at a new primary, and leave it stopped."""
+    replica.control.start()
+    replica.wait_ready(READY_DEADLINE_S)
+    replica.configure(replica.following(primary))
+    replica.control.stop()
+
+
+def _read_saved_node_state(node: Node, manager: str) -> dict[str, Any]:
+    """Return the node's saved role and slots; empty if the adoption ended before saving them."""
+    file = _get_saved_state_path(node, manager, "json")
+    return dict(json.loads(file.read_text(encoding="utf-8"))) if file.exists() else {}
+
+
+def _get_saved_state_path(node: Node, manager: str, suffix: str) -> Path:
+    return get_embedded_server(node).state.folder / f"before-{manager}.{suffix}"

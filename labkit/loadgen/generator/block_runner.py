@@ -1,0 +1,217 @@
+"""Running and recording blocks. A block is one timed load on one arm; its result is stored in run.json."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Generic, Protocol, TypeVar, runtime_checkable
+
+import numpy as np
+import numpy.typing as npt
+
+from labkit._internal.progress import Progress
+from labkit.loadgen.generator.arrivals import Arrivals, OpenLoop
+from labkit.loadgen.generator.generator_pool import GeneratorPool, LoadInterrupted
+from labkit.loadgen.generator.live_view import LiveView
+from labkit.loadgen.generator.spec import LoadSpec, merge_shard_results
+from labkit.loadgen.generator.targets import Target, uses_http
+from labkit.loadgen.workloads.append_rows import InsertWorkload
+from labkit.loadgen.workloads.base import Workload
+from labkit.loadgen.workloads.script.workload import ScriptWorkload
+from labkit.results import client_write_log, layout
+from labkit.results.layout import Table
+from labkit.results.schema import BLOCKS, BlockSchedulePosition, LoadBlock, LoadStats, OfferedLoad
+from labkit.results.store import Run
+
+_KEYS_PER_BLOCK = 10**12
+
+
+class TargetProvider(Protocol):
+    """A provider of a load's targets: either a set of nodes or an HTTP service."""
+
+    @property
+    def targets(self) -> tuple[Target, ...]: ...
+
+
+S = TypeVar("S", bound=TargetProvider, covariant=True)
+
+
+@runtime_checkable
+class RoutingStrategy(Protocol):
+    """A target provider that also decides how requests are routed. Without it, routing is round-robin."""
+
+    def apply_routing(self, load: LoadSpec) -> LoadSpec:
+        """Return a copy of the load spec that uses this routing."""
+        ...
+
+
+def build_block_spec(
+    run: Run,
+    block: int,
+    load: Workload,
+    targets: tuple[Target, ...],
+    arrivals: Arrivals,
+    duration_s: float,
+    timeout_s: float,
+    seed: int,
+) -> LoadSpec:
+    """Build the spec of a load without warm-up that is recorded as a block and honours the run's stop file."""
+    part, stop = run.tables.new("ops", block), layout.make_stop_file_path(run.path)
+    return LoadSpec(
+        load, targets, arrivals, duration_s, 0.0, timeout_s, seed, part, block, run.epoch_ns, stop_file=stop
+    )
+
+
+def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
+    """Read the latencies of the successful requests that were scheduled in a block's measurement window."""
+    latencies = [np.empty(0)]
+    for batch in run.batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
+        latency_ns = batch["latency_ns"].to_numpy()
+        due = block.due_mask(batch["start_ns"].to_numpy(), latency_ns) & (batch["outcome"] == "ok").to_numpy()
+        latencies.append(latency_ns[due] / 1e6)
+    return np.concatenate(latencies)
+
+
+@dataclass(frozen=True)
+class ScheduledBlock(Generic[S]):
+    """A block that has not run yet: its position in the schedule, workload, targets, arrival process and duration.
+
+    `before` prepares the servers for the block. `checked_share` is the fraction of an HTTP service's responses that are
+    verified in full.
+    """
+
+    cell: BlockSchedulePosition
+    load: Workload
+    serving: S
+    when: Arrivals
+    duration_s: float
+    before: Callable[[], None] = lambda: None
+    checked_share: float = 0.05
+
+
+@dataclass(frozen=True)
+class BlockRunner:
+    """Runs the blocks of a run in sequence. Use `dataclasses.replace` to continue with other settings."""
+
+    run: Run
+    generators: GeneratorPool
+    bar: Progress
+    warmup_s: float
+    timeout_s: float
+    seed: int
+    live: LiveView | None
+    widened_by: float = field(default=1.0, kw_only=True)
+    """The factor by which early stopping widens confidence intervals.
+
+    The factor is stored with each block, so that an interrupted run also has it.
+    """
+    stop_file: Path | None = field(default=None, kw_only=True)
+    """A block ends early when this file appears. By default, each block gets its own stop file."""
+
+    def on_block_start(self, from_ns: int, to_ns: int) -> None:
+        """Do nothing; subclasses override this hook. The arguments bound the measurement window, in monotonic ns."""
+
+    def run_block(self, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
+        """Run one block and record it in the run, even if it is interrupted.
+
+        For an HTTP service, the table `timings` gets a latency breakdown of the verified responses. For a mix of
+        scripts, the table `scripts` gets the script of each request. Raises LoadError, LoadInterrupted.
+        """
+        planned.before()
+        run, cell, load, serving, number = self.run, planned.cell, planned.load, planned.serving, len(self.run.blocks)
+        extra_table: Table | None = "scripts" if isinstance(load, ScriptWorkload) and len(load.scripts) > 1 else None
+        if planned.checked_share and uses_http(serving.targets):
+            extra_table = "timings"
+        seed = self.seed + cell.round  # all arms of a round get the same requests and arrival times
+        live = self.live if self.live and self.live.shows_each_second(planned.duration_s) else None
+        spec = replace(
+            build_block_spec(
+                run, number, load, serving.targets, planned.when, planned.duration_s, self.timeout_s, seed
+            ),
+            warmup_s=self.warmup_s,
+            live_file=live.file(number) if live else None,
+            checked_share=planned.checked_share,
+            beside=run.tables.new(extra_table, number) if extra_table else None,
+        )
+        if self.stop_file is not None:
+            spec = replace(spec, stop_file=self.stop_file)
+        if isinstance(load, InsertWorkload):
+            inserts = replace(load, first_key=number * _KEYS_PER_BLOCK)
+            spec = replace(spec, workload=inserts, ledger=layout.ledger_path(run.path, number))
+        if isinstance(serving, RoutingStrategy):
+            spec = serving.apply_routing(spec)
+        files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
+        if live:
+            live.begin(cell, planned.when, files)
+        length_s, began, progress_before_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.done
+        extra = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
+
+        def show_progress() -> None:
+            self.bar.update(progress_before_s + min(time.monotonic() - began, length_s))
+            if live:
+                live.update()
+
+        def on_start(start_ns: int) -> None:
+            self.on_block_start(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
+
+        try:
+            shards = self.generators.load(spec, show_progress, on_start)
+        except LoadInterrupted as interrupt:
+            if interrupt.results:
+                run.note_block(build_block_record(run, spec, cell, interrupt.results, **extra))
+            raise
+        finally:
+            if spec.stop_file is not None:
+                spec.stop_file.unlink(missing_ok=True)
+            if live:
+                live.end(files)
+        self.bar.update(progress_before_s + length_s)
+        # After an interrupt this step is skipped, and the ledger remains a file that labkit can still read.
+        if spec.ledger is not None:
+            client_write_log.move_to_table(spec.ledger, run, number)
+        block = build_block_record(run, spec, cell, shards, **extra)
+        run.note_block(block)
+        if self.live and not live:
+            self.live.add(block)
+        return block
+
+
+def build_block_record(
+    run: Run, spec: LoadSpec, cell: BlockSchedulePosition, shards: Sequence[LoadStats], **extra: Any
+) -> LoadBlock:
+    """Build a block record from a load and its shards' results. `extra` holds the experiment's own block fields."""
+    merged = merge_shard_results(shards)
+    if spec.policy != "round-robin":
+        cell = cell.changed(policy=spec.policy)
+    block_class = BLOCKS.get(run.experiment, LoadBlock)
+    block = (block_class if issubclass(block_class, LoadBlock) else LoadBlock)(
+        block=spec.block,
+        nodes=list(dict.fromkeys(name for target in spec.targets for name in target.behind or (target.name,))),
+        connections=_count_connections_per_target(spec),
+        **cell.as_json(),
+        **_compute_offered_load(spec, merged).as_json(),
+        **vars(merged),
+        **extra,
+    )
+    if len(shards) > 1 or merged.clock_bound_ns:
+        block = block.changed(shards=[vars(shard) for shard in shards])
+    return block
+
+
+def _count_connections_per_target(spec: LoadSpec) -> dict[str, int]:
+    if spec.clients:
+        return {spec.clients.name: spec.clients.connections}
+    return {target.name: target.connections for target in spec.targets}
+
+
+def _compute_offered_load(spec: LoadSpec, result: LoadStats) -> OfferedLoad:
+    begin_s = (result.warm_until_ns - result.from_ns) / 1e9
+    end_s = (result.to_ns - result.from_ns) / 1e9
+    if end_s <= begin_s:  # The load was interrupted during the warm-up.
+        begin_s, end_s = 0.0, max(end_s, 1e-9)
+    mean = spec.arrivals.schedule().mean(begin_s, end_s)
+    if isinstance(spec.arrivals, OpenLoop):
+        return OfferedLoad(vus=None, offered_per_s=mean, arrival=spec.arrivals.kind)
+    return OfferedLoad(vus=mean, think_s=spec.arrivals.think_s, offered_per_s=None)

@@ -1,0 +1,187 @@
+"""The choice of which arms of a run are compared, and the settings that differ within each pair.
+
+A difference in results has a known cause only if exactly one setting differs. All code that compares arms takes its
+pairs from here. A run stores them in run.json, and its report begins with them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Hashable, Mapping, Sequence
+from typing import get_args
+
+from labkit._internal.names import (
+    PRIMARY_ONLY,
+    PRIMARY_ONLY_MORE_CONNECTIONS,
+    REPLICAS,
+    Policy,
+    direct_arm_name,
+    multiprocess_arm_name,
+)
+from labkit._internal.number_formatting import format_quantity
+from labkit._internal.sync_replication_setting import ASYNC, LEVELS, REMOTE_LEVELS
+from labkit.results.schema import Block, Comparison, LoadBlock, QuorumCommitBlock, RouteBlock, SettingDifference
+
+Setting = str | float | None | tuple[str | float | None, ...]
+Settings = Mapping[str, Setting]
+SettingsByArm = Mapping[str, Mapping[Hashable, Settings]]
+"""Each block's settings, by arm and position in the schedule. Blocks at the same position are compared."""
+
+NODES, CONNECTIONS = "nodes that serve reads", "connections"
+CLOSED, OPEN = "closed loop", "open, constant rate"  # arms of measuring-honestly
+SELF_COMPARISON = ("A", "A again")  # the A/A test: the server compared with itself
+ACCESS_PATH_LABEL, POLICY, ROUTE = "way to them", "policy", "route"
+ROUND_ROBIN: Policy = "round-robin"  # Load generators also use this policy for several nodes.
+_RELATIVE_TOLERANCE = 0.01  # users and rates are means over the measured part, so stages make them vary slightly
+
+
+def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:
+    """Return a run's comparisons in the order of its arms; none if the experiment compares no arms."""
+    if costs := [block for block in blocks if isinstance(block, QuorumCommitBlock)]:
+        return _list_commit_level_comparisons(costs)
+    settings = _group_settings_by_arm([block for block in blocks if isinstance(block, LoadBlock) and block.counts])
+    pairs = {
+        "measuring-honestly": ((OPEN, CLOSED), SELF_COMPARISON),
+        "service": _list_service_arm_pairs(settings),
+        "routing": [(ROUND_ROBIN, arm) for arm in settings if arm != ROUND_ROBIN],
+    }.get(experiment)
+    if pairs is None:
+        return compare_read_arms(settings)
+    return [_compare_arms(settings, arm, against) for against, arm in pairs if {arm, against} <= settings.keys()]
+
+
+def _list_service_arm_pairs(settings: SettingsByArm) -> list[tuple[str, str]]:
+    """Return pairs of arms that differ in one thing: replicas, the HTTP service, its process count or its policy."""
+    alone, spread = (PRIMARY_ONLY, direct_arm_name(PRIMARY_ONLY)), (REPLICAS, direct_arm_name(REPLICAS))
+    policies = [name for name in get_args(Policy) if name in settings and name != ROUND_ROBIN]
+    processes = [
+        (PRIMARY_ONLY, multiprocess_arm_name(PRIMARY_ONLY)),
+        (multiprocess_arm_name(PRIMARY_ONLY), multiprocess_arm_name(REPLICAS)),
+    ]
+    return [
+        *zip(alone, spread, strict=True),
+        alone[::-1],
+        spread[::-1],
+        *processes,
+        *((ROUND_ROBIN, name) for name in policies),
+    ]
+
+
+def compare_read_arms(settings: SettingsByArm) -> list[Comparison]:
+    """Compare each arm with the first earlier arm that differs in exactly one setting, or else with the first arm.
+
+    The order is: primary only, primary with more connections, then the other arms as given.
+    """
+    order = sorted(
+        settings, key=lambda arm: (arm != PRIMARY_ONLY, arm not in (PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS))
+    )
+    by_arm = {}
+    for i, arm in enumerate(order[1:], 1):
+        candidates = [_compare_arms(settings, arm, against) for against in order[:i]]
+        by_arm[arm] = next((candidate for candidate in candidates if len(candidate.differs) == 1), candidates[0])
+    return [by_arm[arm] for arm in settings if arm in by_arm]
+
+
+def _group_settings_by_arm(blocks: Sequence[LoadBlock]) -> SettingsByArm:
+    settings: dict[str, dict[Hashable, Settings]] = {}
+    for block in blocks:
+        by_position = settings.setdefault(block.arm, {})
+        # In a sweep, a round has several blocks per arm, in the same order for all arms.
+        positions = ((block.workload, block.round, n) for n in itertools.count())
+        by_position[next(position for position in positions if position not in by_position)] = _get_block_settings(
+            block
+        )
+    return settings
+
+
+def _get_block_settings(block: LoadBlock) -> Settings:
+    total = sum((block.pools or block.connections).values())
+    return _get_routing_settings(block) | {
+        CONNECTIONS: f"{block.node_connections} to each node" if block.node_connections else total,
+        "load": (block.vus, block.think_s, block.offered_per_s, block.arrival),
+        "load generators": max(1, len(block.shards)),
+        "processes of the service": len(block.connections) if block.pools else 1,
+        "CPUs of a node": block.node_cpus,
+    }
+
+
+def _get_routing_settings(block: LoadBlock) -> dict[str, Setting]:
+    if isinstance(block, RouteBlock):
+        return {ROUTE: block.arm}  # all routes lead to the same replicas
+    way = "through the service" if block.pools else "direct"
+    return {NODES: ", ".join(block.nodes), ACCESS_PATH_LABEL: way, POLICY: block.policy or ROUND_ROBIN}
+
+
+def _compare_arms(settings: SettingsByArm, arm: str, against: str) -> Comparison:
+    candidate, baseline = settings[arm], settings[against]
+    pairs = [(baseline[position], candidate[position]) for position in candidate if position in baseline]
+    return Comparison(arm=arm, against=against, differs=_find_differences(pairs))
+
+
+def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[SettingDifference]:
+    """Return the settings that differ between baseline and candidate in any pair."""
+    differences = []
+    for name in pairs[0][0] if pairs else ():
+        unlike = [
+            (before[name], after[name]) for before, after in pairs if not _is_same_setting(before[name], after[name])
+        ]
+        if unlike:
+            before, after = (
+                " or ".join(dict.fromkeys(map(_format_setting, values))) for values in zip(*unlike, strict=True)
+            )
+            differences.append(SettingDifference(thing=name, before=before, after=after))
+    return differences
+
+
+def _is_same_setting(one: Setting, other: Setting) -> bool:
+    if isinstance(one, tuple) and isinstance(other, tuple):
+        return all(map(_is_same_setting, one, other))
+    if isinstance(one, int | float) and isinstance(other, int | float):
+        return math.isclose(one, other, rel_tol=_RELATIVE_TOLERANCE)
+    return one == other
+
+
+def _format_setting(value: Setting) -> str:
+    if isinstance(value, tuple):
+        vus, think_s, rate, arrival = value
+        if vus is None:
+            return f"{_format_setting(rate)} requests/s, {arrival}"
+        return format_quantity(float(vus), "user") + (
+            f" who think {1000 * float(think_s or 0):.3g} ms" if think_s else ""
+        )
+    if isinstance(value, int | float):
+        return f"{value:,.0f}" if value >= 100 or value == int(value) else f"{value:.3g}"
+    return "no limit" if value is None else value
+
+
+def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[Comparison]:
+    """Compare each synchronous_commit level with the next lower one, and each mode's lowest level with local."""
+    ladders: dict[str, list[str]] = {}
+    for block in sorted(blocks, key=lambda block: LEVELS.index(block.level)):
+        levels = ladders.setdefault(block.mode, [])
+        if block.level not in levels:
+            levels.append(block.level)
+    alone = [(ASYNC, level) for level in ladders.get(ASYNC, [])]
+    steps = list(itertools.pairwise(alone))
+    for mode in dict.fromkeys(block.mode for block in blocks if block.mode != ASYNC):
+        steps += itertools.pairwise([*alone[-1:], *((mode, level) for level in ladders[mode])])
+    candidates = [
+        Comparison(
+            arm="/".join(after), against="/".join(before), differs=_find_commit_setting_differences(before, after)
+        )
+        for before, after in steps
+    ]
+    # If level `local` was not measured, a mode's first level differs from async/off in two settings. Drop such pairs.
+    return [candidate for candidate in candidates if len(candidate.differs) == 1]
+
+
+def _find_commit_setting_differences(before: tuple[str, str], after: tuple[str, str]) -> list[SettingDifference]:
+    (mode, level), (other_mode, other_level) = before, after
+    if mode == ASYNC and level == "local" and other_level in REMOTE_LEVELS:
+        level = other_level  # without synchronous replicas, the remote levels behave like local
+    settings = [
+        {"replicas that commits wait for": mode, "synchronous_commit": level},
+        {"replicas that commits wait for": other_mode, "synchronous_commit": other_level},
+    ]
+    return _find_differences([(settings[0], settings[1])])

@@ -1,0 +1,266 @@
+"""The writers' ledger: a client-side log of each transaction before it is sent, and of its outcome.
+
+The load generator appends to a file outside the database: one fixed-size record before each transaction and one after.
+Each record is written unbuffered, so killing labkit loses none. The file is fsynced once a second, so a machine crash
+loses at most the last second. A transaction without a second record was in flight when labkit ended, and is read as
+`unknown`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import struct
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from labkit.errors import RunUnreadable
+from labkit.results import layout
+from labkit.results.schema import LAB_KILLED, WRITE_OUTCOMES
+from labkit.results.store import Run
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+Keys = np.ndarray[Any, np.dtype[np.int64]]
+OK, WARNED, FAIL, UNKNOWN = range(len(WRITE_OUTCOMES))
+SYNC_EVERY_S = 1.0
+
+_RECORD = struct.Struct("<qqi5sBB")
+_DTYPE = np.dtype(
+    [("key", "<i8"), ("t_ns", "<i8"), ("rows", "<i4"), ("sqlstate", "S5"), ("node", "u1"), ("kind", "u1")]
+)
+INTENT = 255
+_MAGIC = b"labkit ledger 1\n"
+
+
+class Ledger:
+    """The writer of a ledger file. Times are stored as ns since the run's epoch. `close` fsyncs the file.
+
+    After `most_transactions`, if given, the file is replaced by an empty one, so only a `LedgerTail` sees all records.
+    """
+
+    def __init__(self, path: Path, nodes: Sequence[str], epoch_ns: int, most_transactions: int | None = None) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self._path, self._header = path, _MAGIC + json.dumps(list(nodes)).encode() + b"\n"
+        self._file = self._create_file(path)
+        self._max_transactions, self._transactions = most_transactions, 0
+        self._epoch_ns = epoch_ns
+        self._closing = threading.Event()
+        # fsync runs in a thread, so that it does not block the load.
+        self._sync_thread = threading.Thread(target=self._sync_periodically, name="labkit-ledger", daemon=True)
+        self._sync_thread.start()
+
+    def record_intent(self, key: int, rows: int, node: int, now: int) -> None:
+        """Record that a transaction with `rows` rows, starting at `key`, is about to be sent to a node."""
+        if self._transactions == self._max_transactions:
+            self._rotate_file()
+        self._transactions += 1
+        os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, b"", node, INTENT))
+
+    def record_outcome(self, key: int, rows: int, node: int, now: int, outcome: int, sqlstate: str = "") -> None:
+        """Record the outcome of a transaction."""
+        os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, sqlstate.encode(), node, outcome))
+
+    def close(self) -> None:
+        if not self._closing.is_set():
+            self._closing.set()
+            self._sync_thread.join()
+            os.close(self._file)
+
+    def _create_file(self, path: Path) -> int:
+        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o644)
+        os.write(file, self._header)
+        return file
+
+    def _rotate_file(self) -> None:
+        next_path = self._path.with_name(f"{self._path.name}.next")
+        file = self._create_file(next_path)
+        next_path.replace(self._path)
+        os.dup2(file, self._file, inheritable=False)  # keeps the descriptor valid for the sync thread
+        os.close(file)
+        self._transactions = 0
+
+    def _sync_periodically(self) -> None:
+        ending = False
+        while not ending:
+            ending = self._closing.wait(SYNC_EVERY_S)
+            os.fsync(self._file)
+
+
+class LedgerEntry(NamedTuple):
+    """One record of a ledger. `kind` is INTENT or the transaction's outcome."""
+
+    key: int
+    t_ns: int
+    rows: int
+    node: str
+    kind: int
+
+
+class LedgerTail:
+    """A reader that follows a ledger while any process writes it, like `tail -F`. The file need not exist yet."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._unread = path, b""
+        self._file: int | None = None
+        self._nodes: list[str] | None = None
+
+    def read_new(self) -> list[LedgerEntry]:
+        """Return the complete records added since the last call, in order. Raises RunUnreadable."""
+        try:
+            current_inode = self._path.stat().st_ino  # check before reading: a replaced file gets no more records
+            if self._file is None:
+                self._file = os.open(self._path, os.O_RDONLY)
+                current_inode = os.fstat(self._file).st_ino
+        except FileNotFoundError:
+            return [] if self._file is None else self._read_new_entries(self._file)
+        entries = self._read_new_entries(self._file)
+        if os.fstat(self._file).st_ino != current_inode:
+            self.close()
+            entries += self.read_new()
+        return entries
+
+    def close(self) -> None:
+        if self._file is not None:
+            os.close(self._file)
+        self._file, self._nodes, self._unread = None, None, b""
+
+    def _read_new_entries(self, file: int) -> list[LedgerEntry]:
+        while more := os.read(file, 2**16):
+            self._unread += more
+        if self._nodes is None:
+            if self._unread[: len(_MAGIC)] != _MAGIC[: len(self._unread)]:
+                raise RunUnreadable(f"{self._path} is not a ledger")
+            names, ended, rest = self._unread[len(_MAGIC) :].partition(b"\n")
+            if not ended:
+                return []
+            self._nodes, self._unread = json.loads(names), rest
+        complete = len(self._unread) - len(self._unread) % _RECORD.size
+        records, self._unread = _RECORD.iter_unpack(self._unread[:complete]), self._unread[complete:]
+        return [LedgerEntry(key, t_ns, rows, self._nodes[node], kind) for key, t_ns, rows, _, node, kind in records]
+
+
+def read_ledger_columns(path: Path) -> tuple[dict[str, Any], int]:
+    """Return a ledger as the columns of `writes` (without `block`), and the number of transactions with no outcome.
+
+    An outcome is matched to the first unmatched intent with its key. An outcome without an intent still becomes a row,
+    so that the audit finds the defect. A partly written record is skipped. Raises RunUnreadable.
+    """
+    records, nodes = _read_records(path)
+    endings = records[records["kind"] != INTENT]
+    by_key = np.argsort(endings["key"], kind="stable")
+    endings = endings[by_key]
+    intents = records[records["kind"] == INTENT]
+    surplus = endings[_count_earlier_occurrences(endings["key"]) >= _count_occurrences(intents["key"], endings["key"])]
+    intents = np.concatenate([intents, surplus])
+    index = np.searchsorted(endings["key"], intents["key"]) + _count_earlier_occurrences(intents["key"])
+    has_outcome = np.zeros(len(intents), dtype=bool)
+    inside = index < len(endings)
+    has_outcome[inside] = endings["key"][index[inside]] == intents["key"][inside]
+    done = np.full(len(intents), -1, dtype=np.int64)
+    done[has_outcome] = endings["t_ns"][index[has_outcome]]
+    outcome = np.full(len(intents), UNKNOWN, dtype=np.int32)
+    outcome[has_outcome] = endings["kind"][index[has_outcome]]
+    sqlstate = np.full(len(intents), LAB_KILLED.encode(), dtype="S5")
+    sqlstate[has_outcome] = endings["sqlstate"][index[has_outcome]]
+    node = intents["node"].astype(np.int32)
+    node[has_outcome] = endings["node"][index[has_outcome]]  # behind a pooler, only the response identifies the server
+    distinct_states, codes = np.unique(sqlstate, return_inverse=True)
+    columns = {
+        "key": intents["key"],
+        "rows": intents["rows"],
+        "node": (node, nodes),
+        "intent_ns": intents["t_ns"],
+        "done_ns": done,
+        "outcome": (outcome, WRITE_OUTCOMES),
+        "sqlstate": (codes.astype(np.int32), [state.decode() for state in distinct_states]),
+    }
+    return columns, int((~has_outcome).sum())
+
+
+def _count_earlier_occurrences(keys: Keys) -> Keys:
+    """Return, for each key, the number of equal keys before it."""
+    order = np.argsort(keys, kind="stable")
+    ordered = keys[order]
+    before = np.empty(len(keys), dtype=np.int64)
+    before[order] = np.arange(len(keys)) - np.searchsorted(ordered, ordered)
+    return before
+
+
+def _count_occurrences(keys: Keys, wanted: Keys) -> Keys:
+    """Return how often each of `wanted` occurs in `keys`."""
+    ordered = np.sort(keys)
+    times: Keys = np.searchsorted(ordered, wanted, side="right") - np.searchsorted(ordered, wanted)
+    return times
+
+
+def count_records(path: Path) -> int:
+    """Return the number of records (intents and outcomes) in the file; 0 if it does not exist yet."""
+    try:
+        return len(_read_records(path)[0])
+    except (FileNotFoundError, RunUnreadable):  # the header is written just after the file is created
+        return 0
+
+
+def count_acknowledged(path: Path, node: str | None, since: int = 0) -> int:
+    """Count the transactions acknowledged by `node` (None: any) after the first `since` records; 0 without a file."""
+    try:
+        new, nodes = _read_records(path, since)
+    except (FileNotFoundError, RunUnreadable):
+        return 0
+    on_node = node is None or new["node"] == nodes.index(node)
+    return int(((new["kind"] == OK) & on_node).sum())
+
+
+def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], list[str]]:
+    """Return the complete records after the first `since`, and the node names.
+
+    Raises RunUnreadable, FileNotFoundError.
+    """
+    with path.open("rb") as file:
+        magic, names = file.readline(), file.readline()
+        if magic != _MAGIC or not names.endswith(b"\n"):
+            raise RunUnreadable(f"{path} is not a ledger, or is truncated before its first record")
+        file.seek(since * _DTYPE.itemsize, os.SEEK_CUR)
+        content = file.read()
+    return np.frombuffer(content, dtype=_DTYPE, count=len(content) // _DTYPE.itemsize), json.loads(names)
+
+
+def move_to_table(path: Path, run: Run, block: int) -> int:
+    """Move a finished ledger into the run's `writes` table. Return the number of transactions with no outcome."""
+    columns, without_outcome = read_ledger_columns(path)
+    with run.writer("writes", block) as writer:
+        writer.write({"block": np.full(len(columns["key"]), block, np.int32), **columns})
+    path.unlink()
+    return without_outcome
+
+
+def has_writes(run: Run) -> bool:
+    """Return whether the run has a record of its writes, in the `writes` table or in a leftover ledger."""
+    return run.has("writes") or bool(layout.list_ledgers(run.path))
+
+
+def read_writes(run: Run, block: int | None = None) -> pd.DataFrame:
+    """Return the `writes` table, or one block of it, including ledgers left behind when labkit was killed.
+
+    Raises RunUnreadable if there is neither a table nor a ledger.
+    """
+    import pandas as pd  # imported late: load generators do not need it
+
+    frames = [run.table("writes", block=block)] if run.has("writes", block) else []
+    for path in layout.list_ledgers(run.path, layout.optional_block_prefix(block)):
+        columns, _ = read_ledger_columns(path)
+        plain = {
+            name: pd.Categorical.from_codes(value[0], value[1]) if isinstance(value, tuple) else value
+            for name, value in columns.items()
+        }
+        frames.append(pd.DataFrame({"block": layout.parse_block_number(path), **plain}))
+    if not frames:
+        what = "ledger of writes" if block is None else f"ledger of trial {block}"
+        raise RunUnreadable(f"{run.id} holds no {what}, so there is nothing to audit")
+    return pd.concat(frames, ignore_index=True) if len(frames) > 1 else frames[0]

@@ -1,0 +1,54 @@
+"""The result of loading several arms in short, alternating time slices."""
+
+from __future__ import annotations
+
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
+
+from labkit.results.schema.base import StoredModel
+
+_Count = Annotated[int, Field(ge=0, lt=2**63)]
+_Positive = Annotated[float, Field(ge=1e-9, allow_inf_nan=False)]
+
+
+class ArmTimeSlices(StoredModel):
+    """One arm's time slices, summed into consecutive batches. The batches of all arms cover the same periods."""
+
+    nodes: list[str]  # the nodes that served the arm
+    connections: int  # the total over all nodes
+    responses: list[_Count] = Field(min_length=1)  # correct responses in each batch
+    seconds: list[_Positive]  # the measured duration of the arm's time slices, in each batch
+    sqlstates: dict[str, _Count] = {}  # requests that failed, by SQLSTATE
+    problems: dict[str, str] = {}  # the first error message for each SQLSTATE
+
+    @model_validator(mode="after")
+    def _has_a_time_for_each_count(self) -> Self:
+        if len(self.responses) != len(self.seconds):
+            raise ValueError("every batch needs a number of responses and a time")
+        return self
+
+    @property
+    def rates(self) -> list[float]:
+        """Requests per second in each batch."""
+        return [responses / seconds for responses, seconds in zip(self.responses, self.seconds, strict=True)]
+
+    @property
+    def errors(self) -> int:
+        return sum(self.sqlstates.values())
+
+
+class InterleavedResult(StoredModel):
+    """One workload on several arms in alternating time slices, for throughput ratios. Single requests are not kept."""
+
+    workload: str
+    node_cpus: _Positive | None = None  # the CPU quota of each node; None: the nodes shared the machine's cores
+    turn_s: float = Field(default=0.0, ge=0)  # the length of a time slice
+    arms: dict[str, ArmTimeSlices] = {}  # empty if the measurement was skipped
+    skipped: str = ""  # why the arms could not be interleaved
+
+    @model_validator(mode="after")
+    def _has_paired_batches(self) -> Self:
+        if len({len(arm.seconds) for arm in self.arms.values()}) > 1:
+            raise ValueError("all arms need the same number of batches")
+        return self
