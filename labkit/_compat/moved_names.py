@@ -148,7 +148,9 @@ NAMES = {
     "dataset.seeding.SeedReport": "results.schema.run_record.SeedingStats",
     "experiments.failover.durability_matrix": "experiments.durability_matrix.runner.durability_matrix",
     "experiments.failover.run_failover": "experiments.failover.runner.run_failover",
-    "experiments.read_consistency.findings.anomalies": "experiments.read_consistency.policy_stats.compute_anomaly_rates",
+    "experiments.read_consistency.findings.anomalies": (
+        "experiments.read_consistency.policy_stats.compute_anomaly_rates"
+    ),
     "experiments.read_consistency.findings.blocks": "experiments.read_consistency.policy_stats.list_completed_blocks",
     "experiments.read_consistency.findings.costs": "experiments.read_consistency.policy_stats.compute_policy_costs",
     "experiments.read_consistency.findings.first_reads": (
@@ -229,16 +231,16 @@ NAMES |= {f"analysis.report.sentences.{name}": f"_compat.sentences.{name}" for n
 _IMPORTED = {
     "Run": "results.store.Run",
     "Words": "analysis.formatting.TextTable",
-    "answer": "analysis.answers.run_comparison.build_answer",
+    "answer": "analysis.summaries.run_comparison.summarize_comparison",
     "arm_in_prose": "analysis.formatting.arm_with_article",
     "arm_words": "analysis.formatting.arm_label",
     "capital": "analysis.formatting.capitalize_first",
-    "count": "_internal.units.count",
+    "count": "_internal.number_formatting.format_quantity",
     "each": "analysis.frames.row_helpers.iter_rows",
-    "instead": "analysis.formatting.placeholder_table",
-    "interval": "analysis.formatting.percent_interval",
+    "instead": "analysis.formatting.build_placeholder_table",
+    "interval": "analysis.formatting.format_percent_interval",
     "matching": "analysis.frames.row_helpers.filter_rows",
-    "percent": "analysis.formatting.percent",
+    "percent": "analysis.formatting.format_percent_one_decimal",
 }
 NAMES |= {
     f"analysis.report.{module}.{name}": today for module in ("sentences", "tables") for name, today in _IMPORTED.items()
