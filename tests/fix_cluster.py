@@ -131,7 +131,7 @@ def _put_cheap_login(connection: Connection, name: str, password: str, attribute
 
 
 def _cached_initdb(cache: Path) -> Callable[..., None]:
-    """Return a stand-in for `creation.initdb` that runs initdb once per PostgreSQL build, and then copies its files."""
+    """Return a stand-in for `run_initdb` that runs initdb once per PostgreSQL build, and then copies its files."""
     kept: dict[tuple[Path, ServerAccount, str], Path] = {}
 
     def initdb(

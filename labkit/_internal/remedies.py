@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 RemedyVerb = str
-"""A key of `VERBS`."""
+"""A key of `REMEDY_TEMPLATES`."""
 RemedyArgument = str | int | float | bool
 DEFAULT_PROVIDER = "embedded"
 """The provider of a cluster that does not name one."""
@@ -65,7 +65,7 @@ class Remedy:
     """A suggested fix: `Remedy("rejoin", "makes it a replica", node="pg1", name="lab", provider="embedded")`.
 
     Attributes:
-        verb: the action, a key of `VERBS`.
+        verb: the action, a key of `REMEDY_TEMPLATES`.
         effect: what the action achieves, such as `makes it a replica`. It is printed after the action and may be empty.
         arguments: the verb's arguments, by name.
     """

@@ -1,7 +1,7 @@
 """The `labkit` command line: one module per command or group of commands, and their shared options and output.
 
-Commands only parse arguments and print results; the work is done in the other packages. `help_text.GROUPS` lists every
-command and its module.
+Commands only parse arguments and print results; the work is done in the other packages.
+`help_text.COMMAND_GROUPS` lists every command and its module.
 
 Exit codes: 0 success, 1 a check failed, 2 bad usage or the command could not run, 130 Ctrl-C, 143 SIGTERM.
 """

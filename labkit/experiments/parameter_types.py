@@ -62,7 +62,7 @@ class TextConversion:
 
 
 def one_of(*values: object) -> TextConversion:
-    """Return a `TextForm` that accepts exactly these values, each written as its `str`."""
+    """Return a `TextConversion` that accepts exactly these values, each written as its `str`."""
     known = {str(value): value for value in values}
 
     def parse_choice(text: str) -> object:

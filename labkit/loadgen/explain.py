@@ -84,7 +84,7 @@ def explain_on_primary_and_replica(
     per_s: float = math.inf,
     overtime_s: float = 0.0,
 ) -> StatementExplained:
-    """Run EXPLAIN ANALYZE up to `MAX_TURNS` times on each server as the application user, in the order A B, B A, ….
+    """Run EXPLAIN ANALYZE repeatedly on each server as the application user, in the order A B, B A, ….
 
     Stop after `seconds`, or up to `overtime_s` later while there are too few executions for a confidence interval. Each
     execution is a read-only transaction that is rolled back, and at most `per_s` run per second.
@@ -136,7 +136,7 @@ def time_concurrent_cpu_query(
     """Run the CPU-only control query in `sessions` concurrent sessions; return each node's mean time per repetition.
 
     Concurrency reveals the number of cores: a single session is as fast on two cores as on sixteen. Raises the same
-    errors as `compare_executions`.
+    errors as `explain_on_primary_and_replica`.
     """
     deadline = time.monotonic() + seconds
     with ThreadPoolExecutor(sessions) as threads, contextlib.ExitStack() as stack:
@@ -166,7 +166,7 @@ def read_buffer_counts(node: Node) -> tuple[int, int]:
 
 
 def fetch_plan_text(node: Node, statement: BoundStatement, timeout_s: float) -> str:
-    """Return the EXPLAIN ANALYZE output as psql would show it. Raises the same errors as `compare_executions`."""
+    """Return the EXPLAIN ANALYZE output as psql shows it. Raises the errors of `explain_on_primary_and_replica`."""
     with _open_session(node, timeout_s) as session:
         session.explain(statement, _TEXT_OPTIONS)  # warm up: a new session also reads the catalogue
         return session.explain(statement, _TEXT_OPTIONS)

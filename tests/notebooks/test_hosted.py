@@ -62,7 +62,7 @@ EXECUTE = """
 import json, pathlib, sys
 from labkit.course.runtime import headless
 for name, parameters in json.loads(sys.argv[1]).items():
-    headless.execute(pathlib.Path(f"{name}.ipynb"), parameters, pathlib.Path(f"done-{name}.ipynb"))
+    headless.execute_lesson(pathlib.Path(f"{name}.ipynb"), parameters, pathlib.Path(f"done-{name}.ipynb"))
 """
 
 

@@ -76,7 +76,8 @@ class Clip:
 def render_replay_html(reels: Sequence[Clip], *, with_script: bool = True) -> str:
     """Return self-contained HTML for a replay. With several clips, the reader gets buttons to choose one.
 
-    A page with a Content Security Policy omits the script here and includes `build_script()` once, below all replays.
+    A page with a Content Security Policy omits the script here and includes `build_animation_script()` once,
+    below all replays.
     """
     if not reels or not all(clip.frames for clip in reels):
         raise ValueError("a replay needs at least one clip, and each clip at least one frame")

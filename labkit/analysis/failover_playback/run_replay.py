@@ -170,7 +170,7 @@ class Replay:
         return bool(self.reels)
 
     def html(self, *, with_script: bool = True) -> str:
-        """Return self-contained HTML. Without the script, the page must include `animation.build_script()` below it."""
+        """Return self-contained HTML. Without the script, the page must add `build_animation_script()` below it."""
         return render_replay_html(self.reels, with_script=with_script) if self else f"<p>{escape(repr(self))}</p>"
 
     def _repr_html_(self) -> str:

@@ -282,7 +282,10 @@ def choose_time_bin_widths(blocks: Sequence[LoadBlock]) -> list[float]:
 
 @cache_per_run
 def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
-    """Read the requests of `counted_blocks`, in the order the blocks ran. Raises RunUnreadable if there are none."""
+    """Read the requests of `list_result_blocks`, in the order the blocks ran.
+
+    Raises RunUnreadable if there are none.
+    """
     facts = list_result_blocks(run)
     if not facts:
         raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")

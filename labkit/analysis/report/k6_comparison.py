@@ -52,7 +52,7 @@ def _summarize_main_arms(run: Run) -> pd.DataFrame:
 
 
 def format_table(results: pd.DataFrame) -> pd.DataFrame:
-    """Format the result of `collect_results` for display, with one column for each of its rows."""
+    """Format the result of `collect_k6_and_run_results` for display, with one column for each of its rows."""
     formatted = pd.DataFrame(tables.figures(results, *tables.FIGURES))
     arms = [arm_label(arm) if arm else "" for arm in results["arm"]]
     arms = ["(iterations)" if unit == "iterations" else arm for arm, unit in zip(arms, results["counted"], strict=True)]

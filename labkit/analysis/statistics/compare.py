@@ -166,7 +166,7 @@ def _compare_metrics(
 def paired(
     before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock], metrics: Sequence[str] = METRICS
 ) -> list[dict[str, Any]]:
-    """Compare the blocks `after` with `before`, pairwise. Return one dict of `FIELDS` per metric; see `arms`."""
+    """Compare the blocks `after` with `before`, pairwise. Return one dict per metric, with the columns of `arms`."""
     units_before, units_after = ([[block] for block in side] for side in (before, after))
     factor = max((block.facts.widening for block in (*before, *after)), default=1.0)
     return _compare_metrics(
@@ -457,7 +457,7 @@ def comparable(a: RunGroup, b: RunGroup) -> None:
 
     Raises BadInput if A or B is empty, if a run appears twice among more than two (even as a copy in another folder),
     if the experiments differ, or if the runs share no workload and arm. Raises RunUnreadable if the experiment is not
-    in `COMPARABLE`.
+    in `COMPARABLE_EXPERIMENTS`.
     """
     all_runs = [*a, *b]
     if not a or not b:

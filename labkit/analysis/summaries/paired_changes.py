@@ -74,8 +74,8 @@ def get_interval_widening_factor(run: Run) -> float:
 def build_arm_comparison_rows(run: Run, arm: str, against: str, metric: str) -> list[KeyFigure]:
     """Return a summary row for each workload that both arms measured in the same rounds.
 
-    `metric` is a key of `MEASURES`. If the arms also alternated in short time slices, the throughput change comes from
-    those slices. The row's two values always come from the rounds.
+    `metric` is a key of `METRIC_LABELS_AND_DIRECTIONS`. If the arms also alternated in short time slices, the
+    throughput change comes from those slices. The row's two values always come from the rounds.
     """
     rounds, rows = frames.rounds(run), []
     widened_by = get_interval_widening_factor(run)

@@ -36,7 +36,7 @@ _PROGRAMS |= {
     # end of generated
 }
 COPY_COMMAND = ("cp", "-R", "-p", "-P", "--")
-"""The command that copies a new cluster's data. `find_in_folder` recognizes it by these exact arguments."""
+"""The command that copies a new cluster's data. `find_processes_in_folder` recognizes it by these exact arguments."""
 _LAUNCHED: dict[int, subprocess.Popen[bytes]] = {}
 """Servers that are children of this Python process, to be reaped when they exit."""
 _PAUSE_BEFORE_SIGNAL_S = 0.005
@@ -48,7 +48,7 @@ def launch_detached(
 ) -> int:
     """Start a program that outlives this process, with its output appended to `log`, and return its pid.
 
-    `extra` adds variables to `server_environment()`.
+    `extra` adds variables to `build_server_environment()`.
     """
     with log.open("ab") as output:
         process = subprocess.Popen(
@@ -204,7 +204,10 @@ def kill_processes_in_folder(folder: Path, deadline_s: float = 10.0) -> bool:
 
 
 def _freeze_children_of_initdb(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
-    """Stop and return initdb's children: it starts its servers through a shell, which `find_in_folder` misses."""
+    """Stop and return initdb's children.
+
+    initdb starts its servers through a shell, which `find_processes_in_folder` misses.
+    """
     children = []
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):

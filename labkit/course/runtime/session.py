@@ -220,7 +220,7 @@ class LessonSession:
 
         Raises RunError if the run meets the `fail_if` condition.
         """
-        if not progress.is_executing_report():  # `headless.execute` appends these cells to the notebook instead
+        if not progress.is_executing_report():  # `headless.execute_lesson` appends these cells to the notebook instead
             self._show_extra_sections()
         run = self._namespace.get("run", self._run)
         if isinstance(run, Run) and self.p is not None and self.p.fail_if != "never":

@@ -166,7 +166,10 @@ class AnomalyPrediction:
 
 
 def list_anomaly_predictions(run: Run) -> list[AnomalyPrediction]:
-    """Return a `Guess` for each anomaly in the first scenario; empty if no `expect_…` parameter names a policy."""
+    """Return an `AnomalyPrediction` for each anomaly in the first scenario.
+
+    The result is empty if no `expect_…` parameter names a policy.
+    """
     if not any(run.parameters.get(names.expectation_parameter_name(anomaly)) for anomaly in ANOMALIES):
         return []
     rates = filter_first_scenario(compute_anomaly_rates(run))

@@ -139,7 +139,7 @@ def check_row_consistency(
     primary_since: dict[str, int],
     levels: Sequence[SyncCommitLevel] = (),
 ) -> ConsistencyResult:
-    """Check the given rows of `sessions` and `snapshots`; see `check_block`."""
+    """Check the given rows of `sessions` and `snapshots`; see `check_block_consistency`."""
     ops, bound_ns = SessionOperations(sessions), int(bound_ms * 1e6)
     node = sessions["node"].astype("category")
     late = session_guarantees.find_bounded_staleness_violations(ops, bound_ns)

@@ -1,4 +1,4 @@
-"""The `RunExercise` class, and checks that grade a number, a choice or a prediction against a recorded run."""
+"""The `RecordedRunExercise` class, and checks that grade a number, a choice or a prediction against a recorded run."""
 
 from __future__ import annotations
 

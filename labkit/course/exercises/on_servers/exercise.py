@@ -1,4 +1,4 @@
-"""The `Exercise` class for live clusters, the files that track its state, and helpers for setup and checks."""
+"""The `LiveClusterExercise` class, the files that track its state, and helpers for setup and checks."""
 
 from __future__ import annotations
 

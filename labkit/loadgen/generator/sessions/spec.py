@@ -21,7 +21,7 @@ class SessionWorkload:
         registers: the number of shared registers, at most the number of sessions.
         reloads: how many times a session rereads the register that it has just written.
         levels: the synchronous_commit levels, assigned to the sessions round-robin.
-        after_write_s, wait_s, poll_s: settings of the read policy, see `session_policies.make_router`.
+        after_write_s, wait_s, poll_s: settings of the read policy, see `session_policies.make_read_router`.
         timeout_s: the timeout of one statement, and of one script.
         scripts: scripts that run on the same node as each register access: a read-only script with each read, and a
             writing script with each write.
