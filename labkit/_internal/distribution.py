@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from importlib.metadata import Distribution
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 FULL_NAME = "postgres-labkit"
 SLIM_NAME = "postgres-labkit-slim"
 """The same code, with only the dependencies that analysis needs."""
