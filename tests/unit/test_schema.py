@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 from collections.abc import Callable
@@ -21,7 +22,7 @@ from labkit.errors import RunUnreadable
 from labkit.experiments import catalogue
 from labkit.experiments.experiment_declaration import RUN_KINDS
 from labkit.experiments.quorum_commit import findings as quorum_commit
-from labkit.results import event_types, failover_steps
+from labkit.results import event_types
 from labkit.results.schema import (
     BLOCKS,
     Event,
@@ -34,7 +35,7 @@ from labkit.results.schema import (
 )
 from labkit.results.store import Run, RunStore, read_run
 
-README = paths.project_folder() / "data" / "README.md"
+RUN_FORMAT = paths.docs_folder() / "run_format.md"
 SAMPLES = sorted(path.parent for path in paths.sample_runs_folder().glob("*/*/run.json"))
 # Runs recorded by earlier releases.
 OLDER = sorted(path.parent for path in lists.FOLDER.glob("*/runs/*/*/run.json"))
@@ -278,8 +279,17 @@ def fields(kind: type[StoredModel]) -> set[str]:
     return {field.alias or name for name, field in kind.model_fields.items()}
 
 
-def test_data_readme_documents_every_field() -> None:
-    named = set(re.findall(r"`(\w+)`", README.read_text(encoding="utf-8")))
-    every = fields(RunRecord).union(*map(fields, BLOCKS.values()))
-    assert every - named == set()
-    assert event_types.types_by_kind().keys() - {step.failed for step in failover_steps.TRIAL} - named == set()
+def commented_fields(kind: type[StoredModel]) -> set[str]:
+    """Return the fields that have a comment beside or above their declaration, in the class or one of its bases."""
+    source = "".join(inspect.getsource(base) for base in kind.__mro__ if issubclass(base, StoredModel))
+    return {*re.findall(r"(?m)^    (\w+): .*  # ", source), *re.findall(r"(?m)^    # .*\n    (\w+): ", source)}
+
+
+@pytest.mark.parametrize("kind", dict.fromkeys([RunRecord, *BLOCKS.values()]), ids=lambda kind: kind.__name__)
+def test_every_field_is_documented_in_the_manual_or_in_its_class(kind: type[StoredModel]) -> None:
+    named = set(re.findall(r"`(\w+)`", RUN_FORMAT.read_text(encoding="utf-8")))
+    assert fields(kind) - named - commented_fields(kind) == set()
+
+
+def test_every_event_class_has_a_docstring() -> None:
+    assert [kind for kind, event in event_types.types_by_kind().items() if not event.__doc__] == []
