@@ -1,4 +1,4 @@
-"""The example of docs/more_load.md, with servers, scheduler, workers and client each in a network namespace."""
+"""The Dask example of docs/load.md, with servers, scheduler, workers and client each in a network namespace."""
 
 import contextlib
 import os
@@ -62,7 +62,7 @@ def on_host():
 @pytest.mark.usefixtures("lab_data")
 def test_workers_on_other_hosts_load_attached_servers(on_host, tmp_path):
     (example,) = re.findall(
-        r"(?ms)^```python\n(.*?)^```", (paths.docs_folder() / "more_load.md").read_text(encoding="utf-8")
+        r"(?ms)^python - <<'EOF'\n(.*?)^EOF$", (paths.docs_folder() / "load.md").read_text(encoding="utf-8")
     )
     scheduler = f"tcp://{HOSTS['scheduler']}:8786"
     for old, new in {"tcp://scheduler:8786": scheduler, "1_000_000": "2000", "duration_s=30": SLOW}.items():
