@@ -13,6 +13,8 @@ from generate.marks import filled
 from labkit._internal import paths
 
 HOME = paths.project_folder()
+_PAGES = ("README.md", "CONTRIBUTING.md", "data/*.md", "docs/**/*.md")
+"""The pages that are searched for generated regions. Any region may appear on any of them."""
 
 
 def texts() -> Iterator[tuple[Path, str]]:
@@ -20,7 +22,7 @@ def texts() -> Iterator[tuple[Path, str]]:
     for name in code.FILES:
         yield HOME / name, filled((HOME / name).read_text(encoding="utf-8"), code.TEXTS)
     yield HOME / "labkit" / "__init__.pyi", code.public_names(HOME / "labkit" / "__init__.pyi")
-    for page in (HOME / "README.md", HOME / "data" / "README.md", *sorted(paths.docs_folder().glob("*.md"))):
+    for page in sorted(page for pattern in _PAGES for page in HOME.glob(pattern)):
         yield page, pages.written(page)
     for lesson in declared.lessons():
         yield paths.notebooks_folder() / lesson, lessons.written(lesson)

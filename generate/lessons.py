@@ -9,6 +9,7 @@ from typing import Any
 
 from generate import pages
 from generate.declared import experiments, lessons
+from generate.markdown import table
 from generate.marks import filled
 from generate.parameter_cells import parameter_cell
 from labkit._internal import paths
@@ -58,7 +59,7 @@ def _way(lesson: str) -> str:
 def _map() -> str:
     numbered = [(each.partition("_")[0], each) for each in lessons()[1:]]
     rows = [(PARTS.get(number, ""), number, _link(each), f"{load_lesson(each).quick_s} s") for number, each in numbered]
-    return pages.table(("part", "lesson", "question", "runs for"), rows).replace("|---", "|:--")
+    return table(("part", "lesson", "question", "runs for"), rows).replace("|---", "|:--")
 
 
 def _link(lesson: str) -> str:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from generate import experiment_tables
 from generate.declared import experiments, lessons, presets
+from generate.markdown import listed, table
 from generate.marks import Texts, filled
 from labkit.experiments.load_parameters import WorkloadOrScriptParameters
-from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.loadgen.routing.balancers.supported import BALANCERS
 from labkit.results import schema
 
@@ -20,34 +20,15 @@ def written(page: Path) -> str:
     return re.sub(r"# \d+ lessons\b", f"# {len(lessons())} lessons", text)
 
 
-def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """A table in Markdown."""
-    first, *others = (f"| {' | '.join(map(str, row))} |" for row in (head, *rows))
-    return "\n".join([first, "|" + "---|" * len(head), *others])
-
-
-def listed(words: Sequence[str], last: str = "and") -> str:
-    """`a, b and c`."""
-    return f"{', '.join(words[:-1])} {last} {words[-1]}" if len(words) > 1 else words[0]
-
-
-def _parameters() -> str:
-    rows = [
-        (f"`{row['name']}`", "" if row["default"] == "" else f"`{row['default']}`", row["range"], row["meaning"])
-        for row in ReadScaling.table()
-    ]
-    return table(("name", "default", "range", "meaning"), rows)
-
-
 _A_BLOCK_IS = {
-    schema.LoadBlock: "a load",
-    schema.RouteBlock: "a load on one route",
-    schema.TrialBlock: "a trial",
-    schema.ManagedFailoverBlock: "a trial of a managed cluster",
-    schema.ConsistencyBlock: "sessions under one read policy in one scenario",
-    schema.QuorumCommitBlock: "the cost of one mode and level",
-    schema.StreamingReplicationBlock: "the commits of one level; what was seen of them stands in the events",
-    schema.PromotionAttemptBlock: "an attempt",
+    schema.LoadBlock: "one period of load",
+    schema.RouteBlock: "one period of load on one route",
+    schema.TrialBlock: "one failover trial",
+    schema.ManagedFailoverBlock: "one fault trial on a cluster with an HA manager",
+    schema.ConsistencyBlock: "one period of reads and writes, with one read policy and one scenario",
+    schema.QuorumCommitBlock: "one period of writes, with one replication mode and commit level",
+    schema.StreamingReplicationBlock: "the commits at one level; the events record when they became visible",
+    schema.PromotionAttemptBlock: "one attempt to promote a replica",
 }
 
 
@@ -60,7 +41,8 @@ def _blocks() -> str:
 
 
 def _samples() -> str:
-    return "\n".join(f"    make sample NAME={name}" for each in experiments() for name in presets(each, "sample"))
+    commands = [f"make sample NAME={name}" for each in experiments() for name in presets(each, "sample")]
+    return "\n".join(["```sh", *commands, "```"])
 
 
 def _with_own_queries() -> str:
@@ -74,19 +56,19 @@ def _balancers() -> str:
         (
             each.title,
             f"`{each.name}`",
-            f"`{each.package}` of {'Python' if each.in_package else 'Debian'}",
+            f"`{each.package}` ({'Python' if each.in_package else 'Debian'})",
             ".".join(map(str, each.oldest)),
             ", ".join(f"`{mode}`" for mode in each.modes),
         )
         for each in BALANCERS.values()
     ]
-    return table(("balancer", "name", "package", "oldest version", "modes, the default first"), rows)
+    return table(("balancer", "name", "package", "oldest version", "modes (default first)"), rows)
 
 
 TEXTS: Texts = {
+    **experiment_tables.TEXTS,
     "balancers": _balancers,
     "any balancer": lambda: listed([each.title for each in BALANCERS.values()], "or"),
-    "parameters of read-scaling": _parameters,
     "blocks": _blocks,
     "samples": _samples,
     "experiments on own queries": _with_own_queries,

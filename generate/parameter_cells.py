@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import get_origin
 
-from generate.pages import listed
+from generate.markdown import listed
 from labkit.course.runtime.lesson_spec import Lesson
 from labkit.errors import BadInput
 from labkit.experiments.parameters import Parameters
