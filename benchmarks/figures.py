@@ -54,7 +54,7 @@ FIGURES: dict[str, dict[str, Callable[[Run], Sheet]]] = {
 }
 """Experiment -> name of the figure in docs/ -> what draws it."""
 REPORT = "report"
-"""The README's picture: the first screen of a failover's report."""
+"""The picture in docs/reports.md: the first screen of a failover's report."""
 _SCREEN = "1100,598"  # down to the end of the cards
 
 
@@ -73,7 +73,7 @@ def first_screen(run: Run, picture: Path) -> None:
 @click.command()
 @click.argument("run_name", metavar="RUN")
 def main(run_name: str) -> None:
-    """Draw the pictures that docs/ has of RUN's experiment. The README's is that of the failover 3c6e03."""
+    """Draw the pictures that docs/ has of RUN's experiment. That of reports.md shows the failover 3c6e03."""
     run = labkit.open_run(run_name)
     if run.experiment == "failover":
         path = paths.docs_folder() / f"{REPORT}.png"

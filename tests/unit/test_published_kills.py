@@ -6,7 +6,6 @@ import re
 
 import pandas as pd
 
-from labkit import open_run
 from labkit._internal import paths
 from labkit.analysis.statistics.intervals import proportion_interval
 
@@ -50,10 +49,3 @@ def test_async_failover_to_lagging_replicas_lost_thousands_of_rows_in_every_tria
     rows = pd.read_csv(paths.reference_data_folder() / "failover_trials.csv.gz").query("mode == 'async'")
     assert rows.loc[rows["fault"] == "kill-all-behind", "lost"].min() >= 2000
     assert "thousands once the replicas are" in README
-
-
-def test_readme_quotes_the_heading_of_the_pictured_run() -> None:
-    (path,) = paths.sample_runs_folder().glob("failover/*-3c6e03")
-    heading = open_run(path).answer.heading
-    assert f"[![A report: {heading}" in README
-    assert f"print(run.answer.heading)  # {heading}\n" in README
