@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import subprocess
-import textwrap
 
 import psutil
 import pytest
@@ -77,7 +76,7 @@ def test_student_cannot_submit_the_runs_of_another_os_user_through_a_symlink(stu
     student.run("sh", "-c", 'rm -rf labkit/runs && ln -s "$0/runs" labkit/runs', neighbour.data)
 
     page = (paths.docs_folder() / "teaching.md").read_text(encoding="utf-8")
-    loop = textwrap.dedent(re.search(r"^    for student.*\n.*install -d.* class.*\n(.*\n)*?    done\n", page, re.M)[0])
+    loop = re.search(r"^for student.*\n.*install -d.* class.*\n(.*\n)*?done\n", page, re.M)[0]
     loop = loop.replace("ann bob cem", f"{student.name} {neighbour.name}").replace("/home/", "$HOMES/")
     (tmp_path / "sudo").write_text(SUDO)
     (tmp_path / "sudo").chmod(0o755)

@@ -6,7 +6,6 @@ import ast
 import os
 import re
 import subprocess
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -22,9 +21,9 @@ LABKIT = '#!/bin/sh\ncat "$ANSWERS/$(basename "${LABKIT_DATA%/labkit}")"\n'
 def documented(first: str) -> str:
     """Return the code block of docs/teaching.md that begins with the given line."""
     page = (paths.docs_folder() / "teaching.md").read_text(encoding="utf-8")
-    found = re.search(rf"^    {first}\n(?:    .*\n|\n)+", page, re.MULTILINE)
+    found = re.search(rf"^```\w+\n({first}\n.*?)^```", page, re.MULTILINE | re.DOTALL)
     assert found, first
-    return textwrap.dedent(found[0])
+    return found[1]
 
 
 def graded(cell: str) -> object:
