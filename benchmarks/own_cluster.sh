@@ -1,5 +1,5 @@
 #!/bin/sh
-# A cluster that labkit does not start, to try docs/own_failover.md on: etcd, three servers under Patroni, HAProxy, and
+# A cluster that labkit does not start, to try docs/own_cluster.md#test-your-failover on: etcd, three servers under Patroni, HAProxy, and
 # PgBouncer before that. All listen on loopback, with the password "secret". Not as root.
 #
 #   benchmarks/own_cluster.sh up FOLDER      needs etcd, patroni, haproxy, pgbouncer and initdb on the PATH

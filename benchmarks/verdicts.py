@@ -118,7 +118,7 @@ def cases() -> Iterator[Simulated]:
 @click.command()
 @click.option("--runs", default=2000, show_default=True, type=click.IntRange(min=1), help="For each cell of the table.")
 def main(runs: int) -> None:
-    """Print the table of docs/thresholds.md: wrongly held / wrongly broken, in percent."""
+    """Print how often thresholds are wrongly held / wrongly broken, in percent."""
     rng = np.random.default_rng(1)
     click.echo(f"| figure | noise | {' | '.join(f'{rounds} rounds' for rounds in ROUNDS)} |\n" + "|---" * 5 + "|")
     for case in cases():

@@ -1,4 +1,4 @@
-"""labkit's pytest plugin: the fixtures `postgres_cluster` and `postgres_session_cluster` (docs/testing.md).
+"""labkit's pytest plugin: the fixtures `postgres_cluster` and `postgres_session_cluster` (docs/pytest.md).
 
 pytest loads the plugin for every project in the environment. It is therefore outside the `labkit` package, and imports
 `labkit` only when a fixture is used.

@@ -220,14 +220,14 @@ class Cluster(deprecation.LegacyAttributeSupport):
         with self._operation(f"synchronous {wanted}"):
             if not wait:
                 pending_sync_config.record_pending_setting(
-                    self, wanted, told=sync_replication.apply_sync_setting_without_waiting(self.nodes, wanted)
+                    self, wanted, applied_on=sync_replication.apply_sync_setting_without_waiting(self.nodes, wanted)
                 )
                 return {}
             primary = self.primary()
             states = sync_replication.apply_sync_setting(
                 self.nodes, primary, wanted, deadline_s, self.cut_from(primary)
             )
-            pending_sync_config.record_pending_setting(self, wanted, told={primary.name, *states})
+            pending_sync_config.record_pending_setting(self, wanted, applied_on={primary.name, *states})
             return states
 
     @connection_reuse.reuse_connections()

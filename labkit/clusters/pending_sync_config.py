@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
 
 
-def record_pending_setting(cluster: Cluster, wanted: Replication, told: Collection[str]) -> None:
-    """Record `wanted` as pending for every node, except those in `told`, which have already applied it."""
+def record_pending_setting(cluster: Cluster, wanted: Replication, applied_on: Collection[str]) -> None:
+    """Record `wanted` as pending for every node, except those in `applied_on`, which already have it."""
     if not PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
         return
     for node in cluster.nodes:
-        if node.name in told:
+        if node.name in applied_on:
             clear_pending_setting(cluster, node.name)
         else:
             file = _pending_setting_path(cluster, node.name)

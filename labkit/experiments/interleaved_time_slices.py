@@ -88,7 +88,7 @@ def _explain_why_not_interleavable(
     """Explain why these arms cannot be interleaved, or return an empty string if they can."""
     when, generators = arms[0].when, reads.generators
     if not isinstance(when, ClosedLoop) or when.think_s or when.stages:
-        return "a load with a rate, a think time or stages cannot be paused between turns"
+        return "a load with a rate, a think time or stages cannot be interleaved in time slices"
     if generators.shards > 1 or generators.alone or not generators.own:
         return "interleaved turns need one local process of labkit's load generator"
     if arms[0].load.writes:

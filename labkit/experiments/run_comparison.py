@@ -226,7 +226,7 @@ def _compute_change_columns(
         "after": after,
         "difference": after - before,
         "relative": relative,
-        # A pooled percentile may lie outside the interval of the typical round.
+        # The CI comes from per-round percentiles, but the estimate from all requests. Widen the CI to include it.
         "relative_low": min(low - 1, relative) if known else -1.0,
         "relative_high": max(high - 1, relative) if known else np.inf,
         "n": n,

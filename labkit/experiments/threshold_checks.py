@@ -40,7 +40,7 @@ def expect(
 
     `run` and `against` are each a run, its name, several runs, or their label. Without `against`, a label means its
     newest run. A limit with a sign is a relative change: from the runs in `against`, or else from the run's own
-    baseline arm. docs/thresholds.md lists all thresholds.
+    baseline arm. docs/papermill.md#thresholds lists all thresholds.
 
     The result is true unless a threshold is broken or a run is invalid; with `strict`, it is true only if all
     thresholds held. It has the methods `table()` and `junit(path)`. Raises BadInput listing every invalid threshold.

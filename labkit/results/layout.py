@@ -1,4 +1,4 @@
-"""The layout of a run directory: every folder name, file name and suffix. data/README.md describes the files."""
+"""The layout of a run directory: every folder name, file name and suffix. docs/run_format.md describes the files."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Every page has a checksum, which is verified on reading. When a block ends, the digests of its parts are recorded in
 run.json. A part that changes afterwards is damaged and is not used. If a run has digests, a part without one is not
-used either, because its origin is unknown. data/README.md describes the columns.
+used either, because its origin is unknown. docs/run_format.md describes the tables.
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "way_out_ns": pa.int64(),  # from the application's response until the client read it
         }
     ),
+    # Remote load generators and the fault trials of routing do not write this table.
     "scripts": pa.schema(  # the rows of ops for a load of several scripts; script is "" if never sent
         {"block": pa.int32(), "script": TEXT, "start_ns": pa.int64(), "latency_ns": pa.int64(), "outcome": TEXT}
     ),
@@ -89,13 +90,13 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "block": pa.int32(),
             "key": pa.int64(),
             "xid": pa.int64(),
-            "commit_lsn": pa.int64(),  # -1 if the transaction's commit record was not found in the WAL
+            "commit_lsn": pa.int64(),  # -1 if the commit record is not in the WAL, or pg_waldump is missing
             "commit_utc": TEXT,
         }
     ),
     "positions": pa.schema(  # one row per poll of a node; a missing LSN or timeline is -1
         {
-            "block": pa.int32(),
+            "block": pa.int32(),  # the trial; in routing, the trial's first block
             "asked_ns": pa.int64(),  # since the run's epoch: just before all nodes were queried
             "t_ns": pa.int64(),  # when the node's response was read
             "node": TEXT,
@@ -105,7 +106,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "replayed": pa.int64(),
             "flushed": pa.int64(),  # a primary's flush LSN
             "inserted": pa.int64(),  # primary only: the WAL insert position, in memory
-            "streams": pa.int32(),  # 1 if the node's WAL receiver is streaming
+            "streams": pa.int32(),  # 1 if the node's WAL receiver is streaming (without pg_read_all_stats: exists)
             "waits_for": pa.int32(),  # primary only: the number of replicas that a commit waits for
         }
     ),
@@ -133,6 +134,16 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "versions": pa.list_(pa.int32()),  # versions of registers 0, 1, …; 0: the register did not exist
         }
     ),
+    # Metrics by node. Names that end in _total are cumulative.
+    # A server: cpu_seconds_total, throttled_seconds_total, memory_bytes, cached_bytes, data_directory_bytes,
+    #   pg_wal_bytes, {read,written,received,sent}_bytes_total, connections_{active,idle,idle_in_transaction,other} and
+    #   in_recovery. A replica adds lag_bytes and lag_s. Behind the HTTP service, a server adds
+    #   pool_{size,in_use,idle,waiting}, pool_{opened,acquires,acquire_seconds}_total, queries_total and
+    #   query_seconds_total.
+    # host: load1, load5, load15, runnable, cpu_percent, cpu_{busy,idle,stolen}_seconds_total (over all cores),
+    #   memory_{used,available}_bytes, cached_bytes and {received,sent}_bytes_total. speed_pieces_total and
+    #   speed_pieces_cpu_seconds_total count the sampler's fixed units of work and their CPU time.
+    # generator, service, docker-proxy: cpu_seconds_total and memory_bytes. lab, kernel: cpu_seconds_total.
     "samples": pa.schema({"t_ns": pa.int64(), "node": TEXT, "metric": TEXT, "value": pa.float64()}),
 }
 

@@ -1,4 +1,4 @@
-"""Runs on disk: `Run` and `RunStore`. data/README.md describes each file.
+"""Runs on disk: `Run` and `RunStore`. docs/run_format.md describes each file.
 
 A run directory has one file that changes, run.json (replaced atomically), and raw files that are written once:
 each table is a folder of Parquet parts, so that what was written before a crash stays readable.
@@ -242,7 +242,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         vus: float, the users of a read load; a sweep has a row for each number of users. passed: bool, whether that row
         passed. It warns if the run has no figures.
 
-        Given the name of a `table`, it returns that raw table as data/README.md describes it, warm-up included; with
+        Given the name of a `table`, it returns that raw table (see docs/run_format.md), warm-up included; with
         `block`, only that block's rows. Text columns are categories. Raises RunUnreadable.
         """
         if table is None:

@@ -355,7 +355,7 @@ def test_missing_sync_standby_and_apply_delay_are_reported_instead_of_waited_for
         for node, settings in changes.items():
             node.configure(settings)
             wait_until(lambda node=node, settings=settings: node.settings(settings) == settings, 30, "the setting")
-        with pytest.raises(ClusterError, match=r"no commit.*'gone'"):
+        with pytest.raises(ClusterError, match=r"commits hang.*'gone'"):
             stall_diagnosis.check_sync_replicas(attached.primary())
         with pytest.raises(ClusterError, match=rf"(?s)300 s late.*{late.port} out of LABKIT_ATTACH"):
             attached.wait_for_catchup(60)

@@ -75,7 +75,7 @@ def test_lock_timeout_is_a_replay_conflict_only_if_the_primary_is_not_locked(tow
     with primary.session() as connection, replica.session() as watching:
         connection.execute("BEGIN; LOCK towns")
         towns.wait_for_catchup(20)
-        with pytest.raises(BadInput, match=r"pg1 refuses .* lock timeout"):
+        with pytest.raises(BadInput, match=r"pg1 rejects .* lock timeout"):
             labkit.explain(towns, "TABLE towns", seconds=0.001)
         watching.execute("SELECT pg_wal_replay_pause()")
         connection.execute("COMMIT")

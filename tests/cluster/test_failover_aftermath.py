@@ -102,7 +102,7 @@ def test_failover_from_a_healthy_node_is_refused(own_cluster: Cluster) -> None:
     faults.inject(own_cluster.node("pg3"), "kill")
     for arguments, message in [
         ((), "pg1 is primary"),
-        (("--old", "pg1"), "as the primary"),
+        (("--old", "pg1"), "as primary"),
         (("--old", "pg2"), "is a replica"),
     ]:
         done = on_own("failover", *arguments)

@@ -1,4 +1,4 @@
-"""The programs of docs/kit.md as a script. tests/installed/test_kit.py runs them in a notebook, on embedded servers."""
+"""The kit programs of docs/python.md as a script. tests/installed/test_kit.py runs them on embedded servers."""
 
 import os
 

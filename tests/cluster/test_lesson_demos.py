@@ -82,7 +82,7 @@ def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypa
         assert primary.all_visible_rows == 300_000
         for writes in ("DELETE FROM orders", "CREATE TABLE more AS SELECT 1", "SELECT 1; DROP TABLE orders"):
             demo.typed = writes
-            with pytest.raises(BadInput, match="pg2 refuses"):
+            with pytest.raises(BadInput, match="pg2 rejects"):
                 demo.current_view().press(EXPLAIN)
         demo.typed = ExplainComparisonDemo.typed
         demo.current_view().press("Add an index on region")

@@ -197,7 +197,7 @@ def test_script_errors_are_reported_with_their_line_number(servers: Cluster, tmp
     run = read_consistency(ReadConsistency.build(values))
     (block,) = run.blocks_of(ConsistencyBlock)
     (wrong,) = block.problems.values()
-    assert re.fullmatch(rf"{servers.primary().name}: none\.sql:1: rows = 1 .* 0", wrong)
+    assert re.fullmatch(rf"{servers.primary().name}: none\.sql:1: expected rows = 1, .* 0", wrong)
     assert block.reads, "the one session with correct responses has reads"
     (warning,) = findings.validity(run)
     assert "round 1" in warning

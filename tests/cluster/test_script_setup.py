@@ -113,7 +113,7 @@ def test_setup_is_refused_if_no_synchronous_standby_can_acknowledge(cluster: Clu
     primary.configure(waiting)
     try:
         wait_until(lambda: primary.settings(waiting) == waiting, 20, "the settings")
-        with pytest.raises(ClusterError, match="no commit"):
+        with pytest.raises(ClusterError, match="commits hang"):
             user_scripts.create_tables(str(file), cluster)
     finally:
         primary.configure(before)

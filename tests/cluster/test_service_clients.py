@@ -180,7 +180,7 @@ def test_service_command_prints_working_examples_and_exits_on_ctrl_c(served: Clu
     assert "<form" in httpx.get(f"{url}/docs", trust_env=False).text
     command.send_signal(signal.SIGINT)
     last, warned = command.communicate(timeout=DEADLINE_S)
-    assert "ended" in last
+    assert "stopped" in last
     assert "every user" in warned
     assert command.returncode == 0
     with pytest.raises(httpx.ConnectError):

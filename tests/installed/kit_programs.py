@@ -1,4 +1,4 @@
-"""The programs of docs/kit.md, each followed by assertions on its results.
+"""The programs of docs/python.md#the-kit, each followed by assertions on its results.
 
 Sizes, durations and load are cut down, unless LABKIT_AS_WRITTEN=1 is set: as written they take four minutes.
 """
@@ -111,13 +111,22 @@ SPEED_CHECKS = {
 """Assertions that need a quiet machine; benchmarks/speed adds them."""
 
 
+def read_programs():
+    """Return the Python blocks of the section "The kit", as they are written."""
+    page = (paths.docs_folder() / "python.md").read_text(encoding="utf-8")
+    section = page.partition("\n## The kit\n")[2].partition("\n## ")[0]
+    return re.findall(r"(?ms)^```python\n(.*?)^```", section)
+
+
 def cells(provider="embedded", name="homework", *, with_speed=False):
     """Return the programs and their assertions, in order."""
-    page = (paths.docs_folder() / "kit.md").read_text(encoding="utf-8")
     found, replacements = [], SHORTER if with_speed else SHORTER | LIGHTER
-    for program, check in zip(re.findall(r"(?ms)^```python\n(.*?)^```", page), CHECKS, strict=True):
+    for program, check in zip(read_programs(), CHECKS, strict=True):
         for old, new in () if os.environ.get("LABKIT_AS_WRITTEN") else replacements.items():
             program = re.sub(old, new, program)
+        if provider == "docker" and check in (READS, OWN_QUERY):
+            # A CPU rate needs two readings. Older engines send one per second, and fewer on a busy machine.
+            program = re.sub(r"duration_s=[24]\b", "duration_s=7", program)
         checks = check + SPEED_CHECKS.get(check, "") * with_speed
         if provider == "embedded":
             found += [program, checks]

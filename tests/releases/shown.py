@@ -23,7 +23,8 @@ def pages() -> Mapping[str, str]:
     """Path -> text: the pages of the manual, and the code of the notebooks."""
     manual = ["README.md", "data/README.md", *(f"docs/{page.name}" for page in (HOME / "docs").glob("*.md"))]
     every = {page: (HOME / page).read_text(encoding="utf-8") for page in manual}
-    return every | {f"notebooks/{file.name}": _code(file) for file in (HOME / "notebooks").glob("*.ipynb")}
+    notebooks = [*HOME.glob("notebooks/*.ipynb"), *HOME.glob("notebooks/labs/*.ipynb")]
+    return every | {file.relative_to(HOME).as_posix(): _code(file) for file in notebooks}
 
 
 def _code(notebook: Path) -> str:
@@ -43,9 +44,10 @@ def names() -> set[str]:
 
 
 def _python(text: str) -> Iterator[ast.Module]:
-    """Parse a notebook's code, or the indented Python blocks of a page."""
+    """Parse a notebook's code, or the Python blocks of a page. Its fenced blocks form one program."""
+    fenced = [textwrap.dedent(part) for part in re.findall(r"(?ms)^ *```python\n(.*?)^ *```", text)]
     indented = [textwrap.dedent(part) for part in re.findall(r"(?m)(?:^(?:    .*)?\n)+", text)]
-    for part in (text, *indented):
+    for part in (text, "\n".join(fenced), *fenced, *indented):
         if "import labkit" in part or "from labkit" in part:
             with contextlib.suppress(SyntaxError):  # a shell's lines, or prose
                 yield ast.parse(part)

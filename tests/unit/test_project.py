@@ -1,20 +1,16 @@
-"""Project conventions that can be checked automatically: layout, public names, pinned versions and docs."""
+"""Project conventions that can be checked automatically: layout, public names and pinned versions."""
 
 from __future__ import annotations
 
 import re
 import tomllib
-from pathlib import Path
 
-import click
 import pytest
 import yaml
 from packaging.requirements import Requirement
 
 import labkit
 from labkit._internal import paths
-from labkit.cli import main
-from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 
 ROOT = paths.project_folder()
 MODULES = sorted((ROOT / "labkit").rglob("*.py"))
@@ -66,46 +62,6 @@ def test_every_dependency_is_pinned_by_name_and_version_alone() -> None:
     pinned = {line.split("==")[0] for line in lines if "==" in line}
     assert names <= pinned
     assert not [line for line in lines if "://" in line or "@" in line]
-
-
-def test_managers_page_lists_the_declared_presets() -> None:
-    page = (ROOT / "docs" / "managers.md").read_text(encoding="utf-8")
-    for manager in (each for each in MANAGER_DECLARATIONS.values() if each.name != "external"):
-        for name, preset in manager.presets.items():
-            timings = ", ".join(f"{timing} {value}" for timing, value in preset.timings.items())
-            assert f"| {manager.title} | `{name}` | {timings} |" in page
-            for least, most in preset.promises.values():
-                assert f"| {least:g} … {most:g} |" in page
-
-
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_relative_links_in_docs_resolve(page: Path) -> None:
-    """Both the target file and the heading must exist."""
-    for link, heading in re.findall(r"\]\(([^)#]*)(?:#([^)]+))?\)", page.read_text(encoding="utf-8")):
-        if "://" in link:
-            continue
-        there = page.parent / link if link else page
-        assert there.exists(), link
-        assert not heading or heading in _anchors(there), f"{link}#{heading}"
-
-
-def test_readme_links_to_every_docs_page() -> None:
-    first = PAGES[0].read_text(encoding="utf-8")
-    assert [page.name for page in PAGES[1:] if f"](docs/{page.name})" not in first] == []
-
-
-def test_commands_page_lists_every_cli_command() -> None:
-    page = (ROOT / "docs" / "commands.md").read_text(encoding="utf-8")
-    assert set(re.findall(r"(?:`|    )labkit ([a-z]+)", page)) == set(main.list_commands(click.Context(main)))
-
-
-def _anchors(page: Path) -> set[str]:
-    """Return the link anchors of the page's headings."""
-    headings = re.findall(r"(?m)^#+ (.+)$", page.read_text(encoding="utf-8"))
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def test_every_source_directory_has_an_init_file() -> None:

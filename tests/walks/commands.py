@@ -23,7 +23,7 @@ from labkit.ha.failover import progress_journal
 SIDE_EFFECTS: tuple[tuple[Any, str], ...] = (
     *((EmbeddedServer, name) for name in ("start", "stop", "kill", "put", "clear", "program")),
     *((sql, name) for name in ("configure", "create_slot", "drop_slot", "begin_promotion")),
-    *((progress_journal, name) for name in ("write_failover", "remove_failover")),
+    *((progress_journal, name) for name in ("write_failover_progress", "remove_failover_progress")),
 )
 """The calls that change servers, their files or the failover journal. A `Surprise` can precede each of them."""
 

@@ -15,7 +15,7 @@ from labkit.results.store import Run
 
 LatencyPart = Literal["wait", "way_in", "handler", "pool", "query", "way_out"]
 LATENCY_PARTS: tuple[LatencyPart, ...] = get_args(LatencyPart)
-"""The parts of a request's latency, in chronological order; see the table `timings` in data/README.md."""
+"""The parts of a request's latency, in chronological order; see the table `timings` in docs/run_format.md."""
 _NS_COLUMNS, _MS_COLUMNS = ([f"{part}_{unit}" for part in LATENCY_PARTS] for unit in ("ns", "ms"))
 _KEY_COLUMNS = ("workload", "arm", "phase", "block", "round")
 

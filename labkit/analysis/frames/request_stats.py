@@ -69,7 +69,7 @@ def tabulate_sweep_steps(run: Run) -> pd.DataFrame:
 
 @cache_frame_per_run
 def rounds(run: Run) -> pd.DataFrame:
-    """Return the columns of `headline` for each block, in the order the blocks ran.
+    """Return throughput, latency and errors (the columns of `headline`) for each block, in execution order.
 
     Additional columns: block, round (int); wait_p50_ms, wait_p99_ms (float), the wait for a connection.
     """

@@ -228,9 +228,9 @@ def _name_baseline_and_candidate(a: RunGroup, b: RunGroup) -> dict[str, str]:
 
 
 def bottleneck(run: Run) -> pd.DataFrame:
-    """Tabulate each intervention's effect on throughput with its 95 % CI, the bottleneck, and the evidence for it.
+    """Tabulate how throughput changed (95 % CI) when one resource was varied, and which bottleneck this indicates.
 
-    Rows are workload and arm.
+    There is one row per workload and arm.
     """
     tried, in_arms = interventions(run), more_connections(run)
     columns = list(dict.fromkeys(tried["intervention"]))

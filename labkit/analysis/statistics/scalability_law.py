@@ -126,7 +126,7 @@ def extrapolate_nodes(
     base = u - slope * (few - 1)  # 1/λ
     per_throughput = base + slope * (at - 1)
     if lowest > many / few or (per_throughput <= 0).any():  # σ < 0
-        return f"{many} nodes gave more than {many}/{few} of the throughput of {few}, which the USL cannot explain"
+        return f"throughput grew superlinearly from {few} to {many} nodes, which the USL cannot explain"
     if highest < 1:  # σ > 1
         return f"{many} nodes gave less than {few}, which contention alone cannot explain"
     middle, low, high = intervals.geometric_mean(at / per_throughput)

@@ -87,7 +87,10 @@ class Lesson:
         return {**self.full_values(), **self.short_values(), **self.in_person}
 
     def cell_values(self) -> dict[str, Scalar | None]:
-        """Return the values of the unedited parameter cell. A value is None if its short and full versions differ."""
+        """Return the values of the unedited parameter cell.
+
+        A parameter is None if its value differs between the interactive run and the full run.
+        """
         full, interactive = self.full_values(), self.interactive_values()
         values = {name: value if interactive[name] == value else None for name, value in full.items()}
         return {"quick": None} | {name: values[name] for name in self.shown} | values

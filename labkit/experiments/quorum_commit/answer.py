@@ -126,7 +126,7 @@ def _build_costliest_level_follow_up(run: Run) -> FollowUp:
             f"of {format_quantity(len(steps), 'step')} show a cost."
         )
     elif all(np.isnan(step.low) for step in steps):
-        text = f"Unknown: this needs {intervals.MIN_ROUNDS} rounds of two settings that are one step apart."
+        text = f"Unknown: this needs {intervals.MIN_ROUNDS} rounds each of two adjacent replication settings."
     return FollowUp(question="Where is the largest step?", answer=text, section="What does each level cost?")
 
 

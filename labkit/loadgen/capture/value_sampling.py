@@ -1,6 +1,6 @@
 r"""Generates the script lines that supply a captured statement with values, sampled from the log or from pg_stats.
 
-pgbench's variables hold only numbers, so other values are written into the SQL, in one of two ways:
+pgbench's \set cannot assign text, so values other than numbers are written into the SQL, in one of two ways:
 
 - If the query plan may depend on the value (a bound, a limit, one of a few values), the statement is repeated in the
   branches of an \if, once per value.

@@ -236,7 +236,7 @@ class ReplicasRepointed(StepCompleted):
         return (
             f"{', '.join(followers)} streams from the new primary"
             if followers
-            else "no other replica is left to follow"
+            else "the new primary has no replicas"
         )
 
     def label(self) -> str:

@@ -78,7 +78,7 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
         raise build_missing_data_error(run, "that a pool smaller than the largest is enough", remedy)
     return [
         RubricPoint(
-            f"{answer[0]} connections per node are not too few",
+            f"{answer[0]} connections per node are enough",
             chosen >= enough.possible,
             "Another pool size of this run gave clearly more requests per second.",
             f"{answer[0]} connections per node are too few",

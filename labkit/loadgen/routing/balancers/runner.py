@@ -40,7 +40,7 @@ _READY_TIMEOUT_S, _CONNECT_TIMEOUT_S = 30.0, 5.0
 
 
 class Balancer:
-    """A declared balancer that can be checked and started on this machine."""
+    """Checks and starts, on this machine, the load balancer that a BalancerSpec describes."""
 
     def __init__(self, declared: BalancerSpec) -> None:
         self.declared = declared
