@@ -31,7 +31,7 @@ def experiments() -> list[Experiment]:
             raise click.ClickException(f"{file} declares no EXPERIMENT")
         needed = [
             file.with_name(name)
-            for name in ("__init__.py", "runner.py", "findings.py", "answer.py", "report.md", "quick.yaml")
+            for name in ("__init__.py", "runner.py", "findings.py", "summary.py", "report.md", "quick.yaml")
         ]
         if lacking := [str(path) for path in (*needed, experiment.notebook_path) if not path.exists()]:
             raise click.ClickException(f"{experiment.name} lacks {', '.join(lacking)}")

@@ -65,7 +65,7 @@ from .experiments.read_scaling.parameters import ReadScaling as ReadScaling
 from .experiments.read_scaling.runner import read_scaling as read_scaling
 from .experiments.routing.parameters import Routing as Routing
 from .experiments.routing.runner import routing as routing
-from .experiments.run_api import headline as headline
+from .experiments.run_analysis_methods import headline as headline
 from .experiments.run_by_name import from_notebook as from_notebook
 from .experiments.run_by_name import run as run
 from .experiments.run_comparison import compare as compare

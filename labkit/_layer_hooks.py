@@ -15,9 +15,9 @@ def register_layer_hooks() -> None:
 
 
 def _load_run_api() -> analysis_hook.RunAnalysisApi:
-    from labkit.experiments import run_api
+    from labkit.experiments import run_analysis_methods
 
-    return run_api
+    return run_analysis_methods
 
 
 def _load_aliases() -> ModuleType:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 
 from labkit.analysis.animation import Frame, ServerView, to_plain_text
-from labkit.course.playground import narration, orders
+from labkit.course.playground import narration, shop_workload
 from labkit.course.playground.engine import PlaygroundEngine
 from labkit.course.playground.settings import PlaygroundSettings
 
@@ -64,8 +64,8 @@ def make_whole(stage: PlaygroundEngine) -> None:
     stage.machines.cluster.wait_for_catchup()
     for node in stage.machines.cluster.nodes:
         with node.session() as connection:
-            rows = connection.execute(f"SELECT key, payload FROM {orders.TABLE}").fetchall()
-        assert all(payload == orders.describe_order(key) for key, payload in rows)
+            rows = connection.execute(f"SELECT key, payload FROM {shop_workload.TABLE}").fetchall()
+        assert all(payload == shop_workload.describe_order(key) for key, payload in rows)
         assert len(rows) >= (shown(frame, node.name).has or 0)
 
 

@@ -42,7 +42,7 @@ MODULES = {
     "experiments.managed_failover.observing": "experiments.managed_failover.trial",
     "experiments.quorum": "experiments.quorum_commit.runner",
     "experiments.running": (
-        "experiments.run_setup experiments.run_sampling experiments.read_load experiments.capacity_checks "
+        "experiments.run_setup experiments.metrics_sampling experiments.read_load experiments.capacity_checks "
         "clusters.reservation"
     ),
     "experiments.streaming": "experiments.streaming_replication.runner",
@@ -77,7 +77,7 @@ MODULES = {
     "live": "loadgen.generator.live_view",
     "load": "loadgen.generator",
     "load.connections": "loadgen.generator.connections loadgen.generator.postgres",
-    "load.intents": "loadgen.generator.ledger_writer",
+    "load.intents": "loadgen.generator.write_log_writer",
     "load.records": "loadgen.generator.records results.schema",
     "load.spec": "loadgen.generator.spec loadgen.generator.targets",
     "outage": "results.checkers.outages",

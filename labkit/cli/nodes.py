@@ -6,6 +6,7 @@ import os
 import subprocess
 
 import click
+from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.error_text import escape_controls
@@ -127,6 +128,10 @@ def psql_command(context: click.Context, node: str, arguments: tuple[str, ...], 
     environment = os.environ | ({"PGPASSWORD": password} if password else {})
     if owns_servers:
         environment["PGREQUIREAUTH"] = SCRAM
+    # A `-d NAME` among the arguments replaces the whole connection string. psql must still reach this node.
+    for option in pq.Conninfo.get_defaults():
+        if option.envvar and (value := keywords.get(option.keyword.decode())):
+            environment[option.envvar.decode()] = str(value)
     context.exit(subprocess.call([program, "--dbname", make_conninfo("", **keywords), *arguments], env=environment))
 
 

@@ -15,9 +15,9 @@ from labkit.experiments.capacity_checks import query_connection_limit
 from labkit.experiments.cpu_quota import get_cpu_limit
 from labkit.experiments.load_parameters import InterventionParameters
 from labkit.experiments.measured_rounds import run_block
+from labkit.experiments.metrics_sampling import record_host_cpu
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import ReadLoad
-from labkit.experiments.run_sampling import record_host_cpu
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.generator.generator_pool import GeneratorPool

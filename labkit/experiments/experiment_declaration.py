@@ -1,6 +1,6 @@
 """The declaration of an experiment, which each experiment's parameters.py assigns to `EXPERIMENT`.
 
-The same folder holds runner.py, findings.py, answer.py, report.md, and the presets quick.yaml and sample.yaml. `make
+The same folder holds runner.py, findings.py, summary.py, report.md, and the presets quick.yaml and sample.yaml. `make
 generated` writes every list of experiments from these declarations.
 """
 
@@ -50,7 +50,7 @@ class Experiment:
 
     @property
     def answers(self) -> SummaryModule:
-        return cast("SummaryModule", importlib.import_module(f"{self.package}.answer"))
+        return cast("SummaryModule", importlib.import_module(f"{self.package}.summary"))
 
     @property
     def notebook_path(self) -> Path:
@@ -79,7 +79,7 @@ class RunKind:
 
     @property
     def answers(self) -> SummaryModule:
-        return cast("SummaryModule", importlib.import_module(f"labkit.experiments.{self.folder}.answer"))
+        return cast("SummaryModule", importlib.import_module(f"labkit.experiments.{self.folder}.summary"))
 
 
 RUN_KINDS = {

@@ -6,9 +6,9 @@ import dataclasses
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
+from labkit.experiments.metrics_sampling import record_host_cpu
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import ReadLoad
-from labkit.experiments.run_sampling import record_host_cpu
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
 from labkit.loadgen.routing import ServingNodes

@@ -14,7 +14,7 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments import user_scripts
 from labkit.experiments.capacity_checks import resolve_nodes_per_arm
 from labkit.experiments.load_parameters import ReadLoadParameters, SearchParameters
-from labkit.experiments.run_sampling import ExtraSampling, sample_all_metrics
+from labkit.experiments.metrics_sampling import ExtraSampling, sample_all_metrics
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.block_runner import BlockRunner
 from labkit.loadgen.generator.generator_pool import GeneratorPool

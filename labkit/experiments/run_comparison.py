@@ -19,7 +19,7 @@ from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.compare import METRICS, explain_duplicate_run
 from labkit.errors import BadInput
-from labkit.experiments.run_api import describe_lost_rows
+from labkit.experiments.run_analysis_methods import describe_lost_rows
 from labkit.results.checkers import completeness
 from labkit.results.run_selection import RunReference, resolve_runs
 from labkit.results.schema import LoadBlock

@@ -13,7 +13,7 @@ from labkit.analysis import frames
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import paired_changes
 from labkit.clusters.cluster import Cluster
-from labkit.experiments.read_scaling.answer import summarize_run
+from labkit.experiments.read_scaling.summary import summarize_run
 from labkit.results.checkers import completeness
 from labkit.results.schema.events import RoundsEnded
 from labkit.results.store import Run, open_run

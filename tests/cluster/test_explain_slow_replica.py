@@ -16,7 +16,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 from labkit.experiments import explain_statements
 from labkit.experiments.read_scaling import findings
-from labkit.experiments.read_scaling.answer import summarize_run
+from labkit.experiments.read_scaling.summary import summarize_run
 from labkit.loadgen.explain import ReplayConflict, time_concurrent_cpu_query
 
 SLOW = "SELECT count(*), pg_sleep(0.05) FROM towns"

@@ -103,7 +103,7 @@ def test_failover_from_a_healthy_node_is_refused(own_cluster: Cluster) -> None:
     for arguments, message in [
         ((), "pg1 is primary"),
         (("--old", "pg1"), "as primary"),
-        (("--old", "pg2"), "is a replica"),
+        (("--old", "pg2"), "as a replica"),
     ]:
         done = on_own("failover", *arguments)
         assert done.exit_code == 2

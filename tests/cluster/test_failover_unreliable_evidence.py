@@ -128,7 +128,7 @@ def test_status_advises_a_rejoin_that_resolves_split_brain(own_cluster: Cluster)
 
 def test_failover_steps_refuse_to_fail_over_from_a_responsive_node(cluster: Cluster) -> None:
     pids = {node.name: node.control.describe()["pid"] for node in cluster.nodes}
-    for name, message in (("pg1", "as primary"), ("pg2", "is a replica")):
+    for name, message in (("pg1", "as primary"), ("pg2", "as a replica")):
         with (
             contextlib.closing(FailoverSteps(cluster, cluster.node(name))) as steps,
             pytest.raises(ClusterError, match=message),

@@ -72,4 +72,6 @@ def test_psql_queries_the_node_and_propagates_its_exit_code(each_cluster: Cluste
     psql = ("psql", "--name", each_cluster.name, "pg2", "-XAtc")
     asked = shell(*psql, "SELECT pg_is_in_recovery(), current_setting('cluster_name')")
     assert asked.stdout == "t|pg2\n", asked.stderr
+    other_database = shell(*psql, "SELECT current_database(), current_setting('cluster_name')", "-d", "template1")
+    assert other_database.stdout == "template1|pg2\n", other_database.stderr
     assert shell(*psql, "SELECT nonsense").returncode == 1

@@ -10,7 +10,7 @@ from fix_cluster import data_in, folder_for_servers, in_memory
 from fix_stage import audited, buttons, click, idle, make_whole, settled_price, shown, until, walk
 
 from labkit.analysis.animation import Frame, to_plain_text
-from labkit.course.playground import monitor, orders
+from labkit.course.playground import monitor, shop_workload
 from labkit.course.playground.engine import PlaygroundEngine
 from labkit.course.playground.settings import QUESTS, PlaygroundSettings
 from labkit.ha.failover import readback
@@ -32,7 +32,7 @@ def stage() -> Iterator[PlaygroundEngine]:
 def missing_on(stage: PlaygroundEngine, name: str) -> set[int]:
     """Return the acknowledged orders that a node lacks, using only the ledger file and the table."""
     written, _ = client_write_log.read_ledger_columns(stage.machines.links.folder / "customers.ledger")
-    present, _ = readback.read_primary_rows(stage.machines.cluster.node(name), orders.TABLE)
+    present, _ = readback.read_primary_rows(stage.machines.cluster.node(name), shop_workload.TABLE)
     return set(np.setdiff1d(written["key"][written["outcome"][0] == client_write_log.OK], present).tolist())
 
 
@@ -67,7 +67,7 @@ def test_promotion_loses_as_many_rows_as_the_promote_button_predicted(stage: Pla
     frame, missing = idle(stage), missing_on(stage, "pg3")
     (gone,) = frame.audit
     assert gone.count == len(missing) == price
-    assert set(gone.rows) <= {orders.describe_order(key) for key in missing}
+    assert set(gone.rows) <= {shop_workload.describe_order(key) for key in missing}
     assert f"{price} acknowledged order" in to_plain_text(frame.story)
     assert "lose" in done(frame)
     make_whole(stage)
@@ -88,7 +88,7 @@ def test_following_the_hints_completes_the_playground_tasks_and_every_lost_row_i
     old, new = (each.name for each in stage.situation.primaries)
     for listing, other in zip(frame.audit, (new, old), strict=True):
         assert listing.rows
-        assert set(listing.rows) <= {orders.describe_order(key) for key in missing_on(stage, other)}
+        assert set(listing.rows) <= {shop_workload.describe_order(key) for key in missing_on(stage, other)}
     click(stage, "rejoin", old)
     assert audited(stage) == len(missing_on(stage, new) - before) > 0
     make_whole(stage)
@@ -136,7 +136,7 @@ def test_orders_table_stays_bounded_while_a_replica_is_partitioned(
         click(stage, switch, value)
     primary, copy = stage.machines.cluster.node(stage.situation.primary.name), stage.situation.replicas[0].name
     monkeypatch.setattr(monitor, "KEPT_ORDERS", 50)
-    until(stage, lambda _: len(readback.read_primary_rows(primary, orders.TABLE)[0]) < 200)
+    until(stage, lambda _: len(readback.read_primary_rows(primary, shop_workload.TABLE)[0]) < 200)
     monkeypatch.setattr(monitor, "MAX_ORDERS", 450)
     click(stage, "cut", copy)
     frame = until(stage, lambda each: stage.situation.full and each.writers and not each.writers.per_s)

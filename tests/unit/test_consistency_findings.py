@@ -17,8 +17,8 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from labkit._internal.names import ReadPolicy
 from labkit.analysis.export import export_run
 from labkit.experiments.read_consistency import figures, findings, tables
-from labkit.experiments.read_consistency.answer import build_summary_chart, summarize_run
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, POLICIES, list_ruled_out_anomalies
+from labkit.experiments.read_consistency.summary import build_summary_chart, summarize_run
 from labkit.loadgen.generator.records import DEADLINE_EXCEEDED
 from labkit.results.schema import AnomalySummary, ConsistencyBlock, ReadsAfterWrite, ServingSpan
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from labkit.analysis.summaries import paired_changes
 from labkit.experiments import catalogue
 from labkit.experiments.cpu_budget import figures, findings
-from labkit.experiments.cpu_budget.answer import build_summary_chart, summarize_run
+from labkit.experiments.cpu_budget.summary import build_summary_chart, summarize_run
 from labkit.results.store import Run
 
 RATIOS = st.lists(st.floats(0.5, 2.0), min_size=1, max_size=8)

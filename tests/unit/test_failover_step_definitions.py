@@ -10,9 +10,9 @@ import pytest
 
 from labkit.errors import RunUnreadable
 from labkit.experiments.failover import findings
-from labkit.experiments.failover.answer import summarize_run
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.parameters import Failover
+from labkit.experiments.failover.summary import summarize_run
 from labkit.experiments.failover.trial import FailoverTrialSteps
 from labkit.ha.failover import FailoverSteps
 from labkit.results import failover_steps

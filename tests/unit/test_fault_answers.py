@@ -16,7 +16,7 @@ from labkit.analysis.summaries import paired_changes, plain_text
 from labkit.experiments import catalogue
 from labkit.experiments.durability_matrix import findings as durability
 from labkit.experiments.quorum_commit import findings as quorum
-from labkit.experiments.quorum_commit.answer import describe_sync_commit_cost
+from labkit.experiments.quorum_commit.summary import describe_sync_commit_cost
 from labkit.results.schema import AuditRowCounts, Block, PromotionAttemptBlock, QuorumCommitBlock, TrialBlock
 from labkit.results.store import Run
 

@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from labkit.analysis.summaries import plain_text
-from labkit.experiments.managed_failover import answer, figures, findings, tables
+from labkit.experiments.managed_failover import figures, findings, summary, tables
 from labkit.results.schema import ManagedFailoverBlock, PhaseReached, PrimaryClaim, SkippedCase
 from labkit.results.store import Run
 
@@ -36,7 +36,7 @@ def outages(run: Run) -> dict[str, float | None]:
 
 
 def picture_html(run: Run) -> str:
-    picture = answer.build_summary_chart(run)
+    picture = summary.build_summary_chart(run)
     return picture.html() if picture else ""
 
 

@@ -11,8 +11,8 @@ from fix_runs import MakeRun, as_if_asked, sample_of
 
 from labkit.analysis import frames
 from labkit.experiments.measuring_honestly import findings
-from labkit.experiments.measuring_honestly.answer import build_summary_chart
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
+from labkit.experiments.measuring_honestly.summary import build_summary_chart
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run, read_run

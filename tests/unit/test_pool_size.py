@@ -17,8 +17,8 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from labkit._internal.names import pool_size_arm_name
 from labkit.analysis.statistics import intervals, queueing
 from labkit.experiments.service import pool_size
-from labkit.experiments.service.answer import build_pool_size_follow_up
 from labkit.experiments.service.pool_size_figure import pool_size as figure
+from labkit.experiments.service.summary import build_pool_size_follow_up
 from labkit.results.store import Run, RunStore
 
 SIZES = (1, 2, 4, 8, 16, 32, 64)

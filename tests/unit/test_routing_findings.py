@@ -17,10 +17,10 @@ from labkit._internal import paths
 from labkit.analysis import export
 from labkit.analysis.statistics import compare
 from labkit.experiments.routing import figures, findings
-from labkit.experiments.routing.answer import build_summary_chart
 from labkit.experiments.routing.failure_stats import is_write_trial, route_tradeoffs, summarize_failure_trials
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_costs import cost_per_route
+from labkit.experiments.routing.summary import build_summary_chart
 from labkit.results.schema import OUTCOMES, FaultImpact, RouteBlock
 from labkit.results.store import Run, RunStore, read_run
 

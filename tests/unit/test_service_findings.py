@@ -20,8 +20,8 @@ from labkit.analysis.frames import http_service
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
 from labkit.experiments.service import attribution, figures, findings
-from labkit.experiments.service.answer import build_summary_chart
 from labkit.experiments.service.parameters import ThroughAService
+from labkit.experiments.service.summary import build_summary_chart
 from labkit.results.store import Run
 
 

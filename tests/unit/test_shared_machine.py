@@ -14,7 +14,7 @@ from fix_records import a_host_cpu
 
 from labkit._internal import paths
 from labkit.analysis import frames
-from labkit.experiments import run_sampling
+from labkit.experiments import metrics_sampling
 from labkit.metrics import Sampler
 from labkit.results.schema import BLOCKS, Block, HostCpu
 from labkit.results.schema.answer import Answer
@@ -105,13 +105,13 @@ def test_host_cpu_is_recorded_once_for_the_blocks_of_every_timed_experiment(expe
 
     run = RunStore(tmp_path).create(experiment, {})
     run.update(blocks=sample(experiment, lambda _: None).blocks[:4])
-    run_sampling.record_host_cpu(run, _sampler(used))
+    metrics_sampling.record_host_cpu(run, _sampler(used))
     assert asked == [block.measured_ns for block in run.blocks]
     assert all(to_ns > from_ns for from_ns, to_ns in asked)
     noted = read_run(run.path).blocks
     assert all((block.host_cpu, block.disturbed) == (BUSY, True) for block in noted)
     asked.clear()
-    run_sampling.record_host_cpu(run, _sampler(used))
+    metrics_sampling.record_host_cpu(run, _sampler(used))
     assert asked == [], "recorded usage is not measured again"
 
 
@@ -123,7 +123,7 @@ def test_subsecond_block_is_not_marked_disturbed_on_its_own(tmp_path: Path) -> N
     assert first.measured_s < 1
     assert first.measured_ns is not None
     begun_ns = first.measured_ns[0]
-    run_sampling.record_host_cpu(
+    metrics_sampling.record_host_cpu(
         run, _sampler(lambda from_ns, _: a_host_cpu(others=0.3) if from_ns == begun_ns else QUIET)
     )
     assert run.blocks[0].host_cpu is not None

@@ -13,8 +13,8 @@ from matplotlib.colors import to_hex
 from labkit.analysis.plots import Sheet
 from labkit.analysis.plots.style import BLACK
 from labkit.experiments.streaming_replication import figures, findings
-from labkit.experiments.streaming_replication.answer import build_summary_chart, summarize_run
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
+from labkit.experiments.streaming_replication.summary import build_summary_chart, summarize_run
 from labkit.results.schema.events import (
     CommitLatencies,
     CommitVisibilityDelays,

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from labkit.experiments.concurrency_sweep import figures as sweep_figures
 from labkit.experiments.concurrency_sweep import findings as sweep
-from labkit.experiments.concurrency_sweep.answer import summarize_run
+from labkit.experiments.concurrency_sweep.summary import summarize_run
 from labkit.results.store import Run
 
 STEEP = {1: 3000, 2: 6100, 5: 14_000, 10: 19_000, 20: 21_544, 50: 9000, 100: 7500, 200: 7000, 500: 6900}
@@ -38,7 +38,7 @@ def measured(make_run: MakeRun, monkeypatch: pytest.MonkeyPatch) -> Callable[[di
         blocks = pd.DataFrame(rows)
         levels = blocks.groupby(["arm", "vus"], as_index=False)[["requests_per_s"]].mean().assign(p99_ms=1.0)
         monkeypatch.setattr(sweep, "blocks", lambda _: blocks)
-        monkeypatch.setattr("labkit.experiments.concurrency_sweep.answer.blocks", lambda _: blocks)
+        monkeypatch.setattr("labkit.experiments.concurrency_sweep.summary.blocks", lambda _: blocks)
         monkeypatch.setattr(sweep, "stats_by_user_count", lambda _: levels)
         return as_if_asked(make_run(rounds=1, workloads=("get-user",)), "concurrency-sweep", up_to_nodes=8)
 

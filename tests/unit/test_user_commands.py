@@ -16,7 +16,7 @@ from labkit.course.runtime import session
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import catalogue
 from labkit.experiments.managed_failover.parameters import ManagedFailover
-from labkit.ha.managers.user_commands import UserShellCommand
+from labkit.ha.managers.fault_shell_commands import UserShellCommand
 from labkit.results.store import RunStore
 
 EXTERNAL = {"manager": "external", "provider": "attach"}

@@ -90,7 +90,7 @@ def pooled_cpu_usage(run: Run, blocks: Iterable[LoadBlock]) -> HostCpu | None:
 
 def disturbances(run: Run) -> list[str]:
     """Return a one-sentence warning if other programs took CPU from the run; empty if they did not, or if unknown."""
-    if (summary := summarize_disturbance(run)) is None:
+    if (summary := summarize_cpu_interference(run)) is None:
         return []
     blocks, total, mean = summary
     others = "other programs" if mean.lab is not None else "other programs, labkit among them,"
@@ -103,7 +103,7 @@ def disturbances(run: Run) -> list[str]:
     ]
 
 
-def summarize_disturbance(run: Run) -> tuple[int, int, HostCpu] | None:
+def summarize_cpu_interference(run: Run) -> tuple[int, int, HostCpu] | None:
     """Return (disturbed blocks, all measured blocks, CPU usage of the disturbed ones); None if none is disturbed."""
     numbers, blocks = disturbed_blocks(run), _measured_blocks_with_usage(run)
     disturbed = [(usage, block.measured_s) for block, usage in blocks if usage and block.block in numbers]

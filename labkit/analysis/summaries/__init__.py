@@ -1,7 +1,7 @@
 """Building blocks and renderers for the summary of a run, which is an `Answer` object.
 
 Wording, number formats and warnings that several experiments share belong here. Each experiment assembles its own
-Answer in its `answer.py`.
+Answer in its `summary.py`.
 
     formatting         numbers and confidence intervals as text
     paired_changes     changes between two arms, and the conclusion that their confidence intervals support

@@ -9,7 +9,7 @@ from labkit.analysis import frames
 from labkit.analysis.formatting import arm_with_article
 from labkit.analysis.frames import block_stats
 from labkit.analysis.frames.diagnostics import ERROR_LIMIT, describe_first_error
-from labkit.analysis.frames.host_cpu import MIN_STEADY_SPEED, slowest_relative_speed, summarize_disturbance
+from labkit.analysis.frames.host_cpu import MIN_STEADY_SPEED, slowest_relative_speed, summarize_cpu_interference
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
@@ -33,7 +33,7 @@ def add_cpu_warnings(run: Run, own: Sequence[Caveat]) -> list[Caveat]:
     The warning about other programs comes first if they affected at least half of the measurements.
     """
     own = [*own, *_warn_about_cpu_quota(run)]
-    if (sharing := summarize_disturbance(run)) is None:
+    if (sharing := summarize_cpu_interference(run)) is None:
         return own
     blocks, total, mean = sharing
     culprit = "Other virtual machines" if (mean.stolen or 0) > (mean.others or 0) else "Other programs"
@@ -54,7 +54,9 @@ def _warn_about_cpu_quota(run: Run) -> list[Caveat]:
 def warn_about_unknown_cpu_use(run: Run) -> list[Caveat]:
     """Warn if other programs' CPU use was not measured, unless some block already shows that they used CPU."""
     phrase = "The run did not record whether other programs used the machine"
-    return [Caveat(phrase=phrase, tag="")] if frames.unaccounted(run) and summarize_disturbance(run) is None else []
+    return (
+        [Caveat(phrase=phrase, tag="")] if frames.unaccounted(run) and summarize_cpu_interference(run) is None else []
+    )
 
 
 def warn_about_noisy_machine(run: Run) -> list[Caveat]:

@@ -11,7 +11,7 @@ from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySide
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.diagnostics import ERROR_LIMIT
-from labkit.analysis.frames.host_cpu import summarize_disturbance
+from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -97,7 +97,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         deciding = {measure: [r for r in rows if r not in offered.undeciding] for measure, rows in by_measure.items()}
         deciding = {measure: rows for measure, rows in deciding.items() if rows} or by_measure
         result = _state_conclusion(
-            deciding, second, disturbed=any(summarize_disturbance(run) is not None for run in (*a, *b))
+            deciding, second, disturbed=any(summarize_cpu_interference(run) is not None for run in (*a, *b))
         )
     return Answer(
         question=f"Does {second} differ from {first}?",
@@ -262,7 +262,7 @@ def _warn_about_failed_requests(a: RunGroup, b: RunGroup) -> list[Caveat]:
 
 def _warn_about_shared_cpu(a: RunGroup, b: RunGroup) -> list[Caveat]:
     runs, warnings = [*a, *b], []
-    if affected := sum(summarize_disturbance(run) is not None for run in runs):
+    if affected := sum(summarize_cpu_interference(run) is not None for run in runs):
         phrase = f"Other programs used the CPU in {affected} of {len(runs)} runs: times and rates may be off"
         warnings.append(Caveat(phrase=phrase, tag="shared CPU"))
     if unknown := sum(bool(frames.unaccounted(run)) for run in runs):

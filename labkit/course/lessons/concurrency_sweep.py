@@ -14,7 +14,7 @@ from labkit.analysis.formatting import arm_label
 from labkit.analysis.summaries import formatting
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.concurrency_sweep import findings
-from labkit.experiments.concurrency_sweep.answer import PLATEAU_SHARE
+from labkit.experiments.concurrency_sweep.summary import PLATEAU_SHARE
 from labkit.results.store import Run
 
 

@@ -6,7 +6,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.statistics.intervals import max_count_by_chance
 from labkit.analysis.summaries import formatting
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
-from labkit.experiments.measuring_honestly import answer, findings
+from labkit.experiments.measuring_honestly import findings, summary
 from labkit.results.checkers.arm_comparisons import CLOSED, OPEN
 from labkit.results.store import Run
 
@@ -15,7 +15,7 @@ def _answer_reported_p99(run: Run, arm: str) -> MeasuredAnswer:
     if (stall := findings.stall(run, arm)) is None:
         return MeasuredAnswer(None, "The stall was outside the measurement window.")
     load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (stall[1] - stall[0])
-    slow, total = findings.count_slower_than(run, arm, answer.SLOW_SHARE_OF_STALL * stall_ms), int(load["requests"])
+    slow, total = findings.count_slower_than(run, arm, summary.SLOW_SHARE_OF_STALL * stall_ms), int(load["requests"])
     text = (
         f"The server stalled for {formatting.format_duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
     )

@@ -7,7 +7,7 @@ import math
 from labkit.analysis.charts import Chart
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
-from labkit.experiments.service import answer, attribution, mutex
+from labkit.experiments.service import attribution, mutex, summary
 from labkit.experiments.service.findings import PRIMARY, REPLICAS
 from labkit.results.store import Run
 
@@ -15,7 +15,7 @@ _POOL, _QUERY, _HTTP = "waiting for a connection", "in the query", "in HTTP and 
 
 
 def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
-    if answer.build_latency_bar_chart(run) is None:
+    if summary.build_latency_bar_chart(run) is None:
         return MeasuredAnswer(
             None, "The latency breakdown is missing, or its parts do not add up to the total latency."
         )
@@ -56,7 +56,7 @@ def _answer_slowdown_explained_by_lock(run: Run) -> MeasuredAnswer:
 
 
 def _build_chart(run: Run) -> Chart | None:
-    return answer.build_latency_bar_chart(run) or answer.build_summary_chart(run)
+    return summary.build_latency_bar_chart(run) or summary.build_summary_chart(run)
 
 
 LESSON = Lesson(

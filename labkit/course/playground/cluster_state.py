@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from labkit.analysis.animation import LostOrDivergedRows, ReaderStats, WriterStats
-from labkit.course.playground.orders import WRITERS
+from labkit.course.playground.shop_workload import WRITERS
 
 _MAX_ORDERS_IN_FLIGHT = 150
 """A replica counts as caught up if it lacks at most this many orders, which allows for the longest network delay."""

@@ -26,9 +26,9 @@ from labkit.course.playground import actions, frame_builder
 from labkit.course.playground.cluster_control import ControlFactory, create_unmanaged_cluster
 from labkit.course.playground.cluster_state import ClusterState
 from labkit.course.playground.monitor import ClusterMonitor, RunningAction
-from labkit.course.playground.orders import OrderWriters
 from labkit.course.playground.quests import QuestBoard
 from labkit.course.playground.settings import DELAY_MS, SWITCHES, PlaygroundSettings, derive_sync_replication_setting
+from labkit.course.playground.shop_workload import OrderWriters
 from labkit.errors import ClusterError, LabkitError
 
 FRAME_INTERVAL_S = 0.1

@@ -21,11 +21,11 @@ import psycopg
 from labkit.analysis.animation import LostOrDivergedRows, ReaderStats, Tone, WriterStats
 from labkit.clusters import sql
 from labkit.clusters.node import Node, find_upstream
-from labkit.course.playground import orders
+from labkit.course.playground import shop_workload
 from labkit.course.playground.cluster_control import ClusterControl
 from labkit.course.playground.cluster_state import AuditResult, ClusterState, ServerState
 from labkit.course.playground.order_tracker import OrderTracker
-from labkit.course.playground.orders import TABLE, OrderWriters
+from labkit.course.playground.shop_workload import TABLE, OrderWriters
 from labkit.errors import ClusterError
 from labkit.ha.failover import readback
 from labkit.ha.failover.liveness import enforce_timeout
@@ -167,7 +167,7 @@ def _audit_orders(primary: Node, confirmed: Keys, failed: Keys, unanswered: Keys
         primary.session(connect_timeout=2) as connection,
         enforce_timeout(_AUDIT_TIMEOUT_S, {primary.name: connection}),
     ):
-        present, _ = readback.read_rows(connection, orders.TABLE)
+        present, _ = readback.read_rows(connection, shop_workload.TABLE)
     classes = audit.classify_keys(confirmed, failed, unanswered, present)
     return _AuditedKeys(present, classes["lost"], classes["recovered"])
 
@@ -175,7 +175,7 @@ def _audit_orders(primary: Node, confirmed: Keys, failed: Keys, unanswered: Keys
 def _build_order_listing(title: str, number: int, keys: Sequence[int], tone: Tone = "bad") -> LostOrDivergedRows:
     """Build the list of orders that the page shows. `number` is the total; only the first keys are listed."""
     return LostOrDivergedRows(
-        title, number, tuple(orders.describe_order(key) for key in keys[:_MAX_LISTED_ORDERS]), tone
+        title, number, tuple(shop_workload.describe_order(key) for key in keys[:_MAX_LISTED_ORDERS]), tone
     )
 
 
@@ -186,7 +186,7 @@ def _delete_old_orders(primary: Node, floor: int) -> None:
         enforce_timeout(_AUDIT_TIMEOUT_S, {primary.name: connection}),
     ):
         connection.execute("SET synchronous_commit = local")
-        connection.execute(f"DELETE FROM {orders.TABLE} WHERE key < %s", (floor,))
+        connection.execute(f"DELETE FROM {shop_workload.TABLE} WHERE key < %s", (floor,))
 
 
 @dataclass(frozen=True)

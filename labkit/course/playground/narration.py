@@ -8,7 +8,7 @@ from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit.analysis.animation import RichText, bold_span, failure_span, success_span
 from labkit.course.playground import actions
 from labkit.course.playground.cluster_state import AuditResult, ClusterState, ServerState
-from labkit.course.playground.orders import WRITERS
+from labkit.course.playground.shop_workload import WRITERS
 
 _ELECTION_TIMEOUT_S = 10.0
 

@@ -11,7 +11,7 @@ from labkit._internal.progress import Progress
 from labkit._internal.sync_replication_setting import Replication
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.trial import FailoverTrialSettings, run_trial
-from labkit.experiments.run_sampling import sample_host_cpu
+from labkit.experiments.metrics_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_interrupted_run, open_recorded_run, run_on_fresh_clusters
 from labkit.ha.failover import Policy
 from labkit.ha.failover.fault_spec import PrimaryFault

@@ -88,7 +88,7 @@ class FailoverDrill:
         # Import these here, so that a recorded drill can be shown without psycopg.
         from labkit.clusters import connection_reuse
         from labkit.experiments.failover.trial import FailoverTrialSteps
-        from labkit.experiments.run_sampling import sample_all_metrics
+        from labkit.experiments.metrics_sampling import sample_all_metrics
         from labkit.experiments.run_setup import preserve_sync_replication, run_on_cluster_without_sigterm_handler
         from labkit.loadgen.generator.generator_pool import GeneratorPool
 

@@ -25,7 +25,7 @@ from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
 from labkit.experiments.managed_failover.attached_trials import run_attached_trials
 from labkit.experiments.managed_failover.parameters import EXTERNAL_MANAGER, ManagedFailover, TrialCombination
 from labkit.experiments.managed_failover.trial import ManagedTrial
-from labkit.experiments.run_sampling import sample_host_cpu
+from labkit.experiments.metrics_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_interrupted_run, open_recorded_run, run_on_custom_clusters, save_logs
 from labkit.ha import managers
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec

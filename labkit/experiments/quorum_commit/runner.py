@@ -14,9 +14,9 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
+from labkit.experiments.metrics_sampling import sample_host_cpu
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
-from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_recorded_run, preserve_sync_replication, run_on_cluster
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool

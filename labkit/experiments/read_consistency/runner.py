@@ -22,10 +22,10 @@ from labkit.clusters.system import binaries
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import user_scripts
 from labkit.experiments.capacity_checks import check_session_connection_limit
+from labkit.experiments.metrics_sampling import sample_host_cpu
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, FaultScenario
 from labkit.experiments.read_consistency.parameters import CONTROL_POLICY, ReadConsistency
-from labkit.experiments.run_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_recorded_run, preserve_sync_replication, run_on_cluster
 from labkit.ha import up_down
 from labkit.loadgen.generator.generator_pool import GeneratorPool

@@ -19,11 +19,11 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LoadError
+from labkit.experiments.metrics_sampling import record_host_cpu
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import lag_replica
 from labkit.experiments.routing.route_setup import OpenRoutes
-from labkit.experiments.run_sampling import record_host_cpu
 from labkit.ha.failover import FailoverSteps
 from labkit.ha.failover.rejoining import rejoin
 from labkit.ha.managers.managed_cluster import ManagedCluster

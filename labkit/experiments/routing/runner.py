@@ -17,12 +17,12 @@ from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.reservation import ensure_teardown_if_killed, find_killed_run_of_cluster, reserve_cluster
 from labkit.errors import BadInput, ProviderUnavailable
+from labkit.experiments.metrics_sampling import ExtraSampling, sample_host_cpu
 from labkit.experiments.read_load import CATCHUP_TIMEOUT_S, ReadLoad, prepare_read_load
 from labkit.experiments.routing.failure_trials import PRIMARY_FAULTS, run_trial
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_setup import find_usable_routes, open_routes
 from labkit.experiments.routing.steady_state import measure_routes
-from labkit.experiments.run_sampling import ExtraSampling, sample_host_cpu
 from labkit.experiments.run_setup import open_recorded_run, run_on_cluster, save_logs
 from labkit.experiments.user_scripts import create_tables
 from labkit.ha import managers, up_down

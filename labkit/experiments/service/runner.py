@@ -14,9 +14,9 @@ from labkit._internal.names import Policy, direct_arm_name, multiprocess_arm_nam
 from labkit._internal.progress import print_notice
 from labkit.experiments.interleaved_time_slices import compare_arms_per_workload
 from labkit.experiments.measured_rounds import measure_rounds
+from labkit.experiments.metrics_sampling import ExtraSampling
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import prepare_read_load
-from labkit.experiments.run_sampling import ExtraSampling
 from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.experiments.service.parameters import ARMS, ThroughAService
 from labkit.loadgen.generator import k6

@@ -22,7 +22,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.experiments.run_sampling import sample_host_cpu
+from labkit.experiments.metrics_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.results.schema import StreamingReplicationBlock

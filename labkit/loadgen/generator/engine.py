@@ -32,7 +32,6 @@ from labkit.loadgen.generator.connections import (
     open_all_connections,
 )
 from labkit.loadgen.generator.fast_path import FastPath
-from labkit.loadgen.generator.ledger_writer import open_ledger
 from labkit.loadgen.generator.live_stats import LiveStatsWriter
 from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.records import RequestRecorder, open_recorder
@@ -40,6 +39,7 @@ from labkit.loadgen.generator.socket_polling import OUT, WAIT_GRANULARITY_NS, mi
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.target_selection import RouteFile, add_latency_tracking, build_picker_factory
 from labkit.loadgen.generator.transports import create_transport
+from labkit.loadgen.generator.write_log_writer import open_ledger
 from labkit.results.schema import LoadStats
 
 _TICK_NS = 10_000_000

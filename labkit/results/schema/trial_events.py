@@ -234,9 +234,7 @@ class ReplicasRepointed(StepCompleted):
     def describe(self) -> str:
         followers = self.followers
         return (
-            f"{', '.join(followers)} streams from the new primary"
-            if followers
-            else "the new primary has no replicas"
+            f"{', '.join(followers)} streams from the new primary" if followers else "the new primary has no replicas"
         )
 
     def label(self) -> str:

@@ -50,7 +50,8 @@ def playground(
     another playground or a measured run, or exits. In a batch run nothing starts. Elsewhere the call prints the page's
     address (on `port`), opens it unless `browser` is false, and returns a minute after the page is closed or on Ctrl-C.
 
-    `switches` sets the initial value of each switch, and `quests` selects the quests; `labkit playground -h` lists both.
+    `switches` sets the initial value of each switch, and `quests` selects the quests.
+    `labkit playground -h` lists both.
     With `manager="patroni"`, Patroni handles failover. Raises BadInput, and outside a notebook also ClusterError.
     """
     options = PlaygroundOptions(switches, quests, manager, port)

@@ -39,7 +39,7 @@ class LedgerWriter:
         self._ledger.close()
 
 
-class ProxiedLedgerWriter(LedgerWriter):
+class ProxiedWriteLogWriter(LedgerWriter):
     """A ledger writer for writers behind a proxy, which learn only from the response which server they reached."""
 
     _servers: ServerIdentifier | None = None
@@ -67,7 +67,7 @@ def open_ledger(spec: LoadSpec) -> LedgerWriter | None:
     if not isinstance(spec.workload, AppendRows):
         raise BadInput(f"a ledger needs rows with client-generated keys; workload {spec.workload.name} has none")
     ledger = Ledger(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns, spec.ledger_transactions)
-    writer_class = ProxiedLedgerWriter if spec.clients and spec.clients.through else LedgerWriter
+    writer_class = ProxiedWriteLogWriter if spec.clients and spec.clients.through else LedgerWriter
     return writer_class(ledger, spec.workload.rows_per_tx)
 
 

@@ -17,7 +17,7 @@ from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit._internal.sync_replication_setting import Replication
 from labkit.analysis.charts import Chart, GridCell, GridChart
 from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
-from labkit.analysis.frames.host_cpu import summarize_disturbance
+from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
@@ -185,7 +185,7 @@ def _build_best_policy_follow_up(run: Run, own: Sequence[Any]) -> FollowUp:
     candidates = candidates[candidates["policy"].isin(clean)]
     if not clean:
         text = "No policy that reads from replicas was shown to avoid missed writes."
-    elif summarize_disturbance(run):
+    elif summarize_cpu_interference(run):
         text = f"{join_with_and(clean)} missed no writes. Not ranked, as other programs were running."
     elif run.parameters.get("think_s"):  # Think time equalizes throughput, so rank the policies by latency.
         best = next(iter_rows(candidates.sort_values("read_p50_ms", kind="stable")))

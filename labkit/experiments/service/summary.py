@@ -9,7 +9,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, Segment, Stacked, Tone
 from labkit.analysis.formatting import arm_label, capitalize_first
 from labkit.analysis.frames import http_service
-from labkit.analysis.frames.host_cpu import summarize_disturbance
+from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
 from labkit.experiments.service import attribution, mutex, pool_size
@@ -126,7 +126,7 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
     """
     multi_process = paired_changes.build_arm_comparison_rows(run, multiprocess_arm_name(PRIMARY), PRIMARY, _RATE)
     gain = paired_changes.assess_gain(multi_process, "requests")
-    if summarize_disturbance(run):
+    if summarize_cpu_interference(run):
         text = "Unknown: other programs used the machine."
     elif not multi_process:
         text = f"Unknown: only one process was tested. {_describe_direct_speedup(run)}"
