@@ -22,13 +22,13 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
 
     vus: int = param(
         1000,
-        "virtual users, each waiting for a response before its next request; 0 if rate is set",
+        "number of virtual users, each with one request in flight; 0 if rate is set",
         low=0,
         high=100_000,
     )
     think_s: float = param(0.0, "think time: seconds between a user's response and the next request", low=0, high=600)
     rate: float = param(
-        0.0, "requests per second, sent whether or not earlier ones were served; 0 if vus is set", low=0, high=1e6
+        0.0, "fixed request rate per second, independent of responses; 0 if vus is set", low=0, high=1e6
     )
     arrival: ArrivalKind = param("poisson", "distribution of request arrival times, if rate is set")
     max_in_flight: int = param(

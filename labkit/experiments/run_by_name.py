@@ -35,7 +35,7 @@ def run(
 
     The experiments and their parameters are the same as for the command `labkit run`. `name` may also be the result of
     `from_notebook`. With `run_id`, nothing is executed and that recorded run is returned. `quick=True` runs the short
-    version. `executor` runs the load generators elsewhere, if the experiment supports it: see docs/load.md#use-more-machines.
+    version. `executor` runs the load generators elsewhere, if the experiment supports it: see docs/load.md.
     `label` names the run, and `note` is stored with it. `expect` takes thresholds; RunError is raised if one is broken.
 
     Raises BadInput, listing every problem, before anything starts, and another LabkitError if the run cannot finish. A

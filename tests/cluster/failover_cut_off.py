@@ -22,8 +22,8 @@ from labkit.ha.failover import FailoverSteps, candidates, faults, rejoining, sur
 PLACES: dict[str, tuple[Any, str, bool]] = {
     # place: (owner of the patched function, its name, whether the original runs before the signal)
     "survey": (surviving_replicas, "survey_node", True),
-    "survey, one receiver stopped": (faults, "stop_receiving", True),
-    "decide": (candidates, "decide", False),
+    "survey, one receiver stopped": (faults, "stop_wal_receiver", True),
+    "decide": (candidates, "choose_candidate", False),
     "preflight": (promotion, "_standby_signal_problems", True),
     "fence, not marked": (EmbeddedServer, "put", False),
     "fence, marked": (EmbeddedServer, "put", True),

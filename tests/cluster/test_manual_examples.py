@@ -46,7 +46,9 @@ OUTPUT = {"python.md": (r"\Afailover/\S+: No .*lost", ".*".join(FAILOVER_STEPS))
 
 
 def read_examples(page: Path) -> list[str]:
-    """Return the page's Python blocks, except the kit's programs, which test_kit_programs.py runs."""
+    """Return the page's Python blocks, except those that test_kit_programs.py or test_teaching.py run."""
+    if page.name == "teaching.md":  # its one example needs nbgrader's folders
+        return []
     tested_elsewhere = kit_programs.read_programs() if page.name == "python.md" else []
     blocks = fix_manual.read_code_blocks(page)
     return [code for language, code in blocks if language == "python" and code not in tested_elsewhere]

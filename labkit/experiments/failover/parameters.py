@@ -32,7 +32,7 @@ class PrimaryLossParameters(ServerParameters):
     rows_per_tx: int = param(1, "rows per transaction", low=1, high=10_000)
     payload_bytes: int = param(64, "length of each row's text", low=1, high=100_000)
     before_s: float = param(3.0, "seconds of writing before the fault", low=0.1, high=3600)
-    behind_s: float = param(0.3, "for *-behind faults: seconds that replicas receive no WAL", low=0.01, high=60)
+    behind_s: float = param(0.3, "seconds for which replicas receive no WAL before the kill, in kill-one-behind and kill-all-behind", low=0.01, high=60)
     after_s: float = param(2.0, "seconds to keep writing after the new primary's first commit", low=0.1, high=3600)
     hold_writes: bool = param(
         True, "with synchronous replication, the new primary acknowledges no commit until a replica follows it"
@@ -51,7 +51,7 @@ class Failover(PrimaryLossParameters, ClusterParameters):
     fault: Parsed[AnyFault] = param("kill", "how the primary fails; switchover is a clean shutdown")
     max_lag_bytes: int = param(Policy.max_lag_bytes, "maximum lag of a replica that may be promoted", low=0)
     accept_data_loss: bool = param(False, "promote even if committed rows may be lost")
-    rejoin: bool = param(True, "read the old primary's unreplicated rows, then make it a replica")
+    rejoin: bool = param(True, "afterwards, record the old primary's unreplicated rows and rejoin it as a replica")
     by_hand: bool = param(False, "run each step only when you call its method; if false, run all steps at once")
     think_s: float = param(0.0, "seconds that a writer waits after each response; 0: none", low=0, high=10)
     sample_interval_s: float = param(0.5, "seconds between two samples of servers and host", low=0.1, high=60)

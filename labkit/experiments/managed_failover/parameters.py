@@ -81,14 +81,14 @@ class ManagedFailover(ServerParameters):
     cluster: str = param("managed", "name of the cluster that is created for the run and removed afterwards")
     manager: OneOrMore[names.Manager] = param(
         "labkit,patroni,pg_auto_failover,repmgr",
-        "HA managers to test; external: whatever manages the servers that LABKIT_ATTACH names",
+        "HA managers to test; external tests the manager of your own servers (LABKIT_ATTACH)",
     )
     presets: OneOrMore[Preset] = param(
         FASTEST_PRESET, "timing presets to test; a manager skips any preset that it does not have"
     )
     faults: OneOrMore[AnyFault] = param(
         "postgres-killed,node-killed",
-        "faults to inject; their magnitudes can be changed",
+        "faults to inject; a number in a fault's name can be changed, as in slow-link-500ms",
     )
     modes: OneOrMore[SyncMode] = param("async,ANY 1", "which replicas commits wait for")
     level: SyncCommitLevel = param("on", "synchronous_commit: what a commit waits for")

@@ -17,7 +17,7 @@ CAUSE_DESCRIPTIONS: dict[TamperingCause, str] = {
     "immutable": "standby.signal is immutable (chattr +i)",
     "sticky": "standby.signal and its sticky directory belong to another user",
     "unwritable": "the data directory is not writable for the server",
-    "foreign": "standby.signal belongs to another user, its directory to the server",
+    "foreign": "standby.signal belongs to another user, but the server's user owns the data directory",
 }
 REFERENCE_REPORT_ERROR = "terminating connection because of crash of another server process"
 """The first line of the unexplained error in the homework report that labkit reproduces."""

@@ -37,7 +37,7 @@ class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
     )
     conditions: OneOrMore[ReplicaCondition] = param(
         "alike,slowed,behind",
-        "state of the replicas in normal operation: alike, one at half its CPU time, or one lagging",
+        "replica states to test: alike (equal), slowed (one is paused half of the time), behind (one lags)",
     )
     vus: int = param(200, "virtual users, each waiting for a response before its next request", low=1, high=100_000)
     block_s: float = param(0.6, "seconds to measure each workload on each route in each round", low=0.3, high=3600)
@@ -54,7 +54,7 @@ class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
 
     troubles: OneOrMore[RouteFault] = param(
         "killed,paused,behind,failover,patroni-failover",
-        "failures to inject into a replica or the primary while all routes read from the replicas",
+        "faults to inject while all routes send reads at the same time",
     )
     trials: int = param(2, "number of trials of each failure; 0: none", low=0, high=10_000)
     rate: float = param(100.0, "requests per second on each route in a failure trial", low=10, high=10_000)

@@ -42,7 +42,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
     )
     vus: int = param(
         1000,
-        "virtual users, each with an HTTP connection, waiting for a response before its next request",
+        "number of virtual users, each with its own HTTP connection and one request in flight",
         low=1,
         high=10_000,
     )

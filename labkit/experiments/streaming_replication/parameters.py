@@ -21,7 +21,7 @@ class StreamingReplication(ClusterParameters):
     cluster: str = param_like(ClusterParameters, "cluster", "replication")
     replicas: int = param_like(ClusterParameters, "replicas", 2, low=1)
     levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS), "levels of synchronous_commit")
-    commits: int = param(200, "number of commits per level whose visibility on replicas is timed", low=2, high=100_000)
+    commits: int = param(200, "number of commits to time at each synchronous_commit level", low=2, high=100_000)
     interval_ms: float = param(10.0, "milliseconds between two timed commits", low=0, high=10_000)
     write_load_s: float = param(
         4.0, "seconds of write load under which positions and lag are observed", low=1, high=600
