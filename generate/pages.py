@@ -27,7 +27,7 @@ _A_BLOCK_IS = {
     schema.ManagedFailoverBlock: "one fault trial on a cluster with an HA manager",
     schema.ConsistencyBlock: "one period of reads and writes, with one read policy and one scenario",
     schema.QuorumCommitBlock: "one period of writes, with one replication mode and commit level",
-    schema.StreamingReplicationBlock: "all commits at one synchronous_commit level; events.jsonl records when each became visible",
+    schema.StreamingReplicationBlock: "all commits at one synchronous_commit level (events.jsonl has their times)",
     schema.PromotionAttemptBlock: "one attempt to promote a replica",
 }
 

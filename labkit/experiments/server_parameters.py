@@ -31,7 +31,9 @@ class ServerParameters(Parameters):
     """The name of the experiment that these parameters belong to."""
 
     run_id: str = param("", "id of a recorded run to read; leave empty to start a new run")
-    provider: ProviderName = param("embedded", "how the servers run: local processes (embedded), containers (docker) or your own (attach)")
+    provider: ProviderName = param(
+        "embedded", "how the servers run: local processes (embedded), containers (docker) or your own (attach)"
+    )
     cluster: str = param("lab", "name of the cluster; it is reused if it exists")
 
     def needs(self) -> Mapping[type, str]:

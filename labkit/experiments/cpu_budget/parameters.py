@@ -37,7 +37,9 @@ class CpuBudget(ReadScaling):
         f"which nodes serve the reads; {make_first_replicas_arm(1)} is one replica alone",
     )
     connections: int = param_like(ReadScaling, "connections", 30)
-    budgets: OneOrMore[Budget] = param("shared,limited", "shared: all nodes share the machine's CPU; limited: each node has a quota")
+    budgets: OneOrMore[Budget] = param(
+        "shared,limited", "shared: all nodes share the machine's CPU; limited: each node has a quota"
+    )
     node_cpus: float = param(0.25, "CPU quota of each node, in cores, when budgets includes limited", low=0.01, high=64)
     # These parameters of read-scaling are disabled here: cpu-budget always measures all rounds.
     within_percent: ClassVar[float] = 0.0  # type: ignore[misc]

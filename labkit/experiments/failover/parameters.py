@@ -32,7 +32,12 @@ class PrimaryLossParameters(ServerParameters):
     rows_per_tx: int = param(1, "rows per transaction", low=1, high=10_000)
     payload_bytes: int = param(64, "length of each row's text", low=1, high=100_000)
     before_s: float = param(3.0, "seconds of writing before the fault", low=0.1, high=3600)
-    behind_s: float = param(0.3, "seconds for which replicas receive no WAL before the kill, in kill-one-behind and kill-all-behind", low=0.01, high=60)
+    behind_s: float = param(
+        0.3,
+        "seconds for which replicas receive no WAL before the kill, in kill-one-behind and kill-all-behind",
+        low=0.01,
+        high=60,
+    )
     after_s: float = param(2.0, "seconds to keep writing after the new primary's first commit", low=0.1, high=3600)
     hold_writes: bool = param(
         True, "with synchronous replication, the new primary acknowledges no commit until a replica follows it"

@@ -27,7 +27,10 @@ class MaxThroughput(MultiProcessParameters, SingleWorkloadParameters):
     rate_low: float = param(500.0, "first rate to try, in requests per second", low=1, high=1e6)
     rate_high: float = param(200_000.0, "highest rate to try, in requests per second", low=1, high=1e6)
     precision: float = param(
-        0.05, "the search stops when the highest passing and lowest failing rates differ by less than this fraction", low=0.005, high=0.5
+        0.05,
+        "the search stops when the highest passing and lowest failing rates differ by less than this fraction",
+        low=0.005,
+        high=0.5,
     )
     confirm: int = param(3, "number of extra trials at the final rate; a majority must pass", low=1, high=100)
     trial_s: float = param(4.0, "measured seconds of one trial", low=0.5, high=3600)

@@ -21,7 +21,9 @@ class PromotionCrash(ServerParameters):
     experiment = "promotion-crash"
 
     cluster: str = param("crash", "name of the cluster that is recreated for every set-up")
-    causes: OneOrMore[TamperingCause] = param(",".join(CAUSES), "ways to prevent PostgreSQL from deleting standby.signal")
+    causes: OneOrMore[TamperingCause] = param(
+        ",".join(CAUSES), "ways to prevent PostgreSQL from deleting standby.signal"
+    )
 
     def needs(self) -> Mapping[type, str]:
         return {SupportsFileDamage: "causes: damage to a data directory"}
