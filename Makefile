@@ -47,7 +47,7 @@ help:
 	@echo "make bench-speed   check labkit's limits on speed, CPU and memory; needs a quiet machine"
 	@echo "make sample NAME=failover   record a small run for data/sample; docs/run_format.md lists them"
 	@echo "make release NAME=0.4.0   write down what a release offers, and keep small things that it stored   (COMMIT=HEAD)"
-	@echo "make evidence   record afresh all that README and docs quote: hours; says first what is left, and may be interrupted   (STEPS='envoy matrix': only these)"
+	@echo "make evidence   record the measurements that the manual quotes; takes over an hour, and can be interrupted   (STEPS='envoy matrix': only these)"
 	@echo "make clean    stop the clusters, delete them, .venv and caches; runs in data/runs stay"
 
 report: install

@@ -1,10 +1,8 @@
-"""Record afresh what README.md and docs/ quote: `python -m benchmarks.evidence` (`make evidence`).
+"""Record the measurements that README.md and docs/ quote: `python -m benchmarks.evidence` (`make evidence`).
 
-One step after the other, each a command that a reader can run too. What a step prints is kept in data/evidence/, beside
-the note of its run and, as CSV, the run's trials and blocks. A step that is noted is not done again, so that this may
-be interrupted and goes on where it was.
-A step that fails keeps no other from being done.
-The machine should do nothing else meanwhile.
+Each step is a command that a reader can also run. Its output, and the blocks and trials of its run as CSV, are stored
+in data/evidence/. Completed steps are skipped, so an interrupted recording continues where it stopped. A step that
+fails does not stop the others. Run this on an otherwise idle machine.
 """
 
 from __future__ import annotations
@@ -24,6 +22,7 @@ import click
 from benchmarks.samples import command
 from labkit._internal import files, paths
 from labkit.analysis import export
+from labkit.analysis.statistics import compare
 from labkit.errors import LabkitError
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.results.store import RunStore
@@ -55,91 +54,47 @@ class Step:
         return ["run", self.experiment, *preset, *(w for each in self.changes.items() for w in ("-p", "=".join(each)))]
 
 
-def _kills(mode: str, fault: str, kills: int) -> dict[str, str]:
-    return {"modes": mode, "levels": "on", "faults": fault, "kills": str(kills)}
-
-
-_ONE_VERSION = {"LABKIT_PG_BIN": str(DEBIAN_15)} if DEBIAN_15.exists() else {}
-_SHORT = {"duration_s": "60", "rounds": "40", "warmup_s": "0.5"}  # rounds, for a host of changing speed
-_SOON = {"before_s": "0.3", "after_s": "0.2"}  # two seconds per trial
-_BRIEF = {"duration_s": "10", "rounds": "10", "warmup_s": "0.5"}
-_SEARCHES = {"workloads": "search-users"}
-_HITS = _SEARCHES | {"hit_ratio": "1"}
-_TWO_ARMS = _BRIEF | {"arms": "primary-only,replicas-round-robin", "interventions_s": "0"}
-_PROCESSES = _BRIEF | {"vus": "200", "step_s": "0"}  # so few users that a request is shorter than the warm-up
-_OWN_WRITES = {
-    "on": {},
-    "remote-write": {"levels": "remote_write"},
-    "off": {"levels": "off"},
-    "async": {"mode": "async"},
-    "on-later": {"think_s": "0.02"},
-    "off-later": {"levels": "off", "think_s": "0.02"},
+_ON_15 = {"LABKIT_PG_BIN": str(DEBIAN_15)} if DEBIAN_15.exists() else {}
+_POSTGRES_19 = Path("/opt/labkit-postgres-19.0/bin")  # installed by .ci/postgres-19; otherwise set LABKIT_PG_BIN
+_ON_19 = {"LABKIT_PG_BIN": str(_POSTGRES_19)} if _POSTGRES_19.exists() else {}
+# Many short rounds, because the speed of a virtual machine changes within minutes.
+_READ_SCALING = {"duration_s": "30", "rounds": "20", "warmup_s": "0.5"}
+# With 200 users, a request is shorter than the warm-up.
+_SERVICE = {"duration_s": "10", "rounds": "10", "warmup_s": "0.5", "vus": "200", "step_s": "0"}
+_SHORT_TRIALS = {"before_s": "0.3", "after_s": "0.2"}
+_KILLS = {"modes": "async,ANY 1", "levels": "on", "faults": "kill", "kills": "100"} | _SHORT_TRIALS
+_KILLS_WITH_LAG = _KILLS | {"faults": "kill-all-behind", "kills": "20"}
+_MANAGERS = {"faults": "node-killed,primary-cut-off", "trials": "3", "at_once": "4"}
+OWN_WRITES = {
+    "own-writes-on": {},
+    "own-writes-remote-write": {"levels": "remote_write"},
+    "own-writes-async": {"mode": "async"},
+    "own-writes-off": {"levels": "off"},
 }
-_NINETEEN = Path("/opt/labkit-postgres-19.0/bin")  # of .ci/postgres-19; else LABKIT_PG_BIN must name one
-_ON_19 = {"LABKIT_PG_BIN": str(_NINETEEN)} if _NINETEEN.exists() else {}
-_WAITS = {
-    "quiet-few": {"sessions": "2"},
-    "behind-few": {"sessions": "2", "delay_s": "0.01"},
-    "quiet": {},
-    "behind": {"delay_s": "0.01"},
-    "far-behind": {"delay_s": "0.2", "rounds": "6", "block_s": "1.5"},
-    "no-pause": {"sessions": "2", "poll_s": "0", "policies": "primary-only,token-wait,wait-for-lsn"},
-    "others": {"delay_s": "0.05", "bound_ms": "1", "rounds": "2"},
+WAIT_FOR_LSN = {
+    "wait-for-lsn-quiet-few": {"sessions": "2"},
+    "wait-for-lsn-behind-few": {"sessions": "2", "delay_s": "0.01"},
+    "wait-for-lsn-quiet": {},
+    "wait-for-lsn-behind": {"delay_s": "0.01"},
 }
+_NO_POLLING_PAUSE = {"sessions": "2", "poll_s": "0", "policies": "primary-only,token-wait,wait-for-lsn"}
 STEPS = (
-    Step("read-scaling", 17, "read-scaling", "original", _SHORT),
-    Step("searches", 1, "read-scaling", "original", _TWO_ARMS | _SEARCHES),
-    Step("searches-hits", 1, "read-scaling", "original", _TWO_ARMS | _HITS),
-    Step("cpu-budget", 7, "cpu-budget", "cpu_budget"),
-    Step("service", 30, "service", "original_service", _SHORT | {"service_processes": "1"}),
-    Step("service-processes", 5, "service", "original_service", _PROCESSES),
-    Step("service-hits", 3, "service", "original_service", _PROCESSES | _HITS),
-    Step("kills", 35, "durability-matrix", changes=_kills("ANY 1", "kill", 1000) | _SOON),
-    Step("kills-async", 7, "durability-matrix", changes=_kills("async,ANY 1", "kill", 100) | _SOON),
-    Step("kill-order", 11, module="benchmarks.kill_order", options="--kills 120"),
-    Step("matrix", 10, "durability-matrix", "sample/durability-matrix"),
-    Step("read-consistency", 20, "read-consistency", "read_consistency"),
-    Step("what-users-see", 3, "read-consistency", "sample/read-consistency"),
-    *(Step(f"own-writes-{name}", 1, "read-consistency", "own_writes", how) for name, how in _OWN_WRITES.items()),
-    Step("opposite-orders", 1, "read-consistency", "opposite_orders"),
-    *(Step(f"wait-for-lsn-{name}", 2, "read-consistency", "wait_for_lsn", how, _ON_19) for name, how in _WAITS.items()),
-    Step(
-        "managers-cut-off",
-        26,
-        "managed-failover",
-        "sample/managed-failover",
-        {"trials": "5", "at_once": "5"},
-        _ONE_VERSION,
-    ),
-    Step("managers", 15, "managed-failover", "managers", environment=_ONE_VERSION),
-    Step("managers-fence", 7, "managed-failover", "managers_fence", environment=_ONE_VERSION),
-    Step("managers-other-faults", 12, "managed-failover", "managers_other_faults", environment=_ONE_VERSION),
-    Step("routing", 120, "routing", "routing"),
-    Step(
-        "envoy",
-        25,
-        "routing",
-        "routing",
-        {"routes": "round-robin,haproxy-leastconn,envoy-leastconn", "conditions": "alike", "rounds": "1"},
-    ),
-    Step(
-        "own-steps-silent",
-        4,
-        "managed-failover",
-        "sample/managed-failover",
-        {"trials": "5", "at_once": "5", "manager": "labkit", "presets": "fastest"}
-        | {"faults": "host-silent,primary-cut-off"},
-        _ONE_VERSION,
-    ),
-    Step("turns-control", 5, module="benchmarks.interleaving", options="control"),
-    Step("turns-known", 3, module="benchmarks.interleaving", options="known"),
-    Step("cpu-quota", 2, module="benchmarks.interleaving", options="quota"),
+    Step("read-scaling", 8, "read-scaling", "original", _READ_SCALING),
+    Step("report", 2, "read-scaling", "report"),
+    Step("scans", 2, module="benchmarks.scans"),
+    Step("service", 4, "service", "original_service", _SERVICE),
+    Step("kills", 10, "durability-matrix", changes=_KILLS),
+    Step("kills-with-lag", 2, "durability-matrix", changes=_KILLS_WITH_LAG),
+    *(Step(name, 1, "read-consistency", "own_writes", changes) for name, changes in OWN_WRITES.items()),
+    Step("read-policies", 3, "read-consistency", "sample/read-consistency"),
+    *(Step(name, 1, "read-consistency", "wait_for_lsn", changes, _ON_19) for name, changes in WAIT_FOR_LSN.items()),
+    Step("wait-for-lsn-no-pause", 1, "read-consistency", "wait_for_lsn", _NO_POLLING_PAUSE, _ON_19),
+    Step("managers", 12, "managed-failover", "sample/managed-failover", _MANAGERS, _ON_15),
+    Step("routing", 20, "routing", "routing", {"trials": "8", "rounds": "16"}),
     Step("load-generators", 2, module="benchmarks.load", options="--rounds 5 --seconds 1"),
-    Step("http-load-generators", 8, module="benchmarks.http_load", options="--rounds 5 --seconds 3"),
-    Step("scripts-beside-pgbench", 3, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),
+    Step("scripts-beside-pgbench", 2, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),
+    Step("kit", 3, module="benchmarks.kit"),
     Step("playground", 2, module="benchmarks.playground", options="--screenshot docs/playground.png"),
-    Step("scans", 3, module="benchmarks.scans"),
-    Step("positions", 4, module="benchmarks.positions", options="--kills 20"),
 )
 
 
@@ -182,6 +137,8 @@ def do(step: Step, notes: Notes) -> None:
         left_out = "; ".join(f"{each.what} ({each.reason})" for each in run.record.left_out)
         raise click.ClickException(f"{step.name} did not try {left_out}")
     notes.note(step, run.id)
+    if step.experiment == "read-scaling":
+        compare.arms(run).to_csv(notes.folder / f"{step.name}-comparisons.csv", index=False)
     for table in export.list_csv_formats(run):
         try:
             export.export_run(run, table, notes.folder / f"{step.name}-{table}.csv")

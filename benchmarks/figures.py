@@ -17,14 +17,6 @@ from labkit.analysis.frames.search_hit_ratio import with_workload_labels
 from labkit.analysis.plots.style import Sheet, style_context
 from labkit.analysis.report.pdf import find_browser
 from labkit.analysis.statistics import compare
-from labkit.experiments.durability_matrix import figures as matrix
-from labkit.experiments.durability_matrix import findings as losses
-from labkit.experiments.managed_failover import figures as managers
-from labkit.experiments.managed_failover import findings as outages
-from labkit.experiments.read_consistency import figures as consistency
-from labkit.experiments.read_consistency import findings as readers
-from labkit.experiments.routing import figures as routes
-from labkit.experiments.service import figures as service
 from labkit.results.store import Run
 
 _DPI = 200  # twice what a page needs, for sharp screens
@@ -35,22 +27,6 @@ FIGURES: dict[str, dict[str, Callable[[Run], Sheet]]] = {
             with_workload_labels(run, labkit.tables.original_differences(run)),
         )
     },
-    "service": {"service": service.plot_cpu_per_request},
-    "durability-matrix": {
-        "durability": lambda run: matrix.plot_durability(
-            losses.summarize_by_mode_level_and_fault(run), losses.trials(run)
-        )
-    },
-    "read-consistency": {
-        "what_users_see": lambda run: consistency.plot_anomalies_against_cost(
-            readers.compute_policy_costs(run), readers.compute_anomaly_rates(run)
-        ),
-        "long_fork": lambda run: consistency.plot_anomaly_example(readers.find_worst_example(run, "long-fork")),
-    },
-    "managed-failover": {
-        "managers": lambda run: managers.plot_outages(outages.trials(run), outages.summarize_by_manager_and_fault(run))
-    },
-    "routing": {"routing": routes.plot_cpu_against_disruption},
 }
 """Experiment -> name of the figure in docs/ -> what draws it."""
 REPORT = "report"

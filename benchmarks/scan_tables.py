@@ -1,6 +1,6 @@
 """The tables on scans in docs/results.md, from the rounds in data/reference: `python -m benchmarks.scan_tables`.
 
-It also draws docs/scans.png. `--keep` first copies the rounds that `benchmarks.scans` has recorded to data/reference.
+`--keep` first copies the rounds that `benchmarks.scans` has recorded to data/reference.
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 import shutil
 from collections.abc import Mapping
-from itertools import cycle
 from pathlib import Path
 
 import click
@@ -17,7 +16,6 @@ import pandas as pd
 
 from labkit._internal import paths
 from labkit.analysis.frames.row_helpers import filter_rows
-from labkit.analysis.plots.style import BLACK, BLUE, GREEN, VERMILLION, Sheet, new_figure, style_context
 from labkit.analysis.statistics import intervals
 
 SEQUENTIAL = "Seq Scan"
@@ -32,7 +30,6 @@ NARROW = 226
 _FILE = "scans.csv"
 _FIGURES = ("primary_ms", "other_ms", "ratio", "low", "high")
 _USUAL = {"other": "replica", "cache": WARM, "scan": SEQUENTIAL, "rows_per_page": NARROW, "pages": FROZEN}
-PICTURE = "scans"
 Differences = Mapping[str, str | int]
 """From the usual case."""
 CAUSES: dict[str, Differences] = {
@@ -95,37 +92,15 @@ def tables(every: pd.DataFrame) -> list[str]:
     ]
 
 
-def picture(every: pd.DataFrame) -> Sheet:
-    """The first table: a bar for each version, from the primary's time to the replica's."""
-    with new_figure(4.2) as sheet:
-        ax = sheet.subplots()
-        for place, (version, colour) in enumerate(zip(every["version"].unique(), cycle((BLUE, VERMILLION, GREEN)))):
-            rows = pd.concat(case(every, {**differences, "version": version}) for differences in CAUSES.values())
-            ratio, y = rows["ratio"], np.arange(len(CAUSES)) + 0.26 * (place - 1)
-            ax.barh(y, ratio - 1, 0.24, left=1, color=colour, label=f"PostgreSQL {version}")
-            ax.hlines(y, rows["low"], rows["high"], color=BLACK, linewidth=0.8)
-        ax.axvline(1, color=BLACK, linewidth=1)
-        ax.set_yticks(range(len(CAUSES)), [name.replace(", a ", ",\na ") for name in CAUSES])
-        ax.invert_yaxis()
-        ax.grid(visible=False, axis="y")
-        ax.set_xlabel("replica's time ÷ primary's, with 95 % interval")
-        ax.legend(loc="upper right")
-        sheet.suptitle("A replica scans a table more slowly, most without hint bits", fontsize=11)
-    return sheet
-
-
 @click.command()
 @click.option("--keep", is_flag=True, help="First copy the rounds in data/evidence to data/reference.")
 def main(keep: bool) -> None:
-    """Print the tables as Markdown, and draw the picture."""
+    """Print the tables as Markdown."""
     if keep and not recorded().exists():
         raise click.ClickException("record them first: python -m benchmarks.evidence scans")
     if keep:
         shutil.copyfile(recorded(), paths.reference_data_folder() / _FILE)
-    every = cases()
-    with style_context():
-        picture(every).savefig(paths.docs_folder() / f"{PICTURE}.png", dpi=200)
-    click.echo("\n\n".join(tables(every)))
+    click.echo("\n\n".join(tables(cases())))
 
 
 if __name__ == "__main__":

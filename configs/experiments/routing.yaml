@@ -1,4 +1,4 @@
-# The recorded run of docs/routing.md: 30 trials of each failure, and as many rounds as ± 5 % takes, in about two hours.
+# A thorough comparison of the routes: 30 trials of each failure, and as many rounds as ± 5 % takes, in about two hours.
 #   labkit run routing -f configs/experiments/routing.yaml
 workloads: get-user
 rounds: 400

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from benchmarks import evidence, figures, load, readme_figure, scan_tables
+from benchmarks import evidence, figures, load, readme_figure
 from benchmarks.contenders import Job
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
@@ -62,7 +62,7 @@ def test_documented_benchmark_commands_match_the_steps_that_produce_the_publishe
 def test_every_docs_image_has_a_generator() -> None:
     drawn = {name for of_experiment in figures.FIGURES.values() for name in of_experiment}
     photographed = {Path(step.options.split()[-1]).stem for step in evidence.STEPS if "--screenshot" in step.options}
-    assert {*drawn, *photographed, figures.REPORT, readme_figure.PICTURE, scan_tables.PICTURE} == {
+    assert {*drawn, *photographed, figures.REPORT, readme_figure.PICTURE} == {
         picture.stem for picture in (paths.project_folder() / "docs").glob("*.png")
     }
 

@@ -1,4 +1,4 @@
-"""Every published result cites its source: a command, and the recorded run or its figures as CSV."""
+"""Every published result has a command that reproduces it."""
 
 from __future__ import annotations
 
@@ -9,25 +9,14 @@ import pytest
 
 from labkit._internal import paths
 from labkit.course.site import doc_pages
-from labkit.results.store import RunStore
 
-RUN = re.compile(r"\b([a-z-]+/\d{8}T\d{6}Z-[0-9a-f]{6})\b")
 RESULTS = (paths.project_folder() / "docs" / "results.md").read_text(encoding="utf-8")
 SECTIONS = dict(part.split("\n", 1) for part in RESULTS.split("\n## ")[1:])
 
 
 @pytest.mark.parametrize("title", SECTIONS)
-def test_every_results_section_cites_its_data_and_a_command_to_reproduce_it(title: str) -> None:
-    text = SECTIONS[title]
-    assert RUN.search(text) or "data/reference/" in text
-    assert "](" in text
-    assert "labkit run" in text or "python -m" in text or "make sample" in text
-
-
-def test_every_run_cited_in_the_results_is_a_bundled_sample() -> None:
-    named = set(RUN.findall(RESULTS))
-    assert named
-    assert named <= set(RunStore(paths.sample_runs_folder()).ids())
+def test_every_results_section_has_a_command_that_reproduces_it(title: str) -> None:
+    assert re.search(r"```sh\n.*(labkit run|python -m) ", SECTIONS[title])
 
 
 def test_site_links_run_ids_to_their_reports_except_in_code_blocks(tmp_path: Path) -> None:

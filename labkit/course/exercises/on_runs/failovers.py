@@ -210,7 +210,7 @@ EXERCISES = (
             "replica has little WAL left to replay. In production the first part is usually the largest, since a "
             "manager waits for seconds to be sure that an unresponsive primary is dead.",
             solution="Predict the outage that the lesson's run measured on your machine: the steps are the same. "
-            "docs/results.md, under 'Data loss and outage', has the time of each.",
+            "docs/results.md, under 'Data loss and outage', has the time of the longest steps.",
         ),
     ),
     RecordedRunExercise(

@@ -1,0 +1,59 @@
+"""The figures in docs/results.md and the README match the measurements in data/reference."""
+
+from __future__ import annotations
+
+import pandas as pd
+import pytest
+
+from benchmarks import result_tables, scan_tables
+from benchmarks.result_tables import read
+from labkit._internal import paths
+
+README, RESULTS = (
+    (paths.project_folder() / name).read_text(encoding="utf-8") for name in ("README.md", "docs/results.md")
+)
+
+
+@pytest.mark.parametrize("table", result_tables.TABLES)
+def test_published_table_matches_the_reference_data(table):
+    assert table() in RESULTS
+
+
+def test_published_scan_table_and_summary_match_the_reference_data():
+    cases = scan_tables.cases()
+    assert scan_tables.tables(cases)[0] in RESULTS
+
+    def select(prefix):
+        return pd.concat(
+            scan_tables.case(cases, each) for name, each in scan_tables.CAUSES.items() if name.startswith(prefix)
+        )
+
+    without_hints, controls = select("no hint bits")["ratio"], select("control")["ratio"]
+    assert f"{without_hints.min():.1f} to {without_hints.max():.1f} times as long" in RESULTS
+    assert controls.between(0.95, 1.05).all()
+
+
+def test_readme_gain_from_replicas_matches_the_reference_data():
+    (change,) = read("report-comparisons", workload="get-user, 0.25 CPU each", metric="requests_per_s")["relative"]
+    assert all(f"{1 + change:.1f} times as many reads" in page for page in (README, RESULTS))
+
+
+def test_published_loss_and_outage_match_the_reference_data():
+    synchronous, asynchronous = (read("kills-trials", mode=mode) for mode in ("ANY 1", "async"))
+    assert not synchronous["lost"].any()
+    assert f"none of {len(synchronous)} kills lost a row" in README
+    assert f"{(asynchronous['lost'] > 0).sum()} of {len(asynchronous)} did" in README
+    outages = synchronous["rto_ms"]
+    assert f"was {outages.median():.0f} ms, and the longest was {outages.max():.0f} ms" in RESULTS
+
+
+def test_readme_stale_read_rate_matches_the_reference_data():
+    missed, reads = read("own-writes-async-blocks", policy="round-robin")[["first_missed", "first_reads"]].sum()
+    assert f"{100 * missed / reads:.1f} % of the reads" in README
+
+
+@pytest.mark.parametrize("manager", ["repmgr", "pg_auto_failover", "Patroni"])
+def test_readme_outage_of_each_manager_matches_the_reference_data(manager):
+    trials = read("managers-trials", manager=manager.lower(), preset="fastest", fault="node-killed", mode="ANY 1")
+    seconds = trials["writable_ms"] / 1e3
+    assert f"{seconds.min():.0f}–{seconds.max():.0f} s with {manager}" in README
