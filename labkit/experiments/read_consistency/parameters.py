@@ -36,7 +36,7 @@ class ReadConsistency(ScriptParameters):
     cluster: str = param_like(ScriptParameters, "cluster", "consistency")
     policies: OneOrMore[ReadPolicy] = param(
         join_list(DEFAULT_POLICIES),
-        f"read routing policies to compare; {CONTROL_POLICY} is the control and is always included",
+        f"read routing policies to compare; {CONTROL_POLICY} is the control and must be in the list",
     )
     workload: str = param(
         "", f"queries that run with every read, to measure each policy's cost with them: {SCRIPTS_HELP}"
