@@ -1,8 +1,7 @@
 """Compares a statement on a primary and a replica with EXPLAIN (ANALYZE, BUFFERS), in read-only transactions.
 
-Executions come in pairs, one on each server; the code calls such a pair a turn. Each execution is followed by the
-control query, which only uses CPU and so shows the speed of the machine. All settings use SET LOCAL, so none leaks to
-other clients of a connection pooler.
+Executions come in pairs, one on each server. Each execution is followed by the control query, which only uses CPU and
+so shows the speed of the machine. All settings use SET LOCAL, so none leaks to other clients of a connection pooler.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = $1 AND
 _LOCKED_BY_REPLAY = """
 SELECT count(*) > 0 FROM pg_locks JOIN pg_database d ON d.oid = database
 WHERE datname = current_database() AND locktype = 'relation' AND mode = 'AccessExclusiveLock' AND granted"""
-"""On a replica, only WAL replay can hold an AccessExclusiveLock."""
+"""Detects a lock held by WAL replay. On a replica, nothing else can hold an AccessExclusiveLock."""
 _BUFFER_COUNTS = "SELECT blks_hit, blks_read FROM pg_stat_database WHERE datname = current_database()"
 _SET_CONNECTION_CHECK = "SET LOCAL client_connection_check_interval = 500"
 _SERVER_FAILURES = (b"08", b"57P")
@@ -81,13 +80,13 @@ def explain_on_primary_and_replica(
     name: str,
     seconds: float,
     timeout_s: float,
-    per_s: float = math.inf,
+    max_per_s: float = math.inf,
     overtime_s: float = 0.0,
 ) -> StatementExplained:
     """Run EXPLAIN ANALYZE repeatedly on each server as the application user, in the order A B, B A, ….
 
     Stop after `seconds`, or up to `overtime_s` later while there are too few executions for a confidence interval. Each
-    execution is a read-only transaction that is rolled back, and at most `per_s` run per second.
+    execution is a read-only transaction that is rolled back, and at most `max_per_s` run per second.
 
     Raises BadInput if a server rejects the statement or exceeds `timeout_s`, ReplayConflict if recovery conflicts
     prevent every execution on the replica, and ClusterError.
@@ -99,14 +98,14 @@ def explain_on_primary_and_replica(
     ):
         # Start on the replica, which rejects all writes. On the primary, EXPLAIN ANALYZE can create a table even in a
         # read-only transaction.
-        sessions, is_warm, due = [on_replica, on_primary], False, 0.0
-        while on_replica.turns < MAX_EXECUTIONS_PER_SERVER:
-            end = deadline + overtime_s * (0 < on_replica.turns < MIN_EXPLAIN_EXECUTIONS)
-            is_late = max(due, time.monotonic()) > end
-            if is_late and on_replica.turns:
+        sessions, is_warm, next_pair_at = [on_replica, on_primary], False, 0.0
+        while on_replica.execution_count < MAX_EXECUTIONS_PER_SERVER:
+            end = deadline + overtime_s * (0 < on_replica.execution_count < MIN_EXPLAIN_EXECUTIONS)
+            is_late = max(next_pair_at, time.monotonic()) > end
+            if is_late and on_replica.execution_count:
                 break
-            time.sleep(max(0.0, min(due, end) - time.monotonic()))
-            due = time.monotonic() + len(sessions) / per_s
+            time.sleep(max(0.0, min(next_pair_at, end) - time.monotonic()))
+            next_pair_at = time.monotonic() + len(sessions) / max_per_s
             try:
                 if not is_warm:
                     for session in sessions:
@@ -114,8 +113,8 @@ def explain_on_primary_and_replica(
                     is_warm = True
                     continue
                 repeats = min(session.repeats for session in sessions)
-                order = sessions[:: -1 if on_replica.turns % 2 else 1]
-                measurements = [session.measure_turn(statement, repeats) for session in order]
+                order = sessions[:: -1 if on_replica.execution_count % 2 else 1]
+                measurements = [session.measure_execution(statement, repeats) for session in order]
             except ReplayConflict as error:
                 # Plan without executing. This raises an error if the table is also locked on the primary.
                 on_primary.explain(statement, "COSTS OFF")
@@ -125,8 +124,8 @@ def explain_on_primary_and_replica(
                     raise ReplayConflict(reason, node=replica.name) from error
                 continue
             # Record the executions only if both servers completed theirs, because the times are compared in pairs.
-            for session, turn in zip(order, measurements, strict=True):
-                session.record_turn(*turn)
+            for session, measurement in zip(order, measurements, strict=True):
+                session.record_execution(*measurement)
         return StatementExplained(statement=name, primary=on_primary.summarize(), replica=on_replica.summarize())
 
 
@@ -150,8 +149,8 @@ def time_concurrent_cpu_query(
             repeats = math.ceil(
                 share * _CONCURRENT_SAMPLE_MS / max(measure_mean_ms(group, repeats) for group in groups)
             )
-        for turn in range(_CONCURRENT_SAMPLES):
-            for group, node_times_ms in list(zip(groups, times, strict=True))[:: -1 if turn % 2 else 1]:
+        for sample in range(_CONCURRENT_SAMPLES):
+            for group, node_times_ms in list(zip(groups, times, strict=True))[:: -1 if sample % 2 else 1]:
                 node_times_ms.append(measure_mean_ms(group, repeats))
             if time.monotonic() > deadline:
                 break
@@ -186,7 +185,7 @@ class _ExplainSession:
 
     def __init__(self, node: Node, timeout_s: float, is_replica: bool) -> None:
         self._node, self._node_name, self._timeout_s, self._is_replica = node, node.name, timeout_s, is_replica
-        self._turns: list[_PlanNode] = []
+        self._executions: list[_PlanNode] = []
         self._control_ms: list[float] = []
         self._first_read, self._round_trip_ms, self.cancelled = 0, math.inf, 0
         self._min_ms = self._min_control_ms = math.inf
@@ -206,12 +205,12 @@ class _ExplainSession:
         self._connection.close()
 
     @property
-    def turns(self) -> int:
-        return len(self._turns)
+    def execution_count(self) -> int:
+        return len(self._executions)
 
     @property
     def repeats(self) -> int:
-        """The number of repeats with which the control query takes about as long as the statement.
+        """How many times to repeat the control query so that it takes about as long as the statement.
 
         A shorter query could finish between other processes' time slices, and so hide CPU contention.
         """
@@ -223,13 +222,13 @@ class _ExplainSession:
         self._first_read, self._min_ms = first["Plan"]["Shared Read Blocks"], first["Execution Time"]
         self._min_control_ms = self.time_control_query(1)
 
-    def measure_turn(self, statement: BoundStatement, repeats: int) -> tuple[_PlanNode, float]:
+    def measure_execution(self, statement: BoundStatement, repeats: int) -> tuple[_PlanNode, float]:
         return self._explain_json(statement), self.time_control_query(repeats)
 
-    def record_turn(self, execution: _PlanNode, control_ms: float) -> None:
+    def record_execution(self, execution: _PlanNode, control_ms: float) -> None:
         self._min_ms = min(self._min_ms, execution["Execution Time"])
         self._min_control_ms = min(self._min_control_ms, control_ms)
-        self._turns.append(execution)
+        self._executions.append(execution)
         self._control_ms.append(control_ms)
 
     def time_control_query(self, repeats: int) -> float:
@@ -240,15 +239,17 @@ class _ExplainSession:
 
     def summarize(self) -> StatementTimings:
         def count_median_pages(*kinds: str) -> int:
-            return statistics.median_low(int(sum(t["Plan"][f"{kind} Blocks"] for kind in kinds)) for t in self._turns)
+            return statistics.median_low(
+                int(sum(execution["Plan"][f"{kind} Blocks"] for kind in kinds)) for execution in self._executions
+            )
 
-        plans = [_format_plan(turn) for turn in self._turns]
+        plans = [_format_plan(execution) for execution in self._executions]
         plan = statistics.mode(plans)  # Use the most common plan: one execution may lack a parallel worker.
-        nodes = _walk_plan(self._turns[plans.index(plan)]["Plan"])
+        nodes = _walk_plan(self._executions[plans.index(plan)]["Plan"])
         return StatementTimings(
             node=self._node_name,
             plan=plan,
-            took_ms=tuple(turn["Execution Time"] for turn in self._turns),
+            took_ms=tuple(execution["Execution Time"] for execution in self._executions),
             control_ms=tuple(self._control_ms),
             hit=count_median_pages("Shared Hit"),
             read=count_median_pages("Shared Read"),
@@ -335,15 +336,15 @@ class _ExplainSession:
     def _decode_result(self, result: pq.abc.PGresult) -> str:
         if result.status in (pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK):
             return b"\n".join(result.get_value(row, 0) or b"" for row in range(result.ntuples)).decode(errors="replace")
-        state = result.error_field(pq.DiagnosticField.SQLSTATE)
+        sqlstate = result.error_field(pq.DiagnosticField.SQLSTATE)
         message = (result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message).decode(
             errors="replace"
         )
-        if state == _SERIALIZATION_FAILURE and self._is_replica:  # on a replica, 40001 is always a recovery conflict
+        if sqlstate == _SERIALIZATION_FAILURE and self._is_replica:  # on a replica, 40001 is always a recovery conflict
             raise ReplayConflict(message, node=self._node_name)
-        if not state or state.startswith(_SERVER_FAILURES):
+        if not sqlstate or sqlstate.startswith(_SERVER_FAILURES):
             raise ClusterError(message.strip(), node=self._node_name)
-        raise (StatementLockTimeout if state == _LOCK_NOT_AVAILABLE else BadInput)(
+        raise (StatementLockTimeout if sqlstate == _LOCK_NOT_AVAILABLE else BadInput)(
             f"{self._node_name} rejects the statement: {message}"
         )
 

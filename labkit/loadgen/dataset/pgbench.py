@@ -40,20 +40,20 @@ def read_scale_factor(node: Node) -> int | None:
     return row[0] if row else None
 
 
-def create_tables(node: Node, wanted: int) -> None:
+def create_tables(node: Node, scale: int) -> None:
     """Create the tables on the primary, unless they exist with that scale. Raises ClusterError, psycopg.Error."""
     if (existing := read_scale_factor(node)) is not None:
-        if existing != wanted:
-            reason = f"the existing pgbench tables have scale {existing}, not {wanted}"
+        if existing != scale:
+            reason = f"the existing pgbench tables have scale {existing}, not {scale}"
             raise Declined(reason, node=node.name, remedy=make_text_remedy("use that scale, or drop the tables"))
         return
     with node.session() as connection:
         with connection.transaction():
             for table, (columns, rows, select) in _TABLES.items():
                 connection.execute(f"CREATE TABLE {table} ({columns})")
-                mark_as_created_by_labkit(connection, table, f"pgbench's, scale {wanted}")
+                mark_as_created_by_labkit(connection, table, f"pgbench's, scale {scale}")
                 if rows:
-                    connection.execute(f"INSERT INTO {table} {select} generate_series(1, {rows * wanted}) AS i")
+                    connection.execute(f"INSERT INTO {table} {select} generate_series(1, {rows * scale}) AS i")
                     key = columns.split()[0]
                     connection.execute(f"ALTER TABLE {table} ADD PRIMARY KEY ({key})")
         for table in _TABLES:

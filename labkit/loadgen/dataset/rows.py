@@ -1,7 +1,7 @@
 """Generates the rows of the users table, without a server.
 
     id             the md5 of '<seed>:<number>' as a uuid, so SQL, pgbench and Python can all compute the id of user i
-    first_name, second_name, city   sampled from Faker's lists by frequency; a surname agrees with the sex
+    first_name, second_name, city   sampled from Faker's lists by frequency; a surname matches the gender
     biography      one or two sentences of Faker's words in the locale's language (pt_BR: placeholder Latin)
     birthdate      any day from 1940 to 2005
     password_hash  random characters in the format of a bcrypt hash, not the hash of any password
@@ -94,8 +94,8 @@ class UserNames:
     """The users' names: user i is `first_pool[first[i]]` `second_pool[second[i]]`.
 
     `first` and `second` are int32 arrays with one entry per user; the pools are lists of words with repetitions.
-    `absent_first` and `absent_second` are prefixes with which no name begins, so a search for one is a certain
-    miss; each begins like a real name, so the search descends the index as a hit does.
+    `absent_first` and `absent_second` are prefixes with which no name begins, so a search for one always
+    misses. Each begins like a real name, so the search descends the index as deeply as a successful one.
     """
 
     first_pool: list[str]
@@ -183,9 +183,9 @@ def _make_block_rng(spec: DatasetSpec, block: int) -> np.random.Generator:
 
 
 def _sample_name_indexes(rng: np.random.Generator) -> tuple[npt.NDArray[np.int32], npt.NDArray[np.int32]]:
-    woman = rng.integers(0, 2, BLOCK_ROWS, dtype=np.int32)
-    first = woman * _POOL_SIZE + rng.integers(0, _POOL_SIZE, BLOCK_ROWS, dtype=np.int32)
-    second = woman * _POOL_SIZE + rng.integers(0, _POOL_SIZE, BLOCK_ROWS, dtype=np.int32)
+    is_female = rng.integers(0, 2, BLOCK_ROWS, dtype=np.int32)
+    first = is_female * _POOL_SIZE + rng.integers(0, _POOL_SIZE, BLOCK_ROWS, dtype=np.int32)
+    second = is_female * _POOL_SIZE + rng.integers(0, _POOL_SIZE, BLOCK_ROWS, dtype=np.int32)
     return first, second
 
 
@@ -213,7 +213,7 @@ def _build_word_pools(locale: str, seed: int) -> _WordPools:
 
 
 def _cache_faker_weights(fake: Faker) -> None:
-    """Patch Faker to cache each list's cumulative weights. It samples the same names, 2 s faster."""
+    """Patch Faker to cache each list's cumulative weights. The names stay the same, and sampling is 2 s faster."""
     person = fake.provider("faker.providers.person")
     original, cache = person.random_element, {}
 
@@ -230,8 +230,8 @@ def _cache_faker_weights(fake: Faker) -> None:
 
 def _find_absent_prefixes(pool: list[str]) -> list[str]:
     """Return prefixes that match no name in `pool`: the first letters of a real name, plus one other letter."""
-    taken = {name[: _PREFIX_LETTERS + 1] for name in pool}
+    real_prefixes = {name[: _PREFIX_LETTERS + 1] for name in pool}
     letters = {letter for name in pool for letter in name[1:] if letter.isalpha()}
-    # Skip beginnings with a space or an apostrophe, which nobody would type as a search prefix.
+    # Skip prefixes with a space or an apostrophe, which nobody would search for.
     beginnings = {name[:_PREFIX_LETTERS] for name in pool if len(name) >= _PREFIX_LETTERS}
-    return sorted({start + letter for start in beginnings if start.isalpha() for letter in letters} - taken)
+    return sorted({start + letter for start in beginnings if start.isalpha() for letter in letters} - real_prefixes)

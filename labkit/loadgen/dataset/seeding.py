@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 CATCHUP_DEADLINE_S = 600.0
 _LOCK_TIMEOUT = "30s"
-# Table and index bytes per user in the widest locale (ru_RU: 430). The WAL temporarily needs as much.
+# Table and index bytes per user in the widest locale (ru_RU: 430). The WAL temporarily needs the same amount.
 _BYTES_PER_USER = 450
 _RETAINED_WAL_BYTES = 4 * GIB
 
@@ -162,9 +162,9 @@ def _seed_primary(
 def warm_caches(nodes: Iterable[Node], *, is_own: bool = False) -> None:
     """Scan the users table and its indexes on each node, so that no load has to fetch them from storage first.
 
-    Otherwise the first round would compare cold caches with those that an earlier arm has warmed. On labkit's own
-    servers (`is_own`) this also fills shared_buffers, and completes the restartpoint that seeding started on a replica,
-    whose writes would otherwise overlap the load. Raises ClusterError.
+    Otherwise the first arm would be measured with cold caches, and later arms with warm ones. On labkit's own servers
+    (`is_own`) this also fills shared_buffers and completes each replica's pending restartpoint, whose writes would
+    otherwise overlap the load. Raises ClusterError.
     """
     for node in nodes:
         with node.session() as connection:
@@ -186,8 +186,8 @@ def warm_caches(nodes: Iterable[Node], *, is_own: bool = False) -> None:
 def remove(cluster: Cluster) -> dict[str, bool]:
     """Drop the tables that `seed` and the workload `insert` created, and no others.
 
-    Return, for each of these tables that existed, whether labkit had created it and therefore dropped it. Raises
-    ClusterError if a table is in use or a server reports an error.
+    Return a mapping from each such table that existed to whether it was dropped. Raises ClusterError if
+    a table is in use or a server reports an error.
     """
     primary = cluster.primary()
     dropped: dict[str, bool] = {}
@@ -199,10 +199,10 @@ def remove(cluster: Cluster) -> dict[str, bool]:
             table_ownership.check_not_reserved(connection, "users")
             with connection.transaction():
                 for table in (*_TABLES, InsertWorkload.table):
-                    is_labkits = is_created_by_labkit(connection, table)
-                    if is_labkits is not None:
-                        dropped[table] = is_labkits
-                    if is_labkits:
+                    is_droppable = is_created_by_labkit(connection, table)
+                    if is_droppable is not None:
+                        dropped[table] = is_droppable
+                    if is_droppable:
                         connection.execute(SQL("DROP TABLE {}").format(Identifier(table)))
         except psycopg.Error as error:
             reason = f"the dataset could not be removed: {' '.join(str(error).split()).rstrip('.')}"
@@ -256,12 +256,12 @@ def check_disk_space(cluster: Cluster, spec: DatasetSpec) -> None:
             directory = node.control.data_directory
             nodes_by_device.setdefault(directory.stat().st_dev, []).append((node.name, directory))
     for nodes in nodes_by_device.values():
-        need_bytes = len(nodes) * (spec.users * _BYTES_PER_USER + wal_bytes)
+        needed_bytes = len(nodes) * (spec.users * _BYTES_PER_USER + wal_bytes)
         free_bytes = shutil.disk_usage(nodes[0][1]).free
-        if need_bytes > free_bytes:
+        if needed_bytes > free_bytes:
             raise Declined(
                 f"{format_quantity(spec.users, 'user')} on {', '.join(name for name, _ in nodes)} need about "
-                f"{format_gib(need_bytes)}, and the file system of {nodes[0][1]} has "
+                f"{format_gib(needed_bytes)}, and the file system of {nodes[0][1]} has "
                 f"{format_gib(free_bytes)} free",
                 remedy=[
                     make_text_remedy("free some space"),

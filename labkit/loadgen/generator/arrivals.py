@@ -57,8 +57,8 @@ def _parse_finite_float(text: str) -> float:
 
 
 def _validate_stage(i: int, stage: Stage) -> list[str]:
-    below = [] if stage.value >= 0 else [f"stage {i}: {stage.value:g} is below 0"]
-    return below + ([] if stage.seconds >= 0 else [f"stage {i}: {stage.seconds:g} s goes back in time"])
+    problems = [] if stage.value >= 0 else [f"stage {i}: {stage.value:g} is below 0"]
+    return problems + ([] if stage.seconds >= 0 else [f"stage {i}: {stage.seconds:g} s is a negative duration"])
 
 
 class RampSchedule:
@@ -160,16 +160,16 @@ class OpenLoop:
         Poisson process. By the time-rescaling theorem, the latter gives an inhomogeneous Poisson process with that
         rate.
         """
-        marks = self._generate_unit_rate_arrivals(rng)
-        mark = next(marks)
-        integral = 0.0  # This is the integral of the rate up to the start of the segment.
+        unit_arrivals = self._generate_unit_rate_arrivals(rng)
+        unit_arrival = next(unit_arrivals)
+        integral = 0.0  # the integral of the rate up to the start of the segment
         for t0, t1, v0, v1 in self.schedule().segments():
-            endless = t1 == float("inf")
-            area = (float("inf") if v0 > 0 else 0.0) if endless else (v0 + v1) / 2 * (t1 - t0)
-            slope = 0.0 if endless else (v1 - v0) / (t1 - t0)
-            while mark <= integral + area and area > 0:
-                yield t0 + _solve_time_for_area(mark - integral, v0, slope)
-                mark = next(marks)
+            is_endless = t1 == float("inf")
+            area = (float("inf") if v0 > 0 else 0.0) if is_endless else (v0 + v1) / 2 * (t1 - t0)
+            slope = 0.0 if is_endless else (v1 - v0) / (t1 - t0)
+            while unit_arrival <= integral + area and area > 0:
+                yield t0 + _solve_time_for_area(unit_arrival - integral, v0, slope)
+                unit_arrival = next(unit_arrivals)
             integral += area
 
     def _generate_unit_rate_arrivals(self, rng: np.random.Generator) -> Iterator[float]:
@@ -177,8 +177,8 @@ class OpenLoop:
             yield from itertools.count(1.0 - self.phase)
         total = 0.0
         while True:
-            for mark in total + np.cumsum(rng.exponential(size=1024)):
-                total = float(mark)
+            for unit_arrival in total + np.cumsum(rng.exponential(size=1024)):
+                total = float(unit_arrival)
                 yield total
 
 

@@ -14,7 +14,7 @@ from labkit.errors import ClusterError, LoadError
 from labkit.loadgen.generator import target_selection
 from labkit.loadgen.generator.generator_pool import GeneratorPool, S, T
 
-# The load of an aborted trial gets this long to stop. Jupyter waits only slightly longer for its kernel to exit.
+# How long an aborted trial waits for its load to stop. Jupyter waits only slightly longer for its kernel to exit.
 _ABANDON_TIMEOUT_S = 1.0
 
 
@@ -69,7 +69,7 @@ class BackgroundJob(Generic[T]):
         return self.result
 
     def abandon(self) -> None:
-        """Stop the load of an aborted trial. Commits that are waiting for a replica are left without an outcome."""
+        """Stop the load of an aborted trial. No outcome is recorded for commits that still wait for a replica."""
         if self.result is not None:
             return
         self.stop_file.touch()

@@ -69,8 +69,8 @@ def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
     latencies = [np.empty(0)]
     for batch in run.batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
         latency_ns = batch["latency_ns"].to_numpy()
-        due = block.due_mask(batch["start_ns"].to_numpy(), latency_ns) & (batch["outcome"] == "ok").to_numpy()
-        latencies.append(latency_ns[due] / 1e6)
+        is_included = block.due_mask(batch["start_ns"].to_numpy(), latency_ns) & (batch["outcome"] == "ok").to_numpy()
+        latencies.append(latency_ns[is_included] / 1e6)
     return np.concatenate(latencies)
 
 
@@ -120,7 +120,13 @@ class BlockRunner:
         scripts, the table `scripts` gets the script of each request. Raises LoadError, LoadInterrupted.
         """
         planned.before()
-        run, cell, load, serving, number = self.run, planned.cell, planned.load, planned.serving, len(self.run.blocks)
+        run, cell, load, serving, block_number = (
+            self.run,
+            planned.cell,
+            planned.load,
+            planned.serving,
+            len(self.run.blocks),
+        )
         extra_table: Table | None = "scripts" if isinstance(load, ScriptWorkload) and len(load.scripts) > 1 else None
         if planned.checked_share and uses_http(serving.targets):
             extra_table = "timings"
@@ -128,18 +134,18 @@ class BlockRunner:
         live = self.live if self.live and self.live.shows_each_second(planned.duration_s) else None
         spec = replace(
             build_block_spec(
-                run, number, load, serving.targets, planned.when, planned.duration_s, self.timeout_s, seed
+                run, block_number, load, serving.targets, planned.when, planned.duration_s, self.timeout_s, seed
             ),
             warmup_s=self.warmup_s,
-            live_file=live.file(number) if live else None,
+            live_file=live.file(block_number) if live else None,
             checked_share=planned.checked_share,
-            beside=run.tables.new(extra_table, number) if extra_table else None,
+            beside=run.tables.new(extra_table, block_number) if extra_table else None,
         )
         if self.stop_file is not None:
             spec = replace(spec, stop_file=self.stop_file)
         if isinstance(load, InsertWorkload):
-            inserts = replace(load, first_key=number * _KEYS_PER_BLOCK)
-            spec = replace(spec, workload=inserts, ledger=layout.ledger_path(run.path, number))
+            inserts = replace(load, first_key=block_number * _KEYS_PER_BLOCK)
+            spec = replace(spec, workload=inserts, ledger=layout.ledger_path(run.path, block_number))
         if isinstance(serving, RoutingStrategy):
             spec = serving.apply_routing(spec)
         files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
@@ -168,9 +174,9 @@ class BlockRunner:
             if live:
                 live.end(files)
         self.bar.update(progress_before_s + length_s)
-        # After an interrupt this step is skipped, and the ledger remains a file that labkit can still read.
+        # An interrupt skips this step. The write log then stays in its own file, which labkit can also read.
         if spec.ledger is not None:
-            client_write_log.move_to_table(spec.ledger, run, number)
+            client_write_log.move_to_table(spec.ledger, run, block_number)
         block = build_block_record(run, spec, cell, shards, **extra)
         run.note_block(block)
         if self.live and not live:

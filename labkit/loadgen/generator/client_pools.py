@@ -42,7 +42,7 @@ _SESSION_ATTRS_BY_PASS = {"read-write": ("read-write",), "prefer-standby": ("sta
 
 
 def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller) -> list[NodeConnectionPool]:
-    """Build the connection pools of a load: one per target, or a single one for `spec.clients`. Raises BadInput."""
+    """Build the connection pools of a load: one per target, or one for all `spec.clients`. Raises BadInput."""
     if spec.clients is None:
         node_pools = [
             NodeConnectionPool(i, t.name, transport.slots(t), poller, spec.fails_fast)
@@ -65,8 +65,8 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
         hosts = BalancerHostSelector(spec.clients.through, spec.targets)
     else:
         passes = [
-            [make_conninfo(target.conninfo, target_session_attrs=wanted) for target in spec.targets]
-            for wanted in _SESSION_ATTRS_BY_PASS[spec.clients.session]
+            [make_conninfo(target.conninfo, target_session_attrs=session_attrs) for target in spec.targets]
+            for session_attrs in _SESSION_ATTRS_BY_PASS[spec.clients.session]
         ]
         hosts = MultiHostSelector(passes, spec.clients.lifetime_s, in_order=spec.clients.session == "primary")
     slots = transport.slots(Target(spec.clients.name, "", spec.clients.connections), hosts)

@@ -20,7 +20,7 @@ from labkit.errors import LoadError
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _ROUNDS = 12
-_HOLD_S = 0.02
+_PROBE_SLEEP_S = 0.02
 _TIMEOUT_S = 60.0
 
 
@@ -40,7 +40,7 @@ def read_host_id() -> str:
 def read_clock(nonce: int) -> tuple[str, int]:
     """Return this machine's `read_host_id` and monotonic time. `nonce` keeps an executor from caching the result."""
     del nonce
-    time.sleep(_HOLD_S)  # Keep this worker busy, so that each probe goes to a different worker.
+    time.sleep(_PROBE_SLEEP_S)  # Keep this worker busy, so that each probe goes to a different worker.
     return read_host_id(), time.monotonic_ns()
 
 
@@ -77,5 +77,5 @@ class _ClockProbe:
         host, reading = self.future.result()
         # If the callback has not run yet, use the current time. That only widens the error bound.
         latest = self._received_ns[0] if self._received_ns else time.monotonic_ns()
-        earliest = self._sent_ns + int(_HOLD_S * 1e9)
+        earliest = self._sent_ns + int(_PROBE_SLEEP_S * 1e9)
         return host, ClockOffset(reading - (earliest + latest) // 2, (latest - earliest) // 2 + 1)

@@ -31,7 +31,7 @@ _OPEN_ALL_TIMEOUT_S = 30.0
 _OTHER_FILES = 100  # A process needs this many file descriptors besides its connections.
 
 CONNECTION_ERRORS = (OperationalError, OSError)
-"""The exceptions that mean a connection is broken."""
+"""The exceptions that indicate a broken connection."""
 
 
 class RequestNotSent(Exception):
@@ -136,7 +136,7 @@ class ConnectionSlot(ABC):
 
     @abstractmethod
     def diagnose(self, result: Any, now: int) -> RequestFailure | None:
-        """Examine a response, read at `now`, that failed the quick check. Return None if it is correct after all."""
+        """Examine a response, read at `now`, that failed the engine's quick check. Return None if it is correct."""
 
     @abstractmethod
     def finish(self) -> None:
@@ -160,6 +160,7 @@ class NodeConnectionPool:
         self.waiting: deque[int] = deque()
         """The start times of the queued requests, in ns."""
         self.live = 0
+        """The number of open connections, idle or busy."""
         self.latency_ns = 0.0
         """A moving average of the node's latency. Maintained only if the routing policy needs it."""
         self.problem = ""
@@ -228,7 +229,7 @@ class NodeConnectionPool:
             self._start_connect(self.down.pop(), now, by_fd)
 
     def expire_connect_attempts(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
-        """Move timed-out connection attempts on to their next host. Return True if one of them has no host left."""
+        """Move timed-out connection attempts on to their next host. Return True if an attempt has no host left."""
         if self.live + len(self.down) == len(self.slots):
             return False
         failed = False
@@ -253,9 +254,9 @@ class NodeConnectionPool:
         slot.fd, slot.state = -1, DOWN
         self.down.append(slot)
 
-    def set_write_polling(self, slot: ConnectionSlot, wanted: bool) -> None:
+    def set_write_polling(self, slot: ConnectionSlot, enabled: bool) -> None:
         """Turn polling for writability on or off. It is needed only while a request is partly sent."""
-        self._poller.modify(slot.fd, IN | OUT if wanted else IN)
+        self._poller.modify(slot.fd, IN | OUT if enabled else IN)
 
     def _start_connect(self, slot: ConnectionSlot, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
         slot.since_ns, slot.state = now, OPENING
@@ -268,10 +269,10 @@ class NodeConnectionPool:
 
     def _on_connect_failure(self, slot: ConnectionSlot, problem: str, by_fd: dict[int, ConnectionSlot]) -> bool:
         self.problem = problem.strip() or records.CANNOT_CONNECT
-        first, longest = _BACKOFF_NS
-        pause = min(first << min(self._failures, 10), longest)
+        min_backoff_ns, max_backoff_ns = _BACKOFF_NS
+        backoff_ns = min(min_backoff_ns << min(self._failures, 10), max_backoff_ns)
         self._failures += 1
-        self._retry_ns = slot.since_ns + int(pause * random.uniform(0.5, 1.0))
+        self._retry_ns = slot.since_ns + int(backoff_ns * random.uniform(0.5, 1.0))
         self._probe_ns = min(self._retry_ns, slot.since_ns + _MAX_PROBE_INTERVAL_NS)
         self.close(slot, by_fd)
         return False
@@ -328,9 +329,9 @@ def _raise_open_file_limit(connections: int) -> None:
         raise LoadError(
             reason, remedy=[Remedy("open_files", number=needed), make_text_remedy("use more load generators")]
         )
-    wanted = needed + 3 * connections  # Leave room for abandoned connections and their cancel requests.
-    if soft != resource.RLIM_INFINITY and wanted > soft:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(needed, min(wanted, hard)), hard))
+    preferred = needed + 3 * connections  # Leave room for abandoned connections and their cancel requests.
+    if soft != resource.RLIM_INFINITY and preferred > soft:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(needed, min(preferred, hard)), hard))
 
 
 def _describe_connect_failure(pool: NodeConnectionPool) -> str:
@@ -345,10 +346,10 @@ def _suggest_connection_limit_remedies(pools: Sequence[NodeConnectionPool]) -> l
             make_text_remedy("use fewer connections"),
             make_text_remedy("have the server's owner raise that CONNECTION LIMIT"),
         ]
-    full = [p for p in pools if "too many clients" in p.problem or "connection slots are reserved" in p.problem]
-    if not full:
+    full_pools = [p for p in pools if "too many clients" in p.problem or "connection slots are reserved" in p.problem]
+    if not full_pools:
         return []
-    needed = max(len(pool.slots) for pool in full) + 20
+    needed = max(len(pool.slots) for pool in full_pools) + 20
     return [
         make_text_remedy(f"set max_connections to at least {needed} there"),
         make_text_remedy("use fewer connections"),

@@ -44,13 +44,13 @@ from labkit.results.schema import LoadStats
 
 _TICK_NS = 10_000_000
 _LONG_TIMEOUT_NS = 5_000_000_000  # timeouts of at least this length are checked only every 100 ms
-# After a stop request, reads and writes in flight get this long to finish.
+# The grace periods for reads and writes that are in flight when a stop is requested.
 _READ_GRACE_NS, _WRITE_GRACE_NS = 400_000_000, 1_000_000_000
 # Minimum and maximum backoff of a user whose requests are all refused.
 _REFUSAL_BACKOFF_NS = (100_000_000, 1_000_000_000)
 # Users back off only after this many consecutive refused requests. While another node is up, a random routing policy is
 # unlikely to pick the refusing node that many times in a row.
-_MAX_FREE_REFUSALS = 100
+_MAX_REFUSALS_WITHOUT_BACKOFF = 100
 _TUPLES_OK = int(pq.ExecStatus.TUPLES_OK)
 
 
@@ -74,15 +74,15 @@ class LoadEngine:
     """The event loop of one load, with its connection pools, virtual users and timers."""
 
     def __init__(self, spec: LoadSpec, recorder: RequestRecorder) -> None:
-        self._spec, self._recorder, self._live = spec, recorder, LiveStatsWriter(spec.live_file, recorder)
+        self._spec, self._recorder, self._live_stats = spec, recorder, LiveStatsWriter(spec.live_file, recorder)
         self._by_fd: dict[int, ConnectionSlot] = {}
         self._transport = create_transport(spec)
         self._poller = self._transport.poller()
         self._names = [target.name for target in spec.targets]
         self._pools = build_connection_pools(spec, self._transport, self._poller)
-        choose = build_picker_factory(spec)
-        self._route = RouteFile(spec.route, self._pools, choose) if spec.route else None
-        self._pick = self._route.pick if self._route else choose(self._pools)
+        make_picker = build_picker_factory(spec)
+        self._route = RouteFile(spec.route, self._pools, make_picker) if spec.route else None
+        self._pick = self._route.pick if self._route else make_picker(self._pools)
         if spec.policy == "latency-weighted":
             recorder.pack_into = add_latency_tracking(recorder.pack_into, self._pools)
         self._ledger = open_ledger(spec)
@@ -90,13 +90,13 @@ class LoadEngine:
         self._parameters, self._check = self._transport.requests(rng), self._transport.checker()
         self._timeout_ns = int(spec.timeout_s * 1e9)
         self._timers: list[int] = []  # This heap holds the times at which sleeping users send their next request.
-        self._refusing: list[NodeConnectionPool] = []
-        self._free_refusals, self._sent = _MAX_FREE_REFUSALS, 0
+        self._refusing_pools: list[NodeConnectionPool] = []
+        self._refusals_without_backoff, self._last_sent_count = _MAX_REFUSALS_WITHOUT_BACKOFF, 0
         self._outstanding = 0
         self._sqlstates: Counter[str] = Counter()
         self._problems: dict[str, str] = {}
         self._stopped = False
-        self._next_stop_check = 0
+        self._next_slow_tick_ns = 0
         self._late_ns = 0
         self._arrivals: Iterator[float] = iter(())
         self._next_arrival_ns = 0  # The time of the next open-loop arrival, or 0 if there is none.
@@ -114,22 +114,22 @@ class LoadEngine:
         spec, self._should_stop = self._spec, should_stop
         next(self._parameters)  # keep the workload's lazy initialisation out of the measurement
         start_ns = max(spec.start_ns, wait_for_start())
-        while (early := start_ns - time.monotonic_ns()) > 0:
-            time.sleep(early / 1e9)
-        self._t0 = time.monotonic_ns()
-        warm = self._t0 + int(spec.warmup_s * 1e9)
-        self._to = warm + int(spec.duration_s * 1e9)
+        while (remaining_ns := start_ns - time.monotonic_ns()) > 0:
+            time.sleep(remaining_ns / 1e9)
+        self._start_ns = time.monotonic_ns()
+        warmup_end_ns = self._start_ns + int(spec.warmup_s * 1e9)
+        self._to = warmup_end_ns + int(spec.duration_s * 1e9)
         epoch = spec.epoch_ns
-        self._recorder.window = (warm - epoch, self._to - epoch)
+        self._recorder.window = (warmup_end_ns - epoch, self._to - epoch)
         self._start_arrivals()
-        self._loop(until=warm)
-        cpu, wall = time.process_time_ns(), time.monotonic_ns()
+        self._loop(until=warmup_end_ns)
+        cpu_start_ns, wall_start_ns = time.process_time_ns(), time.monotonic_ns()
         self._loop(until=self._to)
         if self._stopped:
             self._to = time.monotonic_ns()
-            self._recorder.window = (warm - epoch, self._to - epoch)
-        span = max(time.monotonic_ns() - wall, 1)
-        cpu_percent = 100 * (time.process_time_ns() - cpu) / span
+            self._recorder.window = (warmup_end_ns - epoch, self._to - epoch)
+        elapsed_ns = max(time.monotonic_ns() - wall_start_ns, 1)
+        cpu_percent = 100 * (time.process_time_ns() - cpu_start_ns) / elapsed_ns
         self._timers, self._next_arrival_ns = [], 0
         interrupted = self._stopped
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
@@ -140,14 +140,14 @@ class LoadEngine:
         self._recorder.flush()
         connections = sum(len(pool.slots) for pool in self._pools)
         return LoadStats(
-            from_ns=self._t0 - epoch,
-            warm_until_ns=warm - epoch,
+            from_ns=self._start_ns - epoch,
+            warm_until_ns=warmup_end_ns - epoch,
             to_ns=self._to - epoch,
             requests=self._recorder.rows,
             measured=self._recorder.measured,
             dropped=self._sqlstates[records.DROPPED],
             generator_cpu_percent=cpu_percent,
-            pool_busy_fraction=self._recorder.busy_ns / max(connections * (self._to - warm), 1),
+            pool_busy_fraction=self._recorder.busy_ns / max(connections * (self._to - warmup_end_ns), 1),
             late_ns=self._late_ns,
             interrupted=interrupted,
             sqlstates=self._sqlstates,
@@ -167,7 +167,7 @@ class LoadEngine:
 
     def _start_arrivals(self) -> None:
         if isinstance(self._spec.arrivals, ClosedLoop):
-            self._add_users_up_to(round(self._schedule.at(0.0)), self._t0)
+            self._add_users_up_to(round(self._schedule.at(0.0)), self._start_ns)
         else:
             self._schedule_next_arrival()
 
@@ -206,10 +206,10 @@ class LoadEngine:
         now = clock()
         tick = now + _TICK_NS
         while now < until and not (drain and not self._outstanding) and (stopped or not self._stopped):
-            moment = min(until, self._next_arrival_ns or until, self._timers[0] if self._timers else until)
+            next_event_ns = min(until, self._next_arrival_ns or until, self._timers[0] if self._timers else until)
             # Wait precisely if a coarse wait for the next tick could overshoot the next due event.
-            exact = moment < tick + WAIT_GRANULARITY_NS
-            for fd, mask in wait(max((moment if exact else tick) - now, 0) / 1e9, exact):
+            exact = next_event_ns < tick + WAIT_GRANULARITY_NS
+            for fd, mask in wait(max((next_event_ns if exact else tick) - now, 0) / 1e9, exact):
                 slot = by_fd.get(fd)
                 if slot is None:
                     continue
@@ -268,7 +268,7 @@ class LoadEngine:
                 self._issue_due_arrivals(now)
             while self._timers and self._timers[0] <= now:
                 self._issue_request(heapq.heappop(self._timers), now)
-            for pool in self._refusing:
+            for pool in self._refusing_pools:
                 self._fail_queued_requests(pool, now)
             if now >= tick:
                 self._run_periodic_tasks(now, drain)
@@ -320,16 +320,16 @@ class LoadEngine:
             heapq.heappush(self._timers, now + max(int(arrivals.think_s * 1e9), pause_ns))
 
     def _get_scheduled_user_count(self, now: int) -> int:
-        return round(self._schedule.at((now - self._t0) / 1e9))
+        return round(self._schedule.at((now - self._start_ns) / 1e9))
 
-    def _add_users_up_to(self, wanted: int, now: int) -> None:
-        while self._users < wanted:
+    def _add_users_up_to(self, user_count: int, now: int) -> None:
+        while self._users < user_count:
             self._users += 1
             self._issue_request(now, now)
 
     def _schedule_next_arrival(self) -> None:
-        at = next(self._arrivals, None)
-        self._next_arrival_ns = 0 if at is None else self._t0 + int(at * 1e9)
+        arrival_s = next(self._arrivals, None)
+        self._next_arrival_ns = 0 if arrival_s is None else self._start_ns + int(arrival_s * 1e9)
 
     def _issue_due_arrivals(self, now: int) -> None:
         """Issue all open-loop arrivals that are due. Latency counts from the scheduled time, not from `now`."""
@@ -376,10 +376,12 @@ class LoadEngine:
         nodes are not slowed down. Otherwise the backoff is one millisecond per user, clamped to `_REFUSAL_BACKOFF_NS`.
         """
         sent = self._recorder.count - self._sqlstates[records.CANNOT_CONNECT]
-        earned, self._sent = 2 * len(self._pools) * (sent - self._sent), sent
-        self._free_refusals = min(self._free_refusals + earned, _MAX_FREE_REFUSALS)
-        if self._free_refusals:
-            self._free_refusals -= 1
+        new_exemptions, self._last_sent_count = 2 * len(self._pools) * (sent - self._last_sent_count), sent
+        self._refusals_without_backoff = min(
+            self._refusals_without_backoff + new_exemptions, _MAX_REFUSALS_WITHOUT_BACKOFF
+        )
+        if self._refusals_without_backoff:
+            self._refusals_without_backoff -= 1
             return 0
         shortest, longest = _REFUSAL_BACKOFF_NS
         return min(max(self._users * 1_000_000, shortest), longest)
@@ -413,9 +415,9 @@ class LoadEngine:
             slot.start_ns, slot.sent_ns - slot.start_ns, now, slot.node, sqlstate, rows, outcome, slot.script
         )
 
-    def _record_failure(self, start: int, wait: int, now: int, node: int, sqlstate: str, *sent: int) -> None:
-        """Record a failed request. `sent` holds its rows, outcome and script, and is empty if it was never sent."""
-        rows, outcome, script = sent or (0, records.FAIL, 0)
+    def _record_failure(self, start: int, wait: int, now: int, node: int, sqlstate: str, *details: int) -> None:
+        """Record a failed request. `details` is (rows, outcome, script), or empty if it was never sent."""
+        rows, outcome, script = details or (0, records.FAIL, 0)
         self._sqlstates[sqlstate] += 1
         if sqlstate == records.DEADLINE_EXCEEDED:
             self._problems.setdefault(sqlstate, f"{self._names[node]}: {records.CLIENT_ERROR_MESSAGES[sqlstate]}")
@@ -425,7 +427,7 @@ class LoadEngine:
         self._schedule_next_user_request(now, self._compute_refusal_backoff_ns() if is_refused else 0)
 
     def _apply_route_change(self, serving: Container[int], now: int) -> None:
-        """Move queued requests away from the nodes that left the route file, and abandon the writes running there."""
+        """Reroute the queued requests of nodes that the route file no longer lists, and abandon their writes."""
         for pool in [pool for pool in self._pools if pool.index not in serving]:
             while pool.waiting:
                 self._pools[self._pick()].waiting.append(pool.waiting.popleft())
@@ -444,7 +446,7 @@ class LoadEngine:
         request timeouts, connect timeouts and the stop request. These checks run less often because scanning a thousand
         connections costs as much as ten requests.
         """
-        is_slow_tick = now >= self._next_stop_check
+        is_slow_tick = now >= self._next_slow_tick_ns
         if self._route is not None and self._route.reload():
             self._apply_route_change(self._route.serving, now)
         for pool in self._pools:
@@ -461,10 +463,10 @@ class LoadEngine:
                 now, self._by_fd
             ):
                 self._fail_queued_requests(pool, now)
-        self._refusing = [pool for pool in self._pools if pool.is_refusing]
+        self._refusing_pools = [pool for pool in self._pools if pool.is_refusing]
         if isinstance(self._spec.arrivals, ClosedLoop) and not drain and self._spec.arrivals.stages:
             self._add_users_up_to(self._get_scheduled_user_count(now), now)
         if is_slow_tick:
-            self._next_stop_check = now + 100_000_000
-            self._live.tick(now)
+            self._next_slow_tick_ns = now + 100_000_000
+            self._live_stats.tick(now)
             self._stopped |= self._should_stop()

@@ -27,7 +27,7 @@ Events = list[tuple[int, int]]
 
 @dataclass(frozen=True)
 class FastPath:
-    """The engine state that the fast path uses. `send` and `dispatch` are the engine's methods, used as fallbacks."""
+    """The fast path, with the engine state that it needs. It falls back on the engine's `send` and `dispatch`."""
 
     by_fd: Mapping[int, ConnectionSlot]
     pools: Sequence[NodeConnectionPool]

@@ -40,7 +40,7 @@ from labkit.loadgen.workloads.base import HttpWorkload, Workload
 from labkit.results.schema import LoadStats
 
 _STOP_TIMEOUT_S = 10.0
-_REMOTE_START_DELAY_NS = 800_000_000  # A shard gets this long to reach its remote worker.
+_REMOTE_START_DELAY_NS = 800_000_000  # the time allowed for a shard to reach its remote worker
 # The start is also delayed by this much per connection, because several shards connect at once.
 _DELAY_PER_CONNECTION_NS = 4_000_000
 
@@ -96,7 +96,7 @@ class GeneratorPool:
     ) -> None:
         if pq.__impl__ == "python":
             warnings.warn(
-                "psycopg's pure Python pq is in use: the load generator will be its own bottleneck; "
+                "psycopg's pure Python pq is in use: the load generator will be the bottleneck; "
                 "install psycopg[binary]",
                 stacklevel=2,
             )
@@ -141,7 +141,7 @@ class GeneratorPool:
         while_waiting: Callable[[], None] = lambda: None,
         on_start: Callable[[int], None] | None = None,
     ) -> list[LoadStats]:
-        """Split a load among all workers, start the shards together and return their results. Raises like `run`."""
+        """Split a load among all workers, start the shards together and return their results. See `run` for errors."""
         if self.shards > 1 or not self.own:
             self._initialise_on_workers(spec)
         if not self.own:  # Remote workers need a start time. Local workers meet at a barrier once all are connected.
@@ -171,7 +171,7 @@ class GeneratorPool:
         another program generates the load.
 
         Raises LoadError if a node cannot be reached or a generator dies, LoadInterrupted on Ctrl-C or
-        SIGTERM, after the generators have finished early and written what they have.
+        SIGTERM, after the generators have finished early and written their records.
         """
         futures: list[Future[Any]]
         uses_barrier = (
@@ -216,10 +216,6 @@ class GeneratorPool:
         finally:
             if self._barrier.broken:
                 self._barrier.reset()
-
-    def submit_load(self, spec: LoadSpec) -> Future[LoadStats]:
-        """Start one load in the background. Its stop file or `close` ends it."""
-        return self.submit_job(self._run_load, spec)
 
     def submit_job(self, run: Callable[[S], T], spec: S) -> Future[T]:
         """Start `run(spec)` on a worker in the background. The spec's stop file or `close` ends it."""
@@ -366,17 +362,17 @@ def _store_shard_result(outcome: LoadStats | tuple[LoadStats, bytes], spec: Load
 _barrier: Barrier | None = None
 _start_ns: Synchronized[int] | None = None
 _BARRIER_TIMEOUT_S = 60.0
-_START_DELAY_NS = 20_000_000  # All workers get this long to wake up from the barrier.
+_START_DELAY_NS = 20_000_000  # the time allowed for all workers to wake up from the barrier
 
 
 @contextlib.contextmanager
 def _block_sigint() -> Iterator[None]:
     """Block SIGINT. Workers started meanwhile inherit the mask until `_init_worker` makes them ignore the signal."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 def _init_worker(barrier: Barrier, start: Synchronized[int]) -> None:
@@ -384,8 +380,8 @@ def _init_worker(barrier: Barrier, start: Synchronized[int]) -> None:
     global _barrier, _start_ns
     _barrier, _start_ns = barrier, start
     gc.freeze()  # Exclude imported objects from the garbage collections that run before each load and at exit.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signal_number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     threading.Thread(target=_exit_with_parent, name="labkit-parent", daemon=True).start()
 
@@ -413,9 +409,9 @@ def _wait_at_barrier() -> int:
     return _start_ns.value
 
 
-def _initialise_workload(workload: Workload, by_http: bool, nonce: int) -> None:
+def _initialise_workload(workload: Workload, over_http: bool, nonce: int) -> None:
     del nonce  # The nonce only keeps an executor from caching the result.
-    if by_http and isinstance(workload, HttpWorkload):
+    if over_http and isinstance(workload, HttpWorkload):
         workload.json_checker()
     next(workload.requests(np.random.default_rng(0)))
     workload.checker()

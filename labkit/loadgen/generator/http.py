@@ -56,7 +56,7 @@ class HttpTransport:
         self.is_next_sampled: Callable[[], bool] = itertools.cycle(sampled.tolist()).__next__
         """Return whether the next response is to be verified in full."""
         self.check = workload.http_checker()
-        self.judge = workload.json_checker() if spec.checked_share else None
+        self.check_json = workload.json_checker() if spec.checked_share else None
         self.timings = TimingRecorder(spec.beside, spec.block, spec.epoch_ns) if spec.beside else None
 
     def slots(self, target: Target, hosts: HostSelector | None = None) -> list[ConnectionSlot]:
@@ -110,8 +110,10 @@ class TimingRecorder:
         began, ended = map(int, timestamps)
         if not sent <= began <= ended <= now:
             return
-        parts = {name: int(float(ms) * 1e6) for name, ms in _SERVER_TIMING.findall(headers.get(b"server-timing", b""))}
-        pool, query = parts.get(b"pool", 0), parts.get(b"query", 0)
+        durations_ns = {
+            name: int(float(ms) * 1e6) for name, ms in _SERVER_TIMING.findall(headers.get(b"server-timing", b""))
+        }
+        pool, query = durations_ns.get(b"pool", 0), durations_ns.get(b"query", 0)
         breakdown = sent - start, began - sent, ended - began - pool - query, pool, query, now - ended
         self._rows.add(start - self._epoch_ns, now - start, *breakdown)
 
@@ -140,7 +142,7 @@ class HttpConnection(ConnectionSlot):
         "_family",
         "_feed",
         "_headers",
-        "_http",
+        "_last_used_ns",
         "_parser",
         "_prefix",
         "_receive",
@@ -148,8 +150,8 @@ class HttpConnection(ConnectionSlot):
         "_server_closes",
         "_socket",
         "_suffix",
+        "_transport",
         "_unsent",
-        "_used_ns",
         "_write",
     )
 
@@ -157,7 +159,7 @@ class HttpConnection(ConnectionSlot):
 
     def __init__(self, http: HttpTransport, family: int, address: Any, prefix: bytes, suffix: bytes) -> None:
         super().__init__()
-        self._http, self._family, self._address, self._prefix, self._suffix = http, family, address, prefix, suffix
+        self._transport, self._family, self._address, self._prefix, self._suffix = http, family, address, prefix, suffix
         self._socket: socket.socket | None = None
         self._response = HttpResponse()
         self._body_chunks: list[bytes] = []
@@ -180,7 +182,7 @@ class HttpConnection(ConnectionSlot):
         self._headers: dict[bytes, bytes] | None = None
         self._unsent = b""
         self._server_closes = False  # This is set if the server will close the connection after the current response.
-        self._used_ns = self.since_ns
+        self._last_used_ns = self.since_ns
         _check_errno(sock.connect_ex(self._address))
 
     def poll_connect(self) -> int:
@@ -215,9 +217,9 @@ class HttpConnection(ConnectionSlot):
 
     def _send_request(self, request: HttpRequest) -> int:
         now = self.sent_ns
-        if self._server_closes or (now - self._used_ns > _IDLE_CHECK_NS and not self.is_alive()):
+        if self._server_closes or (now - self._last_used_ns > _IDLE_CHECK_NS and not self.is_alive()):
             raise RequestNotSent
-        if self._http.is_next_sampled():
+        if self._transport.is_next_sampled():
             self._collect_headers()
         data = self._prefix + request[0] + self._suffix
         try:
@@ -225,10 +227,10 @@ class HttpConnection(ConnectionSlot):
         except BlockingIOError:
             sent = 0
         except OSError:
-            if self._used_ns > self.since_ns:
+            if self._last_used_ns > self.since_ns:
                 raise RequestNotSent from None
             raise  # a failure on a new connection is a real error, not an expired keep-alive
-        self._used_ns = now
+        self._last_used_ns = now
         if sent < len(data):
             self._unsent = data[sent:]
             return 1
@@ -306,16 +308,16 @@ class HttpConnection(ConnectionSlot):
         if result.code >= 300:
             body = result.body[: 4 * _MAX_BODY_CHARS].decode(errors="replace")[:_MAX_BODY_CHARS]
             return RequestFailure(f"LK{result.code}", f"HTTP status {result.code}: {body}")
-        if headers is None or not self._http.check(result, self.parameters) or not self._is_json_correct(result):
+        if headers is None or not self._transport.check(result, self.parameters) or not self._is_json_correct(result):
             return RequestFailure(records.SQLSTATE_WRONG_RESPONSE, self.parameters[0].decode(), result.ntuples)
-        if self._http.timings is not None:
-            self._http.timings.record(headers, self.start_ns, self.sent_ns, now)
+        if self._transport.timings is not None:
+            self._transport.timings.record(headers, self.start_ns, self.sent_ns, now)
         return None
 
     def _is_json_correct(self, response: HttpResponse) -> bool:
-        assert self._http.judge is not None
+        assert self._transport.check_json is not None
         try:
-            return self._http.judge(json.loads(response.body), self.parameters)
+            return self._transport.check_json(json.loads(response.body), self.parameters)
         except ValueError:
             return False
 

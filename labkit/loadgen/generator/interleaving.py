@@ -2,8 +2,8 @@
 
 A machine's speed drifts within seconds, so arms that are measured one after the other run under different conditions.
 Here all arms keep their connections open and run in short time slices, in random order. The drift then
-cancels out of their throughput ratio. Every switch costs some throughput: absolute figures must come from continuous
-load. docs/statistics.md has the checks.
+cancels out of their throughput ratio. Every switch costs some throughput, so absolute figures must come from
+continuous load. docs/statistics.md describes how the method was validated.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ class _PausableEngine(LoadEngine):
     def __init__(self, spec: LoadSpec, should_stop: Callable[[], bool]) -> None:
         super().__init__(spec, records.RequestRecorder(None, spec.block, [target.name for target in spec.targets]))
         assert isinstance(spec.arrivals, ClosedLoop)
-        self._should_stop, self._vus = should_stop, spec.arrivals.users
+        self._should_stop, self._user_count = should_stop, spec.arrivals.users
         self._queued = [0] * len(self._pools)
-        self._t0 = self._to = time.monotonic_ns()
+        self._start_ns = self._to = time.monotonic_ns()
 
     @property
     def is_stopped(self) -> bool:
@@ -74,15 +74,17 @@ class _PausableEngine(LoadEngine):
 
         The estimate uses the fastest part of the warm-up, because the connections are still cold at first.
         """
-        length_s, busy = (
+        length_s, busy_connections = (
             max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_SLICES,
-            min(self._vus, self._spec.connections),
+            min(self._user_count, self._spec.connections),
         )
         service_s, until = math.inf, time.monotonic() + 2 * length_s * _WARMUP_SLICES
         for _ in range(_WARMUP_SLICES):
-            failed = self._sqlstates.total()
+            failures_before = self._sqlstates.total()
             responses, seconds = self.take_turn(length_s)
-            service_s = min(service_s, busy * seconds / max(responses + self._sqlstates.total() - failed, 1))
+            service_s = min(
+                service_s, busy_connections * seconds / max(responses + self._sqlstates.total() - failures_before, 1)
+            )
             if time.monotonic() > until:  # Stop early if slow requests have prolonged the warm-up.
                 break
         return service_s
@@ -105,8 +107,8 @@ class _PausableEngine(LoadEngine):
         self._recorder.flush()
         return total - responses, (ended_ns - began_ns) / 1e9
 
-    def result(self, turns: list[tuple[int, float]]) -> ArmTimeSlices:
-        batches = np.array_split(np.array(turns), min(BATCHES, len(turns)))
+    def result(self, slices: list[tuple[int, float]]) -> ArmTimeSlices:
+        batches = np.array_split(np.array(slices), min(BATCHES, len(slices)))
         return ArmTimeSlices(
             nodes=list(
                 dict.fromkeys(name for target in self._spec.targets for name in target.behind or (target.name,))
@@ -126,7 +128,7 @@ class _PausableEngine(LoadEngine):
         for pool, queued in zip(self._pools, self._queued, strict=True):
             pool.waiting.extend([now] * queued)
             self._send_queued_requests(pool, now)
-        self._add_users_up_to(self._vus, now)
+        self._add_users_up_to(self._user_count, now)
 
     def _pause_load(self) -> None:
         self._queued = [len(pool.waiting) for pool in self._pools]
@@ -156,20 +158,20 @@ def run_interleaved_loads(spec: InterleavedSpec) -> InterleavedResult:
             engine.connect()
         stack.enter_context(records.disable_garbage_collection())
         service_s = max(engine.warm_up() for engine in engines.values())
-        turn_s, lead_in_s = max(MIN_TIME_SLICE_S, _REQUESTS_PER_TURN * service_s), 0.0
-        if turn_s > min(MAX_TIME_SLICE_S, spec.duration_s / BATCHES):
+        slice_s, lead_in_s = max(MIN_TIME_SLICE_S, _REQUESTS_PER_TURN * service_s), 0.0
+        if slice_s > min(MAX_TIME_SLICE_S, spec.duration_s / BATCHES):
             return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
         if spec.node_cpus is not None:
             # A server that was idle still has its full CPU quota, so an unmeasured lead-in uses that quota up first.
             # The time slice lasts a whole number of quota periods, so it gets the same CPU time whenever it starts.
-            turn_s, lead_in_s = math.ceil(turn_s / PERIOD_S) * PERIOD_S, PERIOD_S
-        turns: dict[str, list[tuple[int, float]]] = {arm: [] for arm in engines}
-        order, until = random.Random(spec.seed), time.monotonic() + spec.duration_s * len(engines)
+            slice_s, lead_in_s = math.ceil(slice_s / PERIOD_S) * PERIOD_S, PERIOD_S
+        slices: dict[str, list[tuple[int, float]]] = {arm: [] for arm in engines}
+        rng, until = random.Random(spec.seed), time.monotonic() + spec.duration_s * len(engines)
         while True:
-            for arm in order.sample(list(engines), len(engines)):
-                turns[arm].append(engines[arm].take_turn(turn_s, lead_in_s))
+            for arm in rng.sample(list(engines), len(engines)):
+                slices[arm].append(engines[arm].take_turn(slice_s, lead_in_s))
             if any(engine.is_stopped for engine in engines.values()):
                 return result.changed(skipped="the run was interrupted")
             if time.monotonic() >= until:
-                arms = {arm: engine.result(turns[arm]) for arm, engine in engines.items()}
-                return InterleavedResult(workload=spec.workload, node_cpus=spec.node_cpus, turn_s=turn_s, arms=arms)
+                arms = {arm: engine.result(slices[arm]) for arm, engine in engines.items()}
+                return InterleavedResult(workload=spec.workload, node_cpus=spec.node_cpus, turn_s=slice_s, arms=arms)

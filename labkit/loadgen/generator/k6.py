@@ -1,7 +1,7 @@
 """k6 as an alternative load generator: runs the scripts in configs/k6 with the k6 executable on PATH.
 
-k6 keeps no per-request records, so a block stores k6's summary (`reported`) instead of rows in `ops`. Requests sent
-after the warm-up are counted, and k6 waits for the last responses.
+k6 keeps no per-request records, so a block stores k6's summary in its field `reported`, and has no rows in the table
+`ops`. Requests sent after the warm-up are counted, and k6 waits for the last responses.
 """
 
 from __future__ import annotations
@@ -62,8 +62,8 @@ def run_load(spec: LoadSpec) -> LoadStats:
     program, (script, env) = k6_executable.find_k6_executable(), _choose_script(spec)
     if program is None:
         raise LoadError("there is no k6 on PATH", remedy=k6_executable.INSTALL_ADVICE)
-    while (early_s := spec.start_ns / 1e9 - time.monotonic()) > 0:
-        time.sleep(early_s)
+    while (remaining_s := spec.start_ns / 1e9 - time.monotonic()) > 0:
+        time.sleep(remaining_s)
     _remove_stale_folders()
     with tempfile.TemporaryDirectory(prefix=f"{_TEMP_PREFIX}{os.getpid()}-") as folder:
         summary, paths_file = Path(folder) / "summary.json", Path(folder) / "paths.json"
@@ -126,11 +126,11 @@ class _K6Process:
         )
         self.tail: deque[bytes] = deque(maxlen=20)
         self.began_ns = 0
-        self.reason = ""
+        self.first_error = ""
         """The error of the first request that got no response."""
         self._reader = threading.Thread(target=self._read_output, name="labkit-k6", daemon=True)
         self._reader.start()
-        self._usage = psutil.Process(self._process.pid)
+        self._psutil_process = psutil.Process(self._process.pid)
 
     def _read_output(self) -> None:
         assert self._process.stdout is not None
@@ -138,8 +138,8 @@ class _K6Process:
             self.tail.append(line)
             if not self.began_ns and _START_MARKER in line:
                 self.began_ns = time.monotonic_ns()
-            if not self.reason and (match := _REQUEST_ERROR.search(line)):
-                self.reason = match[1].decode(errors="replace").replace('\\"', '"')
+            if not self.first_error and (match := _REQUEST_ERROR.search(line)):
+                self.first_error = match[1].decode(errors="replace").replace('\\"', '"')
 
     def wait(self, until: Callable[[], bool], deadline_s: float, what: str) -> bool:
         """Wait for `until()`, and return False if k6 exits first. Raises LoadError at the deadline."""
@@ -155,7 +155,7 @@ class _K6Process:
     def cpu_s(self) -> float:
         """Return the CPU seconds that k6 has used, or 0 once it has exited."""
         try:
-            times = self._usage.cpu_times()
+            times = self._psutil_process.cpu_times()
         except psutil.NoSuchProcess:
             return 0.0
         return float(times.user + times.system)
@@ -193,14 +193,14 @@ def _monitor_k6(process: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats
 
     process.wait(lambda: process.began_ns > 0 or is_stop_requested(), _STARTUP_TIMEOUT_S, "begin")
     from_ns = process.began_ns or time.monotonic_ns()
-    warm_ns = from_ns + int(1e9 * spec.warmup_s)
-    to_ns = warm_ns + int(1e9 * spec.duration_s)
-    process.wait(make_deadline_check(warm_ns), spec.warmup_s + _SHUTDOWN_TIMEOUT_S, "warm up")
-    since_ns, used_s = time.monotonic_ns(), process.cpu_s()
+    warmup_end_ns = from_ns + int(1e9 * spec.warmup_s)
+    to_ns = warmup_end_ns + int(1e9 * spec.duration_s)
+    process.wait(make_deadline_check(warmup_end_ns), spec.warmup_s + _SHUTDOWN_TIMEOUT_S, "warm up")
+    since_ns, cpu_s = time.monotonic_ns(), process.cpu_s()
     process.wait(
         make_deadline_check(to_ns - int(2e9 * _POLL_INTERVAL_S)), spec.duration_s + _SHUTDOWN_TIMEOUT_S, "measure"
     )
-    used_s, span_s = process.cpu_s() - used_s, (time.monotonic_ns() - since_ns) / 1e9
+    cpu_s, elapsed_s = process.cpu_s() - cpu_s, (time.monotonic_ns() - since_ns) / 1e9
     if interrupted := is_stop_requested():
         to_ns = time.monotonic_ns()
         process.stop()
@@ -209,18 +209,18 @@ def _monitor_k6(process: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats
         raise process.build_error(f"k6 exited with code {code}")
     result = LoadStats(
         from_ns=from_ns - spec.epoch_ns,
-        warm_until_ns=warm_ns - spec.epoch_ns,
+        warm_until_ns=warmup_end_ns - spec.epoch_ns,
         to_ns=to_ns - spec.epoch_ns,
         requests=0,
-        generator_cpu_percent=100 * used_s / span_s,
+        generator_cpu_percent=100 * cpu_s / elapsed_s,
         pool_busy_fraction=math.nan,
         interrupted=interrupted,
     )
-    if to_ns <= warm_ns:
+    if to_ns <= warmup_end_ns:
         return result
-    reported = summaries.read_k6_summary(summary, "phase:measured", (to_ns - warm_ns) / 1e9)
+    reported = summaries.read_k6_summary(summary, "phase:measured", (to_ns - warmup_end_ns) / 1e9)
     if reported.errors:
-        problem = process.reason or "k6 counts responses with a status other than 200 as failed"
+        problem = process.first_error or "k6 counts responses with a status other than 200 as failed"
         result = result.changed(sqlstates={UNEXPLAINED: reported.errors}, problems={UNEXPLAINED: problem})
     return result.changed(
         reported=reported, measured=reported.requests, requests=summaries.read_k6_summary(summary).requests

@@ -35,12 +35,12 @@ class LiveStatsWriter:
             successes = new_records[new_records["ended"] == SUCCESS_CODE]
             latencies = successes["latency_ns"]
             bucket = (np.log(np.maximum(latencies, 1)) / _LOG_BUCKET_WIDTH).astype(np.int64)
-            classes, counts = np.unique(bucket, return_counts=True)
+            buckets, counts = np.unique(bucket, return_counts=True)
             line = {
                 "second": now // _SECOND_NS,
                 "ok": len(latencies),
                 "errors": len(new_records) - len(latencies),
-                "classes": dict(zip(map(str, classes.tolist()), counts.tolist(), strict=True)),
+                "classes": dict(zip(map(str, buckets.tolist()), counts.tolist(), strict=True)),
                 "latency_ns": int(latencies.sum()),
                 "wait_ns": int(successes["wait_ns"].sum()),
                 "nodes": np.bincount(successes["node"]).tolist(),
@@ -57,6 +57,7 @@ class PerSecondStats:
     ok: int = 0
     errors: int = 0
     classes: Counter[int] = field(default_factory=Counter)
+    """The latency histogram: the number of successful requests by bucket index."""
     latency_ns: int = 0
     """The total latency of the successful requests. `wait_ns` is the part spent waiting for a connection."""
     wait_ns: int = 0
@@ -71,10 +72,10 @@ class PerSecondStats:
 
     def percentile_ms(self, q: float) -> float:
         """Return the q-quantile (0 to 1) of the successful requests' latency, or NaN if there were none."""
-        rank, seen = q * self.ok, 0
+        rank, cumulative = q * self.ok, 0
         for bucket, count in sorted(self.classes.items()):
-            seen += count
-            if seen >= rank:
+            cumulative += count
+            if cumulative >= rank:
                 return float(np.exp(_LOG_BUCKET_WIDTH * (bucket + 0.5)) / 1e6)
         return float("nan")
 
@@ -93,8 +94,8 @@ class LiveStatsReader:
                 continue
             with path.open("rb") as file:
                 file.seek(offset)
-                added = file.read()
-            complete_lines = added[: added.rfind(b"\n") + 1]
+                new_bytes = file.read()
+            complete_lines = new_bytes[: new_bytes.rfind(b"\n") + 1]
             self._offsets[path] = offset + len(complete_lines)
             for line in complete_lines.splitlines():
                 stats = json.loads(line)

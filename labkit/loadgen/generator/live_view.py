@@ -38,8 +38,8 @@ def is_in_jupyter() -> bool:
     papermill starts its kernel without a session, and a script started from a notebook is not a kernel.
     """
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
-    session = "JPY_SESSION_NAME" in os.environ
-    return session and hasattr(shell, "kernel")
+    has_session = "JPY_SESSION_NAME" in os.environ
+    return has_session and hasattr(shell, "kernel")
 
 
 @dataclass
@@ -76,11 +76,11 @@ class LiveView:
         self._short_blocks: list[LoadBlock] = []
 
     def shows_each_second(self, duration_s: float) -> bool:
-        """Return whether a block of this length is shown second by second. Pass shorter blocks to `add`."""
+        """Return whether a block of this length is shown second by second. Shorter ones go to `add_short_block`."""
         return duration_s >= _MIN_BLOCK_S
 
     def add(self, block: LoadBlock) -> None:
-        """Add a bar for a finished short block, unless the more informative chart of long blocks is already shown."""
+        """Add a bar for a finished short block, unless a per-second chart is already shown."""
         if not self._blocks:
             self._short_blocks = [*self._short_blocks, block][-_BAR_COUNT_RANGE[1] :]
             self._colours.setdefault(block.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
@@ -93,8 +93,8 @@ class LiveView:
     def begin(self, cell: BlockSchedulePosition, arrivals: Arrivals, files: Sequence[Path]) -> None:
         """Start showing a new block, whose generators write their statistics to `files`."""
         self._reader = LiveStatsReader(files)
-        newest = max((at for block in self._blocks for at in block.seconds), default=0)
-        self._blocks = [block for block in self._blocks if any(at > newest - _WINDOW_S for at in block.seconds)]
+        newest = max((second for block in self._blocks for second in block.seconds), default=0)
+        self._blocks = [block for block in self._blocks if any(second > newest - _WINDOW_S for second in block.seconds)]
         self._blocks.append(ChartedBlock(cell, describe_arrivals(arrivals)))
         self._colours.setdefault(cell.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
 
@@ -153,35 +153,36 @@ def create_live_view(folder: Path) -> LiveView | None:
     return LiveView(folder, display)
 
 
-def render_time_series(blocks: Sequence[ChartedBlock], colours: Mapping[str, str], first: int = 0) -> str:
+def render_time_series(blocks: Sequence[ChartedBlock], colours: Mapping[str, str], first_second: int = 0) -> str:
     """Render throughput and latency (log scale, p99 dashed) over time as SVG, headed by the latest block's values.
 
     The chart covers the last two minutes, and only blocks of the current workload, since workloads differ in scale. The
-    time axis starts at the second `first`, when the load began.
+    time axis starts at `first_second`, when the load began.
     """
     current = blocks[-1]
-    last = max((at for block in blocks for at in block.seconds), default=0)
+    last_second = max((second for block in blocks for second in block.seconds), default=0)
     same_workload = [block for block in blocks if block.cell.workload == current.cell.workload]
     shown = [
-        (block, {at - first: s for at, s in block.seconds.items() if at > last - _WINDOW_S}) for block in same_workload
+        (block, {second - first_second: s for second, s in block.seconds.items() if second > last_second - _WINDOW_S})
+        for block in same_workload
     ]
     shown = [(block, seconds) for block, seconds in shown if seconds]
-    shown_seconds = [at for _, seconds in shown for at in seconds]
+    shown_seconds = [second for _, seconds in shown for second in seconds]
     span = (min(shown_seconds, default=0), max(shown_seconds, default=0))
-    rates = [(block, {at: float(s.ok) for at, s in seconds.items()}) for block, seconds in shown]
+    rates = [(block, {second: float(s.ok) for second, s in seconds.items()}) for block, seconds in shown]
     p50, p99 = (
-        [(block, {at: s.percentile_ms(q) for at, s in seconds.items()}) for block, seconds in shown]
+        [(block, {second: s.percentile_ms(q) for second, s in seconds.items()}) for block, seconds in shown]
         for q in (0.5, 0.99)
     )
     linear = _AxisScale.linear([v for _, line in rates for v in line.values()])
     logarithmic = _AxisScale.logarithmic([v for _, line in (*p50, *p99) for v in line.values()])
-    below = _TOP + _HEIGHT + _GAP
+    latency_top = _TOP + _HEIGHT + _GAP
     body = _render_heading(current, [block.cell.arm for block, _ in shown], colours)
     body += _render_panel(_TOP, "requests/s", [(rates, "")], linear, colours, span)
     latency_title = "latency, ms (logarithmic): p50, p99 dashed"
-    body += _render_panel(below, latency_title, [(p50, ""), (p99, "5 3")], logarithmic, colours, span)
-    body += _render_time_axis(below + _HEIGHT, [(block, min(seconds)) for block, seconds in shown], span)
-    return _wrap_in_svg(body, below + _HEIGHT + _BOTTOM)
+    body += _render_panel(latency_top, latency_title, [(p50, ""), (p99, "5 3")], logarithmic, colours, span)
+    body += _render_time_axis(latency_top + _HEIGHT, [(block, min(seconds)) for block, seconds in shown], span)
+    return _wrap_in_svg(body, latency_top + _HEIGHT + _BOTTOM)
 
 
 def render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str]) -> str:
@@ -191,11 +192,11 @@ def render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str]) ->
     title = f"{blocks[-1].workload} · round {blocks[-1].round + 1}"
     body = f'<text x="8" y="16" font-weight="bold">{escape(title)}</text>'
     body += _render_panel(_TOP, "requests/s", [], scale, colours, (0, 1))
-    for place, (block, rate) in enumerate(zip(blocks, rates, strict=True)):
-        high = scale.height(rate) * _HEIGHT
-        at = f'x="{_LEFT + place * width:.1f}" y="{_TOP + _HEIGHT - high:.1f}" width="{0.8 * width:.1f}"'
+    for index, (block, rate) in enumerate(zip(blocks, rates, strict=True)):
+        bar_height = scale.height(rate) * _HEIGHT
+        geometry = f'x="{_LEFT + index * width:.1f}" y="{_TOP + _HEIGHT - bar_height:.1f}" width="{0.8 * width:.1f}"'
         tooltip = f"<title>{escape(block.workload)}, {escape(block.arm)}: {rate:,.0f}/s</title>"
-        body += f'<rect {at} height="{high:.1f}" fill="{colours[block.arm]}">{tooltip}</rect>'
+        body += f'<rect {geometry} height="{bar_height:.1f}" fill="{colours[block.arm]}">{tooltip}</rect>'
     arms, y = list(dict.fromkeys(block.arm for block in blocks)), _TOP + _HEIGHT
     for first in range(0, len(arms), 2):  # only two arm names fit on a line
         y += 18
@@ -211,9 +212,9 @@ def _wrap_in_svg(body: str, height: int) -> str:
 
 def _render_heading(current: ChartedBlock, arms: Sequence[str], colours: Mapping[str, str]) -> str:
     newest = current.seconds[max(current.seconds)] if current.seconds else PerSecondStats()
-    figures = f"{newest.ok:,}/s, p99 {newest.percentile_ms(0.99):,.3g} ms" if newest.ok else "no response yet"
+    summary = f"{newest.ok:,}/s, p99 {newest.percentile_ms(0.99):,.3g} ms" if newest.ok else "no response yet"
     text = f'<text x="8" y="16" font-weight="bold">{escape(current.title)}</text>'
-    text += f'<text x="{_WIDTH}" y="34" text-anchor="end">{figures}</text>'
+    text += f'<text x="{_WIDTH}" y="34" text-anchor="end">{summary}</text>'
     return text + _render_legend(arms, colours)
 
 
@@ -276,10 +277,10 @@ def _render_panel(
         text += f'<text x="{_LEFT - 6}" y="{y + 4:g}" text-anchor="end">{tick:,.6g}</text>'
     for blocks, dashes in lines:
         for block, line in blocks:
-            known = {at: v for at, v in line.items() if not math.isnan(v)}
+            known = {second: v for second, v in line.items() if not math.isnan(v)}
             points = [
-                f"{_second_to_x_position(at, span):.1f},{base - scale.height(v) * _HEIGHT:.1f}"
-                for at, v in known.items()
+                f"{_second_to_x_position(second, span):.1f},{base - scale.height(v) * _HEIGHT:.1f}"
+                for second, v in known.items()
             ]
             dashed = f' stroke-dasharray="{dashes}"' if dashes else ""
             stroke = f'fill="none" stroke="{colours[block.cell.arm]}" stroke-width="1.8" stroke-linecap="round"'
@@ -288,18 +289,18 @@ def _render_panel(
     return text
 
 
-def _second_to_x_position(at: float, span: tuple[int, int]) -> float:
-    return _LEFT + (at - span[0]) * (_WIDTH - _LEFT) / max(span[1] - span[0], 1)
+def _second_to_x_position(second: float, span: tuple[int, int]) -> float:
+    return _LEFT + (second - span[0]) * (_WIDTH - _LEFT) / max(span[1] - span[0], 1)
 
 
-def _render_time_axis(base: int, begins: Sequence[tuple[ChartedBlock, int]], span: tuple[int, int]) -> str:
+def _render_time_axis(base: int, block_starts: Sequence[tuple[ChartedBlock, int]], span: tuple[int, int]) -> str:
     """Render the time axis in seconds, with a faint vertical line at the start of each block."""
     step = next((step for step in _TIME_TICKS_S if (span[1] - span[0]) / step <= 10), _TIME_TICKS_S[-1])
     text = ""
     for second in range(-(-span[0] // step) * step, span[1] + 1, step):
         x = _second_to_x_position(second, span)
         text += f'<text x="{x:.1f}" y="{base + 16}" text-anchor="middle">{second}</text>'
-    for _, begin in begins:
+    for _, begin in block_starts:
         x = _second_to_x_position(begin - 0.5, span)
         if x > _LEFT:
             text += f'<line x1="{x:.1f}" x2="{x:.1f}" y1="{_TOP}" y2="{base}" stroke="#bbb" stroke-dasharray="1 3"/>'

@@ -40,11 +40,11 @@ class PostgresTransport:
     """The transport for a workload that consists of one prepared statement."""
 
     def __init__(self, workload: Workload) -> None:
-        self._workload, self._keys = workload, get_expected_keys_function(workload)
+        self._workload, self._expected_keys = workload, get_expected_keys_function(workload)
         self._prepared = PreparedStatement(STATEMENT_NAME, [BINARY] * len(workload.types), BINARY)
 
     def requests(self, rng: np.random.Generator) -> Iterator[Sequence[Any]]:
-        requests, keys = self._workload.requests(rng), self._keys
+        requests, keys = self._workload.requests(rng), self._expected_keys
         return requests if keys is None else encode_in_batches(requests, lambda batch: self._encode_batch(batch, keys))
 
     def _encode_batch(self, batch: list[Parameters], keys: ExpectedKeysFunction) -> Iterable[EncodedRequest]:
@@ -53,7 +53,7 @@ class PostgresTransport:
 
     def checker(self) -> Callable[[Any, Any], bool]:
         check = self._workload.checker()
-        return check if self._keys is None else lambda result, request: check(result, request[0])
+        return check if self._expected_keys is None else lambda result, request: check(result, request[0])
 
     def slots(self, target: Target, hosts: HostSelector | None = None) -> list[ConnectionSlot]:
         selector = hosts or HostSelector(target.conninfo)
@@ -76,7 +76,7 @@ class HostSelector:
         self._conninfo = conninfo
 
     def candidates(self) -> list[tuple[int | None, str]]:
-        """Return (target index, conninfo) per host, in reverse order of trying. Index None keeps the slot's target."""
+        """Return (target index, conninfo) per host; the last is tried first. Index None keeps the slot's target."""
         return [(None, self._conninfo)]
 
     def compute_expiry_ns(self) -> int:
@@ -268,10 +268,10 @@ class PostgresConnection(ConnectionSlot):
 
     def finish(self) -> None:
         pgconn, self._pgconn = self._pgconn, None
-        wire, self._direct_socket = self._direct_socket, None
-        if wire is not None:
+        direct_socket, self._direct_socket = self._direct_socket, None
+        if direct_socket is not None:
             with contextlib.suppress(*CONNECTION_ERRORS):
-                wire.hand_back_to_libpq()  # libpq can cancel only a request that it has sent itself
+                direct_socket.hand_back_to_libpq()  # libpq can cancel only a request that it has sent itself
         if pgconn is not None and is_query_in_flight(pgconn):
             self._cancellers.append(QueryCanceller(pgconn, self._conninfo))
         elif pgconn is not None:
@@ -286,7 +286,7 @@ class PostgresConnection(ConnectionSlot):
         return self._pgconn is not None and self._pgconn.status == pq.ConnStatus.OK
 
     def _poll_result(self, status: pq.ExecStatus) -> tuple[int, pq.abc.PGresult | None]:
-        """Return (events to wait for, None), or (0, result) when done. Raises OperationalError on another status."""
+        """Return (events to wait for, None), or (0, result) once done. A wrong status raises OperationalError."""
         unsent = self.flush()
         self.consume()
         while not self.busy():

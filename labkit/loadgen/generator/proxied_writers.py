@@ -25,7 +25,7 @@ from labkit.loadgen.workloads.base import Workload
 UNKNOWN_SERVER = Target("unknown", "", 0)
 """A placeholder target, listed last. It is recorded when no server responded, or the server is not a known target."""
 START_TIME_SQL = "timestamptz_send(pg_postmaster_start_time())"
-# Enable warnings until the commit ends: only a WARNING shows that its wait for a replica was cancelled.
+# Enable warnings for the transaction: only a WARNING shows that the commit's wait for a replica was cancelled.
 _RETURNING = f" RETURNING {START_TIME_SQL}, set_config('client_min_messages', 'warning', true)"
 _PRE_COMMIT_ERROR_CLASSES = ("25", "42")
 """SQLSTATE classes of errors that precede the commit: a read-only server, a missing table or a missing privilege."""
@@ -38,22 +38,22 @@ class ServerIdentifier:
     def __init__(self, targets: Sequence[Target]) -> None:
         self._targets = targets[:-1]
         self.unknown = len(self._targets)
-        self._known: dict[bytes, int] = {}
+        self._index_by_start_time: dict[bytes, int] = {}
         self._waiting: list[tuple[bytes, Callable[[int], None]]] = []
         self._lock = threading.Lock()
         self._lookup_thread: threading.Thread | None = None
 
-    def get_cached_target_index(self, started: bytes) -> int:
+    def get_cached_target_index(self, start_time: bytes) -> int:
         """Return the target index for a start time if it is already known, and otherwise `unknown`."""
-        return self._known.get(started, self.unknown)
+        return self._index_by_start_time.get(start_time, self.unknown)
 
-    def identify(self, started: bytes, callback: Callable[[int], None]) -> None:
-        """Call `callback` once with the target index: at once if known, else from a thread, so as not to block."""
+    def identify(self, start_time: bytes, callback: Callable[[int], None]) -> None:
+        """Pass the target index to `callback`: immediately if it is cached, otherwise from a lookup thread."""
         with self._lock:
-            if started in self._known:
-                callback(self._known[started])
+            if start_time in self._index_by_start_time:
+                callback(self._index_by_start_time[start_time])
                 return
-            self._waiting.append((started, callback))
+            self._waiting.append((start_time, callback))
             if self._lookup_thread is None:
                 self._lookup_thread = threading.Thread(
                     target=self._resolve_pending_start_times, name="labkit-start-times", daemon=True
@@ -68,7 +68,7 @@ class ServerIdentifier:
     def _resolve_pending_start_times(self) -> None:
         while True:
             with self._lock:
-                if not (pending := {started for started, _ in self._waiting}):
+                if not (pending := {start_time for start_time, _ in self._waiting}):
                     self._lookup_thread = None
                     return
             barrier = threading.Barrier(len(self._targets) + 1)
@@ -77,35 +77,35 @@ class ServerIdentifier:
             with contextlib.suppress(threading.BrokenBarrierError):  # a server is unresponsive
                 barrier.wait(_LOOKUP_TIMEOUT_S)
             with self._lock:
-                for started in pending:
-                    self._run_callbacks(started, self.unknown)
+                for start_time in pending:
+                    self._run_callbacks(start_time, self.unknown)
             # Pause, because responses from an unknown server would otherwise trigger lookups continuously.
             time.sleep(0.1)
 
     def _query_start_time(self, index: int, barrier: threading.Barrier) -> None:
         with contextlib.suppress(psycopg.Error), psycopg.connect(self._targets[index].conninfo) as connection:
-            for (started,) in connection.execute(f"SELECT {START_TIME_SQL}"):
+            for (start_time,) in connection.execute(f"SELECT {START_TIME_SQL}"):
                 with self._lock:
-                    self._known[started] = index
-                    self._run_callbacks(started, index)
+                    self._index_by_start_time[start_time] = index
+                    self._run_callbacks(start_time, index)
         with contextlib.suppress(threading.BrokenBarrierError):
             barrier.wait()
 
-    def _run_callbacks(self, started: bytes, index: int) -> None:
-        for callback in [callback for entry, callback in self._waiting if entry == started]:
+    def _run_callbacks(self, start_time: bytes, index: int) -> None:
+        for callback in [callback for entry, callback in self._waiting if entry == start_time]:
             callback(index)
-        self._waiting = [entry for entry in self._waiting if entry[0] != started]
+        self._waiting = [entry for entry in self._waiting if entry[0] != start_time]
 
 
 class ProxiedConnection(PostgresConnection):
-    """A writer's connection to a pooler or proxy. `started` is the start time of the server that responded last."""
+    """A writer's connection to a pooler or proxy. `server_start_time` identifies the server that responded last."""
 
-    __slots__ = ("servers", "started")
+    __slots__ = ("server_start_time", "servers")
 
     def __init__(self, hosts: HostSelector, workload: Workload, servers: ServerIdentifier) -> None:
         super().__init__(hosts, workload)
         self._statement += _RETURNING.encode()
-        self.servers, self.started = servers, b""
+        self.servers, self.server_start_time = servers, b""
 
     def _connect(self, conninfo: str) -> None:
         self.node = self.servers.unknown
@@ -124,8 +124,8 @@ class ProxiedConnection(PostgresConnection):
         assert self._pgconn is not None
         result = self._pgconn.get_result()
         if result is not None and result.ntuples:
-            self.started = bytes(result.get_value(0, 0) or b"")
-            self.node = self.servers.get_cached_target_index(self.started)
+            self.server_start_time = bytes(result.get_value(0, 0) or b"")
+            self.node = self.servers.get_cached_target_index(self.server_start_time)
         return result
 
     def diagnose(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:

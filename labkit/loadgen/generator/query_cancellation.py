@@ -70,18 +70,18 @@ class QueryCanceller(threading.Thread):
 
     def _send_cancel_request(self) -> bool:
         """Send a cancel request, and return whether the server accepted it."""
-        request, until, wanted = self._pgconn.cancel_conn(), time.monotonic() + CANCEL_TIMEOUT_S, select.POLLOUT
+        request, until, events = self._pgconn.cancel_conn(), time.monotonic() + CANCEL_TIMEOUT_S, select.POLLOUT
         request.start()
-        while _wait_for_socket(request.socket, wanted, until):
+        while _wait_for_socket(request.socket, events, until):
             step = request.poll()
             if step in (pq.PollingStatus.OK, pq.PollingStatus.FAILED):
                 return step == pq.PollingStatus.OK
-            wanted = select.POLLIN if step == pq.PollingStatus.READING else select.POLLOUT
+            events = select.POLLIN if step == pq.PollingStatus.READING else select.POLLOUT
         return False
 
 
 def _wait_for_socket(fd: int, events: int, until: float) -> bool:
     poller = select.poll()  # select() cannot handle descriptors above 1023
     poller.register(fd, events)
-    left_s = until - time.monotonic()
-    return left_s > 0 and bool(poller.poll(1000 * left_s))
+    remaining_s = until - time.monotonic()
+    return remaining_s > 0 and bool(poller.poll(1000 * remaining_s))

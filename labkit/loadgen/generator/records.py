@@ -37,7 +37,7 @@ CLIENT_ERROR_MESSAGES = {
 
 OK, FAIL, UNKNOWN = range(len(OUTCOMES))
 SUCCESS_CODE = 0
-"""The `ended` code of a successful request. Every other code stands for a pair of SQLSTATE and outcome."""
+"""The value of a record's `ended` field for a successful request. Other values encode a SQLSTATE and an outcome."""
 
 _FORMAT = struct.Struct("<qqqihBB")
 REQUEST_RECORD_DTYPE = np.dtype(
@@ -87,12 +87,12 @@ class RequestRecorder:
         self._writer, self._block, self._nodes = writer, block, list(nodes)
         self._scripts = scripts
         self._codes = {("", OK): SUCCESS_CODE}
-        self._seen = 0  # `take_new_records` has already returned this many rows of the buffer.
+        self._taken_rows = 0  # `take_new_records` has already returned this many rows of the buffer.
         self._keep_fresh = keep_fresh
         self._unseen: list[np.ndarray[Any, Any]] = []
         self.rows = 0
         self.window = (0, 0)  # The start and end of the measurement window, on the same clock as start_ns.
-        self.measured = 0  # This counts the requests that completed in the measurement window.
+        self.measured = 0  # the number of requests that completed in the measurement window
         # The total time that connections were busy in the window. Requests that overlap its ends count in part.
         self.busy_ns = 0
 
@@ -122,8 +122,8 @@ class RequestRecorder:
     def take_new_records(self) -> np.ndarray[Any, Any]:
         """Return a structured array with copies of the records added since the last call. Requires `keep_fresh`."""
         end = self.offset // self.size
-        parts = [*self._unseen, self._view[self._seen : end].copy()]
-        self._unseen, self._seen = [], end
+        parts = [*self._unseen, self._view[self._taken_rows : end].copy()]
+        self._unseen, self._taken_rows = [], end
         return np.concatenate(parts)
 
     def flush(self) -> None:
@@ -133,9 +133,11 @@ class RequestRecorder:
             return
         view = self._view[:end]
         if self._keep_fresh:
-            self._unseen.append(view[self._seen :].copy())
+            self._unseen.append(view[self._taken_rows :].copy())
         sqlstates = list(dict.fromkeys(state for state, _ in self._codes))
-        states, outcomes = np.array([(sqlstates.index(state), outcome) for state, outcome in self._codes], np.int32).T
+        sqlstate_indexes, outcomes = np.array(
+            [(sqlstates.index(state), outcome) for state, outcome in self._codes], np.int32
+        ).T
         ended = view["ended"].astype(np.intp)
         columns = {
             "block": np.full(end, self._block, dtype=np.int32),
@@ -144,7 +146,7 @@ class RequestRecorder:
             "wait_ns": view["wait_ns"],
             "latency_ns": view["latency_ns"],
             "outcome": (outcomes[ended], OUTCOMES),
-            "sqlstate": (states[ended], sqlstates),
+            "sqlstate": (sqlstate_indexes[ended], sqlstates),
             "rows": view["rows"],
         }
         if self._writer is not None:
@@ -153,12 +155,12 @@ class RequestRecorder:
             writer, names = self._scripts
             writer.write(columns | {"script": (view["script"].astype(np.int32), names)})
         begin, end_ns = self.window
-        done = view["start_ns"] + view["latency_ns"]
-        self.measured += int(((done >= begin) & (done < end_ns)).sum())
-        busy_ns = np.minimum(done, end_ns) - np.maximum(view["start_ns"] + view["wait_ns"], begin)
+        completed_ns = view["start_ns"] + view["latency_ns"]
+        self.measured += int(((completed_ns >= begin) & (completed_ns < end_ns)).sum())
+        busy_ns = np.minimum(completed_ns, end_ns) - np.maximum(view["start_ns"] + view["wait_ns"], begin)
         self.busy_ns += int(busy_ns.clip(min=0).sum())
         self.rows += end
-        self.offset = self._seen = 0
+        self.offset = self._taken_rows = 0
 
 
 class RowBuffer:
@@ -202,24 +204,24 @@ class RowBuffer:
 @contextlib.contextmanager
 def disable_garbage_collection() -> Iterator[None]:
     """Disable the garbage collector. A load creates no reference cycles, and a collection would stall every user."""
-    collecting = gc.isenabled()
+    was_enabled = gc.isenabled()
     gc.collect()
     gc.disable()
     try:
         yield
     finally:
-        if collecting:
+        if was_enabled:
             gc.enable()
 
 
 @contextlib.contextmanager
 def open_recorder(spec: LoadSpec) -> Iterator[RequestRecorder]:
     """Yield the recorder of a load, and flush and close its Parquet files on exit."""
-    with contextlib.ExitStack() as parts:
-        writer, scripts = parts.enter_context(PartWriter(spec.part, "ops")), None
+    with contextlib.ExitStack() as stack:
+        writer, scripts = stack.enter_context(PartWriter(spec.part, "ops")), None
         if spec.beside is not None and isinstance(spec.workload, ScriptWorkload):
             names = ["", *(script.name for script in spec.workload.scripts)]
-            scripts = parts.enter_context(PartWriter(spec.beside, "scripts")), names
+            scripts = stack.enter_context(PartWriter(spec.beside, "scripts")), names
         nodes = [target.name for target in spec.targets]
         recorder = RequestRecorder(writer, spec.block, nodes, keep_fresh=spec.live_file is not None, scripts=scripts)
         try:

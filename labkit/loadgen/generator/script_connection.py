@@ -49,21 +49,21 @@ class SleepAwarePoller:
     def __init__(self, inner: Poller) -> None:
         self.register, self.modify, self.unregister = inner.register, inner.modify, inner.unregister
         self.close, self._wait = inner.close, inner.wait
-        self._due: list[tuple[int, int, ScriptConnection]] = []
+        self._wakeups: list[tuple[int, int, ScriptConnection]] = []
         self._order = itertools.count()
 
-    def set(self, slot: ScriptConnection) -> None:
-        heapq.heappush(self._due, (slot.wakes_ns, next(self._order), slot))
+    def schedule_wakeup(self, slot: ScriptConnection) -> None:
+        heapq.heappush(self._wakeups, (slot.wakes_ns, next(self._order), slot))
 
     def wait(self, timeout_s: float, exact: bool = False) -> list[tuple[int, int]]:
-        due = self._due
-        if not due:
+        wakeups = self._wakeups
+        if not wakeups:
             return self._wait(timeout_s, exact)
-        alarm_s = max(0.0, (due[0][0] - time.monotonic_ns()) / 1e9)
-        events = self._wait(min(timeout_s, alarm_s), exact or alarm_s < timeout_s)
+        next_wakeup_s = max(0.0, (wakeups[0][0] - time.monotonic_ns()) / 1e9)
+        events = self._wait(min(timeout_s, next_wakeup_s), exact or next_wakeup_s < timeout_s)
         now = time.monotonic_ns()
-        while due and due[0][0] <= now:
-            wakes_ns, _, slot = heapq.heappop(due)
+        while wakeups and wakeups[0][0] <= now:
+            wakes_ns, _, slot = heapq.heappop(wakeups)
             if slot.wakes_ns == wakes_ns:  # Ignore the timer if the connection was abandoned during the sleep.
                 events.append((slot.fd, IN))
         return events
@@ -91,12 +91,12 @@ class ScriptConnection(PostgresConnection):
         "_script_result",
         "_setup_statements",
         "_step_index",
-        "alarms",
         "next_script",
         "pending",
         "queued",
         "send_prepared",
         "send_unprepared",
+        "sleep_poller",
         "variables",
         "wakes_ns",
     )
@@ -109,7 +109,7 @@ class ScriptConnection(PostgresConnection):
         variables: Variables,
     ) -> None:
         super().__init__(hosts, workload)
-        self.alarms: SleepAwarePoller
+        self.sleep_poller: SleepAwarePoller
         self._setup_statements, self.variables = statements, variables
         self._remaining_setup: list[SetupStatement] = []
         self._script_result = _ScriptResult()
@@ -233,7 +233,7 @@ class ScriptConnection(PostgresConnection):
 
     def sleep(self, seconds: float) -> None:
         self.wakes_ns = time.monotonic_ns() + int(seconds * 1e9)
-        self.alarms.set(self)
+        self.sleep_poller.schedule_wakeup(self)
 
     def run_pipeline_command(self, action: str) -> bool:
         if action == "start":
@@ -257,14 +257,14 @@ class ScriptConnection(PostgresConnection):
 
     def _run_steps(self) -> None:
         """Execute steps until one has to wait."""
-        steps, at = self._compiled.steps, self._step_index
+        steps, index = self._compiled.steps, self._step_index
         try:
-            while (after := steps[at].execute(self)) >= 0:
-                at = after
+            while (next_index := steps[index].execute(self)) >= 0:
+                index = next_index
         except ScriptError as error:
-            self._fail_script(RequestFailure(records.SCRIPT_ERROR, f"{self._compiled.location(at)}: {error}"))
+            self._fail_script(RequestFailure(records.SCRIPT_ERROR, f"{self._compiled.location(index)}: {error}"))
         else:
-            self._step_index = ~after
+            self._step_index = ~next_index
         if self.flush():
             self.on_partial_send()
 

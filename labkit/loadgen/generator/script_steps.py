@@ -62,7 +62,7 @@ class ScriptStep(Protocol):
     """One compiled command of a script."""
 
     def execute(self, client: ScriptClient) -> int:
-        """Execute the step. Return the index of the next step, or ~index if the script must wait before it."""
+        """Execute the step. Return the next step's index, or its complement (~index) if the script must wait first."""
         ...
 
 
@@ -76,10 +76,10 @@ class CompiledScript:
 
     __slots__ = ("_lines", "name", "number", "steps")
 
-    def __init__(self, script: Script, number: int, rng: Random, known: Mapping[str, Value]) -> None:
-        """Compile the script. `number` is its index in the load; `known` holds the variables that never change."""
+    def __init__(self, script: Script, number: int, rng: Random, constants: Mapping[str, Value]) -> None:
+        """Compile the script. `number` is its index in the load; `constants` holds the variables that never change."""
         self.name, self.number, self._lines = script.name, number, [step.line for step in script.steps]
-        compiler = ExpressionCompiler(rng, known)
+        compiler = ExpressionCompiler(rng, constants)
         self.steps: list[ScriptStep] = []
         in_pipeline = False
         for i, step in enumerate(script.steps):
@@ -97,8 +97,8 @@ class CompiledScript:
                 condition = _always_false if step.unless is None else compiler.compile_expression(step.unless)
                 self.steps.append(_BranchStep(condition, step.to, i + 1))
             elif isinstance(step, PipelineCommand):
-                in_pipeline = step.does != "end"
-                self.steps.append(_PipelineStep(step.does, i + 1))
+                in_pipeline = step.action != "end"
+                self.steps.append(_PipelineStep(step.action, i + 1))
             else:
                 self.steps.append(_RandomRowStep(step.names, step.rows, rng, i + 1))
         self.steps.append(_EndScriptStep(len(self.steps)))

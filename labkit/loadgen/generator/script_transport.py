@@ -22,8 +22,8 @@ from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 def list_setup_statements(workload: ScriptWorkload) -> list[SetupStatement]:
     """Return the statements that each new connection executes first, followed by the ones that it prepares."""
-    first: list[SetupStatement] = [(None, sql.encode()) for sql in workload.first]
-    return first + [
+    initial_statements: list[SetupStatement] = [(None, sql.encode()) for sql in workload.first]
+    return initial_statements + [
         (make_statement_name(number, i), step.sql.encode(), *step.types)
         for number, script in enumerate(workload.scripts)
         for i, step in enumerate(script.steps)
@@ -33,8 +33,8 @@ def list_setup_statements(workload: ScriptWorkload) -> list[SetupStatement]:
 
 def compile_scripts(workload: ScriptWorkload, rng: Random) -> list[CompiledScript]:
     """Compile the scripts of a workload into steps."""
-    unchanged = workload.constant_variables
-    return [CompiledScript(script, number, rng, unchanged) for number, script in enumerate(workload.scripts)]
+    constants = workload.constant_variables
+    return [CompiledScript(script, number, rng, constants) for number, script in enumerate(workload.scripts)]
 
 
 class ScriptTransport:
@@ -42,7 +42,7 @@ class ScriptTransport:
 
     def __init__(self, workload: ScriptWorkload) -> None:
         self._workload = workload
-        self._alarms = SleepAwarePoller(create_poller())
+        self._sleep_poller = SleepAwarePoller(create_poller())
         self._client_ids = itertools.count()
         self._slots: dict[str, list[ScriptConnection]] = {}
         self._presampled = single_statement_scripts.presample_lookups(workload)
@@ -57,14 +57,14 @@ class ScriptTransport:
         self._statements = list_setup_statements(workload)
 
     def poller(self) -> Poller:
-        return self._alarms
+        return self._sleep_poller
 
     def slots(self, target: Target, hosts: HostSelector | None = None) -> list[ScriptConnection]:
         initial_variables, slots, selector = dict(self._workload.variables), [], hosts or HostSelector(target.conninfo)
         for _ in range(target.connections):
             variables = {**initial_variables, "client_id": next(self._client_ids)}
             slots.append(self._connection_class(selector, self._workload, self._statements, variables))
-            slots[-1].alarms = self._alarms
+            slots[-1].sleep_poller = self._sleep_poller
         self._slots[target.name] = slots
         return slots
 

@@ -1,4 +1,4 @@
-"""Reads the connection limits and timeouts of the load's role. labkit honours those that are stricter than its own."""
+"""Reads the connection limits and timeouts of the load's database role, which apply if stricter than labkit's."""
 
 from __future__ import annotations
 

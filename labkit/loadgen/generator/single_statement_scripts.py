@@ -30,9 +30,9 @@ from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 def is_single_statement_script(script: Script) -> bool:
     """Return whether a script only sets variables and then runs a single statement."""
-    *before, last = script.steps
+    *earlier_steps, last = script.steps
     return (
-        all(isinstance(step, SetVariable | ValuesFromQuery) for step in before)
+        all(isinstance(step, SetVariable | ValuesFromQuery) for step in earlier_steps)
         and isinstance(last, Statement)
         and last.into is None
         and not last.is_transaction_control
@@ -51,13 +51,13 @@ class LookupConnection(ScriptConnection):
     def _send_lookup(self, _request: tuple[()]) -> int:
         self._compiled = compiled = self.next_script()
         self.script = compiled.number + 1
-        steps, at = compiled.steps, 0
+        steps, index = compiled.steps, 0
         try:
-            while (after := steps[at].execute(self)) >= 0:
-                at = after
+            while (next_index := steps[index].execute(self)) >= 0:
+                index = next_index
             self.parameters = (self.pending,)
         except ScriptError as error:
-            self._failure = RequestFailure(records.SCRIPT_ERROR, f"{compiled.location(at)}: {error}")
+            self._failure = RequestFailure(records.SCRIPT_ERROR, f"{compiled.location(index)}: {error}")
             self.sleep(0)
         return self.flush()
 
@@ -94,8 +94,8 @@ def encode_requests(batch: list[LookupRequest]) -> list[EncodedRequest]:
     by_script: dict[StatementStep, list[Sequence[bytes] | None]] = {}
     for step, values, _ in batch:
         by_script.setdefault(step, []).append(values)
-    message = {step: iter(step.prepared.messages(values)) for step, values in by_script.items()}
-    return [(step, values, script, step.prepared, next(message[step]), b"") for step, values, script in batch]
+    messages = {step: iter(step.prepared.messages(values)) for step, values in by_script.items()}
+    return [(step, values, script, step.prepared, next(messages[step]), b"") for step, values, script in batch]
 
 
 @dataclass(frozen=True)
@@ -116,8 +116,10 @@ class PresampledLookups:
 
     def _generate_script_requests(self, number: int, rng: np.random.Generator) -> Iterator[LookupRequest]:
         script = self.workload.scripts[number]
-        at, (statement,) = len(script.steps) - 1, script.statements
-        step = StatementStep(statement, make_statement_name(number, at), 0, in_pipeline=False, script=script.name)
+        step_index, (statement,) = len(script.steps) - 1, script.statements
+        step = StatementStep(
+            statement, make_statement_name(number, step_index), 0, in_pipeline=False, script=script.name
+        )
         # Send through libpq if the workload writes, or if a column must be checked in every row, where libpq is faster.
         if self.workload.writes or not all(isinstance(expectation, ExpectedRows) for expectation in statement.expects):
             step.prepared.libpq_countdown = sys.maxsize
@@ -140,12 +142,12 @@ def presample_lookups(workload: ScriptWorkload) -> PresampledLookups | None:
     for script in workload.scripts:
         if not is_single_statement_script(script):
             return None
-        sets = {
+        assignments = {
             step.name: compiler.find_uniform_bounds(step.value)
             for step in script.steps
             if isinstance(step, SetVariable)
         }
-        ranges = {name: bounds for name, bounds in sets.items() if bounds is not None}
+        ranges = {name: bounds for name, bounds in assignments.items() if bounds is not None}
         (statement,) = script.statements
         if len(ranges) + 1 < len(script.steps) or not ranges.keys() >= {*statement.variables}:
             return None

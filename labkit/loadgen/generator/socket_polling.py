@@ -14,7 +14,7 @@ IN, OUT = 1, 4
 """Event masks for both epoll and poll. POSIX does not fix the values, but Linux, macOS and the BSDs agree."""
 
 WAIT_GRANULARITY_NS = 1_000_000
-"""The most by which a wait without `exact` can overshoot its timeout."""
+"""The maximum time by which `Poller.wait` overshoots its timeout, unless `exact` is set."""
 
 _SLEEP_STEP_S = 0.00005
 _SET_TIMERSLACK, _GET_TIMERSLACK = 29, 30
@@ -44,7 +44,7 @@ class EpollPoller:
 
     def wait(self, timeout_s: float, exact: bool = False) -> list[tuple[int, int]]:
         if exact and timeout_s > 0:
-            # epoll_wait counts in whole milliseconds; select on the epoll itself wakes on the microsecond.
+            # epoll_wait counts in whole milliseconds; select() on the epoll descriptor has µs resolution.
             if not select.select([self._epoll], (), (), timeout_s)[0]:
                 return []
             timeout_s = 0
@@ -60,10 +60,10 @@ class PollPoller:
         if not exact:
             return self._poll.poll(timeout_s * 1000)
         # poll has millisecond resolution, so spend the last milliseconds in short sleeps and poll after each.
-        due = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         ready = self._poll.poll(max(0, int(timeout_s * 1000) - 1))
-        while not ready and (left_s := due - time.monotonic()) > 0:
-            time.sleep(min(left_s, _SLEEP_STEP_S))
+        while not ready and (remaining_s := deadline - time.monotonic()) > 0:
+            time.sleep(min(remaining_s, _SLEEP_STEP_S))
             ready = self._poll.poll(0)
         return ready
 

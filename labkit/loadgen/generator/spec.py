@@ -59,7 +59,7 @@ class LoadSpec:
         start_ns: the earliest start time, on the monotonic clock.
         stop_file: the load ends early when this file appears.
         live_file: the file for per-second statistics, see `labkit.loadgen.generator.live_stats`.
-        ledger: for writes, the file that records each transaction's intent before sending and its outcome afterwards.
+        ledger: the write log, a file that records each write transaction before it is sent, and then its outcome.
         ledger_transactions: the ledger restarts after this many transactions, or never if None.
         checked_share: for HTTP, the fraction of responses whose JSON is parsed and verified. The others get only a
             quick check of status and body.
@@ -131,7 +131,7 @@ class LoadSpec:
     def _build_shard_targets(self, i: int, n: int) -> tuple[Target, ...]:
         """Return the targets with the connection counts for the i-th of n shards.
 
-        Connections are dealt to the shards round-robin, target after target. The shards' counts therefore differ by at
+        Connections are given to the shards round-robin, target after target. The shards' counts therefore differ by at
         most one, both per target and in total.
         """
         ends = itertools.accumulate(target.connections for target in self.targets)
@@ -149,18 +149,20 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
     CPU usage is that of the busiest shard, because one saturated generator invalidates the measurement. Raises
     LoadError if a shard started so late that the overlap is less than 90 % of the window.
     """
-    first, last = max(shards, key=lambda s: s.warm_until_ns), min(shards, key=lambda s: s.to_ns)
+    last_to_start, first_to_end = max(shards, key=lambda s: s.warm_until_ns), min(shards, key=lambda s: s.to_ns)
     longest = max(shard.to_ns - shard.warm_until_ns for shard in shards)
-    if last.to_ns - first.warm_until_ns < 0.9 * longest and not any(shard.interrupted for shard in shards):
-        late_s = (first.from_ns - min(shard.from_ns for shard in shards)) / 1e9
+    if first_to_end.to_ns - last_to_start.warm_until_ns < 0.9 * longest and not any(
+        shard.interrupted for shard in shards
+    ):
+        late_s = (last_to_start.from_ns - min(shard.from_ns for shard in shards)) / 1e9
         raise LoadError(
             f"a shard of the load began {late_s:.1f} s after the first one, so they did not run together",
             remedy=make_text_remedy(f"check that there are {len(shards)} free workers, and each reaches the servers"),
         )
     return LoadStats(
         from_ns=min(shard.from_ns for shard in shards),
-        warm_until_ns=first.warm_until_ns,
-        to_ns=last.to_ns,
+        warm_until_ns=last_to_start.warm_until_ns,
+        to_ns=first_to_end.to_ns,
         requests=sum(shard.requests for shard in shards),
         measured=sum(shard.measured for shard in shards),
         dropped=sum(shard.dropped for shard in shards),
@@ -171,7 +173,7 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         sqlstates=dict(sum((Counter(shard.sqlstates) for shard in shards), Counter[str]())),
         problems={state: text for shard in reversed(shards) for state, text in shard.problems.items()},
         clock_bound_ns=max(shard.clock_bound_ns for shard in shards),
-        reported=first.reported,  # Only an external generator sets this field, and it has a single shard.
+        reported=last_to_start.reported,  # Only an external generator sets this field, and it has a single shard.
     )
 
 

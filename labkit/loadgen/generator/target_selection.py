@@ -21,9 +21,9 @@ class RouteFile:
         self,
         path: Path,
         pools: Sequence[NodeConnectionPool],
-        choose: Callable[[Sequence[NodeConnectionPool]], NodePicker],
+        make_picker: Callable[[Sequence[NodeConnectionPool]], NodePicker],
     ) -> None:
-        self._path, self._pools, self._choose = path, pools, choose
+        self._path, self._pools, self._make_picker = path, pools, make_picker
         self._file_version = (0, 0)
         self.serving: list[int] = []
         self.reload()
@@ -38,11 +38,11 @@ class RouteFile:
         version = (stat.st_mtime_ns, stat.st_ino)
         if version == self._file_version:
             return False
-        named = self._path.read_text(encoding="utf-8").splitlines()
-        self._file_version, before = version, self.serving
-        self.serving = [pool.index for pool in self._pools if pool.name in named]
-        self._pick = self._choose([self._pools[index] for index in self.serving])
-        return self.serving != before
+        names = self._path.read_text(encoding="utf-8").splitlines()
+        self._file_version, previous = version, self.serving
+        self.serving = [pool.index for pool in self._pools if pool.name in names]
+        self._pick = self._make_picker([self._pools[index] for index in self.serving])
+        return self.serving != previous
 
 
 def write_route_file(path: Path, *names: str) -> None:

@@ -61,7 +61,7 @@ class EndlessLoad:
             recorder = RequestRecorder(None, spec.block, [target.name for target in spec.targets])
             with contextlib.closing(LoadEngine(spec, recorder)) as engine:
                 engine.run(signal_start, self._stopping.is_set)
-        except Exception as error:  # `check` raises it in the caller's thread
+        except Exception as error:  # `raise_if_failed` raises it in the caller's thread
             self._failure = error
         finally:
             self._started.set()

@@ -70,27 +70,31 @@ class PreparedStatement(dict[Any, bytes]):
     def messages(self, requests: Sequence[Any]) -> list[bytes]:
         """Encode requests, each given as its parameter values or None. A request that is too long becomes b""."""
         if {*map(len, filter(None, requests))} == {1} and all(requests):
-            return [(shape := self[len(value)]) and shape % value for (value,) in requests]
-        return [(shape := self[tuple(map(len, values or ()))]) and shape % tuple(values or ()) for values in requests]
+            return [(template := self[len(value)]) and template % value for (value,) in requests]
+        return [
+            (template := self[tuple(map(len, values or ()))]) and template % tuple(values or ()) for values in requests
+        ]
 
     def __missing__(self, key: int | tuple[int, ...]) -> bytes:
         lengths = (key,) if isinstance(key, int) else key
         formats = self.formats or ()
-        before = b"\0%b\0" % self.name + struct.pack(f">H{len(formats)}HH", len(formats), *formats, len(lengths))
-        after = struct.pack(">HH", 1, self.result_format)
-        size = 4 + len(before) + 4 * len(lengths) + sum(lengths) + len(after)
+        bind_header = b"\0%b\0" % self.name + struct.pack(f">H{len(formats)}HH", len(formats), *formats, len(lengths))
+        result_formats = struct.pack(">HH", 1, self.result_format)
+        size = 4 + len(bind_header) + 4 * len(lengths) + sum(lengths) + len(result_formats)
         if size > _MAX_REQUEST_BYTES:
             return b""
-        pieces = [b"B" + struct.pack(">I", size) + before, *(struct.pack(">I", n) for n in lengths)]
+        pieces = [b"B" + struct.pack(">I", size) + bind_header, *(struct.pack(">I", n) for n in lengths)]
         first, *others = (piece.replace(b"%", b"%%") for piece in pieces)
         if len(self) >= _MAX_TEMPLATES:
             self.clear()
-        self[key] = shape = first + b"".join(piece + b"%b" for piece in others) + after + _DESCRIBE_EXECUTE_SYNC
-        return shape
+        self[key] = template = (
+            first + b"".join(piece + b"%b" for piece in others) + result_formats + _DESCRIBE_EXECUTE_SYNC
+        )
+        return template
 
 
 EncodedRequest = tuple[Any, Sequence[bytes] | None, int, PreparedStatement, bytes, bytes]
-"""A request encoded in advance: (input of its check, values, script number, statement, message, key).
+"""A request encoded in advance: (argument for the checker, values, script number, statement, message, expected key).
 
 Once a single-row response has been verified, any other single-row response counts as correct if its first value equals
 its request's key, or if the keys are empty.
@@ -121,13 +125,13 @@ class SimpleResponseParser:
         Messages are skipped by their length fields, because a value may contain the bytes that end a response.
         """
         try:
-            begins, at, columns = _unpack_header(data)
+            header, at, columns = _unpack_header(data)
             self._first_row_offset = at = at + 6
-            for rows, end in _SUFFIX_BY_ROW_COUNT:
+            for rows, suffix in _SUFFIX_BY_ROW_COUNT:
                 kind, length, values = _unpack_row(data, at)
                 if kind != _DATA_ROW or values != columns:
                     self._data, self.ntuples, self.nfields = data, rows, columns
-                    return data[at:] == end and begins == _RESPONSE_START and columns > 0
+                    return data[at:] == suffix and header == _RESPONSE_START and columns > 0
                 at += length + 1
         except struct.error:
             pass
@@ -222,16 +226,16 @@ class DirectSocket:
 @contextlib.contextmanager
 def _fake_server(fd: int) -> Iterator[socket.socket]:
     """Temporarily redirect `fd` to a socketpair, and yield the other end. The real socket stays open and in epoll."""
-    near, far = socket.socketpair()
-    with near, far:
-        near.setblocking(False)
-        real = os.dup(fd)
+    client_end, server_end = socket.socketpair()
+    with client_end, server_end:
+        client_end.setblocking(False)
+        saved_fd = os.dup(fd)
         try:
-            os.dup2(near.fileno(), fd, inheritable=False)
-            yield far
+            os.dup2(client_end.fileno(), fd, inheritable=False)
+            yield server_end
         finally:
-            os.dup2(real, fd, inheritable=False)
-            os.close(real)
+            os.dup2(saved_fd, fd, inheritable=False)
+            os.close(saved_fd)
 
 
 @contextlib.contextmanager

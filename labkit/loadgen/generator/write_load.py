@@ -49,18 +49,18 @@ class WriteLoad(BackgroundJob[LoadStats]):
         self.serving = node.name
 
     def wait_acknowledged(self, transactions: int = 1, deadline_s: float = 40.0) -> None:
-        """Wait until the writers' current node (any node if they have none) acknowledges this many more transactions.
+        """Wait until this many more transactions are acknowledged, by the node in `serving` if that is set.
 
         Raises LoadError if the load ends first, or WaitTimeout.
         """
-        before = client_write_log.count_records(self._ledger)
-        what = format_quantity(transactions, "more acknowledged transaction") + f" on {self.serving}" * bool(
+        earlier_records = client_write_log.count_records(self._ledger)
+        description = format_quantity(transactions, "more acknowledged transaction") + f" on {self.serving}" * bool(
             self.serving
         )
         self.wait_until(
-            lambda: client_write_log.count_acknowledged(self._ledger, self.serving, before) >= transactions,
+            lambda: client_write_log.count_acknowledged(self._ledger, self.serving, earlier_records) >= transactions,
             deadline_s,
-            what,
+            description,
         )
 
     def _build_crash_error(self) -> LoadError:

@@ -1,4 +1,4 @@
-"""Writes the intent and the outcome of each write transaction to the ledger.
+"""Writes the intent and the outcome of each write transaction to the ledger, the client's log of its writes.
 
 A connection has at most one transaction in flight, and the transaction's key is the request's first parameter.
 """
@@ -40,7 +40,7 @@ class LedgerWriter:
 
 
 class ProxiedWriteLogWriter(LedgerWriter):
-    """A ledger writer for writers behind a proxy, which learn only from the response which server they reached."""
+    """The write log for clients behind a proxy, where only the response reveals which server was reached."""
 
     _servers: ServerIdentifier | None = None
 
@@ -52,7 +52,9 @@ class ProxiedWriteLogWriter(LedgerWriter):
     def record_acknowledged(self, slot: ConnectionSlot, now: int) -> None:
         assert isinstance(slot, ProxiedConnection)
         key = _get_transaction_key(slot)
-        slot.servers.identify(slot.started, lambda node: self._ledger.record_outcome(key, self._rows, node, now, OK))
+        slot.servers.identify(
+            slot.server_start_time, lambda node: self._ledger.record_outcome(key, self._rows, node, now, OK)
+        )
 
     def close(self) -> None:
         if self._servers is not None:

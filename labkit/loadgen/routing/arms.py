@@ -38,9 +38,9 @@ class Arm(str):
         """Return how many nodes serve reads in a cluster with `replicas` replicas."""
         return self.primary + (replicas if self.replicas == "all" else self.replicas)
 
-    def connections(self, asked: int, replicas: int) -> int:
+    def connections(self, requested: int, replicas: int) -> int:
         """Return the arm's total connection count, given the requested count and the cluster's replica count."""
-        return asked * replicas if self.more_connections else asked
+        return requested * replicas if self.more_connections else requested
 
 
 PRIMARY_ONLY = Arm(names.PRIMARY_ONLY, primary=True, replicas=0)

@@ -55,14 +55,14 @@ class NodePoller:
     """A background poller of the nodes' roles and LSNs. `nodes` maps names to connection strings.
 
     Attributes:
-        seen: each node's last successful poll result, however old.
-        answering: whether each node responded to its latest poll.
+        last_status: each node's last successful poll result, however old.
+        is_responding: whether each node responded to its latest poll.
         primary_lsn: the last LSN that a primary reported. It is kept while there is no primary.
     """
 
     def __init__(self, nodes: Mapping[str, str]) -> None:
-        self.seen: dict[str, NodeStatus] = {}
-        self.answering: dict[str, bool] = {}
+        self.last_status: dict[str, NodeStatus] = {}
+        self.is_responding: dict[str, bool] = {}
         self.primary_lsn = 0
         self._stop_event = threading.Event()
         self._node_count = len(nodes)
@@ -75,14 +75,16 @@ class NodePoller:
 
     def wait_for_first_poll(self) -> None:
         """Wait until every node has been polled once, successfully or not. Raises WaitTimeout."""
-        wait_until(lambda: len(self.answering) == self._node_count, _FIRST_POLL_TIMEOUT_S, "every node to be polled")
+        wait_until(
+            lambda: len(self.is_responding) == self._node_count, _FIRST_POLL_TIMEOUT_S, "every node to be polled"
+        )
 
     def _poll_role_and_lsn(self, name: str, conninfo: str) -> None:
         connect = functools.partial(psycopg.connect, conninfo, autocommit=True)
         for value in poll_node(connect, _ROLE_AND_LSN_SQL, self._stop_event):
             if value is not None:
-                in_recovery, position = value.split()
-                last = self.seen[name] = NodeStatus(time.monotonic(), in_recovery == "true", parse_lsn(position))
-                if not last.is_replica:
-                    self.primary_lsn = last.lsn
-            self.answering[name] = value is not None
+                in_recovery, lsn = value.split()
+                status = self.last_status[name] = NodeStatus(time.monotonic(), in_recovery == "true", parse_lsn(lsn))
+                if not status.is_replica:
+                    self.primary_lsn = status.lsn
+            self.is_responding[name] = value is not None

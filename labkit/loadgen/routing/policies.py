@@ -57,7 +57,7 @@ def make_round_robin_picker(nodes: Sequence[object]) -> NodePicker:
 
 
 def _make_locked_round_robin_picker(nodes: Sequence[object]) -> NodePicker:
-    """Return a round-robin picker whose counter is guarded by a mutex, as in the reference report's service."""
+    """Return a round-robin picker whose counter is guarded by a mutex, as in the original homework service."""
     lock, count, next_index = threading.Lock(), len(nodes), 0
 
     def pick_node() -> int:

@@ -16,7 +16,11 @@ _UNRESPONSIVE_S = 0.5
 
 
 def select_eligible_replicas(
-    seen: Mapping[str, NodeStatus], replicas: Sequence[str], now_s: float, silent_s: float, max_lag_bytes: int | None
+    statuses: Mapping[str, NodeStatus],
+    replicas: Sequence[str],
+    now_s: float,
+    silent_s: float,
+    max_lag_bytes: int | None,
 ) -> list[str]:
     """Return the replicas that responded recently and are within `max_lag_bytes` of the highest known LSN.
 
@@ -25,10 +29,12 @@ def select_eligible_replicas(
     responsive = [
         name
         for name in replicas
-        if (last := seen.get(name)) is not None and last.is_replica and now_s - last.at_s <= silent_s
+        if (status := statuses.get(name)) is not None and status.is_replica and now_s - status.at_s <= silent_s
     ]
-    highest_lsn = max((last.lsn for last in seen.values()), default=0)
-    caught_up = [name for name in responsive if max_lag_bytes is None or highest_lsn - seen[name].lsn <= max_lag_bytes]
+    highest_lsn = max((status.lsn for status in statuses.values()), default=0)
+    caught_up = [
+        name for name in responsive if max_lag_bytes is None or highest_lsn - statuses[name].lsn <= max_lag_bytes
+    ]
     return caught_up or responsive or list(replicas)
 
 
@@ -50,7 +56,7 @@ def watch_replicas(
         current = names
         while not stop_event.wait(POLL_INTERVAL_S / 2):
             eligible = select_eligible_replicas(
-                poller.seen.copy(), names, time.monotonic(), _UNRESPONSIVE_S, max_lag_bytes
+                poller.last_status.copy(), names, time.monotonic(), _UNRESPONSIVE_S, max_lag_bytes
             )
             if eligible != current:
                 target_selection.write_route_file(path, *eligible)

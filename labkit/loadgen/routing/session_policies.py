@@ -51,16 +51,17 @@ class ClusterView(Protocol):
 
 @dataclass(slots=True)
 class SessionState:
-    """The routing state of one session. `turn` is its round-robin counter, offset so that sessions are not in step."""
+    """The routing state of one session."""
 
-    turn: int = 0
+    round_robin_counter: int = 0
+    """Each session starts at a different value, so that sessions do not pick nodes in lockstep."""
     token: int = 0
     """The LSN that covers the session's writes and its reads on a primary."""
-    wrote_s: float = float("-inf")
+    last_write_s: float = float("-inf")
     """The time at which the session's last write was acknowledged, on the monotonic clock."""
-    home: int | None = None
+    last_replica: int | None = None
     """The replica that served the session's last read."""
-    seen: int = 0
+    highest_replay_lsn: int = 0
     """The highest replay LSN that the session has seen on a replica."""
 
     def record_write(self, lsn: int) -> None:
@@ -68,7 +69,7 @@ class SessionState:
 
         `lsn` is the LSN queried after the commit: UNKNOWN_LSN if that query failed, 0 if the policy uses no tokens.
         """
-        self.wrote_s = time.monotonic()
+        self.last_write_s = time.monotonic()
         self.token = max(self.token, lsn)
 
     def record_read(self, node: int, lsn: int, *, on_primary: bool) -> None:
@@ -76,15 +77,15 @@ class SessionState:
         if on_primary:
             self.token = lsn if self.token == UNKNOWN_LSN else max(self.token, lsn)
         else:
-            self.home, self.seen = node, max(self.seen, lsn)
+            self.last_replica, self.highest_replay_lsn = node, max(self.highest_replay_lsn, lsn)
 
     def required_lsn(self, replica: int) -> int:
-        """Return the LSN that a replica must have replayed to show this session no older data than it has seen.
+        """Return the LSN that a replica must have replayed so that this session's reads stay monotonic.
 
         The replica that served the last read has normally reached this LSN already. It must still be checked, because
         after a crash it may accept queries before it has replayed that far again.
         """
-        return max(self.token, self.seen + (replica != self.home))
+        return max(self.token, self.highest_replay_lsn + (replica != self.last_replica))
 
 
 ReadRouter = Callable[[SessionState], Awaitable[int]]
@@ -108,13 +109,13 @@ def make_read_router(
     routers = _ReadPolicyRouters(servers, after_write_s, wait_s, poll_s)
     match policy:
         case names.PRIMARY_ONLY:
-            return routers.primary
+            return routers.pick_primary
         case "round-robin" | "remote-apply":
-            return routers.round_robin
+            return routers.pick_round_robin
         case "sticky-replica":
-            return routers.sticky
+            return routers.pick_sticky_replica
         case "primary-after-write":
-            return routers.primary_after_write
+            return routers.pick_primary_after_write
         case "token-skip":
             return routers.pick_caught_up_replica
         case "token-wait":
@@ -131,21 +132,21 @@ class _ReadPolicyRouters:
     def __init__(self, servers: ClusterView, after_write_s: float, wait_s: float, poll_s: float) -> None:
         self._servers, self._after_write_s, self._wait_s, self._poll_s = servers, after_write_s, wait_s, poll_s
 
-    async def primary(self, session: SessionState) -> int:
+    async def pick_primary(self, session: SessionState) -> int:
         del session
         return self._servers.primary
 
-    async def round_robin(self, session: SessionState) -> int:
+    async def pick_round_robin(self, session: SessionState) -> int:
         return self._pick_next_node(session, (self._servers.primary, *self._servers.replicas))
 
-    async def sticky(self, session: SessionState) -> int:
+    async def pick_sticky_replica(self, session: SessionState) -> int:
         """Keep the session on its replica, and switch only when that replica is down."""
-        if session.home is None or session.home not in self._servers.replicas:
+        if session.last_replica is None or session.last_replica not in self._servers.replicas:
             return self._pick_next_node(session, self._servers.replicas)
-        return session.home
+        return session.last_replica
 
-    async def primary_after_write(self, session: SessionState) -> int:
-        if time.monotonic() - session.wrote_s < self._after_write_s:
+    async def pick_primary_after_write(self, session: SessionState) -> int:
+        if time.monotonic() - session.last_write_s < self._after_write_s:
             return self._servers.primary
         return self._pick_next_node(session, self._servers.replicas)
 
@@ -156,7 +157,10 @@ class _ReadPolicyRouters:
         last one returned.
         """
         replicas = self._servers.replicas
-        for replica in (await self.sticky(session), *(self._pick_next_node(session, replicas) for _ in replicas)):
+        for replica in (
+            await self.pick_sticky_replica(session),
+            *(self._pick_next_node(session, replicas) for _ in replicas),
+        ):
             if replica in replicas and await self._servers.has_replayed(replica, session.required_lsn(replica)):
                 return replica
         return self._servers.primary
@@ -166,24 +170,24 @@ class _ReadPolicyRouters:
 
         After a timeout, use the primary for this read and another replica for the next.
         """
-        replica, deadline = await self.sticky(session), time.monotonic() + self._wait_s
+        replica, deadline = await self.pick_sticky_replica(session), time.monotonic() + self._wait_s
         while replica in self._servers.replicas:
             if await self._servers.has_replayed(replica, session.required_lsn(replica)):
                 return replica
             if time.monotonic() >= deadline:
                 break
             await asyncio.sleep(self._poll_s)
-        session.home = None
+        session.last_replica = None
         return self._servers.primary
 
     async def wait_for_token_on_server(self, session: SessionState) -> int:
         """Wait for the session's replica with a single WAIT FOR LSN instead of polling."""
-        replica = await self.sticky(session)
+        replica = await self.pick_sticky_replica(session)
         if replica in self._servers.replicas and await self._servers.wait_for_lsn(
             replica, session.required_lsn(replica), self._wait_s
         ):
             return replica
-        session.home = None
+        session.last_replica = None
         return self._servers.primary
 
     async def pick_after_any_replica_replayed(self, session: SessionState) -> int:
@@ -205,5 +209,5 @@ class _ReadPolicyRouters:
         """Return the session's next node in round-robin order, or the primary if `nodes` is empty."""
         if not nodes:
             return self._servers.primary
-        session.turn += 1
-        return nodes[session.turn % len(nodes)]
+        session.round_robin_counter += 1
+        return nodes[session.round_robin_counter % len(nodes)]

@@ -58,8 +58,8 @@ def main() -> int:
     for name in ("uvicorn", "asyncpg"):
         logging.getLogger(name).setLevel(logging.ERROR)
     # After shutting down, uvicorn re-raises the signal for the previously installed handler.
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, _ignore_signal)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signal_number, _ignore_signal)
     try:
         spec = _load_spec(sys.argv[1]) if len(sys.argv) > 1 else ServiceSpec.from_json(sys.stdin.readline())
         with _create_listening_socket(spec) as listener, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -52,8 +52,8 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
         del request
         states = {pool.name: pool.down_reason or pool.lag_reason or "ready" for pool in nodes.pools}
         if all(pool.down_reason for pool in nodes.pools):
-            reasons = "; ".join(f"{name}: {why}" for name, why in states.items())
-            return _build_unavailable_response(f"no node answers: {reasons or 'no host name resolves yet'}")
+            reasons = "; ".join(f"{name}: {reason}" for name, reason in states.items())
+            return _build_unavailable_response(f"no node responds: {reasons or 'no host name resolves yet'}")
         return JSONResponse({"nodes": states})
 
     async def serve_metrics(request: Request) -> Response:
@@ -71,11 +71,14 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
         del request
         return HTMLResponse(page)
 
-    reads = {
-        name: _make_read_handler(nodes, _build_workload_sql(name), served) for name, served in SERVICE_ENDPOINTS.items()
+    read_handlers = {
+        name: _make_read_handler(nodes, _build_workload_sql(name), endpoint)
+        for name, endpoint in SERVICE_ENDPOINTS.items()
     }
     # Sorting puts /v1/user/search before /v1/user/{id}, which would otherwise match `search` as an id.
-    paths = dict(sorted((path, reads[name]) for name, served in SERVICE_ENDPOINTS.items() for path in served.paths)) | {
+    paths = dict(
+        sorted((path, read_handlers[name]) for name, endpoint in SERVICE_ENDPOINTS.items() for path in endpoint.paths)
+    ) | {
         "/health": handle_health_check,
         "/ready": handle_readiness_check,
         "/metrics": serve_metrics,
@@ -96,10 +99,10 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
 
 def _build_workload_sql(name: str) -> str:
     """Return a workload's SQL. For endpoints that return a list, append a LIMIT parameter."""
-    read = READ_WORKLOADS[name]
-    if SERVICE_ENDPOINTS[name].one:
-        return read.statement
-    return f"SELECT * FROM ({read.statement}) AS found LIMIT ${len(read.types) + 1}"
+    workload = READ_WORKLOADS[name]
+    if SERVICE_ENDPOINTS[name].single_row:
+        return workload.statement
+    return f"SELECT * FROM ({workload.statement}) AS found LIMIT ${len(workload.types) + 1}"
 
 
 def _make_read_handler(nodes: NodePools, statement: str, endpoint: HttpEndpoint) -> _Handler:
@@ -126,7 +129,7 @@ def _make_read_handler(nodes: NodePools, statement: str, endpoint: HttpEndpoint)
             to_json([_row_to_dict(row) for row in rows[:limit]]), media_type="application/json", headers=headers
         )
 
-    return serve_single_row if endpoint.one else serve_row_list
+    return serve_single_row if endpoint.single_row else serve_row_list
 
 
 async def _raise_not_found(request: Request) -> Response:

@@ -31,19 +31,19 @@ def conninfo_to_dsn(conninfo: str) -> str:
 
     Options that `connect` implements itself go into the URI's fragment, which asyncpg ignores.
     """
-    given = conninfo_to_dict(conninfo)
-    known = {name: value for name, value in given.items() if name in _ASYNCPG_KEYWORDS}
+    keywords = conninfo_to_dict(conninfo)
+    supported = {name: value for name, value in keywords.items() if name in _ASYNCPG_KEYWORDS}
     extras = {}
-    if given.get("sslrootcert") == "system":
-        extras["sslrootcert"] = known.pop("sslrootcert")
-    if given.get("require_auth") == _SCRAM and given.get("sslmode") == "disable":
+    if keywords.get("sslrootcert") == "system":
+        extras["sslrootcert"] = supported.pop("sslrootcert")
+    if keywords.get("require_auth") == _SCRAM and keywords.get("sslmode") == "disable":
         extras["require_auth"] = _SCRAM
     # Prefer hostaddr, unless TLS needs the host name to verify the certificate.
-    if given.get("hostaddr") and not (
-        "host" in given and (given.get("sslmode") == "verify-full" or "sslrootcert" in extras)
+    if keywords.get("hostaddr") and not (
+        "host" in keywords and (keywords.get("sslmode") == "verify-full" or "sslrootcert" in extras)
     ):
-        known["host"] = given["hostaddr"]
-    return f"postgresql://?{urlencode(known)}#{urlencode(extras)}"
+        supported["host"] = keywords["hostaddr"]
+    return f"postgresql://?{urlencode(supported)}#{urlencode(extras)}"
 
 
 async def connect(dsn: str, **options: Any) -> Any:
@@ -93,8 +93,8 @@ class _ScramLoginFilter(asyncio.Protocol):
             if length < _MAX_MESSAGE_BYTES and len(self._unread) <= length:
                 return
             message, self._unread = self._unread[: length + 1], self._unread[length + 1 :]
-            is_next = kind == b"R" and message[5:9] == self._steps.pop(0).to_bytes(4)
-            if not (4 < length < _MAX_MESSAGE_BYTES and (is_next or kind == b"E")):
+            is_expected_step = kind == b"R" and message[5:9] == self._steps.pop(0).to_bytes(4)
+            if not (4 < length < _MAX_MESSAGE_BYTES and (is_expected_step or kind == b"E")):
                 self._reject_server()
                 return
             self.client.data_received(message)

@@ -108,10 +108,10 @@ class NodePools:
             monitors.append(_poll_lsn(pool.dsn, partial(self._update_lag, pool)))
         await asyncio.gather(*monitors)
 
-    def _update_lag(self, pool: Pool, position: int) -> None:
+    def _update_lag(self, pool: Pool, current_lsn: int) -> None:
         """Record a node's LSN, and exclude the nodes that lag too far behind the most advanced available node."""
         assert self._spec.max_lag_bytes is not None
-        self._lsns[pool] = position
+        self._lsns[pool] = current_lsn
         lsns = {other: lsn for other, lsn in self._lsns.items() if not other.down_reason}
         highest, lagging_before = max(lsns.values(), default=0), [other for other in self.pools if other.lag_reason]
         for other, lsn in lsns.items():
@@ -127,7 +127,7 @@ class NodePools:
     def _pick_pool(self, avoid: Pool | None = None) -> Pool:
         available = self._available
         if not available:
-            raise NodeUnavailable("no node answers")
+            raise NodeUnavailable("no node responds")
         picked = available[self._pick()]
         if picked is avoid and len(available) > 1:
             return available[available.index(picked) - 1]

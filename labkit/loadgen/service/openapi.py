@@ -32,36 +32,40 @@ _PROBLEM = {"$ref": "#/components/schemas/Problem"}
 def build_request_model(endpoint: HttpEndpoint) -> type[BaseModel]:
     """Return the model of an endpoint's parameters, in order, followed by `limit` if the endpoint returns a list."""
     fields: dict[str, Any] = {name: (_Text if kind is str else kind, ...) for name, kind in endpoint.parameters.items()}
-    if not endpoint.one:
+    if not endpoint.single_row:
         fields["limit"] = (int, Field(DEFAULT_LIMIT, ge=1, le=MAX_ROWS))
     return create_model("Request", **fields)
 
 
 def build_document() -> _Json:
     """Build the OpenAPI 3.1 document."""
-    alive = _response("The service is alive.", {"type": "object"})
-    ready = _response("At least one node is up. Lists the state of each node.", {"type": "object"})
-    metrics = _response(
+    alive = _build_response("The service is alive.", {"type": "object"})
+    ready = _build_response("At least one node is up. Lists the state of each node.", {"type": "object"})
+    metrics = _build_response(
         "Pool, query and request metrics.", {"type": "string"}, "text/plain", "application/openmetrics-text"
     )
     paths = {
-        path: _read_operation(endpoint, path) for endpoint in SERVICE_ENDPOINTS.values() for path in endpoint.paths
+        path: _build_read_operation(endpoint, path)
+        for endpoint in SERVICE_ENDPOINTS.values()
+        for path in endpoint.paths
     } | {
-        "/health": _operation("Liveness check, independent of the database.", alive),
-        "/ready": _operation("Readiness check: whether the service can reach a node.", ready, 503),
-        "/metrics": _operation("Prometheus metrics.", metrics),
+        "/health": _build_operation("Liveness check, independent of the database.", alive),
+        "/ready": _build_operation("Readiness check: whether the service can reach a node.", ready, 503),
+        "/metrics": _build_operation("Prometheus metrics.", metrics),
     }
     models = [*(endpoint.row for endpoint in SERVICE_ENDPOINTS.values()), Problem]
-    about = "Users of a cluster: the paths of the course's specification and, under /v1, of the original system."
+    description = (
+        "Reads the users table. The paths follow the course's API; those under /v1 follow the original service."
+    )
     return {
         "openapi": "3.1.0",
-        "info": {"title": "labkit service", "description": about, "version": "1"},
+        "info": {"title": "labkit service", "description": description, "version": "1"},
         "paths": {path: {"get": operation} for path, operation in paths.items()},
         "components": {"schemas": {model.__name__: TypeAdapter(model).json_schema() for model in models}},
     }
 
 
-def _read_operation(endpoint: HttpEndpoint, path: str) -> _Json:
+def _build_read_operation(endpoint: HttpEndpoint, path: str) -> _Json:
     """Return the OpenAPI operation for one path of a workload's endpoint."""
     request_schema, noun = build_request_model(endpoint).model_json_schema(), endpoint.row.__name__
     parameters = [
@@ -70,28 +74,30 @@ def _read_operation(endpoint: HttpEndpoint, path: str) -> _Json:
         for name, schema in request_schema["properties"].items()
     ]
     row = {"$ref": f"#/components/schemas/{noun}"}
-    if endpoint.one:
-        return _operation(endpoint.about, _response(f"The {noun.lower()}.", row), 400, 404, 503, parameters=parameters)
-    success = _response("The matching rows, unordered, up to the limit.", {"type": "array", "items": row})
+    if endpoint.single_row:
+        return _build_operation(
+            endpoint.description, _build_response(f"The {noun.lower()}.", row), 400, 404, 503, parameters=parameters
+        )
+    success = _build_response("The matching rows, unordered, up to the limit.", {"type": "array", "items": row})
     success["headers"] = {
         "X-Limit": {"description": "The limit that was applied.", "schema": {"type": "integer"}},
         "X-Truncated": {"description": "Whether more rows match.", "schema": {"type": "boolean"}},
     }
-    return _operation(endpoint.about, success, 400, 503, parameters=parameters)
+    return _build_operation(endpoint.description, success, 400, 503, parameters=parameters)
 
 
-def _response(text: str, schema: _Json, *types: str) -> _Json:
+def _build_response(text: str, schema: _Json, *types: str) -> _Json:
     return {"description": text, "content": {kind: {"schema": schema} for kind in types or ("application/json",)}}
 
 
-def _operation(text: str, success: _Json, *problems: int, parameters: list[_Json] | None = None) -> _Json:
+def _build_operation(text: str, success: _Json, *error_statuses: int, parameters: list[_Json] | None = None) -> _Json:
     errors = {
-        400: _response("The request is invalid.", _PROBLEM),
-        404: _response("There is no such row.", _PROBLEM),
-        503: _response("No node is up, or too many requests are waiting for a connection.", _PROBLEM)
+        400: _build_response("The request is invalid.", _PROBLEM),
+        404: _build_response("There is no such row.", _PROBLEM),
+        503: _build_response("No node is up, or too many requests are waiting for a connection.", _PROBLEM)
         | {"headers": {"Retry-After": {"description": "Seconds to wait.", "schema": {"type": "integer"}}}},
     }
-    responses = {"200": success} | {str(status): errors[status] for status in problems}
+    responses = {"200": success} | {str(status): errors[status] for status in error_statuses}
     return {"description": text, "parameters": parameters or [], "responses": responses}
 
 
@@ -133,11 +139,11 @@ def render_docs_page(document: dict[str, Any]) -> str:
 
     The page is self-contained. The usual pages load Swagger UI from a CDN, and stay blank in an offline lab.
     """
-    about = document["info"]
+    info = document["info"]
     operations = "".join(_render_operation(path, item["get"]) for path, item in document["paths"].items())
     return (
-        f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{escape(about["title"])}</title>'
-        f"<style>{_STYLE}</style><h1>{escape(about['title'])}</h1><p>{escape(about['description'])}</p>"
+        f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{escape(info["title"])}</title>'
+        f"<style>{_STYLE}</style><h1>{escape(info['title'])}</h1><p>{escape(info['description'])}</p>"
         f'<p>For programs: <a href="openapi.json">openapi.json</a></p>{operations}<script>{_SCRIPT}</script></html>'
     )
 

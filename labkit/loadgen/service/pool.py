@@ -22,7 +22,7 @@ from labkit.loadgen.service.timing import RequestTiming
 logger = logging.getLogger("labkit.service")
 
 _CONNECT_TIMEOUT_S = 3.0
-_RELEASE_TIMEOUT_S = 1.0  # Cancelling an abandoned query may take this long.
+_RELEASE_TIMEOUT_S = 1.0  # the time allowed for cancelling an abandoned query
 _CHECK_INTERVAL_S = 1.0  # A healthy pool is checked for missing connections at this interval.
 _BACKOFF_S = (0.05, 2.0)  # The initial and the maximum delay between attempts to reach a node that is down.
 
@@ -170,13 +170,13 @@ class Pool:
         """Probe the node when a request fails or connections are missing, and while it is down. Never returns."""
         failures = 0
         while True:
-            responses = self._response_count
+            responses_before = self._response_count
             if not self.down_reason:
                 try:
                     async with asyncio.timeout(_CHECK_INTERVAL_S):
                         await self._needs_check.wait()
                 except TimeoutError:
-                    is_stalled = self._in_use and self._response_count == responses
+                    is_stalled = self._in_use and self._response_count == responses_before
                     if not is_stalled and self._pool.get_size() == self._size:
                         continue
             try:
@@ -184,11 +184,13 @@ class Pool:
                 failures = 0
             except CONNECT_ERRORS as error:
                 self._mark_node_down(str(error) or f"no connection within {_CONNECT_TIMEOUT_S:g} s")
-                if self._response_count == responses:
+                if self._response_count == responses_before:
                     for connection in self._in_use:
                         connection.terminate()  # the node hangs, so let these requests retry on another node
-                first, longest = _BACKOFF_S
-                await asyncio.sleep(min(first * 2 ** min(failures, 10), longest) * random.uniform(0.5, 1.0))
+                min_backoff_s, max_backoff_s = _BACKOFF_S
+                await asyncio.sleep(
+                    min(min_backoff_s * 2 ** min(failures, 10), max_backoff_s) * random.uniform(0.5, 1.0)
+                )
                 failures += 1
 
     async def close(self) -> None:

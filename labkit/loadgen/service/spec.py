@@ -57,5 +57,5 @@ class ServiceSpec:
     @classmethod
     def from_json(cls, text: str) -> ServiceSpec:
         """Parse a spec from JSON. Raises ValueError or TypeError if the text is not a valid spec."""
-        plain = json.loads(text)
-        return cls(**(plain | {"nodes": tuple(ServedNode(**node) for node in plain["nodes"])}))
+        fields = json.loads(text)
+        return cls(**(fields | {"nodes": tuple(ServedNode(**node) for node in fields["nodes"])}))

@@ -23,12 +23,12 @@ READ_WORKLOADS: dict[str, type[ReadWorkload]] = {
     module.OFFERED.name: module.OFFERED for module in _MODULES if hasattr(module, "OFFERED")
 }
 """The read workloads by name."""
-SERVICE_ENDPOINTS = {name: read.endpoint for name, read in READ_WORKLOADS.items() if read.endpoint}
+SERVICE_ENDPOINTS = {name: workload.endpoint for name, workload in READ_WORKLOADS.items() if workload.endpoint}
 """The endpoints of the HTTP service, by workload name."""
 
 
 def create_workload(name: str, data: Dataset, *, hit_ratio: float = 0.0) -> ReadWorkload:
-    """Create the named read workload, or the one that only the benchmarks use. Raises BadInput."""
+    """Create a read workload by name, including the benchmark-only GetUserByNumber. Raises BadInput."""
     classes = READ_WORKLOADS | {GetUserByNumber.name: GetUserByNumber}
     if name not in classes:
         raise BadInput(f"unknown workload {name!r}")

@@ -72,9 +72,9 @@ class Workload(Protocol):
 def get_expected_keys_function(workload: Workload) -> ExpectedKeysFunction | None:
     """Return the workload's optional `keys` method, or None.
 
-    A read workload defines `keys` if a correct result is any single row that begins with a known value. The method
-    returns these values, all of the same length, for a batch of requests. The workload's checker may then use only
-    `ntuples` and `get_value`. An inherited `keys` is ignored, because a subclass may check more.
+    A read workload defines `keys` if a result is correct whenever it is one row with the expected first column. `keys`
+    returns the expected values, all of equal length, for a batch of requests. The workload's checker may then use
+    only `ntuples` and `get_value`. An inherited `keys` is ignored, because a subclass may check more.
     """
     return getattr(workload, "keys", None) if "keys" in vars(type(workload)) else None
 
@@ -122,19 +122,19 @@ class HttpEndpoint:
     """A workload's HTTP endpoint, from which the service builds its routes, validation and OpenAPI document.
 
     Attributes:
-        about: a one-sentence description of the response.
+        description: a one-sentence description of the response.
         paths: the URL paths. `{name}` is a path parameter; all other parameters are in the query string.
         parameters: the parameters' names and pydantic types. A `str` must have 1 to 100 characters.
         arguments: converts the parameters to the statement's $1, $2, …; by default they are passed on in order.
-        one: if true, the response is one row, or status 404. Otherwise it is a list of at most `limit` rows.
+        single_row: if true, the response is one row, or status 404. Otherwise it is a list of up to `limit` rows.
         row: a dataclass with the statement's columns.
     """
 
-    about: str
+    description: str
     paths: tuple[str, ...]
     parameters: Mapping[str, Any]
     arguments: Callable[..., Sequence[object]] = lambda *values: values
-    one: bool = False
+    single_row: bool = False
     row: type = User
 
 

@@ -19,7 +19,7 @@ class GetUser(base.ReadWorkload):
     name = names.GET_USER
     statement = f"SELECT {base.USER_COLUMNS} FROM users WHERE id = $1"
     types = (base.UUID_OID,)
-    endpoint = base.HttpEndpoint("One user.", ("/user/get/{id}", "/v1/user/{id}"), {"id": UUID}, one=True)
+    endpoint = base.HttpEndpoint("One user.", ("/user/get/{id}", "/v1/user/{id}"), {"id": UUID}, single_row=True)
     # This script samples from all users, because a fixed list of paths would stay cached on the servers.
     k6_script = "get_user.js"
 

@@ -19,7 +19,7 @@ from labkit.loadgen.generator.sessions.spec import SessionsSpec
 from labkit.results.schema import LoadStats
 
 _POLL_INTERVAL_S = 0.01
-_GRACE_S = 1.0  # The last responses get this long to arrive, because a commit may be waiting for a replica.
+_GRACE_S = 1.0  # how long to wait for the last responses, since a commit may be waiting for a replica
 _SCRIPT_GRACE_S = 0.4  # scripts may run on attached servers, so Ctrl-C must end them quickly
 _CONNECT_TIMEOUT_S = 30.0
 _MAX_PARALLEL_CONNECTS = 8
@@ -49,7 +49,7 @@ async def _run_clients_until_stopped(spec: SessionsSpec, operations: RowBuffer, 
         await _open_connections(spec, nodes, sessions, observers)
         from_ns = time.monotonic_ns() - spec.epoch_ns
         tasks = [asyncio.create_task(client.run()) for client in clients]
-        cpu, wall = time.process_time_ns(), time.monotonic_ns()
+        cpu_start_ns, wall_start_ns = time.process_time_ns(), time.monotonic_ns()
         spec.ready_file.touch()
         while not spec.stop_file.exists():
             done = [task for task in tasks if task.done()]
@@ -57,14 +57,14 @@ async def _run_clients_until_stopped(spec: SessionsSpec, operations: RowBuffer, 
                 task.result()  # a task ends early only because of a bug; raise its exception
             await asyncio.sleep(_POLL_INTERVAL_S)
         to_ns = time.monotonic_ns() - spec.epoch_ns
-        cpu_percent = 100 * (time.process_time_ns() - cpu) / max(time.monotonic_ns() - wall, 1)
+        cpu_percent = 100 * (time.process_time_ns() - cpu_start_ns) / max(time.monotonic_ns() - wall_start_ns, 1)
         state.ended.set()
         grace_s = _SCRIPT_GRACE_S if spec.scripts else _GRACE_S
-        waiting = (await asyncio.wait(tasks, timeout=min(grace_s, spec.timeout_s)))[1]
+        unfinished = (await asyncio.wait(tasks, timeout=min(grace_s, spec.timeout_s)))[1]
         for client in clients:
             client.abandon()  # a commit that still waits for a replica gets an unknown outcome
-        if waiting:
-            await asyncio.wait(waiting)
+        if unfinished:
+            await asyncio.wait(unfinished)
         await asyncio.gather(*(client.close() for client in clients))
         for task in tasks:
             task.result()
@@ -96,10 +96,10 @@ async def _open_connections(
         async with semaphore:
             await client.open(node, _CONNECT_TIMEOUT_S)
 
-    wanted = [(client, node) for client in sessions for node in used_nodes] + [
+    connections = [(client, node) for client in sessions for node in used_nodes] + [
         (client, client.node) for client in observers
     ]
     try:
-        await asyncio.gather(*(open_connection(client, node) for client, node in wanted))
+        await asyncio.gather(*(open_connection(client, node) for client, node in connections))
     except NotConnected as error:
         raise LoadError(f"a session could not connect: {error}") from error

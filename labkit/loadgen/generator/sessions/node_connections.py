@@ -35,7 +35,7 @@ class LocalOnlyCommit(TimeoutError):
 
 
 class NodeTracker:
-    """The state of the servers, shared by all sessions in this process. `follow_route` keeps the primary current."""
+    """The state of the servers, shared by all sessions in this process. `watch_route_file` tracks the primary."""
 
     def __init__(self, spec: SessionsSpec) -> None:
         self.names = [node.name for node in spec.nodes]
@@ -113,10 +113,10 @@ class NodeConnections:
         if self._nodes.replayed[replica] >= lsn:
             return True
         try:
-            (position,) = await self.fetch_row(replica, registers.SELECT_REPLAY_LSN)
+            (replay_lsn,) = await self.fetch_row(replica, registers.SELECT_REPLAY_LSN)
         except (NotConnected, *CONNECT_ERRORS):
             return False
-        self.record_replay_lsn(replica, position or 0)
+        self.record_replay_lsn(replica, replay_lsn or 0)
         return self._nodes.replayed[replica] >= lsn
 
     async def wait_for_lsn(self, replica: int, lsn: int, timeout_s: float) -> bool:
@@ -141,7 +141,7 @@ class NodeConnections:
     async def open(self, node: int, timeout_s: float = CONNECT_TIMEOUT_S) -> None:
         """Connect to the node unless already connected. Raises NotConnected."""
         if self._is_abandoned:
-            raise NotConnected(f"{self._nodes.names[node]}: the load is over")
+            raise NotConnected(f"{self._nodes.names[node]}: the load has ended")
         if (connection := self._connections[node]) is not None and not connection.is_closed():
             return
         if self._nodes.is_unreachable(node):

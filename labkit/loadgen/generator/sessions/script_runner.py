@@ -23,7 +23,7 @@ from labkit.loadgen.generator.socket_polling import IN, OUT
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 ScriptKind = Literal["reads", "writes"]
-_LOAD_OVER_MESSAGE = "the load is over"
+_LOAD_OVER_MESSAGE = "the load has ended"
 
 
 class ScriptFailed(Exception):
@@ -114,8 +114,8 @@ class ScriptRunner:
                     slot.consume()
         except CONNECTION_ERRORS as error:
             self._disconnect(node)
-            state = records.DEADLINE_EXCEEDED if isinstance(error, TimeoutError) else records.CONNECTION_LOST
-            raise ScriptFailed(state, str(error).strip() or records.CLIENT_ERROR_MESSAGES[state]) from error
+            sqlstate = records.DEADLINE_EXCEEDED if isinstance(error, TimeoutError) else records.CONNECTION_LOST
+            raise ScriptFailed(sqlstate, str(error).strip() or records.CLIENT_ERROR_MESSAGES[sqlstate]) from error
         result, slot.result = slot.result, None
         failure: RequestFailure | None = slot.diagnose(result, 0) if result.status else None
         if failure is not None:
@@ -156,14 +156,14 @@ class ScriptRunner:
             loop.add_reader(fd, wake_waiter)
         if mask & OUT:
             loop.add_writer(fd, wake_waiter)
-        alarm = loop.call_later((slot.wakes_ns - time.monotonic_ns()) / 1e9, wake_waiter) if slot.wakes_ns else None
+        timer = loop.call_later((slot.wakes_ns - time.monotonic_ns()) / 1e9, wake_waiter) if slot.wakes_ns else None
         try:
             await wakeup
         finally:
             loop.remove_reader(fd)
             loop.remove_writer(fd)
-            if alarm is not None:
-                alarm.cancel()
+            if timer is not None:
+                timer.cancel()
 
 
 class _AsyncScriptConnection(ScriptConnection):

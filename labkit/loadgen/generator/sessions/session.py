@@ -83,7 +83,7 @@ class SharedSessionState:
                     await self.ended.wait()
 
     def record_error(self, error: BaseException, node: str) -> None:
-        """Count an error, unless the load has already ended and so interrupted the request."""
+        """Count an error, unless the end of the load caused it."""
         if self.is_over:
             return
         sqlstate = getattr(error, "sqlstate", None) or (
@@ -113,15 +113,15 @@ class Session:
         level = "remote_apply" if spec.policy == "remote-apply" else spec.levels[number % len(spec.levels)]
         self.connections = NodeConnections(nodes, level)
         self._script_runner = ScriptRunner(scripts, nodes, number, level) if scripts else None
-        self._memory = routing.SessionState(turn=number)
-        self._route = routing.make_read_router(
+        self._routing_state = routing.SessionState(round_robin_counter=number)
+        self._route_read = routing.make_read_router(
             spec.policy, self.connections, after_write_s=spec.after_write_s, wait_s=spec.wait_s, poll_s=spec.poll_s
         )
-        self._carries_tokens = routing.uses_lsn_tokens(spec.policy)
+        self._uses_lsn_tokens = routing.uses_lsn_tokens(spec.policy)
         self._timeout_s, self._think_s = spec.timeout_s, spec.think_s
         self._rng = random.Random(f"{spec.seed}:{number}")
-        self._shared, self._reloads = spec.registers, spec.reloads
-        self._written: Counter[int] = Counter()  # This maps each register to the last version written.
+        self._shared_register_count, self._reloads = spec.registers, spec.reloads
+        self._last_versions: Counter[int] = Counter()  # the last version written to each register
 
     async def open(self, node: int, timeout_s: float) -> None:
         """Connect to a node that the session will query. Raises NotConnected."""
@@ -144,14 +144,14 @@ class Session:
 
     async def run(self) -> None:
         """Write and read registers until the load ends."""
-        private_key = self._shared + self._number
+        private_key = self._shared_register_count + self._number
         while not self._state.is_over:
             await self.write(private_key)
             for _ in range(self._reloads):
                 await self.read(private_key)
-            if self._number < self._shared:
+            if self._number < self._shared_register_count:
                 await self._write_reply_register()
-            await self._read_reply_and_original(self._rng.randrange(self._shared))
+            await self._read_reply_and_original(self._rng.randrange(self._shared_register_count))
 
     async def _write_reply_register(self) -> None:
         """Read the preceding shared register, and write this session's shared register as a reply to that version."""
@@ -172,8 +172,8 @@ class Session:
         """
         if await self._think_and_check_end():
             return
-        self._written[key] += 1
-        version, start_ns = self._written[key], time.monotonic_ns()
+        self._last_versions[key] += 1
+        version, start_ns = self._last_versions[key], time.monotonic_ns()
         node, outcome = self._nodes.primary, OK
         if runner := self._script_runner:
             node, _, outcome = await self._query_with_retry(self._pick_primary, lambda node: runner.run(node, "writes"))
@@ -189,13 +189,13 @@ class Session:
         )
         if outcome != OK:
             return
-        if not self._carries_tokens:
-            self._memory.record_write(0)
+        if not self._uses_lsn_tokens:
+            self._routing_state.record_write(0)
             return
-        _, position, _ = await self._query_with_retry(
+        _, lsn_row, _ = await self._query_with_retry(
             self._pick_primary, lambda node: self.connections.fetch_row(node, registers.SELECT_WAL_INSERT_LSN)
         )
-        self._memory.record_write(find_last_record_end(position[0]) if position else routing.UNKNOWN_LSN)
+        self._routing_state.record_write(find_last_record_end(lsn_row[0]) if lsn_row else routing.UNKNOWN_LSN)
 
     async def read(self, key: int) -> int | None:
         """Read a register on the node that the policy picks. Return its version, or None if the read failed.
@@ -206,27 +206,27 @@ class Session:
         if await self._think_and_check_end():
             return None
         start_ns = time.monotonic_ns()
-        statement = registers.READ_WITH_LSN if self._carries_tokens and not self._script_runner else registers.READ
+        statement = registers.READ_WITH_LSN if self._uses_lsn_tokens and not self._script_runner else registers.READ
         node, row, outcome = await self._query_with_retry(
-            lambda: self._route(self._memory), lambda node: self.connections.fetch_row(node, statement, key)
+            lambda: self._route_read(self._routing_state), lambda node: self.connections.fetch_row(node, statement, key)
         )
-        position = row[1:]
+        lsn_row = row[1:]
         if self._script_runner and outcome == OK:
-            position, outcome = await self._run_read_script(self._script_runner, node)
+            lsn_row, outcome = await self._run_read_script(self._script_runner, node)
         end_ns, epoch_ns = time.monotonic_ns(), self._state.epoch_ns
         version = row[0] if row else 0
         self._add_row(self._number, key, version, start_ns - epoch_ns, end_ns - epoch_ns, 0, READ, node, outcome)
         if outcome != OK:
             return None
         on_primary = node == self._nodes.primary
-        if self._carries_tokens and position and position[0]:
+        if self._uses_lsn_tokens and lsn_row and lsn_row[0]:
             if not on_primary:
-                self.connections.record_replay_lsn(node, position[0])
-            self._memory.record_read(
-                node, find_last_record_end(position[0]) if on_primary else position[0], on_primary=on_primary
+                self.connections.record_replay_lsn(node, lsn_row[0])
+            self._routing_state.record_read(
+                node, find_last_record_end(lsn_row[0]) if on_primary else lsn_row[0], on_primary=on_primary
             )
-        elif not self._carries_tokens:
-            self._memory.record_read(node, 0, on_primary=on_primary)
+        elif not self._uses_lsn_tokens:
+            self._routing_state.record_read(node, 0, on_primary=on_primary)
         return version
 
     async def _think_and_check_end(self) -> bool:
@@ -240,7 +240,7 @@ class Session:
             await runner.run(node, "reads")
             return await self.connections.fetch_row(
                 node, registers.SELECT_CURRENT_LSN
-            ) if self._carries_tokens else (), OK
+            ) if self._uses_lsn_tokens else (), OK
         except (NotConnected, ScriptFailed, *CONNECT_ERRORS) as error:
             self._state.record_error(error, self._nodes.names[node])
             return (), FAIL

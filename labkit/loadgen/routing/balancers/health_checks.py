@@ -32,24 +32,26 @@ def serve_health_checks(nodes: Mapping[int, str]) -> None:
 
     Returns once every node has been polled. Raises ClusterError if a port is in use.
     """
-    positions, servers = NodePoller({str(port): conninfo for port, conninfo in nodes.items()}), []
+    poller, servers = NodePoller({str(port): conninfo for port, conninfo in nodes.items()}), []
     for port in nodes:
         check_port_free("health checks", port)
-        servers.append(_HealthServer(positions, port))
-    positions.wait_for_first_poll()
+        servers.append(_HealthServer(poller, port))
+    poller.wait_for_first_poll()
     for server in servers:
         threading.Thread(target=server.serve_forever, daemon=True).start()
 
 
-def _passes_health_check(positions: NodePoller, node: str, path: str) -> bool:
+def _passes_health_check(poller: NodePoller, node: str, path: str) -> bool:
     """Return whether the node has the role, and at most the lag, that the check's `path` requires."""
-    if not positions.answering[node]:
+    if not poller.is_responding[node]:
         return False
-    url, last = urllib.parse.urlsplit(path), positions.seen[node]
-    if time.monotonic() - last.at_s > RESPONSE_TIMEOUT_S or url.path != ("/replica" if last.is_replica else "/primary"):
+    url, status = urllib.parse.urlsplit(path), poller.last_status[node]
+    if time.monotonic() - status.at_s > RESPONSE_TIMEOUT_S or url.path != (
+        "/replica" if status.is_replica else "/primary"
+    ):
         return False
     max_lag = urllib.parse.parse_qs(url.query).get("lag")
-    return max_lag is None or positions.primary_lsn - last.lsn <= int(max_lag[0])
+    return max_lag is None or poller.primary_lsn - status.lsn <= int(max_lag[0])
 
 
 class _HealthServer(http.server.ThreadingHTTPServer):
@@ -61,8 +63,8 @@ class _HealthServer(http.server.ThreadingHTTPServer):
 
     request_queue_size = socket.SOMAXCONN
 
-    def __init__(self, positions: NodePoller, port: int) -> None:
-        self.positions = positions
+    def __init__(self, poller: NodePoller, port: int) -> None:
+        self.poller = poller
         self._clients: deque[tuple[float, socket.socket]] = deque()
         super().__init__((HOST, port), _HealthHandler)
 
@@ -85,7 +87,7 @@ class _HealthHandler(http.server.BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        is_healthy = _passes_health_check(self.server.positions, str(self.server.server_port), self.path)
+        is_healthy = _passes_health_check(self.server.poller, str(self.server.server_port), self.path)
         self.send_response_only(HTTPStatus.OK if is_healthy else HTTPStatus.SERVICE_UNAVAILABLE)
         self.end_headers()
 

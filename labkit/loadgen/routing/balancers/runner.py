@@ -1,4 +1,4 @@
-"""Starting a declared balancer, and inspecting and stopping it once it runs."""
+"""Starts, inspects and stops a load balancer."""
 
 from __future__ import annotations
 
@@ -42,9 +42,9 @@ _READY_TIMEOUT_S, _CONNECT_TIMEOUT_S = 30.0, 5.0
 class Balancer:
     """Checks and starts, on this machine, the load balancer that a BalancerSpec describes."""
 
-    def __init__(self, declared: BalancerSpec) -> None:
-        self.declared = declared
-        self.name, self.title, self.modes = declared.name, declared.title, declared.modes
+    def __init__(self, spec: BalancerSpec) -> None:
+        self.spec = spec
+        self.name, self.title, self.modes = spec.name, spec.title, spec.modes
 
     def check(self, mode: str = "") -> str:
         """Return the installed version, without starting the balancer.
@@ -54,7 +54,7 @@ class Balancer:
         """
         if mode and mode not in self.modes:
             raise BadInput(f"mode: {self.title} has no {mode!r}; there are: {', '.join(self.modes)}")
-        spec, program = self.declared, workdir.find_executable(self.declared)
+        spec, program = self.spec, workdir.find_executable(self.spec)
         version = program_versions.check_version(
             program,
             spec.title,
@@ -93,13 +93,11 @@ class Balancer:
         configuration.
         """
         version, mode, nodes = self.check(mode), mode or self.modes[0], _list_upstreams(cluster)
-        if max_lag_bytes is not None and self.declared.health_checks == "none":
-            raise ClusterError(
-                f"{self.title} does not know how far a replica is behind", remedy=make_text_remedy("use HAProxy")
-            )
-        over_http = self.declared.health_checks == "http"
+        if max_lag_bytes is not None and self.spec.health_checks == "none":
+            raise ClusterError(f"{self.title} cannot detect replication lag", remedy=make_text_remedy("use HAProxy"))
+        over_http = self.spec.health_checks == "http"
         with contextlib.ExitStack() as stack:
-            directory = stack.enter_context(workdir.create_workdir(self.declared, mode, cluster, folder))
+            directory = stack.enter_context(workdir.create_workdir(self.spec, mode, cluster, folder))
             ports = workdir.allocate_ports(2 if over_http else 1, base_port, self.title)
             health, sidecar_checks = _assign_health_ports(cluster, ports) if over_http else ({}, {})
             lag = "" if max_lag_bytes is None else f"?lag={max_lag_bytes}"
@@ -121,7 +119,7 @@ class Balancer:
                 ),
             )
             stack.enter_context(workdir.run_sidecar(directory, sidecar_checks))
-            for program in self.declared.programs(config):
+            for program in self.spec.programs(config):
                 directory.start(program)
             running = RunningBalancer(cluster, directory, config, stack.pop_all().close)
             stack.callback(running.stop)  # Stop the balancer if it does not become ready.
@@ -144,7 +142,7 @@ class RunningBalancer:
     def __init__(
         self, cluster: Cluster, directory: BalancerWorkdir, config: BalancerConfig, cleanup: Callable[[], None]
     ) -> None:
-        self._cluster, self._workdir, self._plan, self._cleanup, self._declared = (
+        self._cluster, self._workdir, self._config, self._cleanup, self._spec = (
             cluster,
             directory,
             config,
@@ -173,20 +171,20 @@ class RunningBalancer:
 
     def read(self, user: User = "app") -> str:
         """Return the connection string of the endpoint that forwards to replicas."""
-        return _build_endpoint_conninfo(self._cluster, self._plan.port, user, {})
+        return _build_endpoint_conninfo(self._cluster, self._config.port, user, {})
 
     def write(self, user: User = "app") -> str:
         """Return the connection string of the endpoint that forwards to the primary.
 
         Raises ClusterError, with an alternative, if the balancer cannot detect which node is primary.
         """
-        if self._declared.health_checks == "none":
+        if self._spec.health_checks == "none":
             raise ClusterError(
-                f"{self._declared.title} does not know which node is primary: "
+                f"{self._spec.title} does not know which node is primary: "
                 "after a failover it would still route to the old one",
                 remedy=make_text_remedy("connect to the primary itself, or through HAProxy"),
             )
-        return _build_endpoint_conninfo(self._cluster, self._plan.endpoints[1].port, user, self._declared.writer)
+        return _build_endpoint_conninfo(self._cluster, self._config.endpoints[1].port, user, self._spec.writer)
 
     def connections(self) -> Mapping[str, int]:
         """Return the balancer's connection count for each node. Raises ClusterError if it does not respond."""
@@ -219,7 +217,7 @@ class RunningBalancer:
                 return False
 
         try:
-            wait_until(is_running_and_ready, _READY_TIMEOUT_S, f"{self._declared.title} to respond and check its nodes")
+            wait_until(is_running_and_ready, _READY_TIMEOUT_S, f"{self._spec.title} to respond and check its nodes")
         except WaitTimeout as error:
             error.log_tail = files.read_tail(self.log, 20)
             if last_error:
@@ -228,9 +226,9 @@ class RunningBalancer:
 
     def _list_backends(self) -> list[BackendStatus]:
         try:
-            return list(self._declared.look(self._plan))
+            return list(self._spec.list_backends(self._config))
         except (OSError, http.client.HTTPException, ValueError, psycopg.Error) as error:
-            raise ClusterError(f"{self._declared.title} does not respond: {error}") from error
+            raise ClusterError(f"{self._spec.title} does not respond: {error}") from error
 
 
 def _list_upstreams(cluster: Cluster) -> list[UpstreamNode]:
@@ -243,8 +241,10 @@ def _list_upstreams(cluster: Cluster) -> list[UpstreamNode]:
 
     def make_upstream(node: Node) -> UpstreamNode:
         app, admin = conninfo_to_dict(node.conninfo("app")), conninfo_to_dict(node.conninfo("admin"))
-        private, application_name = workdir.get_socket_dir_or_host(node), node.application_name or ""
-        return UpstreamNode(node.name, node.host, node.port, private, application_name, node in replicas, app, admin)
+        private_host, application_name = workdir.get_socket_dir_or_host(node), node.application_name or ""
+        return UpstreamNode(
+            node.name, node.host, node.port, private_host, application_name, node in replicas, app, admin
+        )
 
     return [make_upstream(node) for node in cluster.nodes]
 

@@ -13,7 +13,7 @@ from typing import Literal
 
 READ, WRITE = "read", "write"
 ADMIN_SOCKET = "admin.sock"
-"""The name of the admin socket in a balancer's folder. Anyone who can connect to Envoy's can shut Envoy down."""
+"""The name of the admin socket in a balancer's folder. Access to Envoy's admin socket is enough to shut Envoy down."""
 _ADMIN_TIMEOUT_S = 2.0
 
 
@@ -25,7 +25,8 @@ class BalancerSpec:
         name: the name of the executable, also used in commands and route names.
         title: the display name.
         position: the sort order in lists.
-        package: the Debian package that installs it, or the Python package if `in_package` gives its path there.
+        package: the Debian or Python package that installs it.
+        in_package: for a Python package, the path of the executable within it.
         oldest: the oldest version that accepts the generated configuration.
         version_option: the option that prints the version.
         modes: the balancing or pooling modes. The first is the default.
@@ -34,9 +35,9 @@ class BalancerSpec:
         health_checks: how it detects roles and lag. `http`: by the API in health_checks.py, with one port for reads and
             one for writes. `sql`: by querying the servers, with one port. `none`: not at all, with one read-only port.
         writer: extra connection keywords for the write endpoint.
-        ended_by: the signal that stops it immediately, even with clients connected.
+        stop_signal: the signal that stops it immediately, even with clients connected.
         programs: returns the processes to start, with their configuration files.
-        look: returns the backends that it reports. Raises OSError, HTTPException or ValueError if it is unresponsive.
+        list_backends: returns its backends. Raises OSError, HTTPException or ValueError if it is unresponsive.
         check: raises ProviderUnavailable if the given version and mode cannot work on this machine.
     """
 
@@ -52,9 +53,9 @@ class BalancerSpec:
     default_routes: tuple[str, ...] = ()
     health_checks: Literal["http", "sql", "none"]
     writer: Mapping[str, str] = field(default_factory=dict)
-    ended_by: signal.Signals = signal.SIGTERM
+    stop_signal: signal.Signals = signal.SIGTERM
     programs: Callable[[BalancerConfig], Iterable[ProcessSpec]]
-    look: Callable[[BalancerConfig], Iterable[BackendStatus]]
+    list_backends: Callable[[BalancerConfig], Iterable[BackendStatus]]
     check: Callable[[str, str], None] | None = None
 
 
@@ -84,11 +85,11 @@ class BackendStatus:
 
 @dataclass(frozen=True)
 class FrontendEndpoint:
-    """An endpoint for clients. It forwards to the nodes that return 200 for the health check path `asks`."""
+    """An endpoint for clients. It forwards to the nodes that return 200 for `health_check_path`."""
 
     name: str
     port: int
-    asks: str
+    health_check_path: str
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,8 @@
 """A balancer's working directory, executable and ports, and the sidecar process that stops it when labkit exits.
 
-The directory is next to those of the cluster's servers, where `down` finds leftover processes. The sidecar (`python -m
-labkit.loadgen.routing.balancers`) stops the balancer as soon as labkit exits, even by SIGKILL. If the sidecar is killed
-too, the next start cleans up.
+The directory is next to the servers' directories, so that `labkit down` finds leftover processes. The sidecar (`python
+-m labkit.loadgen.routing.balancers`) stops the balancer as soon as labkit exits, even by SIGKILL. If the sidecar is
+killed too, the next start cleans up.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ class BalancerWorkdir:
         agent.start([str(find_executable(self.balancer)), *spec.arguments], self.user)
 
 
-def stop_balancer(folder: Path, by: signal.Signals) -> None:
+def stop_balancer(folder: Path, stop_signal: signal.Signals) -> None:
     """Stop the balancer that runs in `folder`, even with clients connected. Do nothing if it has already stopped."""
     for agent in background_agents.find_agents(folder):
-        agent.stop(_STOP_TIMEOUT_S, by)
+        agent.stop(_STOP_TIMEOUT_S, stop_signal)
 
 
 def find_executable(balancer: BalancerSpec) -> str | None:
@@ -106,8 +106,8 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
     folder = _choose_workdir_path(cluster, f"{name}-{mode}", user)
 
     def build_already_running_error(process: str) -> ClusterError:
-        running = f"{name} is already running for cluster {cluster.name}, in mode {mode} (process {process})"
-        return ClusterError(running, remedy=make_text_remedy("stop that balancer first"))
+        message = f"{name} is already running for cluster {cluster.name}, in mode {mode} (process {process})"
+        return ClusterError(message, remedy=make_text_remedy("stop that balancer first"))
 
     with files.hold_lock(folder.with_name(f".{folder.name}.lock"), build_already_running_error):
         # Remove what an earlier labkit process left behind if it was killed.
@@ -122,11 +122,11 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
 
 def _choose_workdir_path(cluster: Cluster, name: str, user: ServerAccount) -> Path:
     """Return the path of the working directory, next to the servers' directories if there are any."""
-    recorded = (
+    cluster_state = (
         state.read_cluster_state(paths.clusters_folder(), cluster.name) if cluster.provider == EMBEDDED.name else None
     )
-    if recorded is not None:
-        return recorded.servers / name
+    if cluster_state is not None:
+        return cluster_state.servers / name
     return server_account.choose_server_folder(
         PROVIDER_DECLARATIONS[cluster.provider].root() / f"{cluster.name}-balancers" / name, user
     )
@@ -150,7 +150,7 @@ def run_sidecar(directory: BalancerWorkdir, health: Mapping[int, str]) -> Iterat
     assert process.stdout is not None
     try:
         # Send passwords over stdin, because every user can read a command line.
-        settings = {"folder": str(directory.folder), "ended_by": directory.balancer.ended_by, "health": health}
+        settings = {"folder": str(directory.folder), "ended_by": directory.balancer.stop_signal, "health": health}
         process.stdin.write(f"{json.dumps(settings)}\n".encode())
         process.stdin.flush()
         # Without health checks there is no need to wait: the sidecar stops the balancer even if labkit exits first.
@@ -158,7 +158,7 @@ def run_sidecar(directory: BalancerWorkdir, health: Mapping[int, str]) -> Iterat
             _wait_for_sidecar(process.stdout, directory)
         yield
     finally:
-        stop_balancer(directory.folder, directory.balancer.ended_by)
+        stop_balancer(directory.folder, directory.balancer.stop_signal)
         process.stdin.close()
         try:
             process.wait(_STOP_TIMEOUT_S)

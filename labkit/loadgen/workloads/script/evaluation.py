@@ -24,11 +24,11 @@ CompiledExpression = Callable[[Variables], Value]
 
 
 class ExpressionCompiler:
-    """An expression compiler. `known` holds the variables that no script changes; `rng` feeds the random functions."""
+    """An expression compiler. `constants` are the variables that no script changes; `rng` is for random functions."""
 
-    def __init__(self, rng: Random, known: Mapping[str, Value]) -> None:
+    def __init__(self, rng: Random, constants: Mapping[str, Value]) -> None:
         self._functions, self._rng = {**_DETERMINISTIC, **make_random_functions(rng)}, rng
-        self._known = known
+        self._constants = constants
 
     def compile_expression(self, expression: Expression) -> CompiledExpression:
         """Return a function that evaluates the expression for given variables. That function may raise ScriptError."""
@@ -45,8 +45,8 @@ class ExpressionCompiler:
 
     def _fold_constants(self, expression: Expression) -> Expression:
         """Return the expression with every constant subexpression replaced by its value."""
-        if isinstance(expression, Variable) and expression.name in self._known:
-            value = self._known[expression.name]
+        if isinstance(expression, Variable) and expression.name in self._constants:
+            value = self._constants[expression.name]
             try:
                 return Constant(parse_value(value) if isinstance(value, str) else value)
             except ScriptError:
@@ -106,8 +106,8 @@ def _compile_strict_call(
     function: Callable[..., Value], arguments: Sequence[Expression], operands: Sequence[CompiledExpression]
 ) -> CompiledExpression:
     """Compile a call to a strict function, which returns NULL if any argument is NULL."""
-    if (known := _get_constant_values(arguments)) is not None:
-        return (lambda _: None) if None in known else (lambda _: function(*known))
+    if (constants := _get_constant_values(arguments)) is not None:
+        return (lambda _: None) if None in constants else (lambda _: function(*constants))
 
     def call(variables: Variables) -> Value:
         values = [operand(variables) for operand in operands]
@@ -156,8 +156,8 @@ def _compile_case(operands: Sequence[CompiledExpression]) -> CompiledExpression:
 
 
 def _compile_is(operands: Sequence[CompiledExpression]) -> CompiledExpression:
-    tested, against = operands
-    return lambda variables: is_identical(tested(variables), against(variables))
+    left, right = operands
+    return lambda variables: is_identical(left(variables), right(variables))
 
 
 _NON_STRICT: Mapping[str, Callable[[Sequence[CompiledExpression]], CompiledExpression]] = {

@@ -18,9 +18,9 @@ from labkit.results.checkers.expect_comments import NAME, WORD
 class ParseError(Exception):
     """A syntax error at the character offset `at` of a script."""
 
-    def __init__(self, at: int, why: str) -> None:
-        self.at, self.why = at, why
-        super().__init__(why)
+    def __init__(self, at: int, reason: str) -> None:
+        self.at, self.reason = at, reason
+        super().__init__(reason)
 
 
 @dataclass(frozen=True)
@@ -120,7 +120,7 @@ class _ExpressionParser:
             if token.kind != "blank"
         ]
         self._tokens.append(_Token("end", "", end))
-        self._next = self._depth = 0
+        self._token_index = self._depth = 0
 
     def parse_all(self) -> Expression:
         expression = self._parse_expression(0)
@@ -130,27 +130,27 @@ class _ExpressionParser:
 
     @property
     def _current_token(self) -> _Token:
-        return self._tokens[self._next]
+        return self._tokens[self._token_index]
 
     def _consume_token(self) -> _Token:
-        self._next += 1
-        return self._tokens[self._next - 1]
+        self._token_index += 1
+        return self._tokens[self._token_index - 1]
 
     def _accept_symbol(self, symbol: str) -> bool:
         """Consume the next token if it is `symbol`, and return whether it was."""
         matches = self._current_token.kind == "symbol" and self._current_token.text == symbol
-        self._next += matches
+        self._token_index += matches
         return matches
 
     def _expect_symbol(self, symbol: str) -> None:
         if not self._accept_symbol(symbol):
             raise self._make_unexpected_token_error(f"`{symbol}`")
 
-    def _make_unexpected_token_error(self, wanted: str) -> ParseError:
+    def _make_unexpected_token_error(self, expected: str) -> ParseError:
         token = self._current_token
         if token.kind == "end":
-            return ParseError(token.at, f"the expression ends where {wanted} should follow")
-        return ParseError(token.at, f"{token.text!r} where {wanted} should be")
+            return ParseError(token.at, f"expected {expected}, but the expression ends")
+        return ParseError(token.at, f"expected {expected}, found {token.text!r}")
 
     def _parse_expression(self, min_precedence: int) -> Expression:
         """Parse an operand and all following operators whose precedence is at least `min_precedence`."""
@@ -185,13 +185,13 @@ class _ExpressionParser:
     def _parse_is_test(self, value: Expression) -> Expression:
         """Parse `IS [NOT] NULL | TRUE | FALSE`, `ISNULL` or `NOTNULL` after `value`."""
         word = self._consume_token().text
-        negated, against = word == "notnull", Constant(None)
+        negated, literal = word == "notnull", Constant(None)
         if word == "is":
             negated = self._accept_symbol("not")
             if self._current_token.kind != "word" or self._current_token.text.lower() not in _LITERALS:
                 raise self._make_unexpected_token_error("null, true or false")
-            against = Constant(_LITERALS[self._consume_token().text.lower()])
-        test = Call("is", (value, against))
+            literal = Constant(_LITERALS[self._consume_token().text.lower()])
+        test = Call("is", (value, literal))
         return Call("not", (test,)) if negated else test
 
     def _parse_operand(self) -> Expression:
@@ -212,8 +212,8 @@ class _ExpressionParser:
         return self._parse_call(token)
 
     def _check_bigint(self, number: int, token: _Token) -> int:
-        before = self._tokens[self._next - 2] if self._next > 1 else token
-        if number > INT64_MAX + (before.text == "-"):
+        previous = self._tokens[self._token_index - 2] if self._token_index > 1 else token
+        if number > INT64_MAX + (previous.text == "-"):
             raise ParseError(token.at, f"{token.text} does not fit into a bigint")
         return number
 

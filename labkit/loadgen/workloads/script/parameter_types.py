@@ -45,14 +45,14 @@ def find_most_common_type(texts: Iterable[bytes | None]) -> int:
 def choose_types_for_values(prepared: tuple[int, ...], parameters: Sequence[bytes | None]) -> tuple[int, ...]:
     """Return the type OIDs to send `parameters` with: the prepared types, except where a value needs another."""
     types = prepared
-    for at, text in enumerate(parameters):
-        current = prepared[at]
+    for index, text in enumerate(parameters):
+        current = prepared[index]
         if text is None or (current in INTEGER_TYPES and len(text) < 10 and text.isdigit() and text[0] != 48):
-            continue  # the common case
+            continue  # the common case: a short integer without a leading zero (ASCII 48)
         if (
             current in _LITERAL_TYPES
             and (needed := infer_literal_type(text)) != current
             and (needed, current) != INTEGER_TYPES
         ):
-            types = (*types[:at], needed, *types[at + 1 :])
+            types = (*types[:index], needed, *types[index + 1 :])
     return types

@@ -64,8 +64,8 @@ def parse_script(text: str, name: str, defined: Collection[str] = ()) -> Script:
 
     Raises BadInput with every problem, each with file, line and column.
     """
-    reader = _ScriptParser(text, [*AUTOMATIC_VARIABLES, *defined])
-    return Script(name, reader.read(name), frozenset(reader.used), reader.is_marked, text)
+    parser = _ScriptParser(text, [*AUTOMATIC_VARIABLES, *defined])
+    return Script(name, parser.read(name), frozenset(parser.used_variables), parser.is_marked, text)
 
 
 def parse_setup(text: str, name: str) -> Script:
@@ -90,26 +90,28 @@ class _OpenIfBlock:
 
 
 class _ScriptParser(SqlParser):
-    def __init__(self, text: str, known: Collection[str]) -> None:
-        super().__init__(text, known)
-        self._prefixes: list[str] = []  # prefixes of the variable names that \gset and \aset create
+    def __init__(self, text: str, variables: Collection[str]) -> None:
+        super().__init__(text, variables)
+        self._gset_prefixes: list[str] = []  # prefixes of the variable names that \gset and \aset create
         self._branches: list[_OpenIfBlock] = []
-        self._pipeline: int | None = None
-        self.used: set[str] = set()
+        self._pipeline_start: int | None = None
+        self.used_variables: set[str] = set()
         self.is_marked = False
 
     def _find_unclosed_blocks(self) -> list[tuple[int, str]]:
-        pipeline = [] if self._pipeline is None else [(self._pipeline, "\\startpipeline without \\endpipeline")]
+        pipeline = (
+            [] if self._pipeline_start is None else [(self._pipeline_start, "\\startpipeline without \\endpipeline")]
+        )
         return [(branch.at, "\\if without \\endif") for branch in self._branches] + pipeline
 
     # -- comments ---------------------------------------------------------------------------------------------
 
-    def _inspect_token(self, token: re.Match[str], draft: StatementBuilder) -> None:
+    def _inspect_token(self, token: re.Match[str], builder: StatementBuilder) -> None:
         if token.lastgroup == "parameter":
             raise ParseError(token.start(), f"{token[0]!r} has no meaning in a script; a variable is written as :name")
-        self._parse_comment(token.start(), token[0], within=draft.has_sql_tokens)
+        self._parse_comment(token.start(), token[0], inside_statement=builder.has_sql_tokens)
 
-    def _parse_comment(self, at: int, text: str, *, within: bool) -> None:
+    def _parse_comment(self, at: int, text: str, *, inside_statement: bool) -> None:
         """Parse a comment that may be a directive. Raises ParseError if it is malformed or inside a statement."""
         body = text.removeprefix("--").strip()
         word, _, rest = body.partition(" ")
@@ -119,7 +121,7 @@ class _ScriptParser(SqlParser):
         names = tuple(name.strip() for name in values["names"].split(",")) if values else ()
         if values and not _QUERY.match(values["query"]) and not any(f":{name}" in self._text for name in names):
             return  # This is an ordinary comment, such as `values come from the catalogue`.
-        if within:
+        if inside_statement:
             if expects or values:
                 raise ParseError(at, f"-- {word} is inside a statement; end the statement with a semicolon first")
             return
@@ -139,7 +141,7 @@ class _ScriptParser(SqlParser):
             self._steps.append(
                 ValuesFromQuery(names, values["query"], *self._get_line_and_column(at + values.start("query")))
             )
-            self._known.update(names)
+            self._known_variables.update(names)
         elif body == "writes":
             self.is_marked = True
 
@@ -163,7 +165,7 @@ class _ScriptParser(SqlParser):
     def _reject_setrandom(self, at: int, words: list[str]) -> None:
         """Raise a ParseError that shows the \\set equivalent of the obsolete \\setrandom."""
         name, *numbers = words if len(words) >= 3 else ("name", "1", "1000")
-        self._known.add(name)
+        self._known_variables.add(name)
         kind = numbers.pop(2).lower() if len(numbers) > 2 else "uniform"
         function = "random" if kind == "uniform" else f"random_{kind}"
         raise ParseError(
@@ -187,7 +189,7 @@ class _ScriptParser(SqlParser):
             value = self._parse_expression(name.end(), end)
         finally:
             # Define the variable even after an error, so that its later uses are not reported too.
-            self._known.add(name[0])
+            self._known_variables.add(name[0])
         self._steps.append(SetVariable(name[0], value, self._get_line_number(at)))
 
     def _parse_sleep(self, at: int, begin: int, end: int) -> None:
@@ -201,8 +203,8 @@ class _ScriptParser(SqlParser):
         unit = self._text[unit_at : words[-1].end()].lower() or "s"
         if unit not in _UNITS:
             raise ParseError(unit_at, f"{unit!r} is not a unit of time; there are us, ms and s")
-        if not re.fullmatch(rf"\d+|:{NAME}", written := self._text[first.start() : until]):
-            raise ParseError(first.start(), f"{written!r} is neither a whole number nor a variable")
+        if not re.fullmatch(rf"\d+|:{NAME}", duration := self._text[first.start() : until]):
+            raise ParseError(first.start(), f"{duration!r} is neither a whole number nor a variable")
         time = self._parse_expression(first.start(), until)
         self._steps.append(SleepCommand(time, _UNITS[unit], self._get_line_number(at)))
 
@@ -257,12 +259,12 @@ class _ScriptParser(SqlParser):
         command = "\\gset" if one_row else "\\aset"
         words = self._split_arguments(begin, end, 1)
         last = self._require_last_statement(at, command)
-        if self._pipeline is not None:
+        if self._pipeline_start is not None:
             raise ParseError(at, f"{command} cannot be used in a pipeline, where results arrive later")
         if last.into is not None:
             raise ParseError(at, f"{command}: the result of this statement is already stored in variables")
         prefix = words[0][0] if words else ""
-        self._prefixes.append(prefix)
+        self._gset_prefixes.append(prefix)
         self._steps[-1] = dataclasses.replace(last, into=prefix, one_row=one_row)
 
     def _require_last_statement(self, at: int, command: str) -> Statement:
@@ -274,10 +276,10 @@ class _ScriptParser(SqlParser):
     def _parse_pipeline_command(self, at: int, begin: int, end: int) -> None:
         self._split_arguments(begin, end, 0)
         name = self._text[at + 1 : begin].lower()
-        if (name == "startpipeline") != (self._pipeline is None):
-            where = "within a pipeline" if self._pipeline is not None else "outside of a pipeline"
+        if (name == "startpipeline") != (self._pipeline_start is None):
+            where = "within a pipeline" if self._pipeline_start is not None else "outside of a pipeline"
             raise ParseError(at, f"\\{name} {where}")
-        self._pipeline = None if name == "endpipeline" else self._pipeline if name == "syncpipeline" else at
+        self._pipeline_start = None if name == "endpipeline" else self._pipeline_start if name == "syncpipeline" else at
         self._steps.append(PipelineCommand(_PIPELINE_COMMANDS[name], self._get_line_number(at)))
 
     # -- variables --------------------------------------------------------------------------------------------
@@ -296,14 +298,14 @@ class _ScriptParser(SqlParser):
 
     def _is_variable_possibly_set(self, name: str) -> bool:
         """Accept any name with a \\gset or \\aset prefix, because only the server knows the column names."""
-        return name in self._known or name.startswith(tuple(self._prefixes))
+        return name in self._known_variables or name.startswith(tuple(self._gset_prefixes))
 
     def _record_variable_use(self, name: str, at: int) -> None:
         """Record the use of a variable, and report a problem if no earlier step can have set it."""
-        self.used.add(name)
+        self.used_variables.add(name)
         if self._is_variable_possibly_set(name):
             return
-        similar = difflib.get_close_matches(name, self._known, n=1)
+        similar = difflib.get_close_matches(name, self._known_variables, n=1)
         hint = f"; did you mean :{similar[0]}?" if similar else ""
         self._problems.append((at, f"variable :{name} is used before it is set{hint}"))
 
@@ -334,13 +336,13 @@ class _SetupParser(SqlParser):
         end = self._find_end_of_line(at)
         if not _IGNORED_PSQL_COMMANDS.match(self._text, at):
             command = self._text[at:end].split()[0]
-            why = f"{command} is not SQL; remove it, or run the file with psql and leave `setup` out"
-            raise ParseError(at, why + (", or write COPY … FROM stdin with its rows" if command == "\\copy" else ""))
+            reason = f"{command} is not SQL; remove it, or run the file with psql and leave `setup` out"
+            raise ParseError(at, reason + (", or write COPY … FROM stdin with its rows" if command == "\\copy" else ""))
         return end + 1
 
-    def _finish_statement(self, draft: StatementBuilder, at: int) -> int:
+    def _finish_statement(self, builder: StatementBuilder, at: int) -> int:
         """Finish a statement. For COPY FROM stdin, also consume the data lines up to `\\.`."""
-        step = draft.build(self._get_line_and_column)
+        step = builder.build(self._get_line_and_column)
         if step and step.is_copy and _FROM_STDIN.search(step.sql):
             begin = self._find_end_of_line(at) + 1
             end = _END_OF_ROWS.search(self._text, begin)

@@ -1,4 +1,4 @@
-"""Loads the files that parameters name: a weighted mix of pgbench scripts (`a.sql@3,b.sql@1`), or a setup file."""
+"""Loads a workload's files: a weighted mix of pgbench scripts (`a.sql@3,b.sql@1`), or a setup file."""
 
 from __future__ import annotations
 
@@ -41,16 +41,16 @@ class ScriptMix:
         return all(script.name in PGBENCH_BUILTIN_SCRIPTS for script in self.scripts)
 
 
-def read_script_mix(named: str, defined: Collection[str] = (), known: Collection[str] = ()) -> ScriptMix:
-    """Load the scripts in `named`: a folder, or paths and built-in names such as `select-only` or `a.sql@3,b.sql@1`.
+def read_script_mix(workload: str, defined: Collection[str] = (), other_workloads: Collection[str] = ()) -> ScriptMix:
+    """Load the scripts of `workload`: a folder, or paths and built-in names, as in `a.sql@3,select-only@1`.
 
-    `defined` lists the predefined variables. `known` lists the workloads that are not scripts, for error messages.
-    Raises BadInput with every problem of every script.
+    `defined` lists the predefined variables. `other_workloads` lists the workloads that are not scripts, for error
+    messages. Raises BadInput with every problem of every script.
     """
     problems: list[str] = []
     scripts, weights, texts = list[Script](), list[int](), list[tuple[str, str]]()
-    folder = _find_workload_folder(named, known)
-    for part in _read_weights_file(folder) if folder else filter(None, (part.strip() for part in named.split(","))):
+    folder = _find_workload_folder(workload, other_workloads)
+    for part in _read_weights_file(folder) if folder else filter(None, (part.strip() for part in workload.split(","))):
         if _UNPRINTABLE.search(part):
             problems.append(_describe_unprintable_name(part))
             continue
@@ -61,7 +61,7 @@ def read_script_mix(named: str, defined: Collection[str] = (), known: Collection
             problems.append(f"{part!r}: a weight is a whole number from 1, as in {source}@3")
             continue
         try:
-            name, text = _load_script(source, known)
+            name, text = _load_script(source, other_workloads)
             scripts.append(parse_script(text, name, defined))
             weights.append(int(weight))
             texts.append((name, text))
@@ -80,11 +80,11 @@ def read_script_mix(named: str, defined: Collection[str] = (), known: Collection
     return ScriptMix(folder.name if folder else label, tuple(scripts), tuple(weights), tuple(texts))
 
 
-def _find_workload_folder(named: str, known: Collection[str]) -> Path | None:
-    """Return the folder that `named` refers to if it contains weights.txt, otherwise None."""
-    if named in (*PGBENCH_BUILTIN_SCRIPTS, *known) or _UNPRINTABLE.search(named):
+def _find_workload_folder(workload: str, other_workloads: Collection[str]) -> Path | None:
+    """Return the folder that `workload` refers to if it contains weights.txt, otherwise None."""
+    if workload in (*PGBENCH_BUILTIN_SCRIPTS, *other_workloads) or _UNPRINTABLE.search(workload):
         return None
-    folder = Path(os.path.abspath(paths.resolve_in_project(Path(os.path.expanduser(named.strip())))))  # noqa: PTH100, PTH111
+    folder = Path(os.path.abspath(paths.resolve_in_project(Path(os.path.expanduser(workload.strip())))))  # noqa: PTH100, PTH111
     return folder if os.access(folder / WEIGHTS_FILE, os.F_OK) else None
 
 
@@ -111,13 +111,13 @@ def read_setup(setup: str) -> Script:
     return parse_setup(read_text(path, _MAX_SETUP_MIB), path.name)
 
 
-def _load_script(source: str, known: Collection[str]) -> tuple[str, str]:
+def _load_script(source: str, other_workloads: Collection[str]) -> tuple[str, str]:
     """Return the name and text of a built-in script, an example or a file."""
     if source in PGBENCH_BUILTIN_SCRIPTS:
         return source, PGBENCH_BUILTIN_SCRIPTS[source]
     if source in EXAMPLE_SCRIPTS:
         return source, EXAMPLE_SCRIPTS[source]
-    if source in known:
+    if source in other_workloads:
         raise BadInput(
             f"{source} is not a script, so it cannot be part of a mix; run it alongside the scripts with "
             "`labkit.background_load`"
@@ -128,7 +128,7 @@ def _load_script(source: str, known: Collection[str]) -> tuple[str, str]:
         raise BadInput(_describe_unreadable_pipe(path))
     if path.suffix or os.access(path, os.F_OK):
         return path.name, read_text(path, MAX_SCRIPT_MIB)
-    choices = [*known, *PGBENCH_BUILTIN_SCRIPTS]
+    choices = [*other_workloads, *PGBENCH_BUILTIN_SCRIPTS]
     similar = difflib.get_close_matches(source, [*choices, *EXAMPLE_SCRIPTS], n=1)
     hint = f"did you mean {similar[0]!r}?" if similar else f"there are: {', '.join(choices)}, and paths of scripts"
     raise BadInput(f"{source!r} is not a workload; {hint}")

@@ -110,9 +110,9 @@ def mark_pages_all_visible(primary: Node) -> None:
     """
     with primary.session() as connection, contextlib.suppress(WaitTimeout):
         if tables := ", ".join(name for (name,) in connection.execute(_TABLES_NOT_ALL_VISIBLE)):
-            ((newest,),) = connection.execute("SELECT pg_snapshot_xmax(pg_current_snapshot())::xid::text")
+            ((snapshot_xmax,),) = connection.execute("SELECT pg_snapshot_xmax(pg_current_snapshot())::xid::text")
             wait_until(
-                lambda: not connection.execute(_SLOTS_WITH_OLDER_XMIN, [newest]).fetchone(),
+                lambda: not connection.execute(_SLOTS_WITH_OLDER_XMIN, [snapshot_xmax]).fetchone(),
                 _FEEDBACK_TIMEOUT_S,
                 "feedback",
             )
@@ -155,9 +155,9 @@ def _execute_statements(
                     with connection.transaction():
                         dropped = _drop_replaced_objects([step], connection, protected_objects)
                     for name in dropped:
-                        print_notice(f"setup replaces {name}, which an earlier setup made")
-                if keeps := _CREATE_IF_NOT_EXISTS.match(step.sql, step.first):
-                    ((oid,),) = connection.execute("SELECT to_regclass(%s)::oid", [keeps[1]])
+                        print_notice(f"setup replaces {name}, which an earlier setup created")
+                if if_not_exists := _CREATE_IF_NOT_EXISTS.match(step.sql, step.first):
+                    ((oid,),) = connection.execute("SELECT to_regclass(%s)::oid", [if_not_exists[1]])
                     if table := existing.pop(oid, ""):
                         print_notice(
                             f"setup: the earlier table {table} was kept with its rows because of IF NOT EXISTS; "
@@ -170,21 +170,21 @@ def _execute_statements(
                         copy.write(step.rows.encode())
             except psycopg.Error as error:
                 message = " ".join(str(error.diag.message_primary or error).split())
-                place = f"{script.name}:{step.format_position(error.diag.statement_position)}"
+                location = f"{script.name}:{step.format_position(error.diag.statement_position)}"
                 error_class = ClusterError if connection.broken else Declined
                 remedies = _suggest_remedies(step, error)
                 if missing := _MISSING_EXTENSION.search(message):
                     message, remedies = _explain_missing_extension(missing[1] or missing[2], embedded=embedded)
-                raise error_class(f"setup: {place}: {message}", node=primary.name, remedy=remedies) from error
+                raise error_class(f"setup: {location}: {message}", node=primary.name, remedy=remedies) from error
         if connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE:
             raise BadInput(f"setup: {script.name} ends within a transaction, which is rolled back; end it with COMMIT")
 
 
 def _find_replaced_objects(step: Statement, connection: sql.Connection) -> list[str]:
     """Return the objects from an earlier setup that `step` creates again, as "kind name" for DROP."""
-    if not (creates := _CREATE_OBJECT.match(step.sql, step.first)):
+    if not (match := _CREATE_OBJECT.match(step.sql, step.first)):
         return []
-    rows = connection.execute(_FIND_SETUP_OBJECT, [creates["name"], _CATALOGS[creates["kind"].lower()]])
+    rows = connection.execute(_FIND_SETUP_OBJECT, [match["name"], _CATALOGS[match["kind"].lower()]])
     return [f"{kind} {name}" for kind, name in rows]
 
 
@@ -208,15 +208,17 @@ def _drop_replaced_objects(
         for name in _find_replaced_objects(step, connection):
             connection.execute(f"DROP {name} CASCADE".encode())
             dropped.append(name)
-    gone = (before.keys() & protected_objects) - _find_objects_not_created_by_setup(connection).keys()
+    dropped_protected = (before.keys() & protected_objects) - _find_objects_not_created_by_setup(connection).keys()
     # Do not list the columns of a table that is itself listed.
-    if lost := [
-        description for key, description in before.items() if key in gone and not (key[2] and (*key[:2], 0) in gone)
+    if descriptions := [
+        description
+        for key, description in before.items()
+        if key in dropped_protected and not (key[2] and (*key[:2], 0) in dropped_protected)
     ]:
-        more = f" and {len(lost) - _MAX_LISTED} more" if len(lost) > _MAX_LISTED else ""
+        more = f" and {len(descriptions) - _MAX_LISTED} more" if len(descriptions) > _MAX_LISTED else ""
         raise Declined(
             f"setup: replacing the objects of an earlier setup would drop objects that no setup created: "
-            f"{', '.join(lost[:_MAX_LISTED])}{more}",
+            f"{', '.join(descriptions[:_MAX_LISTED])}{more}",
             remedy=[
                 make_text_remedy("use the existing tables: set `setup` to none"),
                 make_text_remedy("drop the listed objects yourself"),

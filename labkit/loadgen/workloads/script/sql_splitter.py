@@ -46,13 +46,13 @@ class StatementBuilder:
         self._first_words: list[str] = []
         self._parentheses = self._blocks = self._brackets = 0
         self._begin: tuple[int, int] | None = None
-        self._kind: str | None = None
-        self._last, self._last_end = "", -1  # the last token so far, and where it ended in the script
+        self._last_kind: str | None = None
+        self._last_token, self._last_end = "", -1  # the last token so far, and where it ended in the script
 
     @property
     def last_word(self) -> str:
         """The last token if it is a keyword or identifier, otherwise an empty string."""
-        return self._last if self._kind == "word" else ""
+        return self._last_token if self._last_kind == "word" else ""
 
     @property
     def in_brackets(self) -> bool:
@@ -61,9 +61,13 @@ class StatementBuilder:
     def colon_follows_value(self, at: int) -> bool:
         """Return whether a colon at `at` follows a value or name, as in SQL's `a[1:n]` or `json_object('a':b)`."""
         # The colon must be adjacent, because the previous token may be a keyword or the end of DISTINCT ON (…).
-        if self._kind == "word" or self._last == ")":
+        if self._last_kind == "word" or self._last_token == ")":
             return self._last_end == at
-        return self._kind in ("quoted", "tag", "variable") or self._last == "]" or self._last[:1].isdigit()
+        return (
+            self._last_kind in ("quoted", "tag", "variable")
+            or self._last_token == "]"
+            or self._last_token[:1].isdigit()
+        )
 
     @property
     def has_sql_tokens(self) -> bool:
@@ -83,7 +87,7 @@ class StatementBuilder:
             self._source_map.append((self._length, at))
         if kind not in ("blank", "comment", "block"):
             self._begin = self._begin or (self._length, at)
-            self._kind, self._last, self._last_end = kind, piece, at + len(piece)
+            self._last_kind, self._last_token, self._last_end = kind, piece, at + len(piece)
             self._track_nesting(piece, kind)
         self._pieces.append(piece)
         self._length += len(piece)
@@ -98,9 +102,11 @@ class StatementBuilder:
         if self._begin is None:
             return None
         first, at = self._begin
-        places = tuple((offset, *locate(script_offset)) for offset, script_offset in self._source_map)
-        sql, marks = "".join(self._pieces).rstrip(), tuple(self._parameter_offsets)
-        return Statement(sql, tuple(self._names), locate(at)[0], first=first, places=places, marks=marks)
+        source_map = tuple((offset, *locate(script_offset)) for offset, script_offset in self._source_map)
+        sql, offsets = "".join(self._pieces).rstrip(), tuple(self._parameter_offsets)
+        return Statement(
+            sql, tuple(self._names), locate(at)[0], first=first, source_map=source_map, parameter_offsets=offsets
+        )
 
     def _track_nesting(self, piece: str, kind: str | None) -> None:
         if kind != "word":
@@ -121,11 +127,11 @@ class StatementBuilder:
 class SqlParser(ABC):
     """A base parser that splits SQL into statements and collects errors. Subclasses handle commands and comments."""
 
-    def __init__(self, text: str, known: Collection[str]) -> None:
+    def __init__(self, text: str, variables: Collection[str]) -> None:
         self._text = text
         self._line_starts = [0, *(match.end() for match in re.finditer("\n", text))]
         self._steps: list[Step] = []
-        self._known = set(known)
+        self._known_variables = set(variables)
         self._problems: list[tuple[int, str]] = []
 
     def read(self, name: str) -> tuple[Step, ...]:
@@ -135,14 +141,14 @@ class SqlParser(ABC):
             try:
                 at = self._parse_statement(at)
             except ParseError as error:
-                self._problems.append((error.at, error.why))
+                self._problems.append((error.at, error.reason))
                 at = self._find_end_of_line(error.at) + 1
         problems = self._problems + self._find_unclosed_blocks()
         if not problems and not any(isinstance(step, Statement) for step in self._steps):
             problems.append((0, "there is no SQL statement, so nothing would be sent to a server"))
         if problems:
             raise BadInput(
-                ["{}:{}:{}: {}".format(name, *self._get_line_and_column(at), why) for at, why in sorted(problems)]
+                ["{}:{}:{}: {}".format(name, *self._get_line_and_column(at), reason) for at, reason in sorted(problems)]
             )
         return tuple(self._steps)
 
@@ -154,7 +160,7 @@ class SqlParser(ABC):
     def _record_variable_use(self, name: str, at: int) -> None:
         """Record the use of a variable."""
 
-    def _inspect_token(self, token: re.Match[str], draft: StatementBuilder) -> None:  # noqa: B027
+    def _inspect_token(self, token: re.Match[str], builder: StatementBuilder) -> None:  # noqa: B027
         """Inspect a comment or a `$1` token before it is added to the statement."""
 
     def _find_unclosed_blocks(self) -> list[tuple[int, str]]:
@@ -162,7 +168,7 @@ class SqlParser(ABC):
         return []
 
     def _is_variable_possibly_set(self, name: str) -> bool:
-        return name in self._known
+        return name in self._known_variables
 
     def _get_line_and_column(self, at: int) -> tuple[int, int]:
         """Return the 1-based line and column of an offset."""
@@ -178,58 +184,58 @@ class SqlParser(ABC):
 
     def _parse_statement(self, at: int) -> int:
         """Parse one statement and any backslash command that ends it; return the offset at which to continue."""
-        draft = StatementBuilder()
+        builder = StatementBuilder()
         while match := TOKEN.match(self._text, at):
             kind, piece, begin = match.lastgroup, match[0], match.start()
             at = match.end()
             if kind == "variable":
-                self._parse_colon(match, draft)
+                self._parse_colon(match, builder)
                 continue
             if kind in ("comment", "parameter"):
-                self._inspect_token(match, draft)
+                self._inspect_token(match, builder)
             elif kind == "block":
                 at = self._find_end_of_block_comment(begin)
                 piece = self._text[begin:at]
             elif kind == "command":
-                self._finish_statement(draft, begin)
+                self._finish_statement(builder, begin)
                 return self._parse_command(begin)
-            elif kind == "end" and draft.can_end_at_semicolon:
+            elif kind == "end" and builder.can_end_at_semicolon:
                 break
-            elif kind == "psql" and not draft.colon_follows_value(begin):
+            elif kind == "psql" and not builder.colon_follows_value(begin):
                 raise ParseError(begin, "quoted variables are psql syntax and are not supported; write :name")
             elif piece in ("'", '"'):
                 raise ParseError(begin, f"the quotation mark {piece} is not closed")
             elif kind in ("quoted", "tag") and (
-                problem := _check_quoted_variables(piece, draft.last_word, self._known)
+                problem := _check_quoted_variables(piece, builder.last_word, self._known_variables)
             ):
                 self._problems.append((begin + problem[0], problem[1]))
-            draft.add(begin, piece, kind)
-        return self._finish_statement(draft, at)
+            builder.add(begin, piece, kind)
+        return self._finish_statement(builder, at)
 
-    def _parse_colon(self, token: re.Match[str], draft: StatementBuilder) -> None:
+    def _parse_colon(self, token: re.Match[str], builder: StatementBuilder) -> None:
         """Parse `:name` as a variable, unless no such variable exists and the colon is valid SQL here."""
         name, at = token["variable"], token.start()
-        follows = draft.colon_follows_value(at)
-        is_bound = draft.in_brackets and (
+        follows_value = builder.colon_follows_value(at)
+        is_slice_bound = builder.in_brackets and (
             self._text.startswith("(", token.end()) or not self._is_variable_possibly_set(name)
         )
-        if name not in self._known and (follows or is_bound):
-            draft.add(at, ":", "other")
-            draft.add(at + 1, name, "word")
+        if name not in self._known_variables and (follows_value or is_slice_bound):
+            builder.add(at, ":", "other")
+            builder.add(at + 1, name, "word")
             return
-        if not follows:
+        if not follows_value:
             self._record_variable_use(name, at)
-        elif draft.last_word and not draft.in_brackets:
-            why = f"{draft.last_word}:{name}: a variable cannot be part of an identifier; use \\if to choose one"
-            self._problems.append((at, why))
+        elif builder.last_word and not builder.in_brackets:
+            reason = f"{builder.last_word}:{name}: a variable cannot be part of an identifier; use \\if to choose one"
+            self._problems.append((at, reason))
         else:
-            why = f"the variable :{name} consumes the colon; write `: :{name}`, or `: {name}` for a column"
-            self._problems.append((at, why))
-        draft.add_variable(at, name)
+            reason = f"the variable :{name} consumes the colon; write `: :{name}`, or `: {name}` for a column"
+            self._problems.append((at, reason))
+        builder.add_variable(at, name)
 
-    def _finish_statement(self, draft: StatementBuilder, at: int) -> int:
+    def _finish_statement(self, builder: StatementBuilder, at: int) -> int:
         """Finish the statement that ends at `at`, and return the offset at which to continue."""
-        if statement := draft.build(self._get_line_and_column):
+        if statement := builder.build(self._get_line_and_column):
             self._steps.append(statement)
         return at
 
@@ -243,23 +249,23 @@ class SqlParser(ABC):
         raise ParseError(begin, "the comment that begins with /* is not closed")
 
 
-def _check_quoted_variables(quoted: str, word: str, known: Collection[str]) -> tuple[int, str] | None:
+def _check_quoted_variables(quoted: str, word: str, variables: Collection[str]) -> tuple[int, str] | None:
     """Return (offset, error message) if a quoted string contains a known `:variable`, otherwise None.
 
     `word` is the token before the string, such as `date` in `date ':day'`.
     """
-    matches = [match for match in re.finditer(rf"(?<!:):({NAME})", quoted) if match[1] in known]
+    matches = [match for match in re.finditer(rf"(?<!:):({NAME})", quoted) if match[1] in variables]
     if not matches:
         return None
     problem = f"{matches[0][0]} within quotation marks is plain text"
     if quoted[0] in '"$':
         reason = "a variable can replace only a whole value, not part of an identifier or of code"
         return matches[0].start(), f"{problem}: {reason}"
-    mark = quoted.index("'") + 1
-    pieces, end = list[str](), mark
+    content_start = quoted.index("'") + 1
+    pieces, end = list[str](), content_start
     for match in [*matches, None]:
         if text := quoted[end : match.start() if match else -1]:
-            pieces.append(f"{quoted[:mark]}{text}'")
+            pieces.append(f"{quoted[:content_start]}{text}'")
         if match:
             pieces.append(match[0])
             end = match.end()

@@ -59,10 +59,10 @@ class Statement:
     first: int = 0
     """The offset of the first keyword in `sql`, after any leading comments."""
 
-    places: tuple[tuple[int, int, int], ...] = ()
-    """A source map of (offset in `sql`, line, column), needed because `:name` and `$1` differ in length."""
+    source_map: tuple[tuple[int, int, int], ...] = ()
+    """Entries of (offset in `sql`, line, column), needed because `:name` and `$1` differ in length."""
 
-    marks: tuple[int, ...] = ()
+    parameter_offsets: tuple[int, ...] = ()
     """The offsets of $1, $2, … in `sql`."""
 
     types: tuple[int, ...] = ()
@@ -75,16 +75,16 @@ class Statement:
         """Return the SQL with `values` (by 0-based parameter index) inlined, as pgbench's simple mode sends it."""
         sql = self.sql
         for number in sorted(values, reverse=True):
-            at = self.marks[number]
+            at = self.parameter_offsets[number]
             sql = sql[:at] + values[number] + sql[at + len(f"${number + 1}") :]
         return sql
 
     def format_position(self, position: bytes | str | None) -> str:
         """Convert the 1-based error position from a server to "line:column" in the script, or "line" without one."""
-        if not position or not self.places:
+        if not position or not self.source_map:
             return str(self.line)
         at = int(position) - 1
-        offset, line, column = self.places[bisect.bisect_right(self.places, at, key=lambda part: part[0]) - 1]
+        offset, line, column = self.source_map[bisect.bisect_right(self.source_map, at, key=lambda part: part[0]) - 1]
         before, newline, last = self.sql[offset:at].rpartition("\n")
         return f"{line + before.count(newline) + 1}:{len(last) + 1}" if newline else f"{line}:{column + len(last)}"
 
@@ -147,7 +147,7 @@ class JumpStep:
 class PipelineCommand:
     """A pipeline command. Statements between `start` and `end` are sent without waiting for results."""
 
-    does: Literal["start", "sync", "end"]
+    action: Literal["start", "sync", "end"]
     line: int
 
 
@@ -183,7 +183,7 @@ class Script:
 
     @property
     def sleeps_s(self) -> float:
-        """The sum of the constant sleeps outside \\if branches, or the longest constant sleep if that is more."""
+        """The total constant sleep time outside \\if branches, but at least the longest single constant sleep."""
         sleeps = {
             i: to_double(step.time.value) * step.unit_s
             for i, step in enumerate(self.steps)

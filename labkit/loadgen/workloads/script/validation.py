@@ -115,10 +115,10 @@ def validate_scripts(
             validator.problems if i else _find_problems_by_reparsing(scripts, validator.names) + validator.problems
         )
         if problems:
-            lag = _build_replica_lag_hint(node, nodes[0]) if i else []
-            raise BadInput([*dict.fromkeys(problems), *lag])
+            lag_hint = _build_replica_lag_hint(node, nodes[0]) if i else []
+            raise BadInput([*dict.fromkeys(problems), *lag_hint])
         current = current if i else validated  # keep the values and types from the primary
-    parameters = {key: values for key, (values, state) in trials.items() if not state}
+    parameters = {key: values for key, (values, sqlstate) in trials.items() if not sqlstate}
     return ValidatedScripts(tuple(current), tuple(map(tuple, write_reasons)), parameters)
 
 
@@ -138,9 +138,9 @@ def _find_problems_by_reparsing(scripts: Sequence[Script], names: set[str]) -> l
 
 def _build_replica_lag_hint(replica: Node, primary: Node) -> list[str]:
     """Return a hint if the replica lags behind the primary, because a new table may not have reached it yet."""
-    behind = (primary.lsn().flushed or 0) - (replica.lsn().replayed or 0)
-    message = f"{replica.name} is {format_quantity(behind, 'byte')} of WAL behind {primary.name}"
-    return [f"{message}; if it lacks a new table, let it catch up, or leave it out"] if behind > 0 else []
+    lag_bytes = (primary.lsn().flushed or 0) - (replica.lsn().replayed or 0)
+    message = f"{replica.name} is {format_quantity(lag_bytes, 'byte')} of WAL behind {primary.name}"
+    return [f"{message}; if it lacks a new table, let it catch up, or leave it out"] if lag_bytes > 0 else []
 
 
 _Trials = dict[tuple[str, int], tuple[Sequence[bytes | None], bytes]]
@@ -156,11 +156,11 @@ class _ScriptValidator:
         """`trials` holds the primary's trial runs. `replica` is this server's name, or empty for the primary."""
         self._connection, self._pgconn, self._timeout_s = connection, connection.pgconn, timeout_s
         self._trials, self._replica = trials, replica
-        self._prefix = f"{replica}, a replica, rejects the statement: " if replica else ""
+        self._error_prefix = f"{replica}, a replica, rejects the statement: " if replica else ""
         self._samples: list[Variables] = [{**variables, "client_id": 0} for _ in range(_TYPE_SAMPLES)]
         self._variables = self._samples[0]  # Trial runs use the first sample.
         self.names = {*self._variables}
-        self._column_types: dict[str, int] = {}  # types of `-- values` variables that their values do not imply
+        self._column_types: dict[str, int] = {}  # types of `-- values` variables that cannot be inferred from text
         self._string_variables = {*variables}  # string variables, which pgbench would inline as SQL
         self._names_incomplete = False  # whether a statement with \gset or \aset failed to prepare
         self._settings_lost = False  # whether an earlier SET in the script was rolled back
@@ -223,19 +223,21 @@ class _ScriptValidator:
         limited = f"{prefix}{step.query}\n) AS labkit LIMIT {MAX_VALUE_ROWS + 1}"
         self._execute(b"BEGIN READ ONLY")
         self._pgconn.send_query_params(limited.encode(), None)
-        result, place = self._wait_for_result(), f"{name}:{step.line}"
+        result, location = self._wait_for_result(), f"{name}:{step.line}"
         self._execute(b"ROLLBACK")
         if result.status != pq.ExecStatus.TUPLES_OK:
             if position := result.error_field(pq.DiagnosticField.STATEMENT_POSITION):
-                place += f":{step.column + min(int(position) - 1 - len(prefix), len(step.query))}"
-            self.problems.append(f"{place}: {_format_error(result)}")
+                location += f":{step.column + min(int(position) - 1 - len(prefix), len(step.query))}"
+            self.problems.append(f"{location}: {_format_error(result)}")
             return step
         if result.nfields != len(step.names):
-            self.problems.append(f"{place}: `-- values` has {len(step.names)} names for {result.nfields} columns")
+            self.problems.append(f"{location}: `-- values` has {len(step.names)} names for {result.nfields} columns")
         elif not result.ntuples:
-            self.problems.append(f"{place}: the query returns no row to take values from")
+            self.problems.append(f"{location}: the query returns no row to take values from")
         elif result.ntuples > MAX_VALUE_ROWS:
-            self.problems.append(f"{place}: more than {MAX_VALUE_ROWS:,} rows are too many; add LIMIT {MAX_VALUE_ROWS}")
+            self.problems.append(
+                f"{location}: more than {MAX_VALUE_ROWS:,} rows are too many; add LIMIT {MAX_VALUE_ROWS}"
+            )
         else:
             is_integer = [result.ftype(column) in _INTEGER_OIDS for column in range(result.nfields)]
             for column, variable in enumerate(step.names):
@@ -249,29 +251,29 @@ class _ScriptValidator:
         return step
 
     def _validate_statement(self, step: Statement, key: tuple[str, int]) -> Statement:
-        place, pgconn, prepared = f"{key[0]}:{step.line}", self._pgconn, b"asked_%d" % next(self._statement_numbers)
+        location, pgconn, prepared = f"{key[0]}:{step.line}", self._pgconn, b"asked_%d" % next(self._statement_numbers)
         if step.is_copy:
-            self.problems.append(f"{place}: COPY is not supported")
+            self.problems.append(f"{location}: COPY is not supported")
             return step
         step = step if self._replica else dataclasses.replace(step, types=self._infer_types(step))
         result = self._prepare(step.sql, step.types, prepared)
         unknown = [
             name for name in dict.fromkeys(step.variables) if name not in self.names and not self._names_incomplete
         ]
-        self.problems += [f"{place}: variable :{name} is used before it is set" for name in unknown]
+        self.problems += [f"{location}: variable :{name} is used before it is set" for name in unknown]
         if result.status != pq.ExecStatus.COMMAND_OK:
             self.problems.append(
-                f"{_format_error_location(step, key[0], result)}: {self._prefix}{_format_error(result, step)}"
+                f"{_format_error_location(step, key[0], result)}: {self._error_prefix}{_format_error(result, step)}"
             )
             self._names_incomplete = self._names_incomplete or step.into is not None
             return step
         if not self._replica:
-            self.problems += [f"{place}: {why}" for why in self._find_pgbench_differences(step)]
+            self.problems += [f"{location}: {reason}" for reason in self._find_pgbench_differences(step)]
         pgconn.send_describe_prepared(prepared)
         described = self._wait_for_result()
         columns = {decode_text(described.fname(i) or b""): described.ftype(i) for i in range(described.nfields)}
         self.problems += [
-            f"{place}: the result has no column {expected.column}, which is expected not to be null"
+            f"{location}: the result has no column {expected.column}, which is expected not to be null"
             for expected in step.expects
             if isinstance(expected, ExpectedNotNull) and expected.column not in columns
         ]
@@ -282,7 +284,7 @@ class _ScriptValidator:
             for variables in self._samples:
                 variables[name] = None if variables is self._variables else _SUBSTITUTE_VALUES.get(kind, "")
         if step.begins_transaction:
-            self._try_begin_statement(step, place)
+            self._try_begin_statement(step, location)
         elif not step.is_transaction_control and not unknown:
             self._try_statement_read_only(step, prepared, key, parameters)
         return dataclasses.replace(
@@ -301,16 +303,20 @@ class _ScriptValidator:
 
         If the server rejects that type, as in `name = 9`, let the server infer it, as with `pgbench -M prepared`.
         """
-        usual = {
+        common_types = {
             name: parameter_types.find_most_common_type(encode_parameter(sample.get(name)) for sample in self._samples)
             for name in step.variables
         }
-        wanted = tuple(self._column_types.get(name, usual[name]) for name in step.variables)
-        types = (parameter_types.UNTYPED,) * len(wanted)
-        if wanted == types or self._can_prepare(step.sql, wanted) or not self._can_prepare(step.sql, types):
-            return wanted
-        for at, kind in enumerate(wanted):
-            candidate = (*types[:at], kind, *types[at + 1 :])
+        literal_types = tuple(self._column_types.get(name, common_types[name]) for name in step.variables)
+        types = (parameter_types.UNTYPED,) * len(literal_types)
+        if (
+            literal_types == types
+            or self._can_prepare(step.sql, literal_types)
+            or not self._can_prepare(step.sql, types)
+        ):
+            return literal_types
+        for index, kind in enumerate(literal_types):
+            candidate = (*types[:index], kind, *types[index + 1 :])
             types = candidate if self._can_prepare(step.sql, candidate) else types
         return types
 
@@ -320,81 +326,85 @@ class _ScriptValidator:
         Statements are only prepared for this check, not executed.
         """
         problems = []
-        zeros = {at: "0" for at, kind in enumerate(step.types) if kind in parameter_types.INTEGER_TYPES}
+        zeros = {index: "0" for index, kind in enumerate(step.types) if kind in parameter_types.INTEGER_TYPES}
         if zeros and _get_sqlstate(self._prepare(step.inline_values(zeros), step.types)) == _INVALID_COLUMN_REFERENCE:
-            why = (
+            reason = (
                 "a variable alone in ORDER BY, GROUP BY or DISTINCT ON is a column number in pgbench, but not in labkit"
             )
-            problems.append(f"{why}; write the number, or choose between statements with \\if")
-        for at, name in enumerate(step.variables):
+            problems.append(f"{reason}; write the number, or choose between statements with \\if")
+        for index, name in enumerate(step.variables):
             text = self._variables.get(name)
             if name not in self._string_variables or not isinstance(text, str) or not text.strip() or text.isdigit():
                 continue
-            is_cast = step.sql.startswith("::", step.marks[at] + len(f"${at + 1}"))
+            is_cast = step.sql.startswith("::", step.parameter_offsets[index] + len(f"${index + 1}"))
             if parameter_types.infer_literal_type(encode_parameter(text) or b"") or (
                 is_cast and not text.endswith(("'", ")"))
             ):
                 continue
             if self._can_prepare(
-                step.inline_values({at: text}), (*step.types[:at], parameter_types.INT4, *step.types[at + 1 :])
+                step.inline_values({index: text}), (*step.types[:index], parameter_types.INT4, *step.types[index + 1 :])
             ):
                 hint = f"write that SQL in its place; for a string, pass it without quotes and write :{name}::text"
                 problems.append(f"pgbench reads the value of :{name} as SQL, and labkit sends it as a string; {hint}")
         return problems
 
-    def _try_begin_statement(self, step: Statement, place: str) -> None:
+    def _try_begin_statement(self, step: Statement, location: str) -> None:
         """Try the script's BEGIN: a replica rejects serializable and read-write transactions."""
         result = self._execute(step.sql.encode())
         result = result if result.status != pq.ExecStatus.COMMAND_OK else self._execute(_WRITES_ALLOWED)
         self._execute(b"ROLLBACK")
         if result.status != pq.ExecStatus.TUPLES_OK:
-            self.problems.append(f"{place}: {self._prefix}{_format_error(result)}")
+            self.problems.append(f"{location}: {self._error_prefix}{_format_error(result)}")
         elif result.get_value(0, 0) == b"t":
-            self.writes.append(f"{place}: the statement begins a transaction that may write")
+            self.writes.append(f"{location}: the statement begins a transaction that may write")
 
     def _try_statement_read_only(
         self, step: Statement, prepared: bytes, key: tuple[str, int], values: Sequence[bytes | None]
     ) -> None:
         """Run the statement in a read-only transaction, and record whether it writes or fails."""
-        parameters, primary_state = self._trials.get(key, (values, b""))
+        parameters, primary_sqlstate = self._trials.get(key, (values, b""))
         self._execute(b"BEGIN READ ONLY")
         self._pgconn.send_query_params(
             step.sql.encode(), parameters, parameter_types.choose_types_for_values(step.types, parameters)
         )
         result = self._wait_for_result()
-        after = self._execute(_WRITES_ALLOWED)
+        writes_allowed = self._execute(_WRITES_ALLOWED)
         self._execute(b"ROLLBACK")
-        place = _format_error_location(step, key[0], result)
-        may_write = after.status == pq.ExecStatus.TUPLES_OK and after.get_value(0, 0) == b"t"
+        location = _format_error_location(step, key[0], result)
+        may_write = writes_allowed.status == pq.ExecStatus.TUPLES_OK and writes_allowed.get_value(0, 0) == b"t"
         if may_write or step.may_allow_writes:
-            self.writes.append(f"{place}: the statement allows later statements to write")
-        state = _get_sqlstate(result)
-        if state in _WRITE_SQLSTATES:
-            self.writes.append(f"{place}: {_format_error(result)}")
+            self.writes.append(f"{location}: the statement allows later statements to write")
+        sqlstate = _get_sqlstate(result)
+        if sqlstate in _WRITE_SQLSTATES:
+            self.writes.append(f"{location}: {_format_error(result)}")
             # The error came before the privilege check. EXPLAIN checks privileges without running the statement.
             nulls = b", ".join([b"NULL"] * len(parameters))
             result = self._execute(b"EXPLAIN EXECUTE %b%b" % (prepared, b"(%b)" % nulls if nulls else b""))
-            state = _get_sqlstate(result)
+            sqlstate = _get_sqlstate(result)
         if not self._replica:
-            self._trials[key] = parameters, state
-        if state == _QUERY_CANCELED:
+            self._trials[key] = parameters, sqlstate
+        if sqlstate == _QUERY_CANCELED:
             self.problems.append(
-                f"{place}: no response within {self._timeout_s:g} s, the shorter of {_TIMEOUT_SOURCES}"
+                f"{location}: no response within {self._timeout_s:g} s, the shorter of {_TIMEOUT_SOURCES}"
             )
-        elif state == _LOCK_NOT_AVAILABLE:
-            self.problems.append(f"{place}: the statement waits for a lock that another session holds")
-        elif self._replica and state not in (b"", primary_state) and not state.startswith(_UNRELATED_ERROR_CLASSES):
+        elif sqlstate == _LOCK_NOT_AVAILABLE:
+            self.problems.append(f"{location}: the statement waits for a lock that another session holds")
+        elif (
+            self._replica
+            and sqlstate not in (b"", primary_sqlstate)
+            and not sqlstate.startswith(_UNRELATED_ERROR_CLASSES)
+        ):
             hint = "measure it on the primary alone, or keep the script there with a comment `-- writes`"
-            self.problems.append(f"{place}: {self._prefix}{_format_error(result)}; {hint}")
-        elif state.startswith(_STATIC_ERROR_CLASSES) or (
-            # After a rejected write or a rolled-back SET, the error may only be due to that missing effect.
-            state
+            self.problems.append(f"{location}: {self._error_prefix}{_format_error(result)}; {hint}")
+        elif sqlstate.startswith(_STATIC_ERROR_CLASSES) or (
+            # Ignore the error after a rejected write or a rolled-back SET, which may be its real cause.
+            sqlstate
             and not step.variables
             and not (self.writes or self._settings_lost)
-            and not state.startswith(_UNRELATED_ERROR_CLASSES)
+            and not sqlstate.startswith(_UNRELATED_ERROR_CLASSES)
         ):
-            self.problems.append(f"{place}: {_format_error(result)}")
-        elif not state and step.into is not None and result.ntuples:
+            self.problems.append(f"{location}: {_format_error(result)}")
+        elif not sqlstate and step.into is not None and result.ntuples:
             for column in range(result.nfields):
                 if (value := result.get_value(result.ntuples - 1, column)) is not None:
                     for variables in self._samples:

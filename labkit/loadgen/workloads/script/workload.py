@@ -50,7 +50,7 @@ class ScriptWorkload:
 
     @property
     def read_write_label(self) -> str:
-        """A label for loads that choose reads and writes separately; weights appear only among scripts of one kind."""
+        """The label if reads and writes are chosen separately. A sole reading or writing script shows no weight."""
         kinds = self.writing or (False,) * len(self.scripts)
         return ",".join(
             f"{script.name}@{weight}" if kinds.count(kind) > 1 else script.name

@@ -66,7 +66,7 @@ BALANCER = BalancerSpec(
     default_routes=("leastconn",),
     health_checks="http",
     programs=_build_processes,
-    look=_list_backends,
+    list_backends=_list_backends,
 )
 
 
@@ -116,7 +116,10 @@ def _build_cluster_config(endpoint: FrontendEndpoint, config: BalancerConfig) ->
                 "unhealthy_threshold": 2,
                 "healthy_threshold": 2,
                 # A status that is not listed as retriable would mark the node unhealthy after a single check.
-                "http_health_check": {"path": endpoint.asks, "retriable_statuses": [{"start": 201, "end": 600}]},
+                "http_health_check": {
+                    "path": endpoint.health_check_path,
+                    "retriable_statuses": [{"start": 201, "end": 600}],
+                },
             }
         ],
         "load_assignment": {"cluster_name": endpoint.name, "endpoints": [{"lb_endpoints": nodes}]},

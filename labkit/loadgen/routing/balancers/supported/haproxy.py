@@ -50,7 +50,7 @@ BALANCER = BalancerSpec(
     default_routes=("roundrobin", "leastconn"),
     health_checks="http",
     programs=_build_processes,
-    look=_list_backends,
+    list_backends=_list_backends,
 )
 
 
@@ -64,7 +64,7 @@ def _render_listen_section(endpoint: FrontendEndpoint, config: BalancerConfig) -
             f"    bind {config.host}:{endpoint.port}",
             f"    balance {config.mode}",
             "    option httpchk",
-            f"    http-check send meth GET uri {endpoint.asks}",
+            f"    http-check send meth GET uri {endpoint.health_check_path}",
             "    http-check expect status 200",
             *servers,
             "",

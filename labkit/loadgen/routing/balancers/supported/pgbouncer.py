@@ -90,9 +90,9 @@ BALANCER = BalancerSpec(
     health_checks="none",
     # Use SIGKILL: PgBouncer has nothing to clean up, and since 1.23 it waits for clients after other signals.
     # The fallback is for Windows, which has no SIGKILL but must be able to import this module.
-    ended_by=getattr(signal, "SIGKILL", signal.SIGTERM),
+    stop_signal=getattr(signal, "SIGKILL", signal.SIGTERM),
     programs=_build_processes,
-    look=_list_backends,
+    list_backends=_list_backends,
     check=_check_platform_and_version,
 )
 

@@ -25,7 +25,7 @@ _WRITER_APP_NAME = "labkit-write"
 
 
 def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
-    """Yield the Pgpool-II process. With `max_lag_bytes`, the primary serves the reads of a replica that lags more."""
+    """Yield the Pgpool-II process. If a replica lags by more than `max_lag_bytes`, the primary serves its reads."""
     app, admin = config.nodes[0].app, config.nodes[0].admin
     text = _CONFIG_TEMPLATE.format(
         host=config.host,
@@ -72,9 +72,9 @@ BALANCER = BalancerSpec(
     health_checks="sql",
     writer={"application_name": _WRITER_APP_NAME},
     # SIGINT requests a fast shutdown, which releases shared memory and does not wait for clients.
-    ended_by=signal.SIGINT,
+    stop_signal=signal.SIGINT,
     programs=_build_processes,
-    look=_list_backends,
+    list_backends=_list_backends,
 )
 
 
