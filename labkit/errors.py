@@ -93,7 +93,7 @@ class LabkitError(deprecation.LegacyAttributeSupport, Exception):
     @staticmethod
     def from_dict(plain: Mapping[str, Any]) -> LabkitError:
         """Rebuild an error from `as_dict`. The result is always a plain LabkitError, never a subclass."""
-        remedies = [Remedy.from_dict(each) for each in plain["remedies"]]
+        remedies = [Remedy.from_dict(remedy) for remedy in plain["remedies"]]
         error = LabkitError(plain["reason"], node=plain["node"], remedy=remedies, log_tail=plain["log_tail"])
         error.exit_code = plain["exit_code"]
         for note in plain["notes"]:
@@ -104,12 +104,14 @@ class LabkitError(deprecation.LegacyAttributeSupport, Exception):
 def format_caller_line(error: BaseException) -> list[str]:
     """Return the line of the user's code that called labkit, as a one-item list; empty if it is unknown."""
     frames = traceback.extract_tb(error.__traceback__)
-    outside = list(itertools.takewhile(lambda frame: not Path(frame.filename).is_relative_to(_PACKAGE_FOLDER), frames))
-    return [f"line {frame.lineno}: {frame.line}" for frame in outside[-1:] if frame.line]
+    user_frames = list(
+        itertools.takewhile(lambda frame: not Path(frame.filename).is_relative_to(_PACKAGE_FOLDER), frames)
+    )
+    return [f"line {frame.lineno}: {frame.line}" for frame in user_frames[-1:] if frame.line]
 
 
-def _unpickle(kind: type[LabkitError], args: tuple[Any, ...]) -> LabkitError:
-    return kind.__new__(kind, *args)
+def _unpickle(error_class: type[LabkitError], args: tuple[Any, ...]) -> LabkitError:
+    return error_class.__new__(error_class, *args)
 
 
 class BadInput(LabkitError):
@@ -125,8 +127,8 @@ class BadInput(LabkitError):
         self.problems = [problems] if isinstance(problems, str) else list(problems)
         self.subject = subject
         listed = "\n".join(f"  - {problem}" for problem in self.problems)
-        several = f"{len(self.problems)} problems in the {subject}:\n{listed}"
-        super().__init__(self.problems[0] if len(self.problems) == 1 else several, remedy=remedy)
+        problem_list = f"{len(self.problems)} problems in the {subject}:\n{listed}"
+        super().__init__(self.problems[0] if len(self.problems) == 1 else problem_list, remedy=remedy)
 
 
 class ClusterError(LabkitError):

@@ -37,8 +37,9 @@ class _LazyCommands(UserDict[str, click.Command]):
 
     def __getitem__(self, name: str) -> click.Command:
         if name in _MODULES and self.data[name].callback is None:
-            defined = vars(import_module(f"labkit.cli.{_MODULES[name]}")).values()
-            self.data[name] = next(each for each in defined if isinstance(each, click.Command) and each.name == name)
+            members = vars(import_module(f"labkit.cli.{_MODULES[name]}")).values()
+            commands = (member for member in members if isinstance(member, click.Command))
+            self.data[name] = next(command for command in commands if command.name == name)
         return self.data[name]
 
 

@@ -71,7 +71,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
         ]
         print_result(as_json, content)
     else:
-        open_ended = 0
+        in_flight = 0
         for number, result in audits.items():
             remark = " (this replication setting may lose rows)" if number in loss_allowed else ""
             verdict_text = _describe_verdict(result.verdict, result.reason, result.counts)
@@ -81,12 +81,12 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
                     click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_integer(count):>12}")
                 for name in audit.DEFECT_CLASSES:
                     _print_key_ranges(name, getattr(result, name))
-        # The trial's verdict has already reported an unreadable run.
+        # Ignore an unreadable run here: the trial's verdict has already reported it.
         with contextlib.suppress(RunUnreadable):
-            open_ended = audit.count_in_flight(run)
-        if open_ended:
+            in_flight = audit.count_in_flight(run)
+        if in_flight:
             click.echo(
-                f"{counted(open_ended, 'transaction has', 'transactions have')} no outcome: labkit was killed "
+                f"{counted(in_flight, 'transaction has', 'transactions have')} no outcome: labkit was killed "
                 "mid-transaction. If the whole machine crashed, the last second of the ledger may be missing too"
             )
     for error in damaged:
@@ -124,17 +124,19 @@ def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
     blocks = run.blocks_of(ConsistencyBlock)
     chosen = [block for block in blocks if number in (None, block.block)]
     if not chosen:
-        raise BadInput(
-            f"--block: {run.id} has no block {number}; there are {_format_range([each.block for each in blocks])}"
-        )
+        raise BadInput(f"--block: {run.id} has no block {number}; there are {_format_range([b.block for b in blocks])}")
     anomalies = {block.block: consistency.recheck_block(run, block).found for block in chosen}
     mismatched, lines = [block for block in chosen if anomalies[block.block] != block.found], []
     for block in chosen:
-        seen = [f"{each.anomaly} {each.count:,} of {each.chances:,}" for each in anomalies[block.block] if each.count]
+        descriptions = [
+            f"{tally.anomaly} {tally.count:,} of {tally.chances:,}" for tally in anomalies[block.block] if tally.count
+        ]
         differs = " (differs from run.json)" if block in mismatched else ""
-        lines.append(f"block {block.block} {block.cell}: {', '.join(seen) or 'no anomaly'}{differs}")
+        lines.append(f"block {block.block} {block.cell}: {', '.join(descriptions) or 'no anomaly'}{differs}")
     print_result(
-        as_json, [{"block": n, "found": [each.as_json() for each in counts]} for n, counts in anomalies.items()], *lines
+        as_json,
+        [{"block": n, "found": [tally.as_json() for tally in counts]} for n, counts in anomalies.items()],
+        *lines,
     )
     return 1 if mismatched else 0
 
@@ -168,7 +170,7 @@ def _format_combination_suffix(run: Run, trial: TrialBlock | ManagedFailoverBloc
 def _print_recorded_verdicts(run: Run, trials: Sequence[TrialBlock | ManagedFailoverBlock], as_json: bool) -> None:
     """Print the verdicts that were stored in run.json when the run was recorded."""
     rows = [b.model_dump(include={"block", "verdict", "reason", "counts"}) | {"recorded": True} for b in trials]
-    lines = ["verdicts from when it was recorded (run.json), not checked again:"] if trials else []
+    lines = ["verdicts stored in run.json, not checked again:"] if trials else []
     for b in trials:
         verdict_text = _describe_verdict(b.verdict, b.reason, b.counts.as_json() if b.counts else {})
         lines.append(f"trial {b.block}{_format_combination_suffix(run, b)}: {verdict_text}")

@@ -80,5 +80,5 @@ def _build_psql_command(get_conninfo: Callable[[], str], folder: Path, owns_serv
     shown = {name: keywords[name] for name in _SHOWN_KEYS if name in keywords}
     # Require SCRAM: the command may be reused after the balancer has stopped and another user has taken its port.
     # This is an environment variable because psql before 16 rejects the keyword require_auth.
-    guard = f"PGREQUIREAUTH={SCRAM} " if owns_servers else ""
-    return f"{guard}psql '{make_conninfo('', **shown, passfile=str(passfile))}'"
+    require_scram = f"PGREQUIREAUTH={SCRAM} " if owns_servers else ""
+    return f"{require_scram}psql '{make_conninfo('', **shown, passfile=str(passfile))}'"

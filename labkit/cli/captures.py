@@ -25,12 +25,14 @@ _MAX_SCRIPTS_SHOWN, _LINE_WIDTH = 10, 120
     "-o", "--output", type=click.Path(path_type=Path), default="captured", show_default=True, help="Folder to create."
 )
 @click.option("--seconds", type=float, default=0.0, help="Count only the calls made during this many seconds.")
-@click.option("--database", default="", help="Database to read from the log.  [default: the server's or busiest]")
+@click.option(
+    "--database", default="", help="Database to read from the log.  [default: the attached or the busiest one]"
+)
 @click.option("--encoding", default="", help="Encoding of a non-UTF-8 log.  [default: the server's, or guessed]")
 @click.option(
     "--most", type=int, default=128, show_default=True, help="How many statements to keep, most frequent first."
 )
-@click.option("--values", type=int, default=100, show_default=True, help="How many values to keep for a parameter.")
+@click.option("--values", type=int, default=100, show_default=True, help="How many values to keep per parameter.")
 @click.option("--dry-run", is_flag=True, help="Show what would be sent to the servers; send and write nothing.")
 @as_json_option
 def capture_command(
@@ -87,12 +89,12 @@ def _format_capture_summary(workload: CapturedWorkload) -> Iterator[str]:
     def format_shares(calls: float, time_ms: float) -> str:
         return f"{_format_percentage(calls, workload.calls):>8} {_format_percentage(time_ms, workload.time_ms):>8}"
 
-    kept = sum(script.calls for script in workload.scripts)
-    reads = sum(script.calls for script in workload.scripts if not script.writes)
+    kept_calls = sum(script.calls for script in workload.scripts)
+    read_calls = sum(script.calls for script in workload.scripts if not script.writes)
     yield f"From {workload.source}: {format_quantity(workload.calls, 'call')}."
     scripts = format_quantity(len(workload.scripts), "script")
-    captured = f"{format_quantity(kept, 'call')} ({_format_percentage(kept, workload.calls)})"
-    yield f"Kept {captured} in {scripts}; {_format_percentage(reads, kept)} of them are read-only."
+    captured = f"{format_quantity(kept_calls, 'call')} ({_format_percentage(kept_calls, workload.calls)})"
+    yield f"Kept {captured} in {scripts}; {_format_percentage(read_calls, kept_calls)} of them are read-only."
     yield from [summarize_entry_counts(workload.log_entries)] if workload.log_entries else ()
     yield f"\n{'calls':>8} {'time':>8}"
     width = max(len(script.name) for script in workload.scripts[:_MAX_SCRIPTS_SHOWN])
@@ -101,24 +103,26 @@ def _format_capture_summary(workload: CapturedWorkload) -> Iterator[str]:
         line = f"{format_shares(script.calls, script.time_ms)}  {access:<5}  {script.name:<{width}}  {script.statement}"
         yield line if len(line) <= _LINE_WIDTH else f"{line[: _LINE_WIDTH - 1]}…"
     if rest := workload.scripts[_MAX_SCRIPTS_SHOWN:]:
-        calls, time_ms = sum(each.calls for each in rest), sum(each.time_ms for each in rest)
+        calls, time_ms = sum(script.calls for script in rest), sum(script.time_ms for script in rest)
         yield f"{format_shares(calls, time_ms)}  {format_quantity(len(rest), 'more script')}"
     if workload.left_out:
         yield "\nLeft out:"
-    for each in workload.left_out:
-        yield f"{format_shares(each.calls, each.time_ms)}  {each.why}"
+    for omitted in workload.left_out:
+        yield f"{format_shares(omitted.calls, omitted.time_ms)}  {omitted.why}"
     notes = [*workload.notes]
     if guessed := sum(bool(script.guesses) for script in workload.scripts):
         notes.append(f"{format_quantity(guessed, 'script has', 'scripts have')} guessed values: look for `-- Guessed`.")
     yield from ["", *notes] if notes else ()
 
 
-def _format_next_steps(workload: CapturedWorkload, folder: Path, left_out: str, weights: str) -> Iterator[str]:
+def _format_next_steps(
+    workload: CapturedWorkload, folder: Path, left_out_file: str, weights_file: str
+) -> Iterator[str]:
     name = shlex.quote(str(folder))
     yield f"The scripts in {name} hold your users' data. Only you may read them; each run stores a copy."
-    yield f"more     {shlex.quote(str(folder / left_out))}"
+    yield f"more     {shlex.quote(str(folder / left_out_file))}"
     yield f"labkit   labkit run read-scaling -p provider=attach -p workload={name} --dry-run"
     encoding = "" if all(script.text.isascii() for script in workload.scripts) else "PGCLIENTENCODING=UTF8 "
-    yield f"pgbench  cd {name} && {encoding}pgbench -n -T 10 $(cat {weights}) DATABASE"
+    yield f"pgbench  cd {name} && {encoding}pgbench -n -T 10 $(cat {weights_file}) DATABASE"
     if any(script.writes for script in workload.scripts):
         yield "Some scripts write: run them on a copy of the database. Writing requires -p setup=none."

@@ -127,8 +127,8 @@ def up_command(
         timings=manager_status.parse_timings(parse_assignments(timings)) or None,
         stores=stores,
     )
-    described = [describe_cluster(cluster)]
-    print_result(as_json, described, *_format_cluster_status(described))
+    statuses = [describe_cluster(cluster)]
+    print_result(as_json, statuses, *_format_cluster_status(statuses))
 
 
 @click.command("status")
@@ -137,21 +137,21 @@ def up_command(
 @as_json_option
 def status_command(name: str | None, provider_name: str, as_json: bool) -> None:
     """Show each cluster's nodes: role, port, process, LSN, lag and directory."""
-    source = get_provider(provider_name)
-    names = source.names()
+    provider = get_provider(provider_name)
+    names = provider.names()
     if name is not None and name not in names:
-        known = make_text_remedy(f"there are: {', '.join(names)}")
+        list_existing = make_text_remedy(f"there are: {', '.join(names)}")
         create = Remedy("up", "makes one", name=name, provider=provider_name)
-        raise BadInput(f"there is no cluster {name!r}", remedy=known if names else create)
-    described = []
+        raise BadInput(f"there is no cluster {name!r}", remedy=list_existing if names else create)
+    statuses = []
     for listed_name in names if name is None else [name]:
         cluster = up_down.find(listed_name, provider=provider_name)
-        described.append(
+        statuses.append(
             describe_cluster(cluster) if cluster else _describe_incomplete_cluster(listed_name, provider_name)
         )
     hint = error_text.format_remedies([Remedy("up", "finds or creates one", provider=provider_name)])
     print_result(
-        as_json, described, *(_format_cluster_status(described) if described else [f"there is no cluster; {hint}"])
+        as_json, statuses, *(_format_cluster_status(statuses) if statuses else [f"there is no cluster; {hint}"])
     )
 
 
@@ -182,9 +182,11 @@ def down_command(
         raise BadInput(f"give --name or {'--all' if every else '--of-runs'}, not both")
     if age is not None and not several:
         raise BadInput("--older-than filters several clusters; add --of-runs or --all")
-    source = get_provider(provider_name)
+    provider = get_provider(provider_name)
     existing = [
-        cluster_id for cluster_id in source.names() if _matches_down_filters(cluster_id, source.declared, of_runs, age)
+        cluster_id
+        for cluster_id in provider.names()
+        if _matches_down_filters(cluster_id, provider.declared, of_runs, age)
     ]
     results = []
     failures: dict[str, ClusterError] = {}
@@ -195,7 +197,7 @@ def down_command(
             if not several:
                 raise
             failures[cluster_id] = error
-        state = "absent" if cluster_id not in existing else "stopped" if cluster_id in source.names() else "removed"
+        state = "absent" if cluster_id not in existing else "stopped" if cluster_id in provider.names() else "removed"
         results.append({"name": cluster_id, "state": "left" if cluster_id in failures else state})
     print_result(as_json, results, *(f"cluster {row['name']}: {row['state']}" for row in results))
     if failures:
@@ -284,21 +286,25 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
         "problem": _format_problems(problems),
         "nodes": nodes,
         "inactive_slots": [dataclasses.asdict(slot) for slot in slots],
-        "conflicting_primaries": [dataclasses.asdict(each) for each in primaries],
+        "conflicting_primaries": [dataclasses.asdict(competitor) for competitor in primaries],
     }
 
 
 def _check_for_blocked_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
-    """Return a list with one error if commits wait for disconnected synchronous replicas; otherwise an empty list."""
+    """Return `[error]` if commits wait for disconnected synchronous replicas, and [] otherwise."""
     try:
         stall_diagnosis.check_sync_replicas(primary, deadline_s=0.0)
     except ClusterError as error:
         if not isinstance(cluster, ManagedCluster):
-            current = offline_state.read_timeline(primary) or 0
-            older = [node for node in cluster.nodes if 0 < (offline_state.read_timeline(node) or 0) < current]
-            replaced = [node for node in older if offline_state.has_standby_signal(node) is False]
-            finish = [cluster.remedy("failover", "makes the replicas follow it", old=node.name) for node in replaced]
-            error.remedies = tuple(finish) or error.remedies
+            timeline = offline_state.read_timeline(primary) or 0
+            on_older_timeline = [
+                node for node in cluster.nodes if 0 < (offline_state.read_timeline(node) or 0) < timeline
+            ]
+            old_primaries = [node for node in on_older_timeline if offline_state.has_standby_signal(node) is False]
+            remedies = [
+                cluster.remedy("failover", "makes the replicas follow it", old=node.name) for node in old_primaries
+            ]
+            error.remedies = tuple(remedies) or error.remedies
         return [error]
     return []
 
@@ -376,10 +382,10 @@ def _format_node_table(nodes: Sequence[dict[str, Any]], manager_states: Mapping[
         role = node["role"] or ("no reply" if node["running"] else "down")
         lag_bytes = "-" if node["lag_bytes"] is None else f"{node['lag_bytes']:,}"
         lag_s = "-" if node["lag_s"] is None else f"{node['lag_s']:.3f}"
-        streams = " ".join(word for word in (node["replication"], node["sync_state"]) if word) or "-"
+        replication = " ".join(word for word in (node["replication"], node["sync_state"]) if word) or "-"
         yield (
             f"  {node['name']:<5} {role:<10} {node['port']:>5} {node.get('pid') or '-':>8}  {node['lsn'] or '-':<12} "
-            f"{lag_bytes:>10} {lag_s:>8}  {streams:<12}  {manager_states.get(node['name'], '')}".rstrip()
+            f"{lag_bytes:>10} {lag_s:>8}  {replication:<12}  {manager_states.get(node['name'], '')}".rstrip()
         )
     for node in nodes:
         if "data_directory" in node:

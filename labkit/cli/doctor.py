@@ -86,7 +86,7 @@ def _check_optional_programs() -> list[DoctorCheckResult]:
 
 
 def _check_docker() -> DoctorCheckResult:
-    # Imported late: slow to load, and only needed here.
+    # Imported late, because the Docker SDK is slow to load.
     from labkit.clusters.providers.docker import compose_cli
     from labkit.clusters.providers.docker.engine import Engine
 
@@ -132,11 +132,11 @@ def _check_packages() -> DoctorCheckResult:
 
 
 def _check_psycopg() -> DoctorCheckResult:
-    found = f"{psycopg.__version__}, implementation {psycopg.pq.__impl__}, libpq {psycopg.pq.version()}"
+    description = f"{psycopg.__version__}, implementation {psycopg.pq.__impl__}, libpq {psycopg.pq.version()}"
     if psycopg.pq.__impl__ in ("c", "binary"):
-        return DoctorCheckResult("psycopg", "ok", found)
+        return DoctorCheckResult("psycopg", "ok", description)
     return DoctorCheckResult(
-        "psycopg", "warn", f"{found}: the load generator would be the bottleneck", [INSTALL_BINARY_PSYCOPG_REMEDY]
+        "psycopg", "warn", f"{description}: the load generator would be the bottleneck", [INSTALL_BINARY_PSYCOPG_REMEDY]
     )
 
 
@@ -144,7 +144,7 @@ INSTALL_BINARY_PSYCOPG_REMEDY = Remedy("install", packages="psycopg[binary]")
 
 
 def _check_kernel() -> DoctorCheckResult:
-    # Imported late: slow to load, and only needed here.
+    # Imported late, because jupyter_client is slow to load.
     from jupyter_client.kernelspec import KernelSpecManager
 
     kernels = KernelSpecManager().find_kernel_specs()
@@ -156,31 +156,33 @@ def _check_kernel() -> DoctorCheckResult:
 
 
 def _check_binaries() -> DoctorCheckResult:
-    found = binaries.find_binaries()
+    postgres = binaries.find_binaries()
     supported = f"{binaries.SUPPORTED_MAJORS[0]} to {binaries.SUPPORTED_MAJORS[-1]} are supported"
-    description = f"PostgreSQL {found.version} in {found.folder} ({found.source}); {supported}"
-    if not found.missing_programs:
+    description = f"PostgreSQL {postgres.version} in {postgres.folder} ({postgres.source}); {supported}"
+    if not postgres.missing_programs:
         return DoctorCheckResult("binaries", "ok", description)
-    consequences = "; ".join(dict.fromkeys(binaries.OPTIONAL_PROGRAMS[name] for name in found.missing_programs))
+    consequences = "; ".join(dict.fromkeys(binaries.OPTIONAL_PROGRAMS[name] for name in postgres.missing_programs))
     remedy = make_env_variable_remedy("LABKIT_PG_BIN", "a folder that also contains these programs")
     return DoctorCheckResult(
-        "binaries", "warn", f"{description}. It lacks {', '.join(found.missing_programs)}: {consequences}", [remedy]
+        "binaries", "warn", f"{description}. It lacks {', '.join(postgres.missing_programs)}: {consequences}", [remedy]
     )
 
 
 def _check_account() -> DoctorCheckResult:
-    user = server_account.choose_server_account()
-    if not user.switch:
-        with user.user_name_environment() as wrapper_environment:
+    account = server_account.choose_server_account()
+    if not account.switch:
+        with account.user_name_environment() as wrapper_environment:
             remark = "; nss_wrapper provides a user name for initdb" if wrapper_environment else ""
-        return DoctorCheckResult("account", "ok", f"servers run as {user.name}, the same user as labkit{remark}")
-    found = f"labkit runs as root, servers run as {user.name}"
-    nearest = paths.clusters_folder()
-    while not nearest.exists():
-        nearest = nearest.parent
-    if not user.can_access(nearest):
-        found += f", who cannot reach {nearest}: the servers' files are stored below {server_account.FALLBACK_ROOT}"
-    return DoctorCheckResult("account", "ok", found)
+        return DoctorCheckResult("account", "ok", f"servers run as {account.name}, the same user as labkit{remark}")
+    description = f"labkit runs as root, servers run as {account.name}"
+    existing_parent = paths.clusters_folder()
+    while not existing_parent.exists():
+        existing_parent = existing_parent.parent
+    if not account.can_access(existing_parent):
+        description += (
+            f", who cannot reach {existing_parent}: the servers' files are stored below {server_account.FALLBACK_ROOT}"
+        )
+    return DoctorCheckResult("account", "ok", description)
 
 
 def _check_ports() -> DoctorCheckResult:
@@ -193,36 +195,36 @@ def _check_disk() -> DoctorCheckResult:
     while not folder.exists():
         folder = folder.parent
     free = psutil.disk_usage(str(folder)).free
-    found = f"{format_gib(free)} free for {paths.data_folder()}"
+    description = f"{format_gib(free)} free for {paths.data_folder()}"
     if not os.access(folder, os.W_OK):
         return DoctorCheckResult(
             "disk", "fail", f"{folder} is not writable", [make_env_variable_remedy("LABKIT_DATA", "a writable folder")]
         )
     if free < 3 * startup_checks.DISK_BYTES_PER_NODE:
-        return DoctorCheckResult("disk", "fail", found, startup_checks.DISK_FULL_REMEDIES)
+        return DoctorCheckResult("disk", "fail", description, startup_checks.DISK_FULL_REMEDIES)
     if free < MIN_DISK_BYTES:
-        found += f"; a million users on three nodes take {MIN_DISK_BYTES // GIB} GiB"
-        return DoctorCheckResult("disk", "warn", found, startup_checks.DISK_FULL_REMEDIES)
-    return DoctorCheckResult("disk", "ok", found)
+        description += f"; a million users on three nodes take {MIN_DISK_BYTES // GIB} GiB"
+        return DoctorCheckResult("disk", "warn", description, startup_checks.DISK_FULL_REMEDIES)
+    return DoctorCheckResult("disk", "ok", description)
 
 
 def _check_memory() -> DoctorCheckResult:
     free = psutil.virtual_memory().available
     free = min(free, resource_limits.read_current_limits().memory_bytes or free)
-    found = f"{format_gib(free)} available"
+    description = f"{format_gib(free)} available"
     if free < MIN_MEMORY_BYTES:
-        found += f"; with {MIN_MEMORY_BYTES // GIB} GiB, three servers can keep their data in memory"
-        return DoctorCheckResult("memory", "warn", found, [make_text_remedy("close other programs")])
-    return DoctorCheckResult("memory", "ok", found)
+        description += f"; with {MIN_MEMORY_BYTES // GIB} GiB, three servers can keep their data in memory"
+        return DoctorCheckResult("memory", "warn", description, [make_text_remedy("close other programs")])
+    return DoctorCheckResult("memory", "ok", description)
 
 
 def _check_open_files() -> DoctorCheckResult:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     unlimited = resource.RLIM_INFINITY
-    shown = f"{'unlimited' if soft == unlimited else soft} (hard: {'unlimited' if hard == unlimited else hard})"
+    description = f"{'unlimited' if soft == unlimited else soft} (hard: {'unlimited' if hard == unlimited else hard})"
     if soft != unlimited and soft < MIN_OPEN_FILES:
-        return DoctorCheckResult("open files", "warn", shown, [Remedy("open_files", number=MIN_OPEN_FILES)])
-    return DoctorCheckResult("open files", "ok", shown)
+        return DoctorCheckResult("open files", "warn", description, [Remedy("open_files", number=MIN_OPEN_FILES)])
+    return DoctorCheckResult("open files", "ok", description)
 
 
 def _check_cores() -> DoctorCheckResult:
@@ -230,12 +232,15 @@ def _check_cores() -> DoctorCheckResult:
     # macOS has no os.sched_getaffinity.
     with contextlib.suppress(AttributeError):
         count = len(os.sched_getaffinity(0))
-    if (given := resource_limits.read_current_limits().cores) and given < count:
-        found = f"{given:g} of {count} cores are available to you, shared by the load generator and the servers"
-        return DoctorCheckResult("cores", "warn" if given < 2 else "ok", found)
+    if (limit := resource_limits.read_current_limits().cores) and limit < count:
+        description = f"{limit:g} of {count} cores are available to you, shared by the load generator and the servers"
+        return DoctorCheckResult("cores", "warn" if limit < 2 else "ok", description)
     if count < 2:
-        found = "1, shared by the load generator and the servers"
+        description = "1, shared by the load generator and the servers"
         return DoctorCheckResult(
-            "cores", "warn", found, [make_text_remedy("use a machine with 2 or more cores for more meaningful results")]
+            "cores",
+            "warn",
+            description,
+            [make_text_remedy("use a machine with 2 or more cores for more meaningful results")],
         )
     return DoctorCheckResult("cores", "ok", f"{count}, shared by the load generator and the servers")

@@ -64,17 +64,17 @@ def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -
         _set_up_cluster(task, name, discard)
     click.echo(f"{registry.format_title(task)} ({task.guide.tag})")
     click.echo(textwrap.fill(task.task, 100))
-    where = f" --name {name}"
+    option = f" --name {name}"
     if isinstance(task, LiveClusterExercise):
-        click.echo(f"\nLook around:  labkit status{where}    labkit psql pg2{where}    labkit logs pg2{where}")
+        click.echo(f"\nLook around:  labkit status{option}    labkit psql pg2{option}    labkit logs pg2{option}")
     else:
         from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
 
         # The last lesson compares runs of other experiments, so point to the experiment's own notebook.
         notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == outline.LESSONS[-1] else task.lesson
-        arguments = "".join(f" -p {each}" for each in task.parameters)
+        arguments = "".join(f" -p {parameter}" for parameter in task.parameters)
         click.echo(f"\nMake a run:   labkit run {task.experiment}{arguments}, or its notebook, {notebook}")
-    name_option = where if isinstance(task, LiveClusterExercise) and name != DEFAULT_CLUSTER else ""
+    name_option = option if isinstance(task, LiveClusterExercise) and name != DEFAULT_CLUSTER else ""
     click.echo(f"If stuck:     labkit exercise {task.name} --hint")
     click.echo(f"When done:    {_format_check_command(task)}{name_option}")
 
@@ -125,7 +125,7 @@ def check_command(
         lines += _format_model_solution(task)
     if solved and isinstance(task, LiveClusterExercise):
         lines.append(f"The servers are still running; `labkit down --name {submission.cluster} --purge` removes them.")
-    rows = [{"what": each.what, "right": each.right, "hint": None if each.right else each.hint} for each in points]
+    rows = [{"what": point.what, "right": point.right, "hint": None if point.right else point.hint} for point in points]
     print_result(as_json, {"exercise": task.name, "asked": subject, "solved": solved, "points": rows}, *lines)
     if not solved:
         raise SystemExit(1)
@@ -225,9 +225,9 @@ def _format_model_solution(task: registry.AnyExercise) -> Iterator[str]:
     solution = task.guide.solution if registry.has_code_solution(task) else textwrap.fill(task.guide.solution, 96)
     yield f"\nA model solution:\n{textwrap.indent(solution, ' ' * 4)}\n"
     solved = submissions.solved_exercises() | {task.name}
-    following = registry.find_next_unsolved(task, solved)
-    then = f" Next: labkit exercise {following.name} ({following.guide.tag})" if following else ""
-    yield f"{registry.format_progress(solved)} solved.{then}"
+    next_task = registry.find_next_unsolved(task, solved)
+    next_hint = f" Next: labkit exercise {next_task.name} ({next_task.guide.tag})" if next_task else ""
+    yield f"{registry.format_progress(solved)} solved.{next_hint}"
 
 
 def _format_check_command(task: registry.AnyExercise) -> str:

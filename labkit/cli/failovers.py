@@ -166,7 +166,7 @@ def rejoin_command(node: str, keep: Path | None, name: str, provider_name: str, 
     with reserve_existing_cluster(name, provider_name) as cluster:
         if isinstance(cluster, ManagedCluster):
             if keep is not None:
-                raise BadInput(f"--keep: {cluster.title} rejoins its nodes itself, and keeps no copy")
+                raise BadInput(f"--keep: {cluster.title} rejoins its nodes itself, and cannot save their data first")
             _rejoin_through_manager(cluster, node, as_json)
             return
         cluster.check_owned("changed")
@@ -205,8 +205,8 @@ def _is_following_new_primary(old: Node, new: Node, source: sql.Connection) -> b
 def confirm_discarding_commits(old: Node, new: Node, commits: int | None, keep: Path | None = None) -> None:
     """Warn about the commits that will be discarded, and ask for confirmation on a terminal. Raises click.Abort."""
     effect = "may discard commits" if commits is None else f"discards {format_quantity(commits, 'commit')}"
-    kept = f"; a copy of its data stays in {keep}" if keep else ""
-    click.echo(f"{old.name}: this {effect} that {new.name} never had{kept}", err=True)
+    copy_note = f"; a copy of its data stays in {keep}" if keep else ""
+    click.echo(f"{old.name}: this {effect} that {new.name} never had{copy_note}", err=True)
     if keep is None and sys.stdin.isatty():
         click.confirm(f"Continue? `labkit rejoin {old.name} --keep DIR` keeps a copy of its data", abort=True, err=True)
 
@@ -218,16 +218,22 @@ def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path |
         if not progress_journal.read_rejoin_state(cluster, node).begun and _is_following_new_primary(
             old, new, connection
         ):
-            remedy = cluster.remedy("rebuild", "copies its data again anyway", node=node)
+            remedy = cluster.remedy("rebuild", "rebuilds it anyway", node=node)
             raise BadInput(f"{node} follows {new.name} already", remedy=remedy)
     sync_setting = rejoining.read_sync_setting_before_failover(cluster, old, new)
     discarded = rejoining.count_discarded_commits(cluster, old, new)
     if discarded != 0:
         confirm_discarding_commits(old, new, discarded, keep)
-    how = rejoining.rejoin(cluster, old, new, sync_setting, keep=keep)
+    method = rejoining.rejoin(cluster, old, new, sync_setting, keep=keep)
     with new.session() as connection:
-        now = sync_replication.read_sync_setting(connection)
-    content = {"node": node, "primary": new.name, "how": how, "mode": str(now), "level": now.level}
-    restored = f" as before the failover (it was {before}, {before.level})" if before != now else ""
-    message = f"{node} is a replica of {new.name} ({how}); replication is {now}, {now.level}{restored}"
+        after = sync_replication.read_sync_setting(connection)
+    content = {
+        "node": node,
+        "primary": new.name,
+        "how": method,
+        "mode": str(after),
+        "level": after.level,
+    }
+    restored = f" as before the failover (it was {before}, {before.level})" if before != after else ""
+    message = f"{node} is a replica of {new.name} ({method}); replication is {after}, {after.level}{restored}"
     print_result(as_json, content | {"discarded_commits": discarded, "kept": str(keep) if keep else None}, message)

@@ -72,9 +72,9 @@ def write_experiment_help(formatter: click.HelpFormatter, arguments: Sequence[st
     experiment = next((EXPERIMENTS[word] for word in arguments if word in EXPERIMENTS), None)
     if experiment is None:
         with formatter.section("Experiments"):
-            formatter.write_dl([(name, each.question) for name, each in EXPERIMENTS.items()])
+            formatter.write_dl([(name, declared.question) for name, declared in EXPERIMENTS.items()])
         formatter.write_paragraph()
-        formatter.write_text("`labkit run EXPERIMENT --help` lists the parameters of one.")
+        formatter.write_text("`labkit run EXPERIMENT --help` lists an experiment's parameters.")
         return
     with formatter.section(experiment.name):
         formatter.write_text(experiment.question)

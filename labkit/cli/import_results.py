@@ -103,7 +103,7 @@ def import_command(
         click.echo(remark, err=True)
     verdicts = expectations.evaluate([run])
     page = None if no_report else catalogue.report(run, verdicts)
-    summary_output.print_run_result(run, page, as_json=as_json, full=full, judged=verdicts)
+    summary_output.print_run_result(run, page, as_json=as_json, full=full, verdicts=verdicts)
 
 
 def _is_k6_log(argument: str) -> bool:
@@ -123,13 +123,19 @@ def _is_k6_log(argument: str) -> bool:
     return group is not None or ".csv" in file.suffixes or "*" in name or file.is_dir()
 
 
-def _reject_inapplicable_options(misplaced: Callable[[str], bool], why: str) -> None:
-    """Raise BadInput for each option on the command line for which `misplaced` is true."""
+def _reject_inapplicable_options(is_inapplicable: Callable[[str], bool], reason: str) -> None:
+    """Raise BadInput for each option on the command line whose name satisfies `is_inapplicable`."""
     context = click.get_current_context()
-    options = [each for each in context.command.params if isinstance(each, click.Option) and misplaced(each.name or "")]
-    given = [each for each in options if context.get_parameter_source(each.name or "") is ParameterSource.COMMANDLINE]
+    options = [
+        option
+        for option in context.command.params
+        if isinstance(option, click.Option) and is_inapplicable(option.name or "")
+    ]
+    given = [
+        option for option in options if context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
+    ]
     if given:
-        raise BadInput([f"{each.opts[0]} {why}" for each in given])
+        raise BadInput([f"{option.opts[0]} {reason}" for option in given])
 
 
 def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:

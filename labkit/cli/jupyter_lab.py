@@ -32,10 +32,12 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
 
     Other options go to JupyterLab: `labkit lab --port=8890`.
     """
-    chosen = Path(arguments[0]).expanduser().resolve() if arguments and not arguments[0].startswith("-") else None
-    if chosen is not None and chosen.exists() and not chosen.is_dir():
-        raise BadInput(f"{chosen} is a file; give a folder to work in")
-    work_folder = chosen or paths.working_folder()
+    requested_folder = (
+        Path(arguments[0]).expanduser().resolve() if arguments and not arguments[0].startswith("-") else None
+    )
+    if requested_folder is not None and requested_folder.exists() and not requested_folder.is_dir():
+        raise BadInput(f"{requested_folder} is a file; give a folder to work in")
+    work_folder = requested_folder or paths.working_folder()
     data_before = paths.data_folder()
     copied = populate_work_folder(work_folder)
     notebooks_folder = work_folder / paths.USER_NOTEBOOKS
@@ -50,11 +52,11 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
         return
     # A kernel runs in its notebook's folder. Without LABKIT_DATA, an installed labkit would write its data there.
     os.environ["LABKIT_DATA"] = str(
-        work_folder / "data" if chosen and "LABKIT_DATA" not in os.environ else paths.data_folder()
+        work_folder / "data" if requested_folder and "LABKIT_DATA" not in os.environ else paths.data_folder()
     )
     # Extend PATH, so that `labkit` is a command in JupyterLab's terminals and cells.
     os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
-    if chosen:
+    if requested_folder:
         click.echo(f"In another terminal, first: export LABKIT_DATA={shlex.quote(os.environ['LABKIT_DATA'])}")
     options = ["--ip=127.0.0.1", "--no-browser", f"--ServerApp.root_dir={work_folder}"]
     options.append("--ServerApp.contents_manager_class=labkit.cli.readonly_notebooks.ReadOnlyOriginalsManager")
@@ -66,7 +68,7 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     if os.geteuid() == 0:
         # Jupyter needs this flag to run as root. The PostgreSQL servers still run as an unprivileged user.
         options.append("--allow-root")
-    os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *options, *arguments[1 if chosen else 0 :]])
+    os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *options, *arguments[1 if requested_folder else 0 :]])
 
 
 def populate_work_folder(work_folder: Path) -> int:

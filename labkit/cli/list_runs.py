@@ -49,29 +49,29 @@ class _RunListCache:
 
     def __enter__(self) -> Self:
         with contextlib.suppress(OSError, ValueError, TypeError):
-            kept = json.loads(self._file.read_text(encoding="utf-8"))
-            self._rows = {(form, path): (stamp, row) for form, path, stamp, row in kept}
+            entries = json.loads(self._file.read_text(encoding="utf-8"))
+            self._rows = {(form, path): (fingerprint, row) for form, path, fingerprint, row in entries}
         return self
 
     def get(self, form: str, path: Path) -> RunListRow:
         """Return the row of the run at `path` in the given form, from the cache if it is up to date."""
-        key, stamp = (form, str(path)), f"{self._source_hash} {_compute_folder_fingerprint(path)}"
-        if key in self._rows and self._rows[key][0] == stamp:
+        key, fingerprint = (form, str(path)), f"{self._source_hash} {_compute_folder_fingerprint(path)}"
+        if key in self._rows and self._rows[key][0] == fingerprint:
             return self._rows[key][1]
         row = self._read(form, path)
         # Cache only finished runs: the state of any other run can change without a change to its files.
         if row["state"] in ("complete", "failed"):
-            self._rows[key], self._changed = (stamp, row), True
+            self._rows[key], self._changed = (fingerprint, row), True
         return row
 
     def __exit__(self, *_: object) -> None:
         if not self._changed:
             return
-        kept = [(form, path, *known) for (form, path), known in self._rows.items() if Path(path).is_dir()]
+        entries = [(form, path, *cached) for (form, path), cached in self._rows.items() if Path(path).is_dir()]
         with contextlib.suppress(OSError):  # a read-only data folder only makes the listing slower
             private_folders.create_private_folder(self._file.parent)
             (self._file.parent / ".gitignore").write_text("*\n", encoding="utf-8")
-            files.write_atomically(self._file, json.dumps(kept), durable=False)
+            files.write_atomically(self._file, json.dumps(entries), durable=False)
 
 
 def _hash_labkit_source() -> str:
@@ -110,27 +110,27 @@ def runs_command(last: int, as_json: bool) -> None:
     Your own runs come first, then the samples that come with labkit. The first column is a name that `labkit report`
     accepts; a label works too. --json lists only your own runs, oldest first.
     """
-    own = layout.list_runs(paths.runs_folder())
+    own_runs = layout.list_runs(paths.runs_folder())
     if as_json:
         with _RunListCache(_read_run_row) as cache:
-            rows = [cache.get("json", path) for path in own[-last:]]
+            rows = [cache.get("json", path) for path in own_runs[-last:]]
         click.echo(json.dumps(rows, ensure_ascii=False, indent=1))
         return
-    all_runs = [*reversed(own), *reversed(layout.list_runs(paths.sample_runs_folder()))]
-    name = short_run_names.make_short_run_name_finder()
-    chosen, listed = all_runs[: last or None], []
-    with _RunListCache(_read_run_row) as cache, Progress("reading", len(chosen), "runs") as bar:
-        for path in chosen:
-            listed.append(_build_run_table_line(path, name(path), cache.get("words", path)))
+    all_runs = [*reversed(own_runs), *reversed(layout.list_runs(paths.sample_runs_folder()))]
+    find_short_name = short_run_names.make_short_run_name_finder()
+    run_paths, listed = all_runs[: last or None], []
+    with _RunListCache(_read_run_row) as cache, Progress("reading", len(run_paths), "runs") as bar:
+        for path in run_paths:
+            listed.append(_build_run_table_line(path, find_short_name(path), cache.get("words", path)))
             bar.update(len(listed))
     if listed:
         lines = _format_run_table(listed, max(TERMINAL_WIDTH, shutil.get_terminal_size().columns))
-        if len(listed) > len(own):
-            lines[1 + len(own) : 1 + len(own)] = [""] * bool(own) + ["Samples that come with labkit:"]
-        rest = f"   All: labkit runs -n {len(all_runs)}" * (len(listed) < len(all_runs))
-        total = f"{len(listed)} of {format_quantity(len(all_runs), 'run')}, newest first.{rest}"
+        if len(listed) > len(own_runs):
+            lines[1 + len(own_runs) : 1 + len(own_runs)] = [""] * bool(own_runs) + ["Samples that come with labkit:"]
+        list_all_hint = f"   All: labkit runs -n {len(all_runs)}" * (len(listed) < len(all_runs))
+        total = f"{len(listed)} of {format_quantity(len(all_runs), 'run')}, newest first.{list_all_hint}"
         click.echo("\n".join([*lines, "", f"{total}   One: labkit report {listed[0].name}"]))
-    if not own:
+    if not own_runs:
         remedy = Remedy("run", "makes one", experiment=run_names.SUGGESTED_EXPERIMENT)
         click.echo(f"You have no runs yet; {error_text.format_remedies([remedy])}.")
 
@@ -146,30 +146,33 @@ def _build_run_table_line(path: Path, name: str, row: RunListRow) -> _RunTableLi
     with contextlib.suppress(ValueError):
         when = dt.datetime.fromisoformat(row["when"]).astimezone()
     texts = (name, path.parent.name, row["result"], row["note"], row["label"])
-    name, kind, result, note, label = (escape_controls(text, keep="") for text in texts)
-    return _RunTableLine(name, kind, when, result, note, label)
+    name, experiment, result, note, label = (escape_controls(text, keep="") for text in texts)
+    return _RunTableLine(name, experiment, when, result, note, label)
 
 
 def _format_run_table(lines: Sequence[_RunTableLine], width: int) -> list[str]:
     """Lay out the table in `width` columns. To fit, shorten times and experiment names first, then the results."""
-    names = min(_MAX_NAME_WIDTH, max(len(line.name) for line in lines))
-    kinds = max(len("EXPERIMENT"), *(len(line.experiment) for line in lines))
-    labels = max(len(line.label) for line in lines)
-    labels = labels and min(_MAX_NAME_WIDTH, max(len("LABEL"), labels)) + 2  # omit the column if no run has a label
-    needed = max(len("RESULT  NOTE"), *(len(f"{line.result}  {line.note}".rstrip()) for line in lines))
-    if brief := names + labels + kinds + len("22 Dec 07:22") + 6 + needed > width:
-        kinds = min(kinds, _SHORT_EXPERIMENT_WIDTH)
+    name_width = min(_MAX_NAME_WIDTH, max(len(line.name) for line in lines))
+    experiment_width = max(len("EXPERIMENT"), *(len(line.experiment) for line in lines))
+    label_width = max(len(line.label) for line in lines)
+    # The label column is omitted if no run has a label.
+    label_width = label_width and min(_MAX_NAME_WIDTH, max(len("LABEL"), label_width)) + 2
+    result_width = max(len("RESULT  NOTE"), *(len(f"{line.result}  {line.note}".rstrip()) for line in lines))
+    if brief := name_width + label_width + experiment_width + len("22 Dec 07:22") + 6 + result_width > width:
+        experiment_width = min(experiment_width, _SHORT_EXPERIMENT_WIDTH)
     cells = [("RUN", "EXPERIMENT", "WHEN", "RESULT", "NOTE")]
     cells += [
         (line.name, line.experiment, _format_time(line.when, brief=brief), line.result, line.note) for line in lines
     ]
-    times = max(len(each[2]) for each in cells)
-    width = min(width, names + labels + kinds + times + 6 + needed)
+    time_width = max(len(row[2]) for row in cells)
+    width = min(width, name_width + label_width + experiment_width + time_width + 6 + result_width)
     table = []
-    for (name, kind, when, result, note), label in zip(cells, ["LABEL", *(line.label for line in lines)], strict=True):
-        label_cell = truncate(label, labels - 2).ljust(labels) if labels else ""
-        left = f"{name:<{names}}  {label_cell}{truncate(kind, kinds):<{kinds}}  {when:<{times}}  "
-        room = max(min(needed, 20), width - len(left)) - len(f"  {note}".rstrip())
+    labels = ["LABEL", *(line.label for line in lines)]
+    for (name, experiment, when, result, note), label in zip(cells, labels, strict=True):
+        label_cell = truncate(label, label_width - 2).ljust(label_width) if label_width else ""
+        experiment_cell = truncate(experiment, experiment_width).ljust(experiment_width)
+        left = f"{name:<{name_width}}  {label_cell}{experiment_cell}  {when:<{time_width}}  "
+        room = max(min(result_width, 20), width - len(left)) - len(f"  {note}".rstrip())
         table.append(f"{left}{truncate(result, room):<{room}}  {note}".rstrip())
     return table
 

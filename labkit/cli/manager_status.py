@@ -19,8 +19,8 @@ from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 
 def parse_timings(pairs: Mapping[str, str]) -> dict[str, int]:
     """Parse the values of --timing. Raises BadInput naming every value that is not an integer."""
-    if wrong := {name: text for name, text in pairs.items() if not text.removeprefix("-").isdecimal()}:
-        raise BadInput([f"timing: {name} must be a whole number, not {text!r}" for name, text in wrong.items()])
+    if invalid := {name: text for name, text in pairs.items() if not text.removeprefix("-").isdecimal()}:
+        raise BadInput([f"timing: {name} must be a whole number, not {text!r}" for name, text in invalid.items()])
     return {name: int(text) for name, text in pairs.items()}
 
 
@@ -31,25 +31,25 @@ def describe_manager(
 
     `roles` are the roles that the servers themselves report. It is a problem if they disagree with the manager.
     """
-    saved = manager_record.read(cluster.name)
+    record = manager_record.read(cluster.name)
     status: dict[str, Any] = {
         "name": cluster.manager,
-        "preset": saved.preset if saved else None,
-        "timings": dict(saved.timings) if saved else {},
+        "preset": record.preset if record else None,
+        "timings": dict(record.timings) if record else {},
         "stores": len(cluster.stores),
         "primary": None,
         "members": [],
     }
     agents = {f"{cluster.title} of {node}": agent for node, agent in cluster.agents.items()}
     agents |= {agent.name: agent for agent in cluster.stores}
-    states = {who: _describe_agent_problem(agent) for who, agent in agents.items()}
+    states = {title: _describe_agent_problem(agent) for title, agent in agents.items()}
     if not any(roles.values()) and set(states.values()) <= {"has ended"}:
         return status, []  # the whole cluster is stopped
     problems: list[LabkitError] = []
-    if saved and not saved.ready:
-        remedy = cluster.remedy("up", "finishes that")
+    if record and not record.ready:
+        remedy = cluster.remedy("up", "finishes the adoption")
         problems.append(ClusterError(f"{cluster.title} was interrupted while adopting the cluster", remedy=remedy))
-    if not_working := [f"{who} {state}" for who, state in states.items() if state]:
+    if not_working := [f"{title} {state}" for title, state in states.items() if state]:
         problems.append(ClusterError(", ".join(not_working), remedy=cluster.remedy("up", "starts it again")))
     try:
         members = cluster.members()

@@ -1,4 +1,4 @@
-"""Commands for single servers of a cluster: replicas rebuild, stop and clean; logs; psql."""
+"""Commands for individual nodes: `replicas rebuild`, `replicas stop`, `replicas clean`, `logs`, `psql`."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def logs_command(node: str, lines: int, name: str, provider_name: str) -> None:
 def psql_command(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
     """Open psql on NODE as its administrator; ARGUMENTS go to psql, such as -c 'SELECT 1'."""
     cluster = require_cluster(name, provider_name)
-    # Another process could take a dead server's port and request a cleartext password. psql before 16 cannot refuse.
+    # Prefer psql 16 or later, which can refuse to send its password to a process that took a dead server's port.
     owns_servers = PROVIDER_DECLARATIONS[cluster.provider].owns_servers
     program = binaries.find_psql_at_least(16) if owns_servers else binaries.find_psql()
     keywords = conninfo_to_dict(cluster.node(node).conninfo("admin", application_name="psql"))
@@ -142,7 +142,7 @@ def _check_has_no_manager(cluster: Cluster, remedy: Remedy) -> None:
 
 
 def _require_provider_with_rebuild(provider_name: str) -> SupportsReplicaRebuild:
-    source = get_provider(provider_name)
-    if not isinstance(source, SupportsReplicaRebuild):
+    provider = get_provider(provider_name)
+    if not isinstance(provider, SupportsReplicaRebuild):
         raise BadInput(f"provider {provider_name} does not own its servers: replicas cannot be added or removed")
-    return source
+    return provider

@@ -51,10 +51,9 @@ def playground_command(
 
     The last four options set the initial positions of the page's switches.
     """
-    given = {name: value for name, value in switches.items() if value is not None}
-    options = PlaygroundOptions(given, ",".join(quests) or None, manager, port)
-    from labkit.course.playground.ui.web_server import (
-        serve_playground,
-    )  # imported late, because it loads psycopg and uvicorn
+    initial_switches = {name: value for name, value in switches.items() if value is not None}
+    options = PlaygroundOptions(initial_switches, ",".join(quests) or None, manager, port)
+    # Imported late, because it loads psycopg and uvicorn.
+    from labkit.course.playground.ui.web_server import serve_playground
 
     serve_playground(options, browser=not no_browser, say=click.echo)

@@ -60,7 +60,7 @@ def report_command(
     expectations.validate([recorded])
     verdicts = expectations.evaluate([recorded])
     if no_report:
-        summary_output.print_run_result(recorded, None, as_json=as_json, full=full, judged=verdicts)
+        summary_output.print_run_result(recorded, None, as_json=as_json, full=full, verdicts=verdicts)
         return
     if as_pdf:
         pdf.find_browser()  # fail before the slow rendering if no browser is installed
@@ -70,7 +70,7 @@ def report_command(
     if output is not None:
         output.write_bytes(page.read_bytes())
         page = output.resolve()
-    summary_output.print_run_result(recorded, page, as_json=as_json, full=full, judged=verdicts)
+    summary_output.print_run_result(recorded, page, as_json=as_json, full=full, verdicts=verdicts)
 
 
 def _require_measurements(recorded: Run) -> Run:
@@ -132,8 +132,8 @@ def compare_command(
 def _print_comparison(
     a: list[Run], b: list[Run], verdicts: ThresholdReport | None, *, no_report: bool, full: bool, as_json: bool
 ) -> None:
-    for each_run in (*a, *b):
-        _require_measurements(each_run)
+    for recorded in (*a, *b):
+        _require_measurements(recorded)
     answer = run_comparison.summarize_comparison(a, b)
     if verdicts is not None:
         answer = run_comparison.apply_threshold_verdict(verdicts.applied_to(answer), verdicts, a, b)
@@ -155,22 +155,25 @@ def _print_comparison(
         )
     else:
         name = make_short_run_name_finder()
-        one, other = (",".join(name(run.path) for run in group) for group in (a, b))
-        first, second = answer.sides
-        footer = {"runs": f"{first} is {one}, {second} is {other}", "more": f"labkit compare {one} {other} --full"}
+        names_a, names_b = (",".join(name(run.path) for run in group) for group in (a, b))
+        baseline, candidate = answer.sides
+        footer = {
+            "runs": f"{baseline} is {names_a}, {candidate} is {names_b}",
+            "more": f"labkit compare {names_a} {names_b} --full",
+        }
         summary_output.print_summary(answer, footer | report, verdicts)
 
 
 def _print_each_run_result(a: list[Run], b: list[Run]) -> None:
     """Print the result of each run when the runs cannot be compared. Uses stderr, like the error that follows."""
-    name = make_short_run_name_finder()
-    for key, group in compare.pair_display_names_with_runs(a, b):
+    find_short_name = make_short_run_name_finder()
+    for group_name, group in compare.pair_display_names_with_runs(a, b):
         for run in group:
             try:
                 result = run.answer.short + " (not valid)" * bool(run.answer.problems)
             except LabkitError:
                 result = "no result"
-            click.echo(f"{key}  {name(run.path)}  {result}", err=True)
+            click.echo(f"{group_name}  {find_short_name(run.path)}  {result}", err=True)
 
 
 @click.command("export")

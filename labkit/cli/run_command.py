@@ -99,10 +99,10 @@ def run_experiment_command(
         verdicts = _evaluate_thresholds(recorded, expectations)
         page = None if no_report else catalogue.report(recorded, verdicts)
     except KeyboardInterrupt as error:
-        kept = "any measurements so far are kept: `labkit runs` lists the run"
-        click.echo(f"{interrupts.describe_interrupt(error)}; {kept}", err=True)
+        hint = "any measurements so far are kept: `labkit runs` lists the run"
+        click.echo(f"{interrupts.describe_interrupt(error)}; {hint}", err=True)
         click.get_current_context().exit(interrupts.interrupt_exit_code(error))
-    summary_output.print_run_result(recorded, page, as_json=as_json, full=full, judged=verdicts)
+    summary_output.print_run_result(recorded, page, as_json=as_json, full=full, verdicts=verdicts)
     # Raise an error if other programs disturbed the run and the parameter `fail_if` asks for that.
     catalogue.verdicts(recorded, parameters.fail_if)
 
@@ -135,19 +135,19 @@ def _run_experiment(parameters: Parameters) -> Run:
 
 
 def _describe_duration(experiment: Experiment, parameters: Parameters) -> str:
-    """Describe the next steps and their duration. Unless the parameters give an estimate, use that of the defaults."""
-    given = parameters.as_dict()
-    if given.get("run_id"):
+    """Describe the next steps and their duration. If the parameters give no estimate, quote the default duration."""
+    values = parameters.as_dict()
+    if values.get("run_id"):
         return "Rendering the report of a recorded run; nothing is measured."
     if outlook := parameters.outlook():
         return outlook
-    steps = f"Next: {'set up the servers, ' * (given.get('provider') != 'attach')}measure, write the report."
-    if limit_s := given.get("time_limit_s"):
+    steps = f"Next: {'set up the servers, ' * (values.get('provider') != 'attach')}measure, write the report."
+    if limit_s := values.get("time_limit_s"):
         return f"{steps} Measuring ends after about {limit_s:g} s, or sooner."
-    usual = f"about {experiment.duration} on 2 cores"
-    if all(given.get(row["name"], row["default"]) == row["default"] for row in experiment.parameters.table()):
-        return f"{steps} This takes {usual}."
-    return f"{steps}\nWith the defaults this takes {usual}; your parameters may change that."
+    default_duration = f"about {experiment.duration} on 2 cores"
+    if all(values.get(row["name"], row["default"]) == row["default"] for row in experiment.parameters.table()):
+        return f"{steps} This takes {default_duration}."
+    return f"{steps}\nWith the defaults this takes {default_duration}; your parameters may change that."
 
 
 def _dry_run_user_scripts(experiment: Experiment, parameters: Parameters) -> str:

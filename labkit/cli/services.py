@@ -70,28 +70,29 @@ def service_command(
     nodes = resolve_arm(_ARMS[arm], cluster, connections).by_node
     if connections < len(nodes):
         raise BadInput(
-            f"connections: {connections}, but {arm} has {format_quantity(len(nodes), 'node')}, which need one each"
+            f"connections: {connections} is too few: {arm} has {format_quantity(len(nodes), 'node')}, "
+            "and each needs one"
         )
-    for node, share in nodes:
-        allowed = int(node.settings(["max_connections"])["max_connections"])
-        if share + SPARE_CONNECTIONS > allowed:
+    for node, pool_size in nodes:
+        max_connections = int(node.settings(["max_connections"])["max_connections"])
+        if pool_size + SPARE_CONNECTIONS > max_connections:
             raise BadInput(
-                f"connections: {connections} means {share} to {node.name}, which allows {allowed}; "
+                f"connections: {connections} means {pool_size} to {node.name}, which allows {max_connections}; "
                 f"{SPARE_CONNECTIONS} are reserved for other clients",
-                remedy=Remedy("again", connections=(allowed - SPARE_CONNECTIONS) * len(nodes)),
+                remedy=Remedy("again", connections=(max_connections - SPARE_CONNECTIONS) * len(nodes)),
             )
     user, search = _prepare_example_requests(cluster, nodes[0][0])
-    served = tuple(ServedNode(node.name, node.own_conninfo("app"), share) for node, share in nodes)
+    served = tuple(ServedNode(node.name, node.own_conninfo("app"), pool_size) for node, pool_size in nodes)
     spec = ServiceSpec(served, policy, host, port, max_lag_bytes=max_lag_bytes)
     try:
-        with run_service(spec) as started:
-            pools = ", ".join(f"{node.name} ({format_quantity(share, 'connection')})" for node, share in nodes)
+        with run_service(spec) as service:
+            pools = ", ".join(f"{node.name} ({format_quantity(pool_size, 'connection')})" for node, pool_size in nodes)
             click.echo(NO_AUTH_WARNING, err=True)
-            click.echo(f"{started.url} serves cluster {name} from {pools}; Ctrl-C stops it. Try")
-            click.echo(f"  curl {started.url}/user/get/{user}")
-            click.echo(f"  curl '{started.url}/user/search?{search}'")
-            click.echo(f"  {started.url}/docs in a browser, {started.url}/metrics in Prometheus")
-            started.process.wait()
+            click.echo(f"{service.url} serves cluster {name} from {pools}; Ctrl-C stops it. Try")
+            click.echo(f"  curl {service.url}/user/get/{user}")
+            click.echo(f"  curl '{service.url}/user/search?{search}'")
+            click.echo(f"  {service.url}/docs in a browser, {service.url}/metrics in Prometheus")
+            service.process.wait()
     except KeyboardInterrupt:
         click.echo("the service has stopped")
 

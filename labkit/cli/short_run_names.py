@@ -19,13 +19,12 @@ def format_shortest_path(path: Path) -> str:
 def make_short_run_name_finder() -> Callable[[Path], str]:
     """Return a function that maps a run's directory to the shortest name that `labkit report` resolves uniquely."""
     all_runs = [*layout.list_runs(paths.runs_folder()), *layout.list_runs(paths.sample_runs_folder())]
-    known = [(f"{path.parent.name}/{path.name}", path.resolve()) for path in all_runs]
+    ids_and_folders = [(f"{path.parent.name}/{path.name}", path.resolve()) for path in all_runs]
 
     def find_shortest_run_name(path: Path) -> str:
         for part in (path.name.rpartition("-")[2], path.name):
-            if [directory for run_id, directory in known if part in run_id] == [path.resolve()] and not Path(
-                part
-            ).is_dir():
+            matches = [folder for run_id, folder in ids_and_folders if part in run_id]
+            if matches == [path.resolve()] and not Path(part).is_dir():
                 return part
         return shlex.quote(format_shortest_path(path))
 

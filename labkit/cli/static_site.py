@@ -28,7 +28,7 @@ def site_command(runs: tuple[str, ...], output: Path, own: str) -> None:
     from labkit.course.site.build import build_site
 
     collected = collect_runs(runs)
-    machines = sorted({each.machine for each in collected})
+    machines = sorted({run.machine for run in collected})
     if own not in (LOCAL_MACHINE, *machines):
         click.echo(f"--own {own}: no run is highlighted; the machines are {', '.join(machines)}", err=True)
     page, warnings = build_site(collected, output, own)

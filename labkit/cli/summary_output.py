@@ -23,53 +23,53 @@ MAX_SUMMARY_LINES = 15
 
 
 def print_run_result(
-    run: Run, page: Path | None, *, as_json: bool, full: bool, judged: ThresholdReport | None = None
+    run: Run, page: Path | None, *, as_json: bool, full: bool, verdicts: ThresholdReport | None = None
 ) -> None:
     """Print a run's summary. Exit with 1 if the run is not valid or fails its thresholds."""
     if as_json:
         summary = catalogue.build_summary(run)
-        extra = {"report": page and str(page)} | ({} if judged is None else {"thresholds": judged.as_json()})
+        extra = {"report": page and str(page)} | ({} if verdicts is None else {"thresholds": verdicts.as_json()})
         click.echo(json.dumps(summary.as_json() | extra, ensure_ascii=False, indent=1))
         valid = summary.valid
     else:
         answer, findings = catalogue.build_answer(run), catalogue.get_run_kind(run).findings
-        if judged is not None:
-            answer = judged.applied_to(answer)
+        if verdicts is not None:
+            answer = verdicts.applied_to(answer)
         # Keep `run` and `report` as the last two lines: users' scripts rely on that.
         footer = {"label": run.label, "note": " ".join(run.record.note.split()), "run": run.id}
         footer = {name: text for name, text in footer.items() if text} | (
             {"report": format_shortest_path(page)} if page else {}
         )
         if full:
-            print_full_summary(answer, [findings.table(run)], footer, judged)
+            print_full_summary(answer, [findings.table(run)], footer, verdicts)
         else:
             print_summary(
-                answer, {"more": f"labkit report {make_short_run_name_finder()(run.path)} --full"} | footer, judged
+                answer, {"more": f"labkit report {make_short_run_name_finder()(run.path)} --full"} | footer, verdicts
             )
         valid = not answer.problems
-    if not (valid if judged is None else judged.passed):
+    if not (valid if verdicts is None else verdicts.passed):
         click.get_current_context().exit(1)
 
 
-def print_summary(answer: Answer, footer: Mapping[str, str], judged: ThresholdReport | None = None) -> None:
+def print_summary(answer: Answer, footer: Mapping[str, str], verdicts: ThresholdReport | None = None) -> None:
     """Print the short summary and its footer. Paths are never truncated: a long one shortens the summary instead."""
-    below = _format_footer(footer)
-    room = MAX_SUMMARY_LINES - sum(math.ceil(len(line) / TERMINAL_WIDTH) for line in below)
-    above = plain_text.render_summary(answer, most=room - 1, bold=_make_bold)
-    if judged is not None:
-        above += f"\n\n{judged}\n"
-    elif above.count("\n") + 1 < room:
-        above += "\n"
-    click.echo("\n".join([above, *below]))
+    footer_lines = _format_footer(footer)
+    room = MAX_SUMMARY_LINES - sum(math.ceil(len(line) / TERMINAL_WIDTH) for line in footer_lines)
+    summary = plain_text.render_summary(answer, most=room - 1, bold=_make_bold)
+    if verdicts is not None:
+        summary += f"\n\n{verdicts}\n"
+    elif summary.count("\n") + 1 < room:
+        summary += "\n"
+    click.echo("\n".join([summary, *footer_lines]))
 
 
 def print_full_summary(
-    answer: Answer, tables: Iterable[pd.DataFrame], footer: Mapping[str, str], judged: ThresholdReport | None = None
+    answer: Answer, tables: Iterable[pd.DataFrame], footer: Mapping[str, str], verdicts: ThresholdReport | None = None
 ) -> None:
     """Print the full summary, its tables and the footer."""
-    parts = [wide_tables.fit_to_width(table) for table in tables if not table.empty] + [str(judged)] * (
-        judged is not None
-    )
+    parts = [wide_tables.fit_to_width(table) for table in tables if not table.empty]
+    if verdicts is not None:
+        parts.append(str(verdicts))
     click.echo(
         "\n\n".join(
             [plain_text.render_full_summary(answer, bold=_make_bold), *parts, "\n".join(_format_footer(footer))]

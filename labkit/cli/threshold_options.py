@@ -42,8 +42,10 @@ class ThresholdOptions:
         """Raise BadInput listing every invalid option and every threshold that does not apply to the runs."""
         from labkit.experiments import threshold_checks
 
-        unfit = threshold_checks.find_problems_with_runs(self.thresholds, runs, against) if self.thresholds else []
-        if problems := [*self.problems, *unfit]:
+        inapplicable = (
+            threshold_checks.find_problems_with_runs(self.thresholds, runs, against) if self.thresholds else []
+        )
+        if problems := [*self.problems, *inapplicable]:
             raise BadInput(problems, subject="command")
 
     def evaluate(self, runs: Sequence[Run], against: Sequence[Run] = ()) -> ThresholdReport | None:
@@ -79,8 +81,8 @@ def add_threshold_options(command: Callable[..., None]) -> Callable[..., None]:
             problems += [
                 f"{name} needs --expect" for name, given in (("--strict", strict), ("--junit", junit)) if given
             ]
-        if junit and (why := _explain_unwritable_junit_file(junit)):
-            problems.append(f"--junit: {why}")
+        if junit and (reason := _explain_unwritable_junit_file(junit)):
+            problems.append(f"--junit: {reason}")
         elif junit:
             junit.unlink(missing_ok=True)  # if the command fails, CI must not read a stale file
         command(expectations=ThresholdOptions(thresholds, problems, strict, junit), **others)
@@ -93,7 +95,7 @@ def _explain_unwritable_junit_file(file: Path) -> str:
 
     Missing folders are no problem, since they will be created. An existing file must be empty or a JUnit file.
     """
-    folder = next(each for each in file.absolute().parents if os.path.exists(each))  # noqa: PTH110
+    folder = next(parent for parent in file.absolute().parents if os.path.exists(parent))  # noqa: PTH110
     if not folder.is_dir() or not os.access(folder, os.W_OK | os.X_OK):
         return f"no file can be written in {folder}"
     if file.exists() and not (file.is_file() and _is_empty_or_junit(file)):

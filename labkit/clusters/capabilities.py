@@ -151,7 +151,7 @@ class SupportsUsageMetrics(Protocol):
 
 @runtime_checkable
 class SupportsOnDemandUsageMetrics(Protocol):
-    """A node that can measure its resource usage on request, whereas its `usage` returns a reading up to 1 s old."""
+    """A node whose `usage` may be up to 1 s old, but which can also take a fresh reading on request."""
 
     def usage_now(self) -> ResourceUsage:
         """Take a new reading if the provider allows it, which is slower than `usage`. Raises ClusterError."""

@@ -41,9 +41,9 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 class ReplicaLag:
     """How far a replica's replay is behind the primary; None where it is unknown.
 
-    lag_s is the primary's replay_lag; it is 0 for a replica that has replayed everything. A cascading replica
-    has the state that its upstream reports. One that is connected to no node has state `disconnected`; an attached one
-    that reports no state has `unknown`.
+    `lag_s` is replay_lag from the primary's pg_stat_replication, or 0 for a replica that has replayed everything.
+    `state` comes from the same view, on the upstream node in the case of a cascading replica. It is `disconnected` if
+    the replica is connected to no node, and `unknown` if an attached replica reports no state.
     """
 
     name: str
@@ -172,12 +172,12 @@ class Cluster(deprecation.LegacyAttributeSupport):
         primary = self.primary()
         with primary.session() as connection:
             connected = {row["application_name"]: row for row in sql.read_pg_stat_replication(connection)}
-            written = sql.read_wal_position(connection).written or 0
+            written_lsn = sql.read_wal_position(connection).written or 0
         if any(node is not primary and node.application_name not in connected for node in self.nodes):
             for replica in self.replicas():
                 with contextlib.suppress(ClusterError), replica.session() as connection:
                     connected = {
-                        row["application_name"]: row for row in sql.read_cascading_replica_lag(connection, written)
+                        row["application_name"]: row for row in sql.read_cascading_replica_lag(connection, written_lsn)
                     } | connected
         lags = []
         for node in self.nodes:
@@ -238,21 +238,21 @@ class Cluster(deprecation.LegacyAttributeSupport):
         """
         primary = self.primary()
         with primary.session() as connection:
-            since = sql.read_wal_position(connection).flushed or 0
+            flushed_lsn = sql.read_wal_position(connection).flushed or 0
             for node in [other for other in self.nodes if other is not primary]:
 
                 def is_streaming(name: str | None = node.application_name) -> bool:
-                    return name in sql.list_streaming_replicas(connection, since)
+                    return name in sql.list_streaming_replicas(connection, flushed_lsn)
 
-                what = f"streaming from {primary.name}"
+                awaited = f"streaming from {primary.name}"
                 grace_s = min(deadline_s, 2.0)  # a reloaded setting takes effect within this time
                 with contextlib.suppress(WaitTimeout):
-                    wait_until(is_streaming, grace_s, what, node)
+                    wait_until(is_streaming, grace_s, awaited, node)
                     continue
                 if detached := self.detached_replicas().get(node.name):
                     raise detached
                 try:
-                    wait_until(is_streaming, deadline_s - grace_s, what, node)
+                    wait_until(is_streaming, deadline_s - grace_s, awaited, node)
                 except WaitTimeout as error:
                     if node.control.running() and is_node_replay_paused(node):
                         with node.session() as replica:
@@ -308,8 +308,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
                         has_caught_up, max(0.0, deadline - time.monotonic()), f"replay up to {format_lsn(target)}", node
                     )
                 except WaitTimeout as error:
-                    if why := stall_diagnosis.explain_replica_lag(connection, target, 0.0):
-                        error.reason += f": {why}"
+                    if reason := stall_diagnosis.explain_replica_lag(connection, target, 0.0):
+                        error.reason += f": {reason}"
                     raise
 
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
@@ -364,8 +364,10 @@ class Cluster(deprecation.LegacyAttributeSupport):
 
     def cut_from(self, primary: Node) -> set[str]:
         """Return the nodes that are partitioned from `primary`; pg_stat_replication may still list them."""
-        cut = self.partitioned()
-        return {node.name for node in self.nodes if node.name != primary.name and cut & {node.name, primary.name}}
+        partitioned = self.partitioned()
+        return {
+            node.name for node in self.nodes if node.name != primary.name and partitioned & {node.name, primary.name}
+        }
 
     def check_connected(self, node: Node, consequence: str) -> None:
         """Raise ClusterError if `node` is partitioned. `consequence` completes the error message."""
@@ -455,9 +457,9 @@ class Cluster(deprecation.LegacyAttributeSupport):
         return "" if node is None or node == "" else self.node(node).name
 
     @contextlib.contextmanager
-    def _operation(self, what: str) -> Iterator[None]:
-        log.info("cluster %s: %s", self.name, what)
-        with self._operation_context(), announce_operation(self.nodes[0], what):
+    def _operation(self, description: str) -> Iterator[None]:
+        log.info("cluster %s: %s", self.name, description)
+        with self._operation_context(), announce_operation(self.nodes[0], description):
             yield
 
     def _operation_context(self) -> contextlib.AbstractContextManager[None]:

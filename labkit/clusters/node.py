@@ -197,10 +197,10 @@ class Node:
         It requires SCRAM, so that a process which has taken a dead server's port gets no password. It also overrides
         this process's PG* variables, except that the `app` user, which runs the load, honours PGOPTIONS.
         """
-        own, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.get_libpq_defaults()
+        conninfo, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.get_libpq_defaults()
         if user == "app":
             defaults.pop("options", None)
-        return make_conninfo("", **defaults | conninfo_to_dict(own))
+        return make_conninfo("", **defaults | conninfo_to_dict(conninfo))
 
     def conninfo(self, user: User = "admin", **options: str | int) -> str:
         """Return a connection string for `user`, with its password, valid for any libpq. `options` add keywords."""
@@ -280,8 +280,10 @@ class Node:
         """
         values = {name: None if value is None else str(value) for name, value in settings.items()}
         # Show only single-word values: a longer one, such as a connection string, may hold a password.
-        shown = (f"{name}={value}" if re.fullmatch(r"[\w.]+", value or "") else name for name, value in values.items())
-        with announce_operation(self, f"configure {self.name} {', '.join(shown)}"):
+        descriptions = (
+            f"{name}={value}" if re.fullmatch(r"[\w.]+", value or "") else name for name, value in values.items()
+        )
+        with announce_operation(self, f"configure {self.name} {', '.join(descriptions)}"):
             if restart:
                 self._restart_with_settings(values)
                 return
@@ -296,7 +298,7 @@ class Node:
         """Restart the server with new settings, or with the old ones if that fails, and wait for its replicas."""
         assert isinstance(self.control, SupportsOfflineFileAccess)
         with self.session() as connection:
-            before, replicas = (
+            old_auto_conf, replicas = (
                 self.control.read_file(_AUTO_CONF, 0, 2**20).decode(),
                 sql.list_streaming_replicas(connection, 0),
             )
@@ -305,7 +307,7 @@ class Node:
         try:
             self.start()
         except ClusterError as error:
-            self.control.put(_AUTO_CONF, before)
+            self.control.put(_AUTO_CONF, old_auto_conf)
             self.start()
             error.reason += "; the server is running with its earlier settings again"
             raise

@@ -84,7 +84,7 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
     try:
         # Ignore "recovery is not in progress": an earlier request has completed since the caller checked.
         with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
-            # Replay pauses if a setting such as max_connections is below the old primary's; pg_promote cannot end that.
+            # pg_promote cannot resume replay that paused because a setting, such as max_connections, is too low.
             if sql.is_replay_paused(connection):
                 required = replay_blockers.find_settings_too_low(node.control, connection)
                 remedy = replay_blockers.make_resume_remedy(required, "lets it be promoted")
@@ -94,8 +94,8 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
     except psycopg.OperationalError as error:
         log_tail = node.control.log_tail()
         reason, remedies = f"{str(error).strip().splitlines()[0]}; the reason is in the log", []
-        if full := _DISK_FULL.search(log_tail):
-            reason = f"its disk is full ({full[1]})"
+        if disk_full := _DISK_FULL.search(log_tail):
+            reason = f"its disk is full ({disk_full[1]})"
             remedies.append(make_text_remedy(f"free some space on {node.name} before it starts"))
         raise ClusterError(
             f"the promotion failed: {reason}", node=node.name, remedy=remedies, log_tail=log_tail

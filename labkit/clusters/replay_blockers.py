@@ -100,7 +100,7 @@ def _find_settings_below_required(needed: Mapping[str, int], connection: sql.Con
 
 
 def describe_replay_pause(required: Mapping[str, int], *, yet: bool = True) -> str:
-    """Return a clause that explains why replay is paused, or why it would pause if `yet` is false.
+    """Return a clause that explains why replay is paused, or with `yet=False`, why it will pause later.
 
     `required` is the result of `find_settings_too_low`.
     """
@@ -118,8 +118,8 @@ def make_resume_remedy(required: Mapping[str, int], effect: str, node: str = "")
     if not required:
         return sql.make_resume_replay_remedy(effect, node)
     changes = "; ".join(f"ALTER SYSTEM SET {name} = {value}" for name, value in required.items())
-    where = {"node": node} if node else {}
-    return Remedy("sql", f"and a restart of the node {effect}", statement=changes, **where)
+    node_argument = {"node": node} if node else {}
+    return Remedy("sql", f"and a restart of the node {effect}", statement=changes, **node_argument)
 
 
 def find_recovery_conflict(connection: sql.Connection, node: str) -> ClusterError | None:

@@ -39,12 +39,12 @@ _GUARD_SCRIPT = "trap '' HUP INT TERM; read -r _ || exec \"$@\""
 
 @contextlib.contextmanager
 def reserve_cluster(
-    provider: ProviderName, cluster: str, or_else: str = "end it", wait_s: float = 0.0
+    provider: ProviderName, cluster: str, alternative: str = "end it", wait_s: float = 0.0
 ) -> Iterator[None]:
     """Keep all experiments off a cluster during the with-block. Attached servers are not reserved.
 
-    Raises ClusterError if an experiment still uses the cluster after `wait_s`; the error suggests `or_else` as the
-    alternative to waiting. Raises BadInput for an invalid name.
+    Raises ClusterError if an experiment still uses the cluster after `wait_s`; the error suggests waiting, or
+    `alternative`. Raises BadInput for an invalid name.
     """
     if not PROVIDER_DECLARATIONS[provider].owns_servers:
         yield
@@ -53,10 +53,10 @@ def reserve_cluster(
     private_folders.create_private_folder(lock.parent)
 
     def make_busy_error(process: str) -> ClusterError:
-        still = f", after {wait_s:g} s of waiting" if wait_s else ""
+        waited = f", after {wait_s:g} s of waiting" if wait_s else ""
         return ClusterError(
-            f"an experiment uses cluster {cluster} now (process {process}){still}",
-            remedy=[make_text_remedy("wait until it ends"), make_text_remedy(or_else)],
+            f"an experiment uses cluster {cluster} now (process {process}){waited}",
+            remedy=[make_text_remedy("wait until it ends"), make_text_remedy(alternative)],
         )
 
     if wait_s and files.is_locked(lock):

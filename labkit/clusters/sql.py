@@ -143,7 +143,7 @@ def read_settings(connection: Connection, names: Iterable[str]) -> dict[str, str
 
 
 def read_settings_fast(connection: Connection, names: Iterable[str]) -> dict[str, str]:
-    """Return settings like `settings`, but five times faster, for use during an outage.
+    """Return the same as `read_settings`, but five times faster, for use during an outage.
 
     Every name must exist on all server versions and be visible to all users.
     """
@@ -299,8 +299,8 @@ def begin_promotion(connection: Connection) -> None:
 
 def make_resume_replay_remedy(effect: str, node: str = "") -> Remedy:
     """Return the remedy that calls pg_wal_replay_resume() on `node`, by default on the node that the error names."""
-    where = {"node": node} if node else {}
-    return Remedy("sql", effect, statement="SELECT pg_wal_replay_resume()", **where)
+    node_argument = {"node": node} if node else {}
+    return Remedy("sql", effect, statement="SELECT pg_wal_replay_resume()", **node_argument)
 
 
 def read_upstream_address(connection: Connection) -> tuple[str, int] | None:

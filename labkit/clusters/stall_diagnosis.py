@@ -52,24 +52,24 @@ def _wait_for_replay(connection: sql.Connection, target: int, deadline_s: float)
 
 
 def explain_replica_lag(
-    connection: sql.Connection, target: int, deadline_s: float, oldest_s: float | None = None
+    connection: sql.Connection, target: int, deadline_s: float, max_age_s: float | None = None
 ) -> str:
     """Return why a replica will not reach LSN `target` by the deadline; empty if no reason is found.
 
     The replica first gets up to GRACE_PERIOD_S to catch up.
-    With `oldest_s`, a last replayed transaction that is older than that many seconds also counts as a reason.
+    With `max_age_s`, a last replayed transaction that is older than that many seconds also counts as a reason.
     """
-    before = _read_replay_lsn(connection)
+    lsn_before = _read_replay_lsn(connection)
     if _wait_for_replay(connection, target, min(GRACE_PERIOD_S, deadline_s)):
         return ""
-    ((paused, streams, delay_s, age_s),) = connection.execute(_REPLICA_STATUS_QUERY)
+    ((paused, is_streaming, delay_s, age_s),) = connection.execute(_REPLICA_STATUS_QUERY)
     if paused:
         return "its WAL replay is paused"
     if delay_s >= deadline_s > 0:
         return f"the replica replays changes {delay_s:,.0f} s late (recovery_min_apply_delay)"
-    if not streams and _read_replay_lsn(connection) == before:
+    if not is_streaming and _read_replay_lsn(connection) == lsn_before:
         return "it does not stream, and its replay is stalled"
-    if oldest_s is not None and age_s > oldest_s:
+    if max_age_s is not None and age_s > max_age_s:
         return f"the replica is behind: the last transaction that it has replayed is {age_s:,.0f} s old"
     return ""
 

@@ -43,16 +43,16 @@ def apply_sync_setting(
     wanted.check(len(names), [node.name for node in nodes if node not in running], sorted(cut))
     expected = wanted.sync_states(names)
     deadline = time.monotonic() + deadline_s
-    listed = sorted((node.name for node in nodes), key=lambda name: name in cut)
+    standby_order = sorted((node.name for node in nodes), key=lambda name: name in cut)
 
     def configure_node(node: Node, setting: Replication) -> None:
-        node.configure(build_node_settings(setting, [name for name in listed if name != node.name]))
+        node.configure(build_node_settings(setting, [name for name in standby_order if name != node.name]))
 
     with primary.session() as connection, restore_sync_settings_on_timeout(running) as previous:
-        before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
-        since = sql.read_wal_position(connection).flushed or 0
-        # A failover reads a replica's setting to learn how many replicas have every acknowledged commit. That setting
-        # must never be stricter than the primary's. So lower it first, and raise it only after the primary enforces it.
+        states_before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
+        flushed_lsn = sql.read_wal_position(connection).flushed or 0
+        # A failover reads a replica's setting to learn how many replicas have every acknowledged commit, so that
+        # setting must never be stricter than the primary's. Lower it on replicas first, and raise it on them last.
         weaker = min(wanted, previous[primary.name], key=lambda setting: setting.guaranteed_replicas)
         for node in replicas:
             if previous[node.name].guaranteed_replicas > weaker.guaranteed_replicas:
@@ -62,7 +62,7 @@ def apply_sync_setting(
             _warn_if_statements_keep_old_level(primary, connection)
 
         def is_applied() -> bool:
-            following = sql.list_streaming_replicas(connection, since) & expected.keys()
+            following = sql.list_streaming_replicas(connection, flushed_lsn) & expected.keys()
             rows = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
             states = {name: state for name, state in rows.items() if name in following}
             return states == expected and sql.read_settings(connection, ["synchronous_commit"]) == {
@@ -76,7 +76,7 @@ def apply_sync_setting(
         newly_synchronous = {
             n
             for n, state in expected.items()
-            if state in _SYNCHRONOUS_STATES and before.get(n) not in _SYNCHRONOUS_STATES
+            if state in _SYNCHRONOUS_STATES and states_before.get(n) not in _SYNCHRONOUS_STATES
         }
         # The log line appears with the replica's next status report, within wal_receiver_status_interval. A replica
         # that is synchronous at two consecutive reports is not logged again, so an earlier line counts too.
@@ -152,8 +152,8 @@ def wait_until_enforced(primary: Node, connection: sql.Connection, setting: Repl
         ]
         return sum(lsn >= flushed_lsn for lsn in flushed) >= setting.k
 
-    what = f"earlier commits to reach {format_quantity(setting.k, 'replica')}"
-    wait_until(has_replicated, max(0.0, deadline - time.monotonic()), what, primary)
+    awaited = f"earlier commits to reach {format_quantity(setting.k, 'replica')}"
+    wait_until(has_replicated, max(0.0, deadline - time.monotonic()), awaited, primary)
 
 
 def _is_sync_candidate(row: Mapping[str, object]) -> bool:

@@ -4,8 +4,8 @@ labkit marks each table that it creates with a comment, and never drops a table 
 
 Jobs on attached servers may run on different machines, so a job reserves a table on the servers, with an advisory lock.
 The lock's two keys are hashes of the table's name and of the content that the job needs in it.
-Advisory locks are not replicated, but they
-survive a promotion, so the job takes the lock on every server that may become the primary.
+Advisory locks are not replicated, but they survive a promotion, so the job takes the lock on every server that may
+become the primary.
 """
 
 from __future__ import annotations

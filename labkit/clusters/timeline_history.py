@@ -35,7 +35,7 @@ class TimelineFork:
     at: int
     checksum: int | None
 
-    def is_same(self, other: TimelineFork) -> bool:
+    def may_be_same_promotion(self, other: TimelineFork) -> bool:
         """Return whether both forks can be the result of the same promotion."""
         checksums_match = self.checksum is None or other.checksum in (None, self.checksum)
         return (self.parent, self.at) == (other.parent, other.at) and checksums_match
@@ -75,7 +75,7 @@ class TimelineHistory:
     def find_divergence_lsn(self, other: TimelineHistory) -> int | None:
         """Return the LSN at which the timeline histories of two servers diverge; None if they do not."""
         for ours, theirs in itertools.zip_longest(sorted(self.forks.items()), sorted(other.forks.items())):
-            if ours is None or theirs is None or ours[0] != theirs[0] or not ours[1].is_same(theirs[1]):
+            if ours is None or theirs is None or ours[0] != theirs[0] or not ours[1].may_be_same_promotion(theirs[1]):
                 return min(entry[1].at for entry in (ours, theirs) if entry is not None)
         return None
 
@@ -131,5 +131,5 @@ def _read_promotion_checksum(segment: str, at: int, read: FileReader) -> int | N
     record = raw[:left_in_page] + raw[left_in_page + wal.page_header_size(at + left_in_page, size) :]
     if len(record) < _RECORD_HEADER.size:
         return None
-    kind, manager, checksum = _RECORD_HEADER.unpack_from(record)
-    return int(checksum) if (kind, manager) == _END_OF_RECOVERY else None
+    record_type, resource_manager, checksum = _RECORD_HEADER.unpack_from(record)
+    return int(checksum) if (record_type, resource_manager) == _END_OF_RECOVERY else None

@@ -84,11 +84,11 @@ def describe_missing_capabilities(provider: ProviderName, needs: Mapping[type, s
 
     `needs` maps each required capability to the feature that requires it.
     """
-    chosen = PROVIDER_DECLARATIONS[provider]
+    declaration = PROVIDER_DECLARATIONS[provider]
     return [
-        f"{feature} needs provider {' or '.join(_list_providers(capability))}; {provider} cannot: {chosen.without}"
+        f"{feature} needs provider {' or '.join(_list_providers(capability))}; {provider} cannot: {declaration.without}"
         for capability, feature in needs.items()
-        if capability not in chosen.powers
+        if capability not in declaration.powers
     ]
 
 

@@ -118,15 +118,15 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
     running, or else a failover to a replica. Raises ClusterError, WaitTimeout.
     """
     problems = {name: ClusterError("its data is gone or damaged", node=name) for name in without_data}
-    starts: Sequence[Callable[[Node], None]] = (
+    steps: Sequence[Callable[[Node], None]] = (
         lambda node: node.control.start(),
         lambda node: node.wait_ready(deadline_s),
     )
-    for start in starts:
+    for step in steps:
         for node in cluster.nodes:
             if node.name not in problems:
                 try:
-                    start(node)
+                    step(node)
                 except ClusterError as error:
                     problems[node.name] = error
     if not problems:
@@ -134,10 +134,10 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
         return
     name, problem = next(iter(problems.items()))
     if not problem.remedies:
-        others = cluster.without(name).roles().values()
-        if "primary" in others:
+        other_roles = cluster.without(name).roles().values()
+        if "primary" in other_roles:
             problem.remedies = (cluster.remedy("rejoin", "copies the primary's data to it", node=name),)
-        elif "replica" in others:
+        elif "replica" in other_roles:
             problem.remedies = (cluster.remedy("failover", "promotes a replica", old=name),)
     raise problem
 
@@ -158,7 +158,7 @@ def check_fixed_settings(cluster: Cluster, differing: Collection[str]) -> None:
     """Raise ClusterError if any of the `differing` settings cannot be changed in an existing cluster."""
     if fixed := sorted(set(differing) & set(SETTINGS_FIXED_AT_CREATION)):
         raise ClusterError(
-            f"{', '.join(fixed)} cannot change in cluster {cluster.name}, whose replicas depend on it",
+            f"{', '.join(fixed)} cannot change in cluster {cluster.name}, because its replicas depend on the value",
             remedy=cluster.remedy("recreate", "with the new value"),
         )
 
@@ -189,14 +189,14 @@ def lock_cluster(folder: Path, cluster: str, deadline_s: float) -> contextlib.Ab
     )
 
 
-def check_disk_space(folder: Path, needed_bytes: int, what: str) -> None:
+def check_disk_space(folder: Path, needed_bytes: int, purpose: str) -> None:
     """Raise ClusterError if the file system of `folder` has less than `needed_bytes` free."""
     while not folder.exists():
         folder = folder.parent
     free = psutil.disk_usage(str(folder)).free
     if free < needed_bytes:
         raise ClusterError(
-            f"not enough disk for {what}: about {needed_bytes / MIB:,.0f} MB needed, {free / MIB:,.0f} MB free at "
+            f"not enough disk for {purpose}: about {needed_bytes / MIB:,.0f} MB needed, {free / MIB:,.0f} MB free at "
             f"{folder}",
             remedy=DISK_FULL_REMEDIES,
         )

@@ -94,11 +94,11 @@ class Relays:
     def heal(self, node: str = "") -> None:
         """Remove all network faults, or only those of `node`. Traffic that was held back is delivered first."""
         rules = self._read_current_rules() if node else TrafficRules()
-        delay_ms, lost = (
+        delay_ms, reset_shares = (
             {name: per_node[name] for name in per_node if name != node} for per_node in (rules.delay_ms, rules.lost)
         )
         self._apply_rules(
-            TrafficRules(cut=tuple(name for name in rules.cut if name != node), delay_ms=delay_ms, lost=lost)
+            TrafficRules(cut=tuple(name for name in rules.cut if name != node), delay_ms=delay_ms, lost=reset_shares)
         )
 
     def reconnect(self, node: str) -> None:

@@ -59,7 +59,7 @@ _DROP_INTERVAL_S = 1.0
 _ATTACH_FILTER, _DETACH_FILTER = 26, 27
 _BPF_RETURN = 0x06  # BPF_RET | BPF_K: accept k bytes of the packet
 _DROP_ALL_PROGRAM = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN, 0, 0, 0))
-_FILTER = struct.pack("HL", 1, ctypes.addressof(_DROP_ALL_PROGRAM))
+_DROP_ALL_FILTER = struct.pack("HL", 1, ctypes.addressof(_DROP_ALL_PROGRAM))
 _FAST_KEEPALIVE = ((socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, 5))
 
 
@@ -74,7 +74,7 @@ def enable_blackhole(connection: socket.socket) -> bool:
     if sys.platform != "linux":
         return False
     try:
-        connection.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, _FILTER)
+        connection.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, _DROP_ALL_FILTER)
     except PermissionError:
         return False
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)  # the replies to keepalives would be dropped too
@@ -298,11 +298,11 @@ class RelayedConnection:
         # Check the port's owner before and after connecting: another user may start listening in between, or accept
         # the connection and then stop listening.
         try:
-            if ours := not self.route.has_foreign_target():
+            if is_trusted := not self.route.has_foreign_target():
                 await asyncio.get_running_loop().sock_connect(self.server, self.route.target)
         except OSError:  # nothing listens at the target
-            ours = False
-        if not ours or self.route.has_foreign_target():
+            is_trusted = False
+        if not is_trusted or self.route.has_foreign_target():
             self.close()
             return
         self._connected = True
@@ -393,10 +393,13 @@ class RelayServer:
             )
             for connection in unidentified:
                 if connection in self._connections:
-                    caller = clients.get(connection.ends)
+                    client_node = clients.get(connection.ends)
                     owner = connection.route.owner
-                    if caller is not None and (caller := caller if caller in self._nodes else NO_NODE) != owner:
-                        connection.between = frozenset((owner, caller))
+                    if (
+                        client_node is not None
+                        and (client_node := client_node if client_node in self._nodes else NO_NODE) != owner
+                    ):
+                        connection.between = frozenset((owner, client_node))
                     connection.known = True
                     if not self._drop_at_random(connection):
                         connection.apply_rules(self._rules)

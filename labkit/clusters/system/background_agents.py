@@ -117,10 +117,10 @@ class BackgroundAgent:
             shared_memory.release_pg_autoctl_semaphore(self.folder, members[0].pid)
             shared_memory.remove_ipc_private_segments({member.pid for member in members})
 
-    def stop(self, deadline_s: float = 60.0, asked: signal.Signals = signal.SIGTERM) -> None:
+    def stop(self, deadline_s: float = 60.0, stop_signal: signal.Signals = signal.SIGTERM) -> None:
         """Ask the agent to exit, and kill it after `deadline_s`. The agent decides what happens to its server."""
         members = self.process_tree()
-        processes.signal_all(members[:1], asked)
+        processes.signal_all(members[:1], stop_signal)
         processes.signal_all(members, signal.SIGCONT)  # a paused process handles the signal only once it continues
         with contextlib.suppress(ClusterError):
             processes.wait_for_exit(members, deadline_s, self.name)

@@ -82,12 +82,12 @@ def find_binaries(extension: str = "") -> PostgresBinaries:
 
     Raises ProviderUnavailable, which lists the folders that were searched and what to install.
     """
-    chosen = os.environ.get("LABKIT_PG_BIN")
-    if chosen:
-        folder = Path(chosen).expanduser().absolute()
-        if problem := _find_folder_problem(folder, extension, chosen=True):
+    configured = os.environ.get("LABKIT_PG_BIN")
+    if configured:
+        folder = Path(configured).expanduser().absolute()
+        if problem := _find_folder_problem(folder, extension, allow_server_only=True):
             remedy = make_text_remedy("correct it, or unset it to use other binaries")
-            raise ProviderUnavailable(f"LABKIT_PG_BIN={chosen} cannot be used: {problem}", remedy=remedy)
+            raise ProviderUnavailable(f"LABKIT_PG_BIN={configured} cannot be used: {problem}", remedy=remedy)
         return PostgresBinaries(folder, read_postgres_version(folder), "LABKIT_PG_BIN")
     rejected = []
     for folder, source in _iter_candidate_folders():
@@ -112,16 +112,16 @@ def find_binaries(extension: str = "") -> PostgresBinaries:
 
 def find_debian_package(extension: str) -> str:
     """Return the newest Debian package for `extension` that apt lists, or else a name with the placeholder VERSION."""
-    name, listed = f"postgresql-{{}}-{EXTENSIONS[extension]}", ""
+    name, package_names = f"postgresql-{{}}-{EXTENSIONS[extension]}", ""
     with contextlib.suppress(OSError, subprocess.SubprocessError):
-        listed = external_commands.run_and_capture("apt-cache", "pkgnames", "postgresql-").stdout
+        package_names = external_commands.run_and_capture("apt-cache", "pkgnames", "postgresql-").stdout
     return name.format(
-        max((major for major in SUPPORTED_MAJORS if name.format(major) in listed.split()), default="VERSION")
+        max((major for major in SUPPORTED_MAJORS if name.format(major) in package_names.split()), default="VERSION")
     )
 
 
 def find_psql() -> str:
-    """Return the psql of `find()`, or else any on this machine. Raises ProviderUnavailable if there is none."""
+    """Return the servers' own psql, or else any on this machine. Raises ProviderUnavailable if there is none."""
     preferred = find_binaries().folder
     for folder in (preferred, *(folder for folder, _ in _iter_candidate_folders())):
         if (folder / "psql").exists():
@@ -154,10 +154,10 @@ def has_program(folder: Path, name: str) -> bool:
 
 def has_extension(folder: Path, extension: str) -> bool:
     """Return whether `extension` is available to CREATE EXTENSION in the PostgreSQL in `folder`."""
-    shares = [folder.parent / "share", folder.parent / "share" / "postgresql"]
+    share_folders = [folder.parent / "share", folder.parent / "share" / "postgresql"]
     with contextlib.suppress(OSError, subprocess.SubprocessError):  # some packages come without pg_config
-        shares = [Path(external_commands.run_and_capture(folder / "pg_config", "--sharedir").stdout.strip())]
-    return any((share / "extension" / f"{extension}.control").exists() for share in shares)
+        share_folders = [Path(external_commands.run_and_capture(folder / "pg_config", "--sharedir").stdout.strip())]
+    return any((share / "extension" / f"{extension}.control").exists() for share in share_folders)
 
 
 @functools.cache
@@ -173,9 +173,9 @@ def read_postgres_version(folder: Path) -> str:
     return match[1]
 
 
-def _find_folder_problem(folder: Path, extension: str = "", *, chosen: bool = False) -> str | None:
+def _find_folder_problem(folder: Path, extension: str = "", *, allow_server_only: bool = False) -> str | None:
     missing = [program for program in REQUIRED_PROGRAMS if not has_program(folder, program)]
-    if missing and (not chosen or set(missing) & set(SERVER_PROGRAMS)):
+    if missing and (not allow_server_only or set(missing) & set(SERVER_PROGRAMS)):
         return f"it lacks {', '.join(missing)}"
     try:
         major = int(read_postgres_version(folder).split(".")[0])

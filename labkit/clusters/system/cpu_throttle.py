@@ -128,7 +128,7 @@ def _wait_for_stop_request(seconds: float) -> bool:
     return bool(select.select([sys.stdin], [], [], max(seconds, 0.0))[0])
 
 
-def _enforce_quota(server: _ProcessTree, cpus: float, counter: int) -> None:
+def _enforce_quota(server: _ProcessTree, cpus: float, throttled_time_fd: int) -> None:
     budget_s, cores = cpus * PERIOD_S, os.cpu_count() or 1
     allowed_s = server.cpu_s()  # the reading of `cpu_s` at which the budget is used up
     print("ready", flush=True)
@@ -145,7 +145,7 @@ def _enforce_quota(server: _ProcessTree, cpus: float, counter: int) -> None:
             if used_s >= allowed_s:
                 server.stop()
                 stopped, throttled_s = True, throttled_s + until_end_s
-                os.pwrite(counter, b"%20.6f" % throttled_s, 0)
+                os.pwrite(throttled_time_fd, b"%20.6f" % throttled_s, 0)
             # Sleep for the shortest time in which all cores together could use up the remaining budget.
             sleep_s = until_end_s if stopped else max((allowed_s - used_s) / cores, _MIN_SLEEP_S)
             if _wait_for_stop_request(min(sleep_s, until_end_s)):
@@ -154,13 +154,13 @@ def _enforce_quota(server: _ProcessTree, cpus: float, counter: int) -> None:
                 used_s = server.cpu_s()
 
 
-def main(pid: int, cpus: float, counter: int) -> None:
+def main(pid: int, cpus: float, throttled_time_fd: int) -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each backend needs a pipe
     server = _ProcessTree(pid)
     try:
         with contextlib.suppress(ProcessLookupError):  # the server has ended
-            _enforce_quota(server, cpus, counter)
+            _enforce_quota(server, cpus, throttled_time_fd)
     finally:
         server.release()
 

@@ -89,9 +89,9 @@ def build_server_environment(extra: Mapping[str, str] | None = None) -> dict[str
 
     labkit's own environment may contain secrets, or PG* variables that would change the programs' behaviour.
     """
-    kept = ("PATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "DYLD_FALLBACK_LIBRARY_PATH", "TMPDIR")
+    inherited = ("PATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "DYLD_FALLBACK_LIBRARY_PATH", "TMPDIR")
     # Without LC_ALL, a macOS postmaster becomes multithreaded while it reads the locale, and refuses to start.
-    variables = {name: os.environ[name] for name in kept if name in os.environ} | FIXED_LOCALE
+    variables = {name: os.environ[name] for name in inherited if name in os.environ} | FIXED_LOCALE
     # Replicas and tools must not send a password to a process that has taken a dead server's port. libpq before version
     # 16 ignores PGREQUIREAUTH.
     return variables | {"PGREQUIREAUTH": "scram-sha-256"} | dict(extra or {})
@@ -204,10 +204,7 @@ def kill_processes_in_folder(folder: Path, deadline_s: float = 10.0) -> bool:
 
 
 def _freeze_children_of_initdb(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
-    """Stop and return initdb's children.
-
-    initdb starts its servers through a shell, which `find_processes_in_folder` misses.
-    """
+    """Freeze and return initdb's children, including the shells that `find_processes_in_folder` misses."""
     children = []
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -315,8 +312,8 @@ def order_for_unbiased_kill(processes: Sequence[psutil.Process]) -> list[psutil.
 
     Killing the WAL senders first would overstate the loss, because backends would keep acknowledging commits. Killing
     them last would understate it, because they would have extra time to send WAL. So half of the backends come before
-    the WAL senders, and half after. Synchronous commits
-    are acknowledged only once a replica has them, whatever the order.
+    the WAL senders, and half after. The order does not matter for synchronous commits, which are acknowledged only once
+    a replica has them.
     """
     senders = [process for process in processes if is_wal_sender(process)]
     others = [process for process in processes if process not in senders]

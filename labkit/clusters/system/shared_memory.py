@@ -66,9 +66,9 @@ def release_after_kill(pids: Collection[int]) -> Iterator[None]:
 
     This needs no postmaster.pid, which is missing if the data directory was deleted under a running server.
     """
-    used = [segment for segment in _list_segments() if segment.creator in pids and segment.attached]
+    in_use = [segment for segment in _list_segments() if segment.creator in pids and segment.attached]
     yield
-    for segment in used:
+    for segment in in_use:
         if _stat_segment(segment.id) == segment._replace(attached=0):
             _remove_segment(segment.id)
 

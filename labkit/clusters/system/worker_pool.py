@@ -94,8 +94,8 @@ def _run_task(task: Callable[[], object]) -> Any:
     try:
         return _PickledByValue(task())
     except Exception as error:
-        kind = type(error)
+        error_class = type(error)
         # The pool pickles an exception by class name, so the class must be in __main__.
-        if kind.__module__ == "__main__":
-            setattr(sys.modules["__main__"], kind.__name__, kind)
+        if error_class.__module__ == "__main__":
+            setattr(sys.modules["__main__"], error_class.__name__, error_class)
         raise

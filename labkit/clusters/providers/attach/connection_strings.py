@@ -61,8 +61,10 @@ def read_connection_strings(environment: Mapping[str, str], *, pools: bool = Fal
             "YAML file (its name ends in .yaml), which may hold connection strings of any form. A space in a password "
             "is written %20"
         )
-    named = entries.items() if isinstance(entries, dict) else [("", dsn) for dsn in entries]
-    servers: list[tuple[str, object]] = [server for name, dsn in named for server in _expand_entry(str(name), dsn)]
+    named_entries = entries.items() if isinstance(entries, dict) else [("", dsn) for dsn in entries]
+    servers: list[tuple[str, object]] = [
+        server for name, dsn in named_entries for server in _expand_entry(str(name), dsn)
+    ]
     strings = {name or f"pg{i}": dsn for i, (name, dsn) in enumerate(servers, 1)}
     problems = [
         f"{name}: {problem}"
@@ -159,9 +161,9 @@ def find_syntax_problem(dsn: object) -> str:
     if not isinstance(dsn, str):
         return f"a connection string must be text, not a {type(dsn).__name__}"
     if dsn.startswith((*_URI_SCHEMES, *_PATRONI_SCHEMES)):
-        if glued := re.search(r"([,;]?)(postgres(ql)?|https?)://", dsn[1:]):
+        if match := re.search(r"([,;]?)(postgres(ql)?|https?)://", dsn[1:]):
             return (
-                f"two connection strings with {f'`{glued[1]}`' if glued[1] else 'nothing'} between them; write a space"
+                f"two connection strings with {f'`{match[1]}`' if match[1] else 'nothing'} between them; write a space"
             )
         if dsn.startswith(_PATRONI_SCHEMES):
             return ""
@@ -183,9 +185,7 @@ def find_syntax_problem(dsn: object) -> str:
         )
         return f"not a connection string, such as postgresql://user@host:port/database; {hint}"
     if any(re.search("://|password=", str(keywords.get(keyword))) for keyword in ("host", "dbname", "user")):
-        return (
-            "its host, database or user holds another connection string, or a keyword; a space, `?` or `&` is missing"
-        )
+        return "its host, database or user contains another connection string or a keyword; add a space, `?` or `&`"
     return ""
 
 
@@ -209,12 +209,12 @@ def _fetch_patroni_members(address: str) -> list[tuple[str, dict[str, str | int]
     url = f"{scheme}://{host_and_port}/cluster"  # omit the credentials, which an error message would reveal
     try:
         with urllib.request.urlopen(url, timeout=_PATRONI_TIMEOUT_S) as response:
-            listed = json.load(response)["members"]
-        running = [member for member in listed if "host" in member and member.get("state") in _PATRONI_RUNNING_STATES]
+            members = json.load(response)["members"]
+        running = [member for member in members if "host" in member and member.get("state") in _PATRONI_RUNNING_STATES]
         if not running:
             raise LookupError("no member is running")
         left_out = [
-            f"{member['name']} ({member.get('state') or 'not started'})" for member in listed if member not in running
+            f"{member['name']} ({member.get('state') or 'not started'})" for member in members if member not in running
         ]
         if left_out:
             print(f"skipping members that Patroni reports as not running: {', '.join(left_out)}", file=sys.stderr)

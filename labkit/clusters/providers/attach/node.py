@@ -22,7 +22,7 @@ _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_coun
 class AttachedNode(Node):
     """An attached server. labkit always logs in with its one connection string, not as labkit's own users."""
 
-    is_lowered = False
+    is_isolation_lowered = False
     _honours_pgservice = True
 
     def __init__(self, name: str, dsn: str) -> None:
@@ -45,7 +45,7 @@ class AttachedNode(Node):
             keywords |= {"options": self._append_options(keywords["options"]), "target_session_attrs": "any"}
         return make_conninfo(self._dsn, **keywords)
 
-    def lower_isolation(self, connection: sql.Connection) -> None:
+    def lower_isolation_level(self, connection: sql.Connection) -> None:
         """Switch this and later connections to repeatable read on a replica whose default is serializable.
 
         A hot standby rejects every query at the serializable level.
@@ -55,7 +55,7 @@ class AttachedNode(Node):
         if connection.execute("SHOW default_transaction_isolation").fetchone() == ("serializable",):
             connection.execute("SET default_transaction_isolation = 'repeatable read'")
             options = self._append_options(r"-c default_transaction_isolation=repeatable\ read")
-            self._dsn, self.is_lowered = make_conninfo(self._dsn, options=options), True
+            self._dsn, self.is_isolation_lowered = make_conninfo(self._dsn, options=options), True
 
     def _append_options(self, options: str | int) -> str:
         return f"{conninfo_to_dict(self._dsn).get('options') or os.environ.get('PGOPTIONS', '')} {options}".strip()

@@ -37,7 +37,7 @@ MIN_MAJOR = 14
 _MAX_LAG_S = 60.0
 _SERVER_FACTS_QUERY = SQL("""
 SELECT current_setting('server_version') AS version,
-       pg_backend_pid() AS process,
+       pg_backend_pid() AS backend_pid,
        (SELECT system_identifier FROM pg_control_system()) AS system_identifier,
        pg_is_in_recovery() AS in_recovery,
        current_user::text AS user,
@@ -47,8 +47,8 @@ SELECT current_setting('server_version') AS version,
         FROM pg_roles) AS may_checkpoint,
        quote_ident(current_schema()) AS schema,
        coalesce(has_schema_privilege(current_schema(), 'CREATE'), false) AS may_create,
-       {} AS made_users,
-       (SELECT conninfo FROM pg_stat_wal_receiver) AS receives_by""").format(build_created_by_labkit_sql("users"))
+       {} AS labkit_created_users,
+       (SELECT conninfo FROM pg_stat_wal_receiver) AS receiver_conninfo""").format(build_created_by_labkit_sql("users"))
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ class _ServerFacts:
     """A server's version, identity and role, and the current user's privileges on it."""
 
     version: str
-    process: int
+    backend_pid: int
     system_identifier: int
     in_recovery: bool
     user: str
@@ -64,13 +64,13 @@ class _ServerFacts:
     may_checkpoint: bool
     schema: str | None  # the schema in which search_path creates tables
     may_create: bool
-    made_users: bool | None  # whether labkit created the table `users`; None if it does not exist
-    receives_by: str | None  # the conninfo of a replica's WAL receiver
+    labkit_created_users: bool | None  # None if the table `users` does not exist
+    receiver_conninfo: str | None  # the conninfo of a replica's WAL receiver
 
     @property
     def application_name(self) -> str | None:
         """The application_name that a replica sends to its primary; None if not streaming, or hidden from this user."""
-        keywords = conninfo_to_dict(self.receives_by or "")
+        keywords = conninfo_to_dict(self.receiver_conninfo or "")
         name = keywords.get("application_name") or keywords.get("fallback_application_name")
         return str(name) if name else None
 
@@ -90,11 +90,11 @@ class AttachProvider:
         if spec.base_port:
             problems.append("base_port: the ports of attached servers cannot be changed")
         if len(cluster.nodes) != spec.replicas + 1:
-            named = len(cluster.nodes) - 1
-            others = ", or name more replicas there" if named < spec.replicas else ""
+            attached_replicas = len(cluster.nodes) - 1
+            alternative = ", or name more replicas there" if attached_replicas < spec.replicas else ""
             problems.append(
-                f"replicas: {spec.replicas} asked for, {ATTACH_VARIABLE} names a primary and {named} more; ask for "
-                f"{named}{others}"
+                f"replicas: {spec.replicas} asked for, {ATTACH_VARIABLE} names a primary and {attached_replicas} "
+                f"more; ask for {attached_replicas}{alternative}"
             )
         if len(facts) == len(cluster.nodes):
             problems += _find_role_problems(facts)
@@ -104,9 +104,9 @@ class AttachProvider:
             problems += _find_lag_problems(cluster)
         if problems:
             raise BadInput(problems, subject=f"servers of {ATTACH_VARIABLE}")
-        if lowered := [node.name for node in cluster.nodes if isinstance(node, AttachedNode) and node.is_lowered]:
+        if lowered := [n.name for n in cluster.nodes if isinstance(n, AttachedNode) and n.is_isolation_lowered]:
             print_notice(
-                f"{_join_with_verb(lowered)} queried at repeatable read: "
+                f"{_join_with_is_or_are(lowered)} queried at repeatable read: "
                 "replicas do not support the default, serializable"
             )
         return cluster
@@ -127,13 +127,13 @@ class AttachProvider:
         nodes = [AttachedNode(node, dsn) for node, dsn in read_connection_strings(os.environ).items()]
         tags = {f"labkit-{secrets.token_hex(8)}": node for node in nodes}
         facts: dict[str, _ServerFacts] = {}
-        opened: list[psycopg.Connection[Any]] = []
+        connections: list[psycopg.Connection[Any]] = []
         problems = []
         with contextlib.ExitStack() as stack:
             for tag, node in tags.items():
                 try:
                     connection = stack.enter_context(node.connect(application_name=tag))
-                    node.lower_isolation(connection)
+                    node.lower_isolation_level(connection)
                     server = (
                         connection.cursor(row_factory=class_row(_ServerFacts)).execute(_SERVER_FACTS_QUERY).fetchone()
                     )
@@ -149,21 +149,21 @@ class AttachProvider:
                     )
                 else:
                     assert server is not None
-                    if server.process != connection.info.backend_pid:
+                    if server.backend_pid != connection.info.backend_pid:
                         problems.append(
                             f"{node.name}: a connection pool listens at {node.host}:{node.port}, and would leak "
                             "labkit's session settings to other clients; specify the server behind it"
                         )
-                    opened.append(connection)
+                    connections.append(connection)
                     facts[node.name] = server
                     node.application_name = server.application_name or node.name
-            for duplicates in _find_duplicate_nodes(tags, opened):
+            for duplicates in _find_duplicate_nodes(tags, connections):
                 problems.append(_describe_duplicates(duplicates))
                 for node in duplicates[1:]:
                     facts.pop(node.name, None)
-        used = Counter(node.application_name for node in nodes)
+        name_counts = Counter(node.application_name for node in nodes)
         for node in nodes:
-            if used[node.application_name] > 1:
+            if name_counts[node.application_name] > 1:
                 node.application_name = None
         version = next((server.version.split()[0] for server in facts.values()), "unknown")
         cluster = AttachedCluster(name, self.name, [*nodes], binaries="", version=version)
@@ -172,14 +172,14 @@ class AttachProvider:
 
 
 def _find_duplicate_nodes(
-    tags: Mapping[str, AttachedNode], opened: Sequence[psycopg.Connection[Any]]
+    tags: Mapping[str, AttachedNode], connections: Sequence[psycopg.Connection[Any]]
 ) -> list[list[AttachedNode]]:
     """Return groups of nodes that are really one server: their connections appear in the same pg_stat_activity.
 
     `tags` maps the application_name of each open connection to its node.
     """
     groups: dict[tuple[str, ...], None] = {}
-    for connection in opened:
+    for connection in connections:
         query = "SELECT application_name FROM pg_stat_activity WHERE application_name = ANY(%s)"
         visible = {row[0] for row in connection.execute(query, [list(tags)])}
         groups[tuple(tag for tag in tags if tag in visible)] = None
@@ -187,21 +187,21 @@ def _find_duplicate_nodes(
 
 
 def _describe_duplicates(duplicates: Sequence[AttachedNode]) -> str:
-    named = " and ".join(f"{node.name} ({node.host}:{node.port})" for node in duplicates)
-    return f"{named} are one server under {len(duplicates)} names; name each server once in {ATTACH_VARIABLE}"
+    listing = " and ".join(f"{node.name} ({node.host}:{node.port})" for node in duplicates)
+    return f"{listing} are one server under {len(duplicates)} names; name each server once in {ATTACH_VARIABLE}"
 
 
 def _find_role_problems(facts: Mapping[str, _ServerFacts]) -> list[str]:
     primaries = [name for name, server in facts.items() if not server.in_recovery]
     if not primaries:
         return [
-            f"no primary: {_join_with_verb(list(facts))} in recovery; add the connection string of their primary to "
-            f"{ATTACH_VARIABLE}"
+            f"no primary: {_join_with_is_or_are(list(facts))} in recovery; add the connection string of their primary "
+            f"to {ATTACH_VARIABLE}"
         ]
     if len(primaries) > 1:
         return [
-            f"more than one primary: {_join_with_verb(primaries)} not in recovery; name the servers of one cluster "
-            "only, and if one of them should be a replica, ask its owner to make it one again"
+            f"more than one primary: {_join_with_is_or_are(primaries)} not in recovery; name the servers of one "
+            "cluster only, and if one of them should be a replica, ask its owner to make it one again"
         ]
     (primary,) = primaries
     return [
@@ -238,7 +238,7 @@ def _find_privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec)
             f"{name}: user {server.user} may not create tables there; have its owner run GRANT CREATE ON SCHEMA "
             f'{server.schema} TO "{server.user}" in that database'
         )
-    if spec.seeds and server.made_users is False:
+    if spec.seeds and server.labkit_created_users is False:
         problems.append(
             f"{name}: its database has a table `users` that labkit did not make, and seeding would replace it; "
             f"create a database for labkit and name that one in {ATTACH_VARIABLE}"
@@ -251,12 +251,12 @@ def _find_lag_problems(cluster: Cluster) -> list[str]:
     target, problems = cluster.primary().lsn().flushed or 0, []
     for node in cluster.replicas():
         with node.session() as connection:
-            if reason := stall_diagnosis.explain_replica_lag(connection, target, _MAX_LAG_S, oldest_s=_MAX_LAG_S):
+            if reason := stall_diagnosis.explain_replica_lag(connection, target, _MAX_LAG_S, max_age_s=_MAX_LAG_S):
                 problems.append(f"{node.name} ({node.host}:{node.port}): {reason}; leave it out of {ATTACH_VARIABLE}")
     return problems
 
 
-def _join_with_verb(names: Sequence[str]) -> str:
+def _join_with_is_or_are(names: Sequence[str]) -> str:
     """Return "pg1 is" or "pg1, pg2 are"."""
     return f"{', '.join(names)} {'is' if len(names) == 1 else 'are'}"
 
@@ -299,7 +299,7 @@ class AttachedCluster(Cluster):
         if len(primaries) == 1:
             return self.node(primaries[0])
         problem = (
-            f"more than one primary: {_join_with_verb(primaries)} not in recovery"
+            f"more than one primary: {_join_with_is_or_are(primaries)} not in recovery"
             if primaries
             else "no primary responds"
         )

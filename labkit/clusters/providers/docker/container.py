@@ -42,7 +42,7 @@ class ContainerServer:
         )
         self._cpu_limit: float | None = None
         self._cpu_limit_container_id = ""
-        self._fetched: dict[tuple[str, tuple[int, ...]], tuple[str, bytes]] = {}
+        self._file_cache: dict[tuple[str, tuple[int, ...]], tuple[str, bytes]] = {}
 
     def container(self) -> Container:
         """Return the node's container in its current state. Raises ClusterError if it has been removed."""
@@ -206,14 +206,14 @@ class ContainerServer:
     def disk_usage(self) -> Mapping[str, int]:
         """Return the bytes allocated on disk, from `du` in the container. Raises ClusterError if it is not running."""
         # Files that the server removes while they are being counted make du complain and exit with 1.
-        count = (
+        script = (
             f"for folder in {DATA_DIRECTORY} {DATA_DIRECTORY}/pg_wal; do du -s "
             "--block-size=1 $folder 2>/dev/null || true; done"
         )
-        counted = engine.execute_in_container(self._require_running_container(), ["sh", "-c", count]).splitlines()
-        if len(counted) != 2:
-            raise ClusterError(f"its data directory cannot be measured: {' '.join(counted)}", node=self.name)
-        data, wal = (int(line.split()[0]) for line in counted)
+        lines = engine.execute_in_container(self._require_running_container(), ["sh", "-c", script]).splitlines()
+        if len(lines) != 2:
+            raise ClusterError(f"its data directory cannot be measured: {' '.join(lines)}", node=self.name)
+        data, wal = (int(line.split()[0]) for line in lines)
         return {"data_directory_bytes": data, "pg_wal_bytes": wal}
 
     # --- SupportsOfflineFileAccess --------------------------------------------------------------------------------
@@ -225,8 +225,8 @@ class ContainerServer:
     def put(self, name: str, text: str, *, append: bool = False) -> None:
         """Write a file of the data directory, as the server's user. Raises ClusterError."""
         container = self.container()
-        before = (engine.read_text(container, f"{DATA_DIRECTORY}/{name}") or "") if append else ""
-        engine.write_file(container, DATA_DIRECTORY, name, before + text, owner=_POSTGRES_UID)
+        existing_text = (engine.read_text(container, f"{DATA_DIRECTORY}/{name}") or "") if append else ""
+        engine.write_file(container, DATA_DIRECTORY, name, existing_text + text, owner=_POSTGRES_UID)
 
     def remove_file(self, name: str) -> None:
         """Delete a file of the data directory, if it exists. Raises ClusterError."""
@@ -251,16 +251,16 @@ class ContainerServer:
     def _fetch_with_cache(self, container: Container, path: str, fetch: Callable[[], bytes], *span: int) -> bytes:
         """Call `fetch`, or return its cached result if `path` is unchanged. A failover rereads the same files often.
 
-        The cache compares the path's size and modification time, which are read before the fetch. They could miss a
-        change within the same kernel clock tick. That is harmless: the tick ends before the engine starts the fetch, so
-        the fetched data includes the change.
+        The cache compares the path's size and modification time, which are read before the fetch. A second change in
+        the same kernel clock tick may leave both as they are. That is harmless: the tick ends before the engine starts
+        the fetch, so the fetched data includes the change.
         """
         key, fingerprint = (path, span), engine.read_stat_signature(container, path)
         if fingerprint is None:
             return fetch()
-        if key not in self._fetched or self._fetched[key][0] != fingerprint:
-            self._fetched[key] = fingerprint, fetch()
-        return self._fetched[key][1]
+        if key not in self._file_cache or self._file_cache[key][0] != fingerprint:
+            self._file_cache[key] = fingerprint, fetch()
+        return self._file_cache[key][1]
 
     def program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run one of PostgreSQL's programs as the server's user while the server is down, and return its output.
@@ -342,12 +342,12 @@ class ContainerServer:
             raise ClusterError("the server is not running", node=self.name, log_tail=self.log_tail(5))
         return container
 
-    def _wait_for_exit(self, deadline_s: float, what: str) -> None:
+    def _wait_for_exit(self, deadline_s: float, awaited: str) -> None:
         deadline = time.monotonic() + deadline_s
         while self.running():
             if time.monotonic() >= deadline:
                 raise WaitTimeout(
-                    f"timed out after {deadline_s:g} s waiting for {what}", node=self.name, log_tail=self.log_tail()
+                    f"timed out after {deadline_s:g} s waiting for {awaited}", node=self.name, log_tail=self.log_tail()
                 )
             time.sleep(0.02)
 

@@ -59,7 +59,7 @@ class Engine:
         version_info = self._client.version()
         version = str(version_info["ApiVersion"])
         endpoint = _find_endpoint()
-        self.described = f"engine {version_info['Version']} at {endpoint.host} ({endpoint.named_by})"
+        self.described = f"engine {version_info['Version']} at {endpoint.host} ({endpoint.source})"
         api = tuple(int(part) for part in version.split("."))
         self.has_stats_on_demand = api >= _STATS_ON_DEMAND_API
         if api < MIN_API_VERSION:
@@ -80,10 +80,8 @@ class Engine:
     def find(self, cluster: str, node: str) -> Container | None:
         """Inspect a node's container; None if it has none. The ID is cached, because listing is slow."""
         if container_id := self._container_ids.get((cluster, node)):
-            with (
-                translate_errors(),
-                contextlib.suppress(NotFound),
-            ):  # the container may have been recreated with a new ID
+            # The container may have been recreated with a new ID.
+            with translate_errors(), contextlib.suppress(NotFound):
                 return self._client.containers.get(container_id)
         return self.containers(cluster).get(node)
 
@@ -363,7 +361,7 @@ class _EngineEndpoint:
     """The address of the Docker engine, and the variable or context that specifies it."""
 
     host: str
-    named_by: str
+    source: str
     tls: TLSConfig | bool = False
 
 
@@ -375,9 +373,7 @@ def _connect() -> docker.DockerClient:
             return docker.DockerClient.from_env(timeout=TIMEOUT_S)
         return docker.DockerClient(base_url=endpoint.host, tls=endpoint.tls, version="auto", timeout=TIMEOUT_S)
     except (DockerException, requests.exceptions.RequestException) as error:
-        raise _make_unavailable_error(
-            f"{endpoint.named_by}, {endpoint.host}: {' '.join(str(error).split())}"
-        ) from error
+        raise _make_unavailable_error(f"{endpoint.source}, {endpoint.host}: {' '.join(str(error).split())}") from error
 
 
 def _find_endpoint() -> _EngineEndpoint:
@@ -410,7 +406,7 @@ def _check_engine_is_local(endpoint: _EngineEndpoint) -> None:
         return
     if parts.scheme in ("ssh", "tcp", "http", "https"):
         raise ProviderUnavailable(
-            f"the Docker engine at {endpoint.host} ({endpoint.named_by}) is on another machine, where neither "
+            f"the Docker engine at {endpoint.host} ({endpoint.source}) is on another machine, where neither "
             "configs/postgresql/ nor the nodes' ports on 127.0.0.1 can be reached",
             remedy=[
                 make_text_remedy("use an engine on this machine"),
@@ -435,8 +431,8 @@ def _make_unavailable_error(reason: str, *remedies: Remedy) -> ProviderUnavailab
 
 def read_container_networks(container: Container) -> Mapping[str, Any]:
     container.reload()
-    attached: Mapping[str, Any] = container.attrs["NetworkSettings"]["Networks"]
-    return attached
+    networks: Mapping[str, Any] = container.attrs["NetworkSettings"]["Networks"]
+    return networks
 
 
 def _format_api_error(error: APIError) -> str:

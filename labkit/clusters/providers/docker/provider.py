@@ -78,10 +78,7 @@ class ComposeProvider:
         return Engine().list_cluster_names()
 
     def down(self, name: str, *, purge: bool = False) -> None:
-        """Stop every server, primaries first so that they send their last WAL.
-
-        `purge` removes all Compose resources.
-        """
+        """Stop every server, primaries first so that they send their last WAL. `purge` removes them and their data."""
         startup_checks.check_spec(ClusterSpec(name))
         engine = Engine()
         with startup_checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
@@ -138,7 +135,7 @@ class ComposeProvider:
         try:
             startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
         except ClusterError:
-            # Restore the old settings. The new ones may be the cause, since only running servers validated them.
+            # Restore the old settings: the new ones may be the cause, because stopped servers did not validate them.
             for name, text in settings_before.items():
                 _get_container_server(cluster.node(name)).write_settings(text)
             raise
@@ -147,7 +144,7 @@ class ComposeProvider:
         return cluster
 
     def _build_cluster(self, engine: Engine, name: str) -> Cluster:
-        secrets = _read_passwords(name)
+        passwords = _read_passwords(name)
         containers = engine.containers(name)
         nodes = [
             Node(
@@ -155,7 +152,7 @@ class ComposeProvider:
                 local_ports.HOST,
                 _read_published_port(container) or 0,
                 ContainerServer(engine, name, node),
-                secrets,
+                passwords,
                 startup_checks.CONNECTION_OPTIONS,
                 peer=(node, _SERVER_PORT),
                 passfile=PASSFILE,
@@ -183,8 +180,8 @@ def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dic
     """Return the port of every node; existing containers keep theirs. Raises ClusterError if a port is taken."""
     existing = {node: port for node, container in containers.items() if (port := _read_published_port(container))}
     if spec.base_port:
-        wanted = {node: spec.base_port + int(node.removeprefix("pg")) - 1 for node in spec.node_names}
-        if moved := [node for node in existing if existing[node] != wanted[node]]:
+        ports = {node: spec.base_port + int(node.removeprefix("pg")) - 1 for node in spec.node_names}
+        if moved := [node for node in existing if existing[node] != ports[node]]:
             recreate = Remedy("recreate", "starts over without its rows", name=spec.name, provider="docker")
             raise startup_checks.make_port_mismatch_error(
                 spec, existing.values(), recreate, f", which would move {', '.join(moved)}"
@@ -192,11 +189,11 @@ def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dic
     else:
         missing = [node for node in spec.node_names if node not in existing]
         free = local_ports.find_free_ports(len(missing), 0, missing, list(existing.values()))
-        wanted = existing | dict(zip(missing, free, strict=True))
+        ports = existing | dict(zip(missing, free, strict=True))
     for node in spec.node_names:
         if node not in containers or containers[node].status == "exited":
-            local_ports.check_port_free(node, wanted[node])
-    return {node: wanted[node] for node in spec.node_names}
+            local_ports.check_port_free(node, ports[node])
+    return {node: ports[node] for node in spec.node_names}
 
 
 def _read_published_port(container: Container) -> int | None:
@@ -212,25 +209,25 @@ def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, 
     settings; the old ones then stay in effect.
     """
     text = conf_files.render_settings(settings)
-    before = {node.name: _get_container_server(node).read_experiment_settings() for node in cluster.nodes}
-    before = {name: old for name, old in before.items() if old != text}
-    differing = {line for old in before.values() for line in set(old.splitlines()) ^ set(text.splitlines())}
-    names = {line.split(" = ")[0] for line in differing}
-    if any(_get_container_server(cluster.node(name)).starts_as_primary() is not None for name in before):
+    previous_texts = {node.name: _get_container_server(node).read_experiment_settings() for node in cluster.nodes}
+    previous_texts = {name: old for name, old in previous_texts.items() if old != text}
+    changed_lines = {line for old in previous_texts.values() for line in set(old.splitlines()) ^ set(text.splitlines())}
+    names = {line.split(" = ")[0] for line in changed_lines}
+    if any(_get_container_server(cluster.node(name)).starts_as_primary() is not None for name in previous_texts):
         startup_checks.check_fixed_settings(cluster, names)
-    for name in before:
+    for name in previous_texts:
         _get_container_server(cluster.node(name)).write_settings(text)
-    running = [node for node in cluster.nodes if node.name in before and node.control.running()]
+    running = [node for node in cluster.nodes if node.name in previous_texts and node.control.running()]
     try:
         for node in running:
             _get_container_server(node).check_settings()
     except ClusterError:
-        for name, old in before.items():
+        for name, old in previous_texts.items():
             _get_container_server(cluster.node(name)).write_settings(old)
         raise
     for node in startup_checks.reload_and_find_pending_restart(running, names):
         node.control.stop()
-    return before
+    return previous_texts
 
 
 def _query_server_version(nodes: Sequence[Node]) -> str:
@@ -253,10 +250,7 @@ def _password_file_path(name: str) -> Path:
 
 
 def _ensure_passwords(name: str, is_new: bool) -> None:
-    """Generate the passwords of a new cluster, or keep those of an existing one.
-
-    Raises ClusterError if they are lost.
-    """
+    """Generate passwords for a new cluster. Raises ClusterError if an existing cluster's passwords are lost."""
     file = _password_file_path(name)
     if not is_new and not file.exists():
         raise ClusterError(

@@ -29,18 +29,17 @@ class ClusterTemplate:
         EmbeddedProvider().down(name)
         recorded = state.read_cluster_state(paths.clusters_folder(), name)
         assert recorded is not None
-        self.replicas, self._recorded, self._home = (
-            replicas,
-            recorded,
-            state.get_cluster_folder(paths.clusters_folder(), name),
-        )
+        self.replicas, self._recorded = replicas, recorded
+        self._folder = state.get_cluster_folder(paths.clusters_folder(), name)
 
     def copy(self, clusters: Path, name: str, replicas: int | None = None) -> None:
         """Clone the template into the folder `clusters`, on new ports and optionally with fewer `replicas`."""
         node_count = 1 + (self.replicas if replicas is None else replicas)
         kept, left_out = self._recorded.nodes[:node_count], self._recorded.nodes[node_count:]
-        home = state.get_cluster_folder(clusters, name)
-        servers = server_account.choose_server_folder(home / "servers", server_account.choose_server_account())
+        cluster_folder = state.get_cluster_folder(clusters, name)
+        servers = server_account.choose_server_folder(
+            cluster_folder / "servers", server_account.choose_server_account()
+        )
         servers.mkdir(parents=True)
         servers.chmod(0o711)
         # cp keeps owners and modes, and is quicker than Python.
@@ -57,12 +56,12 @@ class ClusterTemplate:
             settings.write_text(text.replace(str(self._recorded.servers), str(servers)), encoding="utf-8")
         for omitted in left_out:
             shutil.rmtree(nodes[0].data / "pg_replslot" / omitted.name)
-        shutil.copy2(self._home / "passwords.json", home / "passwords.json")
+        shutil.copy2(self._folder / "passwords.json", cluster_folder / "passwords.json")
         state.write_cluster_state(clusters, replace(self._recorded, name=name, servers=servers, nodes=nodes))
 
 
 class TemplateCloner:
-    """A factory that clones clusters from a template. The template is created on first use, as the cluster `spare`."""
+    """A factory that clones clusters from a template cluster. `spare` names the template, which is created lazily."""
 
     def __init__(self, spare: str) -> None:
         self.spare = spare

@@ -23,9 +23,9 @@ class CpuQuota:
     def __init__(self, cpus: float) -> None:
         self.cpus = cpus
         self._throttle: subprocess.Popen[bytes] | None = None
-        self._counter, path = tempfile.mkstemp(prefix="labkit-throttled-")
+        self._throttled_time_fd, path = tempfile.mkstemp(prefix="labkit-throttled-")
         Path(path).unlink()
-        weakref.finalize(self, os.close, self._counter)
+        weakref.finalize(self, os.close, self._throttled_time_fd)
 
     @property
     def is_enforced(self) -> bool:
@@ -34,7 +34,7 @@ class CpuQuota:
     @property
     def throttled_s(self) -> float:
         """The seconds for which the throttle has kept the server stopped."""
-        return float(os.pread(self._counter, 64, 0) or 0)
+        return float(os.pread(self._throttled_time_fd, 64, 0) or 0)
 
     def enforce(self, postmaster: int) -> None:
         """Start the throttle, and return once it is working. Raises ClusterError."""
@@ -47,18 +47,18 @@ class CpuQuota:
                 str(_THROTTLE_SCRIPT),
                 str(postmaster),
                 repr(float(self.cpus)),
-                str(self._counter),
+                str(self._throttled_time_fd),
             ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            pass_fds=[self._counter],
+            pass_fds=[self._throttled_time_fd],
             start_new_session=True,  # Ctrl-Z must not suspend the throttle while the server is stopped
         )
         assert throttle.stdout is not None
         try:
-            if (first := throttle.stdout.readline()) != b"ready\n":
-                output = (first + throttle.stdout.read()).decode(errors="replace")
+            if (first_line := throttle.stdout.readline()) != b"ready\n":
+                output = (first_line + throttle.stdout.read()).decode(errors="replace")
                 raise ClusterError("the CPU quota could not be set", log_tail=output)
         except BaseException:  # clean up on Ctrl-C too, or the throttle process would be left running
             self.release()

@@ -50,14 +50,14 @@ def run_initdb(
     With `sync`, wait until the files are flushed to disk.
     """
     make_folder(node.folder, account)
-    secret = node.folder / "initdb.password"
+    password_file = node.folder / "initdb.password"
     try:
-        write_secret(secret, password, account)
+        write_secret(password_file, password, account)
         command = [
             binaries.program("initdb"),
             f"--pgdata={node.data}",
             f"--username={admin}",
-            f"--pwfile={secret}",
+            f"--pwfile={password_file}",
             "--auth=scram-sha-256",
             "--data-checksums",
             "--encoding=UTF8",
@@ -69,7 +69,7 @@ def run_initdb(
         with account.user_name_environment() as variables:
             wait_for_programs([(node.name, start_program(command, account, node.folder, variables))])
     finally:
-        secret.unlink(missing_ok=True)
+        password_file.unlink(missing_ok=True)
 
 
 def run_pg_basebackup(
@@ -149,7 +149,7 @@ def wait_for_programs(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> N
             process.wait()
 
 
-def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: PostgresBinaries) -> None:
+def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, binaries: PostgresBinaries) -> None:
     """Raise ClusterError if the cluster on disk is incompatible with the specification or the chosen binaries."""
     recreate = Remedy("recreate", "recreates the cluster and deletes its data", name=recorded.name)
     ready = [node for node in recorded.nodes if node.ready]
@@ -157,7 +157,7 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: Postgr
         raise ClusterError("its data directory is gone or damaged", node=ready[0].name, remedy=recreate)
     for node in (node for node in ready if node.has_data):
         major = (node.data / "PG_VERSION").read_text(encoding="utf-8").strip()
-        if major != str(chosen.major):
+        if major != str(binaries.major):
             remedies = [
                 make_env_variable_remedy("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"),
                 recreate,
@@ -168,8 +168,8 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, chosen: Postgr
                 delete = Remedy("down", "deletes it first", name=recorded.name, purge=True)
                 remedies = [make_text_remedy("choose another name"), delete]
             raise ClusterError(
-                f"its data directory is of PostgreSQL {major}, the binaries{with_extension} ({chosen.source}) are "
-                f"{chosen.version}",
+                f"its data directory is of PostgreSQL {major}, the binaries{with_extension} ({binaries.source}) are "
+                f"{binaries.version}",
                 node=node.name,
                 remedy=remedies,
             )
@@ -191,7 +191,7 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
         sql.create_roles(connection, DATABASE, passwords)
     with primary.session() as connection:
         sql.grant_default_privileges(connection)
-        connection.execute("SELECT pg_switch_wal()")  # or new replicas would stream this segment again
+        connection.execute("SELECT pg_switch_wal()")  # otherwise new replicas would stream this segment again
     primary.control.stop("fast")
     get_embedded_server(primary).state.log.unlink()  # keep this setup shutdown out of the cluster's log
 

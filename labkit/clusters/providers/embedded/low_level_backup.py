@@ -48,10 +48,12 @@ def take_base_backup(
     try:
         primary.execute("SELECT pg_backup_start('labkit', true)")
         _copy_folder(source, staging)
-        ((label, last),) = primary.execute("SELECT labelfile, pg_walfile_name(lsn) FROM pg_backup_stop(false)")
-        first = label.partition("(file ")[2][:24]  # START WAL LOCATION: 0/02000028 (file 0000…02)
+        ((label, last_segment),) = primary.execute("SELECT labelfile, pg_walfile_name(lsn) FROM pg_backup_stop(false)")
+        first_segment = label.partition("(file ")[2][:24]  # START WAL LOCATION: 0/02000028 (file 0000…02)
         for file in (source / "pg_wal").iterdir():
-            if file.suffix == ".history" or (wal.is_segment_file_name(file.name) and first <= file.name <= last):
+            if file.suffix == ".history" or (
+                wal.is_segment_file_name(file.name) and first_segment <= file.name <= last_segment
+            ):
                 shutil.copyfile(file, staging / "pg_wal" / file.name)
         (staging / "backup_label").write_bytes(label.encode())
         (staging / "standby.signal").touch()

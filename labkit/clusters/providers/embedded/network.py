@@ -67,24 +67,24 @@ class OnDemandRelays:
         if relays := self._find_running_relays():
             return relays
         self.remove()  # clean up after relays that have died
-        direct = {node.name: node.addresses for node in self._nodes}
+        direct_addresses = {node.name: node.addresses for node in self._nodes}
         streaming = [node for node in self._nodes if _is_streaming(node)]
         (self._folder / _MARKER).touch()
         relays = control.start_relays(self._folder, {node.name: node.port for node in self._nodes})
-        for replica, upstream in self._update_primary_conninfo(direct).items():
+        for replica, upstream in self._update_primary_conninfo(direct_addresses).items():
             if replica in streaming and not get_embedded_server(upstream).is_paused():
                 with replica.session() as connection:
                     replica.wait_following(upstream, connection)
         return relays
 
-    def _update_primary_conninfo(self, before: Mapping[str, Collection[tuple[str, int]]]) -> dict[Node, Node]:
-        """Rewrite each `primary_conninfo` that names an address of `before`; return replica -> its upstream node."""
-        known = {(host, str(port)): node for node in self._nodes for host, port in before[node.name]}
+    def _update_primary_conninfo(self, old_addresses: Mapping[str, Collection[tuple[str, int]]]) -> dict[Node, Node]:
+        """Rewrite each `primary_conninfo` that names one of `old_addresses`; return replica -> upstream node."""
+        node_by_address = {(host, str(port)): node for node in self._nodes for host, port in old_addresses[node.name]}
         upstreams = {}
         for node in (node for node in self._nodes if get_embedded_server(node).state.has_data):
             server = get_embedded_server(node)
             current = conninfo_to_dict(server.read_setting("primary_conninfo"))
-            if upstream := known.get((str(current.get("host")), str(current.get("port")))):
+            if upstream := node_by_address.get((str(current.get("host")), str(current.get("port")))):
                 # Edit the file instead of using ALTER SYSTEM, because the server may be stopped or frozen.
                 line = conf_files.render_settings({"primary_conninfo": node.source(upstream)})
                 server.put("postgresql.auto.conf", line, append=True)

@@ -117,8 +117,8 @@ class EmbeddedProvider:
             cluster = self._build_cluster(recorded, recorded.nodes)
             target = cluster.node(node)
             primary = cluster.source_for(node)
-            user = server_account.choose_server_account()
-            chosen = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), user)
+            account = server_account.choose_server_account()
+            postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
             target_state = get_embedded_server(target).state
             with primary.session() as connection:
                 get_embedded_server(target).check_base_backup(connection)
@@ -127,7 +127,7 @@ class EmbeddedProvider:
             # a commit.
             get_embedded_server(target).clear()
             pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target_state])
-            self._add_replicas(recorded, pair, [target_state], chosen, user)
+            self._add_replicas(recorded, pair, [target_state], postgres, account)
             state.write_cluster_state(paths.clusters_folder(), recorded)
 
     def remove_replicas(self, name: str) -> list[str]:
@@ -158,17 +158,19 @@ class EmbeddedProvider:
     # --- creating -------------------------------------------------------------------------------------------------
 
     def _create(self, spec: ClusterSpec) -> Cluster:
-        user = server_account.choose_server_account()
-        chosen = server_account.ensure_accessible_binaries(binaries.find_binaries(self.extension), user)
+        account = server_account.choose_server_account()
+        postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(self.extension), account)
         ports = local_ports.find_free_ports(len(spec.node_names), spec.base_port, spec.node_names)
         clusters = paths.clusters_folder()
-        servers = server_account.choose_server_folder(state.get_cluster_folder(clusters, spec.name) / "servers", user)
+        servers = server_account.choose_server_folder(
+            state.get_cluster_folder(clusters, spec.name) / "servers", account
+        )
         recorded = ClusterState(
             name=spec.name,
             phase="creating",
             servers=servers,
-            binaries=chosen.folder,
-            version=chosen.version,
+            binaries=postgres.folder,
+            version=postgres.version,
             base_port=spec.base_port,
             extension=self.extension,
             settings={key: str(value) for key, value in spec.settings.items()},
@@ -181,18 +183,17 @@ class EmbeddedProvider:
                 format_quantity(len(recorded.nodes), "server"),
             )
             state.write_cluster_state(clusters, recorded)
-            server_account_files.kill_processes_and_delete_folder(
-                servers
-            )  # a cluster that lost its cluster.json may remain
+            # Remove any earlier cluster of this name that has lost its cluster.json.
+            server_account_files.kill_processes_and_delete_folder(servers)
             passwords = state.make_passwords(clusters, spec.name, list(ROLE_NAMES.values()))
             creation.run_initdb(
-                recorded.nodes[0], chosen, user, ROLE_NAMES["admin"], passwords[ROLE_NAMES["admin"]], sync=False
+                recorded.nodes[0], postgres, account, ROLE_NAMES["admin"], passwords[ROLE_NAMES["admin"]], sync=False
             )
-            unsynced = replace(recorded, settings=recorded.settings | creation.INITIALIZATION_SETTINGS)
+            initial_state = replace(recorded, settings=recorded.settings | creation.INITIALIZATION_SETTINGS)
             creation.initialize_primary(
-                self._build_cluster(unsynced, recorded.nodes[:1]).nodes[0], passwords, READY_DEADLINE_S
+                self._build_cluster(initial_state, recorded.nodes[:1]).nodes[0], passwords, READY_DEADLINE_S
             )
-            creation.copy_data_directory(recorded.nodes[0], recorded.nodes[1:], user)
+            creation.copy_data_directory(recorded.nodes[0], recorded.nodes[1:], account)
             cluster = self._build_cluster(recorded, recorded.nodes)
             creation.configure_replicas(cluster)
             with creation.fsync_in_background(recorded.nodes if recorded.uses_fsync else []):
@@ -211,8 +212,8 @@ class EmbeddedProvider:
         recorded: ClusterState,
         cluster: Cluster,
         nodes: Sequence[NodeState],
-        chosen: binaries.PostgresBinaries,
-        user: server_account.ServerAccount,
+        postgres: binaries.PostgresBinaries,
+        account: server_account.ServerAccount,
     ) -> None:
         """Take a base backup of the primary into each of `nodes`, start them, and wait until all of them stream."""
         primary = cluster.primary()
@@ -226,16 +227,16 @@ class EmbeddedProvider:
                 ROLE_NAMES["replication"],
                 state.read_passwords(paths.clusters_folder(), recorded.name)[ROLE_NAMES["replication"]],
             )
-            if "pg_basebackup" in chosen.missing_programs:
+            if "pg_basebackup" in postgres.missing_programs:
                 for node in nodes:
-                    server_account_files.make_folder(node.folder, user)
-                    creation.write_passfile(node, user, *login)
+                    server_account_files.make_folder(node.folder, account)
+                    creation.write_passfile(node, account, *login)
                     with primary.session() as connection:
                         replica = cluster.node(node.name)
                         get_embedded_server(replica).take_base_backup(connection, replica.following(primary))
             else:
                 host, port = primary.upstream
-                creation.run_pg_basebackup(nodes, port, *login, chosen, user, host, sync=recorded.uses_fsync)
+                creation.run_pg_basebackup(nodes, port, *login, postgres, account, host, sync=recorded.uses_fsync)
             for node in nodes:
                 cluster.node(node.name).control.start()
         for node in nodes:
@@ -247,34 +248,33 @@ class EmbeddedProvider:
     # --- resuming -------------------------------------------------------------------------------------------------
 
     def _resume(self, recorded: ClusterState, spec: ClusterSpec) -> Cluster:
-        user = server_account.choose_server_account()
+        account = server_account.choose_server_account()
         recorded.extension = self.extension or recorded.extension
-        chosen = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), user)
+        postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
         clusters = paths.clusters_folder()
-        creation.check_matches_spec(recorded, spec, chosen)
+        creation.check_matches_spec(recorded, spec, postgres)
         without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:
-            server_account_files.kill_processes_and_delete_folder(
-                node.folder
-            )  # an earlier attempt to add the node was interrupted
+            # An earlier attempt to add this node was interrupted.
+            server_account_files.kill_processes_and_delete_folder(node.folder)
             recorded.nodes.remove(node)
-        recorded.binaries, recorded.version = chosen.folder, chosen.version
+        recorded.binaries, recorded.version = postgres.folder, postgres.version
         OnDemandRelays(recorded.servers, self._build_cluster(recorded, recorded.nodes).nodes).remove()
         # Reassign ports before checking roles, because an old primary needs a port to rejoin. Skip this under an HA
         # manager, which has the ports in its DCS.
         if not (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists():
             self.reassign_taken_ports(recorded, spec)
-        changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
+        settings_changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
         cluster = self._build_cluster(recorded, recorded.nodes)
         with_data = [node for node in cluster.nodes if node.name not in without_data]
         startup_checks.check_one_primary(
             cluster, [node.name for node in with_data if get_embedded_server(node).starts_as_primary]
         )
-        if changed and not without_data:
+        if settings_changed and not without_data:
             self._apply_settings(recorded, spec)
         cluster = self._build_cluster(recorded, recorded.nodes)
         startup_checks.start_all_nodes(cluster, READY_DEADLINE_S, without_data)
-        if chosen.major >= 16 and (
+        if postgres.major >= 16 and (
             outdated := [node.name for node in recorded.nodes if processes.was_started_without_require_auth(node.data)]
         ):
             with contextlib.redirect_stdout(sys.stderr):
@@ -305,17 +305,14 @@ class EmbeddedProvider:
             for node in added:
                 server_account_files.kill_processes_and_delete_folder(node.folder)
             cluster = self._build_cluster(recorded, recorded.nodes)
-            self._add_replicas(recorded, cluster, added, chosen, user)
+            self._add_replicas(recorded, cluster, added, postgres, account)
         else:
             cluster.wait_streaming(READY_DEADLINE_S)
         state.write_cluster_state(clusters, recorded)
         return cluster
 
     def reassign_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
-        """Move each stopped node whose port is in use to a free one.
-
-        Raises ClusterError if a base port is requested.
-        """
+        """Give a free port to each stopped node whose port is taken. Raises ClusterError if `spec` fixes the ports."""
         servers = [get_embedded_server(node) for node in self._build_cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:
@@ -354,25 +351,25 @@ class EmbeddedProvider:
             for node in self._build_cluster(recorded, recorded.nodes).nodes:
                 get_embedded_server(node).write_settings()
             raise
-        restart = startup_checks.reload_and_find_pending_restart(
+        nodes_to_restart = startup_checks.reload_and_find_pending_restart(
             [node for node in nodes if node.control.running()], differing
         )
         state.write_cluster_state(paths.clusters_folder(), recorded)
-        if restart:
+        if nodes_to_restart:
             self._stop_servers(recorded)
 
     def _build_cluster(self, recorded: ClusterState, nodes: Sequence[NodeState]) -> Cluster:
-        user = server_account.choose_server_account()
+        account = server_account.choose_server_account()
         passwords = state.read_passwords(paths.clusters_folder(), recorded.name)
         for node in nodes:
             if node.folder.exists():  # a new node gets its password file when its folder is created
-                creation.write_passfile(node, user, ROLE_NAMES["replication"], passwords[ROLE_NAMES["replication"]])
+                creation.write_passfile(node, account, ROLE_NAMES["replication"], passwords[ROLE_NAMES["replication"]])
         members = [
             Node(
                 node.name,
                 local_ports.HOST,
                 node.port,
-                server := EmbeddedServer(node, recorded.binaries, user, recorded.settings),
+                server := EmbeddedServer(node, recorded.binaries, account, recorded.settings),
                 passwords,
                 startup_checks.CONNECTION_OPTIONS,
                 passfile=str(node.passfile),
@@ -397,8 +394,8 @@ class EmbeddedProvider:
     def _stop_servers(self, recorded: ClusterState, mode: StopMode = "fast") -> None:
         """Stop every server, primaries first: in mode `fast` they send their last WAL before they end."""
         background_agents.kill_all_agents(recorded.servers)  # an HA manager would restart the servers, or promote one
-        user = server_account.choose_server_account()
-        servers = [EmbeddedServer(node, recorded.binaries, user, recorded.settings) for node in recorded.nodes]
+        account = server_account.choose_server_account()
+        servers = [EmbeddedServer(node, recorded.binaries, account, recorded.settings) for node in recorded.nodes]
         for server in servers:
             with contextlib.suppress(ClusterError):  # the server is not running
                 server.resume()  # a primary waits for a paused replica until wal_sender_timeout
@@ -415,9 +412,9 @@ class EmbeddedProvider:
 
     def _remove_unrecorded_cluster(self, name: str) -> None:
         """Remove a cluster whose cluster.json is missing or unreadable, from the default location of its files."""
-        home = state.get_cluster_folder(paths.clusters_folder(), name)
-        if home.exists():
+        folder = state.get_cluster_folder(paths.clusters_folder(), name)
+        if folder.exists():
             server_account_files.kill_processes_and_delete_folder(
-                server_account.choose_server_folder(home / "servers", server_account.choose_server_account())
+                server_account.choose_server_folder(folder / "servers", server_account.choose_server_account())
             )
-            server_account_files.kill_processes_and_delete_folder(home)
+            server_account_files.kill_processes_and_delete_folder(folder)

@@ -32,8 +32,8 @@ if not procfs.AVAILABLE:
     }
 
 _PAGE_BYTES = resource.getpagesize()
-_ATTEMPTS = 5
-_SEGMENT = re.compile(rb"^(\S+) rw-s .* /dev/zero \(deleted\)$", re.MULTILINE)
+_MAX_READ_ATTEMPTS = 5
+_SHARED_SEGMENT_PATTERN = re.compile(rb"^(\S+) rw-s .* /dev/zero \(deleted\)$", re.MULTILINE)
 """A postmaster's main shared memory segment, as it appears in /proc/PID/maps."""
 _PSS_SHMEM = re.compile(rb"^Pss_Shmem: +(\d+) kB$", re.MULTILINE)
 _SCAN_PAUSE_FACTOR = 100
@@ -46,7 +46,7 @@ class UsageMeter:
     def __init__(self, process: psutil.Process) -> None:
         self.process = process
         self._last_cpu_s: dict[int, float] = {}
-        self._ended_cpu_s = self._cpu_s = 0.0
+        self._exited_children_cpu_s = self._cpu_s = 0.0
         self._shared_bytes, self._next_scan_s = 0, 0.0
 
     def read(self) -> ResourceUsage:
@@ -56,17 +56,17 @@ class UsageMeter:
     def _read_from_proc(self) -> ResourceUsage:
         pid = self.process.pid
         try:
-            own = _read_counters(pid, with_children=True)
-            for _ in range(_ATTEMPTS):
+            postmaster = _read_counters(pid, with_children=True)
+            for _ in range(_MAX_READ_ATTEMPTS):
                 children = [
                     counters for child in procfs.list_children(pid) if (counters := _read_counters_or_none(child))
                 ]
-                before, own = own, _read_counters(pid, with_children=True)
-                if own == before:
+                before, postmaster = postmaster, _read_counters(pid, with_children=True)
+                if postmaster == before:
                     break  # no child was reaped during the reading, so each one is counted exactly once
         except OSError as error:
             raise psutil.NoSuchProcess(pid) from error
-        cpu_s, private, read, written = zip(own, *children, strict=True)
+        cpu_s, private, read, written = zip(postmaster, *children, strict=True)
         # Keep the maximum: an exited child's CPU time is rounded down to whole ticks, so the sum can dip briefly.
         self._cpu_s = max(self._cpu_s, sum(cpu_s))
         return ResourceUsage(
@@ -83,7 +83,7 @@ class UsageMeter:
         share (Pss_Shmem). That takes half a millisecond per process, so it is done rarely, and the maximum is kept.
         """
         try:
-            segments = _SEGMENT.findall(procfs.read_proc_file(f"/proc/{pid}/maps"))
+            segments = _SHARED_SEGMENT_PATTERN.findall(procfs.read_proc_file(f"/proc/{pid}/maps"))
             return sum(
                 Path(f"/proc/{pid}/map_files/{address_range.decode()}").stat().st_blocks * 512
                 for address_range in segments
@@ -98,17 +98,17 @@ class UsageMeter:
         return self._shared_bytes
 
     def _read_from_psutil(self) -> ResourceUsage:
-        now: dict[int, float] = {}
+        cpu_s_by_pid: dict[int, float] = {}
         for process in [self.process, *self.process.children(recursive=True)]:
             try:
                 times = process.cpu_times()
             except (psutil.NoSuchProcess, psutil.AccessDenied):
                 continue
-            now[process.pid] = times.user + times.system
+            cpu_s_by_pid[process.pid] = times.user + times.system
         # Without /proc, the CPU time of exited children is not reported, so accumulate it from reading to reading.
-        self._ended_cpu_s += sum(cpu_s for pid, cpu_s in self._last_cpu_s.items() if pid not in now)
-        self._last_cpu_s = now
-        return ResourceUsage(cpu_s=self._ended_cpu_s + sum(now.values()))
+        self._exited_children_cpu_s += sum(cpu_s for pid, cpu_s in self._last_cpu_s.items() if pid not in cpu_s_by_pid)
+        self._last_cpu_s = cpu_s_by_pid
+        return ResourceUsage(cpu_s=self._exited_children_cpu_s + sum(cpu_s_by_pid.values()))
 
 
 def _read_pss_shmem_bytes(pid: int) -> int:

@@ -89,9 +89,9 @@ class EmbeddedServer:
         A running server is left alone, and a paused one is resumed. Raises ClusterError if the port is taken or the
         settings are rejected.
         """
-        running = processes.find_postmaster(self.state.data)
-        if running is not None:
-            if running.status() == psutil.STATUS_STOPPED:
+        postmaster = processes.find_postmaster(self.state.data)
+        if postmaster is not None:
+            if postmaster.status() == psutil.STATUS_STOPPED:
                 self.resume()
             return
         self._clear_remains()
@@ -130,11 +130,11 @@ class EmbeddedServer:
         experiment.write_text(conf_files.render_settings(self.settings), encoding="utf-8")
         self._own(experiment)
         # With -C the server reads and checks its whole configuration, prints one value and ends.
-        checked = processes.run_as_server_account(
+        result = processes.run_as_server_account(
             [*self._command(), "-C", "max_connections"], self.account, self.state.folder
         )
-        if checked.returncode:
-            raise ClusterError("the server rejects its settings", node=self.state.name, log_tail=checked.stderr)
+        if result.returncode:
+            raise ClusterError("the server rejects its settings", node=self.state.name, log_tail=result.stderr)
 
     def add_hba_lines(self, lines: str) -> None:
         """Add permanent lines to pg_hba.conf, effective from the next reload. Raises as `write_settings` does."""
@@ -153,8 +153,8 @@ class EmbeddedServer:
 
     def reload(self) -> None:
         """Send SIGHUP to the server, if it runs."""
-        if running := processes.find_postmaster(self.state.data):
-            processes.signal_all([running], signal.SIGHUP)
+        if postmaster := processes.find_postmaster(self.state.data):
+            processes.signal_all([postmaster], signal.SIGHUP)
 
     def _command(self) -> list[str]:
         folder = self.state.folder
@@ -188,18 +188,15 @@ class EmbeddedServer:
         """
         process = self._require_postmaster()
         if scope == "postmaster":
-            members, signalled = [process], signal_simultaneously([process], signal.SIGKILL)
+            members, timing = [process], signal_simultaneously([process], signal.SIGKILL)
         else:
-            members, signalled = processes.signal_tree(process, signal.SIGKILL)
+            members, timing = processes.signal_tree(process, signal.SIGKILL)
         processes.wait_for_exit(members, 10.0, self.state.name)
         shared_memory.release_server_segments(self.state.data)
-        return signalled
+        return timing
 
     def end_orphans(self) -> bool:
-        """Send SIGKILL to backends that outlived their postmaster; return whether there were any.
-
-        Raises WaitTimeout.
-        """
+        """Kill backends that outlived their postmaster; return whether there were any. Raises WaitTimeout."""
         data = self.state.data
         shared_memory.release_server_segments(data)  # the backends may have exited by themselves
         return not self.running() and shared_memory.is_segment_in_use(data) and processes.kill_processes_in_folder(data)
@@ -232,13 +229,13 @@ class EmbeddedServer:
         if self._meter is None or not self._meter.process.is_running():
             self._meter = resource_usage.UsageMeter(self._require_postmaster())
         try:
-            used = self._meter.read()
+            usage = self._meter.read()
         except psutil.NoSuchProcess:
             self._meter = None
             raise self._make_not_running_error() from None
         if (quota := cpu_quota.find_quota(self.state.data)) and quota.is_enforced:
-            return dataclasses.replace(used, cpu_limit=quota.cpus, throttled_s=quota.throttled_s)
-        return used
+            return dataclasses.replace(usage, cpu_limit=quota.cpus, throttled_s=quota.throttled_s)
+        return usage
 
     def limit(self, cpus: float | None) -> None:
         """Set a CPU quota that lasts as long as this Python process; None lifts it. Raises ClusterError."""
@@ -361,9 +358,8 @@ class EmbeddedServer:
                 node=self.state.name,
                 remedy=make_text_remedy("stop it before its data is deleted"),
             )
-        processes.kill_processes_in_folder(
-            self.state.folder
-        )  # includes programs that a killed labkit process left there
+        # A killed labkit process may have left programs running there.
+        processes.kill_processes_in_folder(self.state.folder)
         if self.state.data.exists():
             shutil.rmtree(self.state.data)
 
@@ -374,10 +370,7 @@ class EmbeddedServer:
         return self.account.uid
 
     def run_as_root(self, script: str) -> None:
-        """Run a shell script in the data directory, as the user that labkit runs as.
-
-        Raises ClusterError if it fails.
-        """
+        """Run a shell script in the data directory, as labkit's own user. Raises ClusterError if it fails."""
         command = ["/bin/sh", "-ec", script]
         result = subprocess.run(command, cwd=self.state.data, capture_output=True, text=True, check=False, timeout=20)
         if result.returncode:
@@ -403,6 +396,7 @@ class EmbeddedServer:
             socket_file.unlink()
 
     def _own(self, path: Path) -> None:
+        """Make the server's user the owner of a file, and its only reader."""
         path.chmod(0o600)
         self.account.chown(path)
 

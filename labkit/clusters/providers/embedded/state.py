@@ -84,10 +84,7 @@ def read_cluster_state(clusters: Path, name: str) -> ClusterState | None:
 
 
 def read_versioned_json(file: Path, schema: int, parse: Callable[[dict[str, Any]], T]) -> T | None:
-    """Read and parse a versioned JSON file of a cluster; None if it is missing.
-
-    Raises ClusterError if it is damaged.
-    """
+    """Read and parse a cluster's versioned JSON file; None if it is missing. Raises ClusterError if damaged."""
     try:
         content = json.loads(file.read_text(encoding="utf-8"))
         if content.pop("schema") != schema:
@@ -101,10 +98,10 @@ def read_versioned_json(file: Path, schema: int, parse: Callable[[dict[str, Any]
 
 def write_cluster_state(clusters: Path, state: ClusterState) -> None:
     """Write a cluster's state atomically: a crash leaves either the old or the new record."""
-    home = get_cluster_folder(clusters, state.name)
-    home.mkdir(parents=True, exist_ok=True)
+    folder = get_cluster_folder(clusters, state.name)
+    folder.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"schema": SCHEMA_VERSION, **asdict(state)}
-    files.write_atomically(home / "cluster.json", json.dumps(content, indent=1, default=str) + "\n")
+    files.write_atomically(folder / "cluster.json", json.dumps(content, indent=1, default=str) + "\n")
 
 
 def read_passwords(clusters: Path, name: str) -> dict[str, str]:
