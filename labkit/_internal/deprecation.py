@@ -52,16 +52,16 @@ def support_legacy_names(module: str) -> Callable[[str], Any]:
 
 
 class _CallableModule(types.ModuleType):
-    """A module whose call is forwarded to the function of the same name in the module `_home`."""
+    """A callable module: calling it calls the function of the same name in `_function_module`."""
 
-    _home: str
+    _function_module: str
 
     @property
     def __wrapped__(self) -> Any:  # `inspect.signature` reads this attribute.
-        return getattr(importlib.import_module(self._home), self.__name__.rpartition(".")[2])
+        return getattr(importlib.import_module(self._function_module), self.__name__.rpartition(".")[2])
 
-    def __call__(self, /, *args: Any, **named: Any) -> Any:
-        return self.__wrapped__(*args, **named)
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self.__wrapped__(*args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return importlib.import_module, (self.__name__,)  # picklable, so that a process pool can call it
@@ -80,7 +80,7 @@ def make_module_callable(module: str, home: str) -> None:
     Type checkers see the function in the stub file.
     """
     sys.modules[module].__class__ = _CallableModule
-    vars(sys.modules[module])["_home"] = home
+    vars(sys.modules[module])["_function_module"] = home
 
 
 class LegacyAttributeSupport:
@@ -104,11 +104,11 @@ def accept_legacy_arguments(**renamed: str) -> Callable[[Callable[P, R]], Callab
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         @functools.wraps(function)
-        def called(*args: P.args, **named: P.kwargs) -> R:
-            if renamed.keys().isdisjoint(named):
-                return function(*args, **named)
-            return function(*args, **_load_aliases().rename_legacy_arguments(function, renamed, named))
+        def call_with_renamed_arguments(*args: P.args, **kwargs: P.kwargs) -> R:
+            if renamed.keys().isdisjoint(kwargs):
+                return function(*args, **kwargs)
+            return function(*args, **_load_aliases().rename_legacy_arguments(function, renamed, kwargs))
 
-        return called
+        return call_with_renamed_arguments
 
     return decorate

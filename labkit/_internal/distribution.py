@@ -18,4 +18,4 @@ def find_installed_distribution() -> Distribution | None:
     """Return the distribution that installed labkit, or None if labkit is only on `sys.path`."""
     from importlib.metadata import distributions
 
-    return next((found for name in (FULL_NAME, SLIM_NAME, _LEGACY_NAME) for found in distributions(name=name)), None)
+    return next((dist for name in (FULL_NAME, SLIM_NAME, _LEGACY_NAME) for dist in distributions(name=name)), None)

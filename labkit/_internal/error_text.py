@@ -62,8 +62,8 @@ def escape_controls(text: str, keep: str = "\n\t") -> str:
 
 def format_remedies(remedies: Sequence[Remedy], format_remedy: RemedyFormatter = format_for_python) -> str:
     """Join the remedies, each followed by its effect, into the clause that ends an error message."""
-    *first, last = [f"{format_remedy(remedy)} {remedy.effect}".rstrip() for remedy in remedies] or [""]
-    return f"{', '.join(first)}, or {last}" if first else last
+    *others, last = [f"{format_remedy(remedy)} {remedy.effect}".rstrip() for remedy in remedies] or [""]
+    return f"{', '.join(others)}, or {last}" if others else last
 
 
 def _format_remedy(remedy: Remedy, *, python: bool) -> str:
@@ -100,9 +100,12 @@ def _format_remedy(remedy: Remedy, *, python: bool) -> str:
 
 def _format_call_arguments(arguments: Mapping[str, RemedyArgument]) -> str:
     """Format the arguments of a Python call, with the cluster's name first."""
-    first = [_format_python_literal(value) for name, value in arguments.items() if name == "name"]
+    positional = [_format_python_literal(value) for name, value in arguments.items() if name == "name"]
     return ", ".join(
-        [*first, *(f"{name}={_format_python_literal(value)}" for name, value in arguments.items() if name != "name")]
+        [
+            *positional,
+            *(f"{name}={_format_python_literal(value)}" for name, value in arguments.items() if name != "name"),
+        ]
     )
 
 

@@ -17,7 +17,7 @@ from labkit.errors import BadInput, LabkitError
 _RETRY_INTERVAL_S = 0.05
 HAS_LOCKS = find_spec("fcntl") is not None  # Windows lacks fcntl; labkit only reads runs there.
 _NOT_INHERITED: set[int] = set()
-"""Descriptors of locks and pipes that must be closed when this process ends, even if a forked child outlives it."""
+"""Descriptors of locks and pipes that a forked child must not inherit, so that they close when this process ends."""
 
 
 def write_atomically(file: Path, content: str | bytes, *, mode: int = 0o666, durable: bool = True) -> None:

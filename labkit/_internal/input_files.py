@@ -21,18 +21,18 @@ _BYTE_ORDER_MARKS = {
 _YAML_TAG = "tag:yaml.org,2002:"
 
 
-def read_text(file: Path, most_mib: int = 1) -> str:
+def read_text(file: Path, max_mib: int = 1) -> str:
     """Read a file or pipe in one pass and return its text, with all line endings converted to `\\n`.
 
     The encoding is UTF-8 unless there is a byte-order mark. Raises BadInput with the file name and the reason.
     """
     try:
         with file.open("rb") as opened:
-            content = opened.read(most_mib * MIB + 1)
+            content = opened.read(max_mib * MIB + 1)
     except OSError as error:
         raise BadInput(f"{file} cannot be read: {error.strerror}") from error
-    if len(content) > most_mib * MIB:
-        raise BadInput(f"{file} cannot be read: it is larger than {most_mib} MiB, the limit for such a file")
+    if len(content) > max_mib * MIB:
+        raise BadInput(f"{file} cannot be read: it is larger than {max_mib} MiB, the limit for such a file")
     encoding = next((name for name, marks in _BYTE_ORDER_MARKS.items() if content.startswith(marks)), "UTF-8")
     try:
         text = content.decode(encoding).removeprefix("\ufeff")
@@ -70,8 +70,8 @@ class _StrictYamlLoader(yaml.SafeLoader):
 
 
 _StrictYamlLoader.yaml_implicit_resolvers = {
-    first: [(tag, pattern) for tag, pattern in known if tag in (f"{_YAML_TAG}null", f"{_YAML_TAG}merge")]
-    for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
+    first: [(tag, pattern) for tag, pattern in resolvers if tag in (f"{_YAML_TAG}null", f"{_YAML_TAG}merge")]
+    for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
 }
 
 
@@ -80,7 +80,7 @@ def _measure_expanded_size(node: yaml.Node, cache: dict[yaml.Node, int]) -> int:
     if isinstance(node, yaml.ScalarNode):
         return len(node.value) + 1
     if node not in cache:
-        parts = node.value if isinstance(node, yaml.SequenceNode) else [each for pair in node.value for each in pair]
+        parts = node.value if isinstance(node, yaml.SequenceNode) else [child for pair in node.value for child in pair]
         cache[node] = 1 + sum(_measure_expanded_size(part, cache) for part in parts)
     return cache[node]
 

@@ -25,15 +25,15 @@ class Terminated(KeyboardInterrupt):
 
 @dataclass
 class _SigtermState:
-    sections: int = 0
+    open_blocks: int = 0
     """The number of open `raise_on_sigterm()` blocks."""
-    shields: int = 0
+    deferring_blocks: int = 0
     """The number of open `defer_sigterm()` blocks."""
-    waiting: bool = False
+    is_pending: bool = False
     """Whether SIGTERM arrived inside `defer_sigterm()`."""
     raised: bool = False
     """Whether Terminated was already raised in the open blocks."""
-    left_open: list[Callable[[str], object]] = field(default_factory=list)
+    cleanups: list[Callable[[str], object]] = field(default_factory=list)
     """The callbacks of `register_cleanup`."""
 
 
@@ -48,12 +48,12 @@ def raise_on_sigterm(*, then_end: bool = True) -> Iterator[None]:
     that catches Terminated decides how to continue.
     """
     _install_handler()
-    _state.sections += 1
+    _state.open_blocks += 1
     try:
         yield
     finally:
-        _state.sections -= 1
-        if not _state.sections and _state.raised:
+        _state.open_blocks -= 1
+        if not _state.open_blocks and _state.raised:
             _state.raised = False
             if then_end:
                 _exit_by_sigterm()
@@ -62,34 +62,34 @@ def raise_on_sigterm(*, then_end: bool = True) -> Iterator[None]:
 @contextlib.contextmanager
 def defer_sigterm() -> Iterator[None]:
     """Delay SIGTERM until the with-block ends, so that a cleanup can finish. Ctrl-C is still raised at once."""
-    _state.shields += 1
+    _state.deferring_blocks += 1
     try:
         yield
     finally:
-        _state.shields -= 1
-        if not _state.shields and _state.waiting:
-            _state.waiting = False
+        _state.deferring_blocks -= 1
+        if not _state.deferring_blocks and _state.is_pending:
+            _state.is_pending = False
             _raise_or_exit()
 
 
 def register_cleanup(cleanup: Callable[[str], object]) -> None:
-    """Register `close` for `run_cleanups`, which passes it the reason. Use it for resources that outlive a call."""
+    """Register a callback that `run_cleanups` calls with the reason. Use it for resources that outlive a call."""
     _install_handler()
-    _state.left_open.append(cleanup)
+    _state.cleanups.append(cleanup)
 
 
 def run_cleanups(reason: str) -> None:
     """Call the registered cleanups to release resources that will not be used again."""
-    for cleanup in _state.left_open:
+    for cleanup in _state.cleanups:
         cleanup(reason)
 
 
 def find_interrupt_signal(error: BaseException) -> signal.Signals:
     """Return the signal behind an interrupt: SIGTERM if Terminated is in its exception chain, else SIGINT."""
-    seen: BaseException | None = error
-    while seen is not None and not isinstance(seen, Terminated):
-        seen = seen.__cause__ or seen.__context__
-    return signal.SIGTERM if seen is not None else signal.SIGINT
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, Terminated):
+        cause = cause.__cause__ or cause.__context__
+    return signal.SIGTERM if cause is not None else signal.SIGINT
 
 
 def describe_interrupt(error: BaseException) -> str:
@@ -112,14 +112,14 @@ def _on_sigterm(number: int, frame: FrameType | None) -> None:
     del number, frame
     if _state.raised:
         return
-    if _state.shields:
-        _state.waiting = True
+    if _state.deferring_blocks:
+        _state.is_pending = True
     else:
         _raise_or_exit()
 
 
 def _raise_or_exit() -> None:
-    if not _state.sections:
+    if not _state.open_blocks:
         _exit_by_sigterm()
     elif not _state.raised:
         _state.raised = True

@@ -51,12 +51,14 @@ def _build_install_hint(package: str) -> str:
         return (
             f"{distribution.SLIM_NAME} only analyses runs; {alternatives}. See {paths.docs_folder() / 'installing.md'}"
         )
-    home = paths.project_folder()
-    if not (home / "pyproject.toml").exists():
+    checkout = paths.project_folder()
+    if not (checkout / "pyproject.toml").exists():
         return "reinstall labkit's wheel to get all its dependencies"
-    venv_in_checkout = home in Path(sys.prefix).parents
+    venv_in_checkout = checkout in Path(sys.prefix).parents
     command = (
-        "make install" if venv_in_checkout else shlex.join([sys.executable, "-m", "pip", "install", "-e", str(home)])
+        "make install"
+        if venv_in_checkout
+        else shlex.join([sys.executable, "-m", "pip", "install", "-e", str(checkout)])
     )
     return f"labkit's dependencies have changed, and `{command}` installs the new ones"
 

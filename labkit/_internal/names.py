@@ -79,8 +79,13 @@ token-any: drop the token as soon as any replica has replayed it (a deliberately
 """
 
 ReadScenario = Literal["steady", "replica-behind", "replay-held", "replica-dies", "failover"]
-"""The event injected while sessions read: none; a replica receives no WAL; a query on a replica conflicts with replay;
-a replica is killed and restarted; the primary is killed and a replica promoted.
+"""The fault that is injected while sessions read.
+
+steady: no fault.
+replica-behind: a replica receives no WAL.
+replay-held: a query on a replica conflicts with WAL replay.
+replica-dies: a replica is killed and restarted.
+failover: the primary is killed and a replica is promoted.
 """
 
 Anomaly = Literal["stale-own-write", "older-than-before", "reply-before-original", "long-fork", "unseen-write"]

@@ -15,8 +15,8 @@ def format_measurement(value: float | None) -> str:
     if value is None or math.isnan(value):
         return UNKNOWN
     size = abs(value)
-    shown = float(f"{size:.3g}")  # round first: 0.9997 is shown as 1.00
-    digits = 0 if shown >= 100 or size == int(size) else 1 if shown >= 10 else 2 if shown >= 1 else 3
+    rounded = float(f"{size:.3g}")  # round first: 0.9997 is shown as 1.00
+    digits = 0 if rounded >= 100 or size == int(size) else 1 if rounded >= 10 else 2 if rounded >= 1 else 3
     return f"{value:,.{digits}f}".replace("-", "−")
 
 

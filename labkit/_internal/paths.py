@@ -52,7 +52,10 @@ def resolve_in_project(path: Path) -> Path:
 
 
 def is_accessible(path: Path) -> bool:
-    """Return False for a relative path if the user may not enter the current folder, as after `sudo -u`."""
+    """Return whether a path can be looked up. A relative one cannot if the user may not enter the current folder.
+
+    That can happen after `sudo -u`.
+    """
     return path.is_absolute() or os.access(os.curdir, os.X_OK)
 
 
@@ -83,8 +86,8 @@ def data_folder() -> Path:
     In order of preference: $LABKIT_DATA; data/ in the checkout, in a folder set up by `labkit lab`, or in a folder that
     already has runs or clusters; `user_data_folder()`.
     """
-    if chosen := _data_override.get() or os.environ.get("LABKIT_DATA"):
-        return Path(chosen).expanduser().resolve()
+    if override := _data_override.get() or os.environ.get("LABKIT_DATA"):
+        return Path(override).expanduser().resolve()
     folder = working_folder()
     if folder == project_folder() or (
         os.access(folder, os.X_OK) and any(next(folder.glob(marker), None) for marker in _WORKING_FOLDER_MARKERS)
@@ -95,7 +98,7 @@ def data_folder() -> Path:
 
 @contextlib.contextmanager
 def override_data_folder(folder: Path) -> Iterator[None]:
-    """Make `data()` return this folder in this thread, regardless of the environment and the current folder."""
+    """Make `data_folder()` return this folder in this thread, regardless of the environment and the current folder."""
     token = _data_override.set(folder)
     try:
         yield

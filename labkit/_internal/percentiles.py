@@ -20,9 +20,9 @@ def find_neighbour_indices(count: int, percents: Sequence[float]) -> tuple[Index
 
     Returns the indices of the lower neighbours followed by those of the upper ones, and the interpolation fractions.
     """
-    at = np.asarray(percents, dtype=np.float64) / 100 * (count - 1)
-    below = np.floor(at).astype(np.int64)
-    return np.concatenate([below, np.minimum(below + 1, count - 1)]), at - below
+    ranks = np.asarray(percents, dtype=np.float64) / 100 * (count - 1)
+    below = np.floor(ranks).astype(np.int64)
+    return np.concatenate([below, np.minimum(below + 1, count - 1)]), ranks - below
 
 
 def interpolate_percentiles(neighbour_values: npt.NDArray[np.floating], fractions: FloatArray) -> FloatArray:

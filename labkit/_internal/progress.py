@@ -23,13 +23,13 @@ _BETWEEN_LINES_S = 10.0
 _MAX_SILENCE_S = 300.0
 _UPDATE_INTERVAL_S = 0.5
 _IN_REPORT = ContextVar("in_report", default=False)
-_active: list[_TerminalBar | _ProgressLogLines | _NotebookBar] = []
+_active_displays: list[_TerminalBar | _ProgressLogLines | _NotebookBar] = []
 """The active progress display. If tasks are nested, only the outermost one is shown."""
 
 
 def print_notice(text: str) -> None:
     """Print a message to stdout immediately, clearing any progress bar first."""
-    for bar in _active:
+    for bar in _active_displays:
         bar.clear()
     _write_to_job_log(text)
     print(text, flush=True)
@@ -37,7 +37,7 @@ def print_notice(text: str) -> None:
 
 def print_outside_report(text: str) -> None:
     """Print a message that must stay out of reports. It goes to stderr, and reports capture only stdout."""
-    for bar in _active:
+    for bar in _active_displays:
         bar.clear()
     if not _write_to_job_log(text):
         print(text, file=sys.stderr, flush=True)
@@ -74,7 +74,7 @@ def show_waiting(label: str, about_s: float) -> Iterator[None]:
     if not _kernel_accepts_input():
         yield
         return
-    outer = next((each for each in _active if isinstance(each, _NotebookBar)), None)
+    outer = next((bar for bar in _active_displays if isinstance(bar, _NotebookBar)), None)
     if outer is not None:
         outer.show_substep(f"{label} ({_format_duration(about_s)})")
         try:
@@ -89,7 +89,7 @@ def show_waiting(label: str, about_s: float) -> Iterator[None]:
 class Progress:
     """A context manager that shows the progress of a task once it has lasted two seconds.
 
-    `total` is counted in `unit`s, and grows if more is done than expected. A terminal and a notebook get a bar. A file,
+    `total` is counted in `unit`s, and grows if the work exceeds it. A terminal and a notebook get a bar. A file,
     a pipe and papermill's log get a line at the start, after each quarter, and at the end. A task that is counted in
     seconds, or gives its expected duration in `about_s`, is announced in a notebook at once.
     """
@@ -101,14 +101,14 @@ class Progress:
         self._shows: _TerminalBar | _ProgressLogLines | _NotebookBar | None = None
 
     def __enter__(self) -> Self:
-        if not _active:
+        if not _active_displays:
             log.info("%s: %s %s to go", self.label, f"{self.total:,.0f}", self.unit)
             if _kernel_accepts_input():
                 self._shows = _NotebookBar(self.label, self._about_s)
             else:
                 is_terminal = not _get_ipython_kernel() and sys.stderr.isatty()
                 self._shows = (_TerminalBar if is_terminal else _ProgressLogLines)(self.label, self.total, self.unit)
-            _active.append(self._shows)
+            _active_displays.append(self._shows)
         return self
 
     @property
@@ -132,8 +132,8 @@ class Progress:
             self.total = self._done = self._done or self.total
         if self._shows is not None:
             display, self._shows = self._shows, None
-            _active.clear()
-            display.close(self.total, ended=error is None)
+            _active_displays.clear()
+            display.close(self.total, completed=error is None)
 
 
 def _get_ipython_kernel() -> Any:
@@ -152,8 +152,8 @@ class _NotebookBar:
 
     def __init__(self, label: str, about_s: float) -> None:
         self._label = f"{label} ({_format_duration(about_s)})" if about_s else label
-        self._plain, self._substep, self._bar = label, "", ""
-        self._began = self._rendered_at = time.monotonic()
+        self._task_name, self._substep, self._bar = label, "", ""
+        self._started_at = self._rendered_at = time.monotonic()
         self._handle: Any = None
         if about_s:
             self._render()
@@ -170,15 +170,17 @@ class _NotebookBar:
     def clear(self) -> None:
         pass
 
-    def close(self, _: float, *, ended: bool) -> None:
+    def close(self, _: float, *, completed: bool) -> None:
         if self._handle is not None:
-            elapsed = _format_duration(time.monotonic() - self._began)
-            text = f"✓ {self._plain} took {elapsed}" if ended else f"✗ {self._plain} stopped after {elapsed}"
+            elapsed = _format_duration(time.monotonic() - self._started_at)
+            text = (
+                f"✓ {self._task_name} took {elapsed}" if completed else f"✗ {self._task_name} stopped after {elapsed}"
+            )
             self._update_cell_output(text, f'<span style="opacity:.65">{html.escape(text)}</span>')
 
     def _render(self) -> None:
-        now = f" now: {html.escape(self._substep)}" * bool(self._substep)
-        self._update_cell_output(self._label, f"<b>{html.escape(self._label)}</b> {self._bar}{now}")
+        substep = f" now: {html.escape(self._substep)}" * bool(self._substep)
+        self._update_cell_output(self._label, f"<b>{html.escape(self._label)}</b> {self._bar}{substep}")
 
     def _update_cell_output(self, plain: str, markup: str) -> None:
         from IPython.display import display
@@ -214,8 +216,8 @@ class _TerminalBar:
     def clear(self) -> None:
         self._bar.clear()
 
-    def close(self, total: float, *, ended: bool) -> None:
-        if ended:
+    def close(self, total: float, *, completed: bool) -> None:
+        if completed:
             self._bar.mininterval, self._bar.miniters = 0, 0  # tqdm skips updates that follow each other closely
             self.show(total, total)
         self._bar.close()
@@ -226,32 +228,32 @@ class _ProgressLogLines:
 
     def __init__(self, label: str, total: float, unit: str) -> None:
         self._label = label
-        self._began = self._printed_at = time.monotonic()
+        self._started_at = self._printed_at = time.monotonic()
         self._quarters = 0
-        self._first: tuple[float, float] | None = None
-        self._opening = f"about {_format_duration(total)}" if unit == "s" else f"{total:,.0f} {unit}"
+        self._first_update: tuple[float, float] | None = None
+        self._opening_text = f"about {_format_duration(total)}" if unit == "s" else f"{total:,.0f} {unit}"
 
     def show(self, done: float, total: float) -> None:
         now = time.monotonic()
         if not 0 < done < total:
             return
-        if self._opening and now - self._began >= DELAY_S:
-            self._print_line(self._opening)
-            self._opening = ""
+        if self._opening_text and now - self._started_at >= DELAY_S:
+            self._print_line(self._opening_text)
+            self._opening_text = ""
         # Measure the rate since the first update, not from zero, because a resumed run starts with many units done.
-        since, before = self._first = self._first or (now, done)
+        first_at, first_done = self._first_update = self._first_update or (now, done)
         quarters, silent_s = int(4 * done / total), now - self._printed_at
         due = silent_s >= _MAX_SILENCE_S or (quarters > self._quarters and silent_s >= _BETWEEN_LINES_S)
-        if due and done > before:
+        if due and done > first_done:
             self._quarters, self._printed_at = quarters, now
-            left_s = (total - done) * (now - since) / (done - before)
+            left_s = (total - done) * (now - first_at) / (done - first_done)
             self._print_line(f"{int(100 * done / total)} %, about {_format_duration(left_s)} left")
 
     def clear(self) -> None:
         pass
 
-    def close(self, _: float, *, ended: bool) -> None:
-        if ended and (elapsed_s := time.monotonic() - self._began) >= DELAY_S:
+    def close(self, _: float, *, completed: bool) -> None:
+        if completed and (elapsed_s := time.monotonic() - self._started_at) >= DELAY_S:
             self._print_line(f"100 %, took {_format_duration(elapsed_s)}")
 
     def _print_line(self, text: str) -> None:

@@ -1,4 +1,4 @@
-"""Remedies: suggested fixes for an error, stored as a verb with arguments, and the template for each verb."""
+"""Remedies: suggested fixes for an error, each stored as an action (its verb) with arguments, and their templates."""
 
 from __future__ import annotations
 
@@ -47,9 +47,8 @@ REMEDY_TEMPLATES: Mapping[RemedyVerb, RemedyTemplate] = {
     "report": RemedyTemplate("report {run}", call="labkit.report(labkit.open_run({run}))"),
     "begin": RemedyTemplate("exercise {exercise}"),
     "again": RemedyTemplate(words="`{arguments}`"),  # repeat the failed call with these arguments
-    "install": RemedyTemplate(
-        line="{installing}"
-    ),  # takes `packages` (pip) or `system` (Debian), space-separated, or `kernel`
+    # `install` takes space-separated names in `packages` (pip) or `system` (Debian), or a Jupyter `kernel`.
+    "install": RemedyTemplate(line="{installing}"),
     "open_files": RemedyTemplate(line="ulimit -n {number}"),
     "add_account": RemedyTemplate(line="useradd --system {user}"),
     "list_contexts": RemedyTemplate(line="docker context ls"),

@@ -23,5 +23,5 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 def mask_secrets(text: str) -> str:
     """Replace likely secrets with ***, and escape terminal control characters."""
-    hidden = _SECRET.sub(r"\1***", _IN_URL.sub(r"\1***@", text))
-    return _CONTROL.sub(lambda found: repr(found[0])[1:-1], hidden)
+    masked = _SECRET.sub(r"\1***", _IN_URL.sub(r"\1***@", text))
+    return _CONTROL.sub(lambda match: repr(match[0])[1:-1], masked)

@@ -11,20 +11,10 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 
 StandbySelectionMode = Literal["off", "FIRST", "ANY"]
-
-
 SyncCommitLevel = Literal["off", "local", "remote_write", "on", "remote_apply"]
-
-
 MODES = get_args(StandbySelectionMode)
-
-
 LEVELS = get_args(SyncCommitLevel)
-
-
 REMOTE_LEVELS = LEVELS[2:]
-
-
 ASYNC = "async"
 """The text form of mode `off`, in which commits wait for no replica."""
 
@@ -80,8 +70,8 @@ class Replication(str):
         """
         if not names.strip():
             return cls.parse("off", level)
-        before, listed, _ = names.partition("(")
-        method = before.strip() if listed else "FIRST 1"
+        prefix, parenthesis, _ = names.partition("(")
+        method = prefix.strip() if parenthesis else "FIRST 1"
         return cls.parse(f"FIRST {method}" if method.isdigit() else method, level)
 
     def with_level(self, level: SyncCommitLevel) -> Replication:
@@ -103,7 +93,7 @@ class Replication(str):
             return dict.fromkeys(replicas, "async")
         if self.mode == "ANY":
             return dict.fromkeys(replicas, "quorum")
-        return {name: "sync" if place < self.k else "potential" for place, name in enumerate(replicas)}
+        return {name: "sync" if position < self.k else "potential" for position, name in enumerate(replicas)}
 
     def check(self, replicas: int, down: Sequence[str] = (), cut: Sequence[str] = ()) -> None:
         """Raise BadInput if the setting is invalid or needs more than the available `replicas`.
@@ -142,6 +132,7 @@ def choose_strictest_setting(settings: Sequence[Replication]) -> Replication:
     def rank_by_durability(setting: Replication) -> tuple[int, int, int]:
         return setting.guaranteed_replicas, 0 if setting.mode == "off" else setting.k, LEVELS.index(setting.level)
 
-    best = max(settings, key=rank_by_durability, default=Replication("off"))
-    # The winner may have synchronous_commit = off. If another setting flushed WAL locally, keep that guarantee.
-    return best.with_level("local") if best.level == "off" and any(each.level != "off" for each in settings) else best
+    strictest = max(settings, key=rank_by_durability, default=Replication("off"))
+    # The strictest setting may have synchronous_commit = off. If another flushed WAL locally, keep that guarantee.
+    any_flushes_wal = any(setting.level != "off" for setting in settings)
+    return strictest.with_level("local") if strictest.level == "off" and any_flushes_wal else strictest

@@ -52,7 +52,9 @@ def open_text(file: Path, encoding: str = "") -> Iterator[TextFile]:
     try:
         with file.open("rb") as raw:
             magic = re.sub(rb"^BZh[1-9]", b"BZh9", raw.peek(8)[:8])
-            stream = next((unpack(raw) for start, unpack in _DECOMPRESSORS.items() if magic.startswith(start)), raw)
+            stream = next(
+                (decompress(raw) for start, decompress in _DECOMPRESSORS.items() if magic.startswith(start)), raw
+            )
             head = stream.peek(200)[:200]
             if kind := _UNSUPPORTED.get(head[:4]):
                 raise BadInput(f"{file} is {kind}; pass a text file, plain or compressed with gzip, bzip2 or xz")
@@ -99,14 +101,16 @@ def _guess_encoding(lines: list[bytes]) -> str:
     words = dict.fromkeys(word for line in lines for word in re.findall(rb"[@-\xff]+", line) if not word.isascii())
     sample = b" ".join(list(words)[:_SAMPLE_WORDS])
     # In the Latin alphabet, non-ASCII bytes appear singly, as accented letters. In other alphabets they form words.
-    in_runs = sum(map(len, re.findall(rb"[\x80-\xff]{3,}", sample)))
-    candidates: tuple[str, ...] = _OTHER_SCRIPTS if 2 * in_runs > len(re.findall(rb"[\x80-\xff]", sample)) else _LATIN
+    bytes_in_words = sum(map(len, re.findall(rb"[\x80-\xff]{3,}", sample)))
+    candidates: tuple[str, ...] = (
+        _OTHER_SCRIPTS if 2 * bytes_in_words > len(re.findall(rb"[\x80-\xff]", sample)) else _LATIN
+    )
     if re.search(rb"(?:\x83[@-~]){2}", sample):  # This matches katakana, whose second bytes are ASCII letters.
         candidates = ("cp932",)
     ranked = [
-        (round(match.chaos, 1), -round(match.coherence, 1) * (len(sample) >= _BYTES_FOR_LANGUAGE), place, name)
+        (round(match.chaos, 1), -round(match.coherence, 1) * (len(sample) >= _BYTES_FOR_LANGUAGE), preference, name)
         for match in from_bytes(sample, cp_isolation=list(candidates))
-        for place, name in enumerate(candidates)
+        for preference, name in enumerate(candidates)
         if name in match.could_be_from_charset
     ]
     return min(ranked)[-1] if ranked else candidates[0]

@@ -51,11 +51,13 @@ def _format_short_message(error: BaseException) -> str:
 def read_notebook_code_cells() -> list[list[str]]:
     """Return the source of the code cells of each lesson notebook that ships with labkit."""
     notebooks = (json.loads(path.read_text(encoding="utf-8")) for path in paths.notebooks_folder().glob("[0-9]*.ipynb"))
-    return [["".join(cell["source"]) for cell in each["cells"] if cell["cell_type"] == "code"] for each in notebooks]
+    return [
+        ["".join(cell["source"]) for cell in notebook["cells"] if cell["cell_type"] == "code"] for notebook in notebooks
+    ]
 
 
 def _find_names_defined_by_lessons() -> set[str]:
     """Return the names that the shipped lesson notebooks assign or import."""
     code = [cell for cells in read_notebook_code_cells() for cell in cells]
-    lists = re.findall(r"^([\w, ]+) = |\bimport (.+)$", "\n".join(code), re.MULTILINE)
-    return {name for assigned, imported in lists for name in (assigned or imported).split(", ")}
+    matches = re.findall(r"^([\w, ]+) = |\bimport (.+)$", "\n".join(code), re.MULTILINE)
+    return {name for assigned, imported in matches for name in (assigned or imported).split(", ")}

@@ -42,12 +42,12 @@ def run_interventions(reads: ReadLoad, plan: Sequence[ScheduledBlock[ServingNode
     Skip a load if the offered rate capped its throughput, requests failed, a node is down, or other programs used the
     machine. Raises LoadInterrupted.
     """
-    cells = _select_loads_to_examine(reads, plan)[: max(1, int(p.interventions_s // MIN_SECONDS_PER_ARM))]
-    if not p.interventions_s or not cells:
+    loads = _select_loads_to_examine(reads, plan)[: max(1, int(p.interventions_s // MIN_SECONDS_PER_ARM))]
+    if not p.interventions_s or not loads:
         return
     with _open_pool_with_extra_generator(reads) as larger_pool:
-        for planned in cells:
-            _run_intervention_rounds(reads, planned, p, p.interventions_s / len(cells), larger_pool)
+        for planned in loads:
+            _run_intervention_rounds(reads, planned, p, p.interventions_s / len(loads), larger_pool)
     record_host_cpu(reads.run, reads.sampler)
 
 
@@ -61,14 +61,14 @@ def _select_loads_to_examine(
         if key not in with_most_users or _count_users(planned.when) > _count_users(with_most_users[key].when):
             with_most_users[key] = planned
     arms = list(dict.fromkeys(planned.cell.arm for planned in plan))
-    chosen = sorted(with_most_users.values(), key=lambda planned: arms.index(planned.cell.arm))
-    return [planned for planned in chosen if _is_bottleneck_unknown(_find_measured_blocks(reads, planned))]
+    ordered = sorted(with_most_users.values(), key=lambda planned: arms.index(planned.cell.arm))
+    return [planned for planned in ordered if _is_bottleneck_unknown(_find_measured_blocks(reads, planned))]
 
 
 def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
     """Return True unless other programs, failed requests or the offered load already explain the throughput."""
-    known = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
-    disturbed = bool(known) and compute_average_usage(known).disturbed
+    usages = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
+    disturbed = bool(usages) and compute_average_usage(usages).disturbed
     return (
         not disturbed
         and not offered_load.has_too_many_errors(blocks)
@@ -76,8 +76,8 @@ def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
     )
 
 
-def _count_users(when: Arrivals) -> int:
-    return when.users if isinstance(when, ClosedLoop) else 0
+def _count_users(arrivals: Arrivals) -> int:
+    return arrivals.users if isinstance(arrivals, ClosedLoop) else 0
 
 
 def _find_measured_blocks(reads: ReadLoad, planned: ScheduledBlock[ServingNodes]) -> list[LoadBlock]:
@@ -96,23 +96,25 @@ def _run_intervention_rounds(
     larger_pool: GeneratorPool | None,
 ) -> None:
     try:
-        changes = _plan_applicable_interventions(reads, planned, larger_pool, p.provider)
+        interventions = _plan_applicable_interventions(reads, planned, larger_pool, p.provider)
     except ClusterError:  # a node is down, which the run's summary reports
         return
-    slot_s = seconds / (ROUNDS * len(changes))
-    began = time.monotonic()
+    slot_s = seconds / (ROUNDS * len(interventions))
+    started_at = time.monotonic()
     for number in range(ROUNDS):
-        if number >= MIN_ROUNDS and (time.monotonic() - began) * (number + 1) / number > seconds:
+        if number >= MIN_ROUNDS and (time.monotonic() - started_at) * (number + 1) / number > seconds:
             return
-        for name in order_in_round(number, changes):
+        for name in order_in_round(number, interventions):
             cell = planned.cell.changed(round=number, phase="intervention", intervention=name)
-            short = dataclasses.replace(changes[name], cell=cell, duration_s=_MEASURED_SHARE * slot_s)
+            short_block = dataclasses.replace(interventions[name], cell=cell, duration_s=_MEASURED_SHARE * slot_s)
             generators = larger_pool if larger_pool and name == "one load generator more" else reads.generators
-            changed = (
-                _double_cpu_limits_temporarily(short) if name == "CPU limit doubled" else contextlib.nullcontext(short)
+            block_context = (
+                _double_cpu_limits_temporarily(short_block)
+                if name == "CPU limit doubled"
+                else contextlib.nullcontext(short_block)
             )
             # Skip an intervention round that fails, rather than fail the run and lose its measurements.
-            with contextlib.suppress(LoadError), changed as block:
+            with contextlib.suppress(LoadError), block_context as block:
                 run_block(dataclasses.replace(reads, generators=generators, warmup_s=_WARMUP_SHARE * slot_s), block)
 
 
@@ -120,19 +122,19 @@ def _plan_applicable_interventions(
     reads: ReadLoad, planned: ScheduledBlock[ServingNodes], larger_pool: GeneratorPool | None, provider: ProviderName
 ) -> dict[Intervention, ScheduledBlock[ServingNodes]]:
     """Return the planned block for each applicable intervention, starting with the unchanged control."""
-    changes: dict[Intervention, ScheduledBlock[ServingNodes]] = {"nothing": planned}
+    interventions: dict[Intervention, ScheduledBlock[ServingNodes]] = {"nothing": planned}
     doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
     if all(count <= query_connection_limit(node, provider) for node, count in doubled.by_node):
-        changes["connections doubled"] = dataclasses.replace(planned, serving=doubled)
+        interventions["connections doubled"] = dataclasses.replace(planned, serving=doubled)
     users = _count_users(planned.when)
     if users >= 2 * reads.generators.shards:
-        changes["users halved"] = dataclasses.replace(planned, when=planned.when.split(2)[0])
+        interventions["users halved"] = dataclasses.replace(planned, when=planned.when.split(2)[0])
     if larger_pool is not None and _can_be_sharded(planned, larger_pool.shards):
-        changes["one load generator more"] = planned
+        interventions["one load generator more"] = planned
     planned.before()
     if any(get_cpu_limit(node) for node in planned.serving.nodes):
-        changes["CPU limit doubled"] = planned
-    return changes
+        interventions["CPU limit doubled"] = planned
+    return interventions
 
 
 def _can_be_sharded(planned: ScheduledBlock[ServingNodes], generators: int) -> bool:

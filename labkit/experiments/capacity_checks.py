@@ -31,19 +31,19 @@ _SERVER_TASKS = 5
 
 
 def check_resource_limits(p: ServerParameters) -> None:
-    """Raise BadInput if a run exceeds this user's CPU, memory or task limits: the system would kill it midway."""
-    allowed, values = resource_limits.read_current_limits(), p.as_dict()
-    started = {name: values[name] for name in ("processes", "service_processes") if name in values}
-    processes = sum(started.values())
+    """Raise BadInput if a run would exceed this user's CPU, memory or task limits, and so be killed midway."""
+    limits, values = resource_limits.read_current_limits(), p.as_dict()
+    process_counts = {name: values[name] for name in ("processes", "service_processes") if name in values}
+    processes = sum(process_counts.values())
     problems = [
-        f"{name}: {number} exceeds the {allowed.cores:g} cores available to you; use at most {max_processes}"
-        for name, number in started.items()
-        if allowed.cores and number > (max_processes := max(2, math.ceil(allowed.cores)))
+        f"{name}: {number} exceeds the {limits.cores:g} cores available to you; use at most {max_processes}"
+        for name, number in process_counts.items()
+        if limits.cores and number > (max_processes := max(2, math.ceil(limits.cores)))
     ]
-    subject = f"{' and '.join(started)}: {processes} need" if processes > 1 else "the run needs"
-    if (memory := _MAIN_PROCESS_BYTES + processes * _PROCESS_BYTES) > allowed.memory_bytes:
+    subject = f"{' and '.join(process_counts)}: {processes} processes need" if processes > 1 else "the run needs"
+    if (memory := _MAIN_PROCESS_BYTES + processes * _PROCESS_BYTES) > limits.memory_bytes:
         problems.append(
-            f"{subject} at least {memory // MIB:,} MiB of memory; you have {allowed.memory_bytes // MIB:,} MiB"
+            f"{subject} at least {memory // MIB:,} MiB of memory; you have {limits.memory_bytes // MIB:,} MiB"
         )
     tasks = processes * _PROCESS_TASKS
     if p.provider == "embedded":  # each connection is a backend process on this machine
@@ -51,10 +51,10 @@ def check_resource_limits(p: ServerParameters) -> None:
             "connections", values.get("writers", 0)
         )
         tasks += per_cluster * values.get("at_once", 1)
-    if allowed.tasks and tasks > allowed.tasks:
+    if limits.tasks and tasks > limits.tasks:
         problems.append(
             f"servers, connections and load generators need at least {tasks:,} processes and threads; your limit is "
-            f"{allowed.tasks:,}"
+            f"{limits.tasks:,}"
         )
     if problems:
         raise BadInput(problems)
@@ -90,7 +90,7 @@ def check_connections(p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes]) -
                 f"{count + SPARE_CONNECTIONS}, but it is set to {limit + SPARE_CONNECTIONS}"
             )
         else:
-            hint = f"; use at most {fitting}" if (fitting := requested * limit // count) else ""
+            hint = f"; use at most {max_requested}" if (max_requested := requested * limit // count) else ""
             problems.append(
                 f"{prefix}; on attached servers labkit uses at most half of the free connections, {limit} according to "
                 f"{server_limits.count_free_connections(node)[1]}{hint}"
@@ -117,7 +117,8 @@ def check_session_connection_limit(p: ScriptParameters, cluster: Cluster) -> Non
             if PROVIDER_DECLARATIONS[provider].owns_servers
             else "; on attached servers labkit uses at most half of the free connections"
         )
+        max_sessions = max(0, limit - OBSERVER_CONNECTIONS) * sessions // (connections - OBSERVER_CONNECTIONS)
         raise BadInput(
-            f"sessions: {sessions} need {connections} connections to {name}, where the limit is {limit}{why}; use at "
-            f"most {max(0, limit - OBSERVER_CONNECTIONS) * sessions // (connections - OBSERVER_CONNECTIONS)}"
+            f"sessions: {sessions} sessions need {connections} connections to {name}, where the limit is {limit}"
+            f"{why}; use at most {max_sessions}"
         )

@@ -51,7 +51,9 @@ _FOLDERS = (
     "managed_failover",
     # end of generated
 )
-_ALL: list[Experiment] = [importlib.import_module(f"{__package__}.{each}.parameters").EXPERIMENT for each in _FOLDERS]
+_ALL: list[Experiment] = [
+    importlib.import_module(f"{__package__}.{folder_name}.parameters").EXPERIMENT for folder_name in _FOLDERS
+]
 EXPERIMENTS = {experiment.name: experiment for experiment in _ALL}
 
 
@@ -59,8 +61,8 @@ def get_experiment(name: str) -> Experiment:
     """Return the experiment with this name. Raises BadInput with a close match or the list of experiments."""
     if name in EXPERIMENTS:
         return EXPERIMENTS[name]
-    near = difflib.get_close_matches(name, EXPERIMENTS, n=1)
-    hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(EXPERIMENTS)}"
+    close_matches = difflib.get_close_matches(name, EXPERIMENTS, n=1)
+    hint = f"did you mean {close_matches[0]!r}?" if close_matches else f"there are: {', '.join(EXPERIMENTS)}"
     raise BadInput(f"unknown experiment {name!r}; {hint}")
 
 
@@ -74,8 +76,8 @@ def build_answer(run: Run) -> Answer:
 
     Raises RunUnreadable if no block of the run finished.
     """
-    if nothing := completeness.make_no_results_error(run):
-        raise nothing
+    if no_results := completeness.make_no_results_error(run):
+        raise no_results
     kind = get_run_kind(run)
     return summaries.add_run_warnings(run, kind.findings, _build_with_cache(run, kind.answers.summarize_run))
 
@@ -162,13 +164,15 @@ def _format_status_line(run: Run) -> str:
 def find_changed_parameters(run: Run) -> dict[str, Scalar]:
     """Return the run's parameters that differ from their defaults, omitting any that labkit no longer has."""
     default_values = {} if run.experiment in RUN_KINDS else get_default_parameters(run.experiment)
-    given = {name: value for name, value in run.parameters.items() if name in default_values and name != "run_id"}
+    recorded = {name: value for name, value in run.parameters.items() if name in default_values and name != "run_id"}
     # labkit never records shell commands, so a command in run.json is untrusted. Mask it, because users paste the
     # rerun command into a shell.
-    given |= {
-        name: sensitive_parameters.NOT_RECORDED for name in sensitive_parameters.COMMAND_PARAMETERS if given.get(name)
+    recorded |= {
+        name: sensitive_parameters.NOT_RECORDED
+        for name in sensitive_parameters.COMMAND_PARAMETERS
+        if recorded.get(name)
     }
-    return {name: value for name, value in given.items() if value != default_values[name]}
+    return {name: value for name, value in recorded.items() if value != default_values[name]}
 
 
 def get_default_parameters(name: str) -> dict[str, Scalar]:
@@ -196,7 +200,7 @@ def build_report_notebook(run: Run) -> dict[str, Any]:
 def report(run: Run, judged: ThresholdReport | None = None) -> Path:
     """Render the report of a recorded run as one HTML page, and return the page's path.
 
-    A notebook shows the path as a link. The threshold verdicts `judged` appear at the top of the page. The page is
+    A notebook shows the path as a link. Threshold verdicts passed as `judged` appear at the top. The page is
     written to the run's `derived/` directory, next to the executed notebook.
 
     Raises any LabkitError from the report's cells, and RunUnreadable if no block finished. If a part of the run is
@@ -208,8 +212,8 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
 
     notebook = build_report_notebook(run)
     try:
-        if nothing := completeness.make_no_results_error(run):
-            raise nothing
+        if no_results := completeness.make_no_results_error(run):
+            raise no_results
         executed = pages.execute_notebook(notebook, {"run_id": run}, run.notebook)
         return notebook_results.LinkedPath(
             pages.save_summary_and_report(
@@ -217,9 +221,9 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
             )
         )
     except LabkitError as error:
-        if missing := completeness.find_problems(run):
+        if problems := completeness.find_problems(run):
             error.exit_code = RunDamaged.exit_code
-            for problem in missing:
+            for problem in problems:
                 if problem != error.reason:
                     error.add_note(f"Not valid: {problem}.")
             run.keep_summary(summaries.build_damaged_run_summary(run, error.reason))
@@ -234,8 +238,8 @@ def render_report_to(run: Run, html: Path) -> Path:
     """
     from labkit.analysis.report import report as pages
 
-    if nothing := completeness.make_no_results_error(run):
-        raise nothing
+    if no_results := completeness.make_no_results_error(run):
+        raise no_results
     if html.is_dir():
         raise BadInput(f"path: {html} is a directory; specify a file, such as {html / 'report.html'}")
     with tempfile.TemporaryDirectory() as folder:

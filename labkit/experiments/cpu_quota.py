@@ -32,7 +32,7 @@ def get_cpu_limit(node: Node) -> float | None:
 @contextlib.contextmanager
 def adjustable_cpu_limits(cluster: Cluster) -> Iterator[Callable[[float | None], None]]:
     """Yield a function that sets the CPU limit of every node. The earlier limits are restored afterwards."""
-    before = {node: get_cpu_limit(node) for node in cluster.nodes if isinstance(node.control, CpuLimitable)}
+    original_limits = {node: get_cpu_limit(node) for node in cluster.nodes if isinstance(node.control, CpuLimitable)}
 
     def apply_cpu_limits(limits: Mapping[Node, float | None]) -> None:
         for node, cpus in limits.items():
@@ -40,10 +40,10 @@ def adjustable_cpu_limits(cluster: Cluster) -> Iterator[Callable[[float | None],
                 node.limit_cpu(cpus)
 
     try:
-        yield lambda cpus: apply_cpu_limits(dict.fromkeys(before, cpus))
+        yield lambda cpus: apply_cpu_limits(dict.fromkeys(original_limits, cpus))
     finally:
         with interrupts.defer_sigterm():
-            for node, cpus in before.items():
+            for node, cpus in original_limits.items():
                 with contextlib.suppress(ClusterError):  # a node that has died must not keep the others limited
                     apply_cpu_limits({node: cpus})
 
@@ -60,7 +60,7 @@ def choose_connections_per_node(serving: Mapping[Arm, ServingNodes], cpus: float
     """
     if cpus >= 1:
         return None
-    available = min(each.connections // len(each.nodes) for each in serving.values())
+    available = min(arm_nodes.connections // len(arm_nodes.nodes) for arm_nodes in serving.values())
     return min(max(2, generators, math.ceil(_CONNECTIONS_PER_CPU * cpus)), available)
 
 

@@ -57,9 +57,9 @@ def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, tim
     from labkit.analysis.summaries.explain_diagnosis import diagnose_replica_slowdown
 
     problems = [] if statement.strip() and "\0" not in statement else ["statement: is empty or contains a NUL byte"]
-    times = {"seconds": seconds, "timeout_s": timeout_s}
+    durations = {"seconds": seconds, "timeout_s": timeout_s}
     problems += [
-        f"{name}: {s!r} is not between 0.001 and 86,400" for name, s in times.items() if not 1e-3 <= s <= 86400
+        f"{name}: {s!r} is not between 0.001 and 86,400" for name, s in durations.items() if not 1e-3 <= s <= 86400
     ]
     if isinstance(cluster, str):
         strings = read_connection_strings({ATTACH_VARIABLE: cluster}, pools=True)
@@ -67,17 +67,17 @@ def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, tim
         replicas = [node for node in attached if node.role() == "replica"]
         primaries = [node for node in attached if node not in replicas]
         if len(primaries) != 1 or not replicas:
-            counts = f"{len(primaries)} and {len(replicas)}"
-            problems.append(f"cluster: one primary and a replica are required; the connection strings lead to {counts}")
+            counts = f"primaries: {len(primaries)}, replicas: {len(replicas)}"
+            problems.append(f"cluster: one primary and a replica are required; the connection strings give {counts}")
     elif not (replicas := cluster.replicas()):
         problems.append(f"cluster {cluster.name} has no replica that responds")
     if problems:
         raise BadInput(problems)
     nodes = primaries[0] if isinstance(cluster, str) else cluster.primary(), replicas[0]
     timeout_s = server_limits.choose_statement_timeout_ms(nodes, timeout_s) / 1000
-    sent = explains.BoundStatement(statement)
+    bound = explains.BoundStatement(statement)
     return diagnose_replica_slowdown(
-        explains.explain_on_primary_and_replica(*nodes, sent, "the statement", seconds, timeout_s)
+        explains.explain_on_primary_and_replica(*nodes, bound, "the statement", seconds, timeout_s)
     )
 
 
@@ -109,34 +109,40 @@ def record_server_comparison(
 ) -> None:
     """Record the buffer hits and reads of a primary and a replica between the two snapshots in `pages`.
 
-    `crowds` allows a CPU speed test, which runs only if the two nodes' arms differ in throughput. The test times a
-    CPU-only query on both nodes, in as many concurrent sessions as the load used.
+    If `crowds` is true and the two nodes' arms differ in throughput, also compare their CPU speed: time a CPU-only
+    query on both nodes, in as many concurrent sessions as the load used.
     """
     sessions, times = _choose_cpu_test_session_count(run, *nodes) if crowds else 0, [tuple[float, ...]()] * len(nodes)
     with contextlib.suppress(BadInput, ClusterError):
         times = explains.time_concurrent_cpu_query(nodes, sessions, _CPU_TEST_S, timeout_s) if sessions else times
-    sides = []
+    server_stats = []
     for node, cpu_test_ms in zip(nodes, times, strict=True):
         before, after = (snapshot.get(node.name) for snapshot in pages)
         hit, read = (after[0] - before[0], after[1] - before[1]) if before and after else (0, 0)
         is_known = min(hit, read) >= 0  # statistics can be reset
-        sides.append(ServerLoadStats(node=node.name, hit=hit * is_known, read=read * is_known, crowd_ms=cpu_test_ms))
-    run.note(ServersCompared(primary=sides[0], replica=sides[1], sessions=sessions))
+        server_stats.append(
+            ServerLoadStats(node=node.name, hit=hit * is_known, read=read * is_known, crowd_ms=cpu_test_ms)
+        )
+    run.note(ServersCompared(primary=server_stats[0], replica=server_stats[1], sessions=sessions))
 
 
 def _choose_cpu_test_session_count(run: Run, primary: Node, replica: Node) -> int:
     """Return the number of concurrent sessions for the CPU test, or 0 if the test is not worth running."""
     blocks = [block for block in run.blocks_of(LoadBlock) if block.has_figures and block.measured_s > 0]
-    sides = [
-        [each for each in blocks if each.nodes == [primary.name]],
-        [each for each in blocks if replica.name in each.nodes],
+    blocks_by_node = [
+        [b for b in blocks if b.nodes == [primary.name]],
+        [b for b in blocks if replica.name in b.nodes],
     ]
-    if min(map(len, sides)) < MIN_ROUNDS:
+    if min(map(len, blocks_by_node)) < MIN_ROUNDS:
         return 0
     primary_log_rate, replica_log_rate = (
-        statistics.fmean(math.log(max(each.measured, 1) / each.measured_s) for each in side) for side in sides
+        statistics.fmean(math.log(max(b.measured, 1) / b.measured_s) for b in node_blocks)
+        for node_blocks in blocks_by_node
     )
-    connections = (side[0].connections[node.name] for side, node in zip(sides, (primary, replica), strict=True))
+    connections = (
+        node_blocks[0].connections[node.name]
+        for node_blocks, node in zip(blocks_by_node, (primary, replica), strict=True)
+    )
     return (
         min(*connections, _MAX_CPU_TEST_SESSIONS)
         if abs(primary_log_rate - replica_log_rate) > _MIN_LOG_THROUGHPUT_GAP
@@ -173,10 +179,10 @@ def record_explain_results(
         except (BadInput, ClusterError) as error:
             is_conflict = isinstance(error, explains.ReplayConflict)
             run.note(ExplainSkipped(statement=name, why=error.reason, is_conflict=is_conflict))
-    if others := len(statements[MAX_STATEMENTS:]):
+    if skipped := len(statements[MAX_STATEMENTS:]):
         run.note(
             ExplainSkipped(
-                statement=format_quantity(others, "more statement"), why=f"only the first {MAX_STATEMENTS} are tried"
+                statement=format_quantity(skipped, "more statement"), why=f"only the first {MAX_STATEMENTS} are tried"
             )
         )
 
@@ -189,7 +195,7 @@ def _select_statements_to_explain(
     Statements that follow one that changes a setting are skipped, because they would behave differently on their own.
     """
     writing = load.writing or (False,) * len(load.scripts)
-    by_weight = sorted(zip(load.weights, load.scripts, writing, strict=True), key=lambda each: -each[0])
+    by_weight = sorted(zip(load.weights, load.scripts, writing, strict=True), key=lambda entry: -entry[0])
     scripts = [script for weight, script, writes in by_weight if weight and not writes]
     shares = {script.name: weight / sum(load.weights) for weight, script, _ in by_weight}
     validated = validation.validate_scripts(scripts, [primary], dict(load.variables), timeout_s)
@@ -199,7 +205,7 @@ def _select_statements_to_explain(
                 break
             if isinstance(step, Statement) and (values := validated.values.get((script.name, number))) is not None:
                 name = script.name if len(script.statements) == 1 else f"{script.name}, line {step.line}"
-                sent = explains.BoundStatement(
+                bound = explains.BoundStatement(
                     step.sql, values, parameter_types.choose_types_for_values(step.types, values)
                 )
-                yield name, sent, shares[script.name]
+                yield name, bound, shares[script.name]

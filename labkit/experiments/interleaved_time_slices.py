@@ -27,7 +27,7 @@ _FALLBACK_ROUNDS = 6
 def compare_arms_per_workload(
     reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
-    """Measure each workload with the arms alternating in time slices, if `p` asks for that. Raises LoadError.
+    """Measure each workload with the arms alternating in time slices, if `p.interleaves`. Raises LoadError.
 
     If the arms cannot be interleaved, compare them in the planned rounds, and add rounds if there are too few.
     """
@@ -52,7 +52,11 @@ def run_arms_in_alternating_time_slices(
         get_cpu_limit(node) for arm in arms if isinstance(arm.serving, ServingNodes) for node in arm.serving.nodes
     }
     node_cpus = min(filter(None, limits), default=None)
-    length_s, began, done_s = len(arms) * (reads.warmup_s + p.interleaved_duration_s), time.monotonic(), reads.bar.done
+    length_s, started_at, done_s = (
+        len(arms) * (reads.warmup_s + p.interleaved_duration_s),
+        time.monotonic(),
+        reads.bar.done,
+    )
     if reason := _explain_why_not_interleavable(reads, arms, p):
         result = InterleavedResult(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
     else:
@@ -66,7 +70,7 @@ def run_arms_in_alternating_time_slices(
             node_cpus,
         )
         result = reads.generators.run_job(
-            run_interleaved_loads, spec, lambda: reads.bar.update(done_s + min(time.monotonic() - began, length_s))
+            run_interleaved_loads, spec, lambda: reads.bar.update(done_s + min(time.monotonic() - started_at, length_s))
         )
     reads.bar.update(done_s + length_s)
     run.update(interleaved=[*run.record.interleaved, result])
@@ -86,16 +90,16 @@ def _explain_why_not_interleavable(
     reads: ReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> str:
     """Explain why these arms cannot be interleaved, or return an empty string if they can."""
-    when, generators = arms[0].when, reads.generators
-    if not isinstance(when, ClosedLoop) or when.think_s or when.stages:
+    arrivals, generators = arms[0].when, reads.generators
+    if not isinstance(arrivals, ClosedLoop) or arrivals.think_s or arrivals.stages:
         return "a load with a rate, a think time or stages cannot be interleaved in time slices"
     if generators.shards > 1 or generators.alone or not generators.own:
         return "interleaved turns need one local process of labkit's load generator"
     if arms[0].load.writes:
         return "the replicas would replay one arm's writes during the other arm's turns"
-    servings = [arm.serving for arm in arms if isinstance(arm.serving, ServingNodes)]
-    needed = sum((Counter(dict(serving.by_node)) for serving in servings), Counter())
-    for node, connections in needed.items() if len(servings) > 1 else ():
+    arm_nodes = [arm.serving for arm in arms if isinstance(arm.serving, ServingNodes)]
+    needed = sum((Counter(dict(serving.by_node)) for serving in arm_nodes), Counter())
+    for node, connections in needed.items() if len(arm_nodes) > 1 else ():
         if connections > (limit := query_connection_limit(node, p.provider)):
             return f"all arms together need {connections} connections to {node.name}, which allows {limit}"
     return ""
@@ -106,10 +110,10 @@ def _add_fallback_rounds(
 ) -> None:
     """Measure extra paired rounds in the time that was planned for interleaving the arms."""
     block_s = max(p.least_s, p.interleaved_duration_s / _FALLBACK_ROUNDS)
-    first = 1 + max(block.round for block in reads.run.record.blocks)
+    first_round = 1 + max(block.round for block in reads.run.record.blocks)
     plan = [
         dataclasses.replace(arm, cell=arm.cell.changed(round=number), duration_s=block_s)
-        for number in range(first, first + _FALLBACK_ROUNDS)
+        for number in range(first_round, first_round + _FALLBACK_ROUNDS)
         for arm in order_in_round(number, arms)
     ]
     reads.bar.add_to_total(len(plan) * (reads.warmup_s + block_s))

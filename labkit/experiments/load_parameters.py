@@ -89,8 +89,8 @@ class ScriptParameters(ClusterParameters):
         problems = super().conflicts()
         if self.run_id:
             return problems
-        if unreadable := self._find_script_problems():
-            return problems + unreadable
+        if script_problems := self._find_script_problems():
+            return problems + script_problems
         problems += [
             f"workload: {script.name} sleeps {script.sleeps_s:g} s, but a request times out after timeout_s, "
             f"{self.timeout_s:g} s"
@@ -153,24 +153,24 @@ class ReadLoadParameters(ClusterParameters):
 
     def _find_confounded_arms(self) -> list[str]:
         """Return a problem for each arm that differs from its baseline arm in more than one factor."""
-        names = {
+        roles = {
             arm: ["primary"] * arm.primary + ["replica"] * (arm.nodes(self.replicas) - arm.primary)
             for arm in self.measured
         }
-        sides: arm_comparisons.SettingsByArm = {
+        settings_by_arm: arm_comparisons.SettingsByArm = {
             str(arm): {
                 0: {
-                    arm_comparisons.NODES: ", ".join(names[arm]),
+                    arm_comparisons.NODES: ", ".join(roles[arm]),
                     arm_comparisons.CONNECTIONS: arm.connections(self.connections, self.replicas),
                 }
             }
             for arm in self.measured
         }
         return [
-            f"arms: {comparison.arm} differs from {comparison.against} in {len(comparison.differs)} things "
+            f"arms: {comparison.arm} differs from {comparison.against} in {len(comparison.differs)} settings "
             f"({comparison.in_words}), so a difference could not be attributed to one of them; "
             "add an intermediate arm"
-            for comparison in arm_comparisons.compare_read_arms(sides)
+            for comparison in arm_comparisons.compare_read_arms(settings_by_arm)
             if len(comparison.differs) > 1
         ]
 
@@ -183,9 +183,8 @@ class ReadLoadParameters(ClusterParameters):
         }
         problems = find_connection_count_problems(self.connections, per_arm, self.generators)
         per_node = {arm: math.ceil(total / nodes) for arm, (total, nodes) in per_arm.items()}
-        if (
-            not per_node or not PROVIDER_DECLARATIONS[self.provider].owns_servers
-        ):  # attached servers are queried for their limit later
+        # Attached servers are queried for their limit later.
+        if not per_node or not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             return problems
         arm, allowed = max(per_node, key=per_node.__getitem__), read_configured_max_connections()
         needed = per_node[arm] + SPARE_CONNECTIONS
@@ -310,17 +309,17 @@ def find_connection_count_problems(
     Every load generator needs a connection to each node, or its requests to that node would wait. `requested` is the
     parameter `connections`. `per_arm` holds each arm's total connections and its number of nodes.
     """
-    lacking = [(nodes * generators, arm) for arm, (total, nodes) in per_arm.items() if total < nodes * generators]
-    if not lacking:
+    shortages = [(nodes * generators, arm) for arm, (total, nodes) in per_arm.items() if total < nodes * generators]
+    if not shortages:
         return []
-    needed, arm = max(lacking, key=lambda shortage: shortage[0])
+    needed, arm = max(shortages, key=lambda shortage: shortage[0])
     requirement = "one to each node" if generators == 1 else f"one to each node for each of {generators} processes"
     minimum = math.ceil(needed * requested / per_arm[arm][0])
     return [f"connections: {requested} do not give {arm} {requirement}; use at least {minimum}"]
 
 
 def find_process_count_problems(processes: int, **shared: int) -> list[str]:
-    """Return a problem for each parameter in `shared` that is too small to divide among the generators, unless 0."""
+    """Return a problem for each nonzero parameter in `shared` that is too small to divide among the generators."""
     return [
         f"processes: {processes} load generators cannot share {name}: {limit}; use at most {limit}"
         for name, limit in shared.items()

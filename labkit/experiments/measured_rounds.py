@@ -74,17 +74,19 @@ def measure_rounds_incrementally(
         ]
         if not disturbed:
             return
-        old = rounds.pop(disturbed[0])
-        new = []
-        for planned, _ in old:
-            moved = dataclasses.replace(planned, cell=planned.cell.changed(round=number))
+        original = rounds.pop(disturbed[0])
+        repeat = []
+        for planned, _ in original:
+            renumbered = dataclasses.replace(planned, cell=planned.cell.changed(round=number))
             reads.bar.add_to_total(reads.warmup_s + planned.duration_s)
-            new.append((moved, run_block(reads, moved).block))
+            repeat.append((renumbered, run_block(reads, renumbered).block))
         record_host_cpu(reads.run, reads.sampler)
         # Exclude the original round from the results, or the repeat if that was disturbed too.
-        worse, better = (new, old) if _is_any_block_disturbed(reads, (block for _, block in new)) else (old, new)
-        rounds[disturbed[0]] = better
-        for block in _get_blocks_by_number(reads, (block for _, block in worse)):
+        discarded, kept = (
+            (repeat, original) if _is_any_block_disturbed(reads, (block for _, block in repeat)) else (original, repeat)
+        )
+        rounds[disturbed[0]] = kept
+        for block in _get_blocks_by_number(reads, (block for _, block in discarded)):
             reads.run.note_block(block.changed(replaced=True))
 
 
@@ -100,5 +102,5 @@ def _is_any_block_disturbed(reads: ReadLoad, numbers: Iterable[int]) -> bool:
 
 
 def _get_blocks_by_number(reads: ReadLoad, numbers: Iterable[int]) -> list[LoadBlock]:
-    chosen = set(numbers)
-    return [block for block in reads.run.blocks_of(LoadBlock) if block.block in chosen]
+    wanted = set(numbers)
+    return [block for block in reads.run.blocks_of(LoadBlock) if block.block in wanted]

@@ -69,16 +69,16 @@ def _sample_and_record_host_cpu(run: Run, sampler: Sampler, block: int | None = 
 def record_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None:
     """Record the host's CPU usage, and whether other programs disturbed the block, in all blocks or in block `only`."""
     sampler.sample_now()
-    account = sampler.cpu_counters()
+    counters = sampler.cpu_counters()
     if only is not None:
         for block in run.blocks:
             if block.block == only and (span := block.measured_ns):
-                used = account.usage_between(*span)
-                judged = find_disturbed_blocks([(block, used)]) if used else {}
-                run.note_block(block.changed(host_cpu=used, disturbed=judged.get(only)))
+                usage = counters.usage_between(*span)
+                is_disturbed = find_disturbed_blocks([(block, usage)]) if usage else {}
+                run.note_block(block.changed(host_cpu=usage, disturbed=is_disturbed.get(only)))
         return
     blocks = [
-        block.changed(host_cpu=account.usage_between(*block.measured_ns) or block.host_cpu)
+        block.changed(host_cpu=counters.usage_between(*block.measured_ns) or block.host_cpu)
         if block.measured_ns and (block.host_cpu is None or block.host_cpu.others is None)
         else block
         for block in run.blocks

@@ -95,12 +95,12 @@ def _find_misspelt_parameters(source: str, namespace: Mapping[str, Any], known: 
     for name in _list_variable_names(tree, ast.Store):
         if name in known or name not in namespace or name[0] == "_":
             continue
-        near = difflib.get_close_matches(name.lower(), known, n=1)
+        close_matches = difflib.get_close_matches(name.lower(), known, n=1)
         is_unused = name not in used and isinstance(namespace[name], str | int | float)
         if is_unused and difflib.get_close_matches(name, known):
             misspelt.append(name)
-        elif is_unused or (near and (name, near[0]) not in dependencies):
-            hint = f" Did you mean `{near[0]}`?" if near else ""
+        elif is_unused or (close_matches and (name, close_matches[0]) not in dependencies):
+            hint = f" Did you mean `{close_matches[0]}`?" if close_matches else ""
             print_warning(f"`{name}` is not a parameter of this notebook: labkit does not use it.{hint}")
     return misspelt
 
@@ -120,8 +120,8 @@ def read_required_parameters(namespace: Mapping[str, Any], *names: str) -> list[
 
 def describe_unknown_parameter(name: str, known: Iterable[str]) -> str:
     """Return the error message for an unknown parameter name, with a suggestion."""
-    near = difflib.get_close_matches(name, known, n=1)
-    hint = f", did you mean {near[0]!r}?" if near else f"; there are: {', '.join(known)}"
+    close_matches = difflib.get_close_matches(name, known, n=1)
+    hint = f", did you mean {close_matches[0]!r}?" if close_matches else f"; there are: {', '.join(known)}"
     return f"unknown parameter {name!r}{hint}"
 
 

@@ -48,13 +48,13 @@ def build_run_metadata(run: Run, answer: Answer, changed: Mapping[str, Scalar]) 
     }
 
 
-def _build_figure_record(row: KeyFigure, sides: tuple[str, str]) -> dict[str, Any]:
+def _build_figure_record(row: KeyFigure, arm_names: tuple[str, str]) -> dict[str, Any]:
     compared = row.before is not None
     limits = (None, None, row.low, row.high) if compared else (row.low, row.high, None, None)
     numbers = (row.value, *limits[:2], row.before, row.change, *limits[2:])
-    against, of = sides if compared else ("", "")
+    baseline, candidate = arm_names if compared else ("", "")
     # The unit follows the comma, as in `p99, ms`. A measure without a comma, such as `requests/s`, is its own unit.
-    texts = (row.label, row.measure, row.measure.rpartition(", ")[2], of, against)
+    texts = (row.label, row.measure, row.measure.rpartition(", ")[2], candidate, baseline)
     finite = [number if number is not None and math.isfinite(number) else None for number in numbers]
     return dict(zip((*_TEXT_COLUMNS, *_NUMBER_COLUMNS), (*texts, *finite), strict=True))
 

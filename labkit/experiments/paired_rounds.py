@@ -44,13 +44,13 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
         `duration_s`, lower `rounds` further instead.
         """
         yield from super().fitting()
-        why = f"because a round takes at least {self.least_s:g} s"
+        reason = f"because a round takes at least {self.least_s:g} s"
         if _MIN_ROUNDS <= (max_rounds := int(self.duration_s / self.least_s)) < self.rounds:
-            yield "rounds", max_rounds, why
+            yield "rounds", max_rounds, reason
         if self.block_s < self.least_s:
             is_given = self.rounds != type(self).model_fields["rounds"].default
-            yield "duration_s", float(math.ceil(self.least_s * (self.rounds if is_given else _MIN_ROUNDS))), why
-            yield "rounds", max(1, int(self.duration_s / self.least_s)), why
+            yield "duration_s", float(math.ceil(self.least_s * (self.rounds if is_given else _MIN_ROUNDS))), reason
+            yield "rounds", max(1, int(self.duration_s / self.least_s)), reason
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()

@@ -2,7 +2,7 @@
 
 level: Level                                               one value of a Literal
 fault: Annotated[PrimaryFault, one_of(*FAULTS)]            one of the given objects, written as its `str`
-mode: Annotated[Replication, TextForm(Replication.parse)]  the result of a parse function
+mode: Annotated[Replication, TextConversion(parse)]        the result of a parse function
 levels: OneOrMore[Level]                                   a tuple of any of these, separated by commas
 
 Wrap a single non-string type in `Parsed[…]`, so that type checkers allow callers to pass its text.
@@ -57,22 +57,22 @@ class TextConversion:
             except BadInput as error:
                 raise ValueError(*error.problems) from error
 
-        writing = core_schema.plain_serializer_function_ser_schema(self.write)
-        return core_schema.no_info_plain_validator_function(parse_value, serialization=writing)
+        serializer = core_schema.plain_serializer_function_ser_schema(self.write)
+        return core_schema.no_info_plain_validator_function(parse_value, serialization=serializer)
 
 
 def one_of(*values: object) -> TextConversion:
     """Return a `TextConversion` that accepts exactly these values, each written as its `str`."""
-    known = {str(value): value for value in values}
+    value_by_text = {str(value): value for value in values}
 
     def parse_choice(text: str) -> object:
         # The reference report, which labkit reproduces, calls the primary `master`.
         word = re.sub(r"\bmaster\b", "primary", text)
-        if word not in known:
-            raise BadInput(f"{text!r} is not among {', '.join(known)}")
-        return known[word]
+        if word not in value_by_text:
+            raise BadInput(f"{text!r} is not among {', '.join(value_by_text)}")
+        return value_by_text[word]
 
-    return TextConversion(parse_choice, choices=tuple(known))
+    return TextConversion(parse_choice, choices=tuple(value_by_text))
 
 
 class CommaSeparatedTuple(tuple[T, ...]):

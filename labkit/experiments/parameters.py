@@ -69,7 +69,7 @@ class Parameters(BaseModel):
 
     # Excluded from `as_dict` and run.json, because it does not affect the measurement.
     fail_if: FailIf = Field(
-        default="never", description="when the notebook fails; disturbed also covers invalid runs", exclude=True
+        default="never", description="which runs fail the notebook; disturbed includes invalid", exclude=True
     )
 
     @classmethod
@@ -95,13 +95,13 @@ class Parameters(BaseModel):
         """
         if (checked := cls.checked_before()) is not None:
             return checked
-        given = notebook_parameters.read_parameters(namespace, [row["name"] for row in cls.table()])
-        values = given.values
+        cells = notebook_parameters.read_parameters(namespace, [row["name"] for row in cls.table()])
+        values = cells.values
         sensitive_parameters.reject_if_set(values, "a notebook's parameters")
-        if values.get("fail_if") not in (None, "never") and "fail_if" in given.injected - given.in_cell:
-            raise BadInput("fail_if: this notebook lacks the parameter and would never fail; use a new copy")
-        parameters = cls.model_validate(values, context=given.injected)
-        parameters.warn_of_ignored(values.keys(), given.injected)
+        if values.get("fail_if") not in (None, "never") and "fail_if" in cells.injected - cells.in_cell:
+            raise BadInput("fail_if: this notebook predates the parameter and would never fail; use a current notebook")
+        parameters = cls.model_validate(values, context=cells.injected)
+        parameters.warn_of_ignored(values.keys(), cells.injected)
         return parameters
 
     @classmethod
@@ -189,13 +189,13 @@ class Parameters(BaseModel):
     @classmethod
     def choices(cls) -> dict[str, tuple[str, ...]]:
         """Return the allowed values of each single-choice or multiple-choice parameter, by parameter name."""
-        return {name: words for name, field in cls.model_fields.items() if (words := _list_field_choices(field))}
+        return {name: values for name, field in cls.model_fields.items() if (values := _list_field_choices(field))}
 
     @classmethod
     def table(cls) -> list[dict[str, Any]]:
         """Return one row per parameter, with the keys name, default, range and meaning."""
         rows, choices = [], cls.choices()
-        for name, field in sorted(cls.model_fields.items(), key=lambda each: each[0] == "fail_if"):
+        for name, field in sorted(cls.model_fields.items(), key=lambda item: item[0] == "fail_if"):
             limits = ", ".join(choices.get(name, ())) or " … ".join(
                 "" if bound is None else f"{bound:,.10g}" for bound in _get_field_bounds(field)
             )
@@ -232,16 +232,20 @@ class Parameters(BaseModel):
         count as explicit.
         """
         if isinstance(values, Mapping):  # null in JSON or YAML means the default
-            values = {name: each for name, each in values.items() if each is not None or name not in cls.model_fields}
+            values = {
+                name: value for name, value in values.items() if value is not None or name not in cls.model_fields
+            }
         problems: list[str] = []
         try:
             parameters = validate(values)
         except ValidationError as error:
             errors = error.errors(include_url=False)
             problems += [
-                message for each in errors for message in _translate_validation_error(cls.model_fields, each, values)
+                message
+                for detail in errors
+                for message in _translate_validation_error(cls.model_fields, detail, values)
             ]
-            invalid = {each["loc"][0] for each in errors}
+            invalid = {detail["loc"][0] for detail in errors}
             # Replace invalid values by their defaults, so that the combinations can still be checked.
             parameters = validate({name: value for name, value in values.items() if name not in invalid})
         explicit = parameters.model_fields_set if info.context is None else info.context
@@ -299,17 +303,17 @@ def parse_assignments(pairs: tuple[str, ...] | list[str]) -> dict[str, str]:
     Raises BadInput listing every argument without `=` and every repeated name. A repeat is an error, as in a YAML file,
     because the last value would otherwise win silently.
     """
-    bad = [f"{pair!r} is not of the form name=value" for pair in pairs if "=" not in pair]
-    given: dict[str, list[str]] = {}
+    problems = [f"{pair!r} is not of the form name=value" for pair in pairs if "=" not in pair]
+    pairs_by_name: dict[str, list[str]] = {}
     for pair in pairs:
-        given.setdefault(pair.split("=", 1)[0], []).append(pair)
-    bad += [
-        f"{name!r} is given {'twice' if len(same) == 2 else f'{len(same)} times'}: {', '.join(same)}"
-        for name, same in given.items()
-        if len(same) > 1 and all("=" in pair for pair in same)
+        pairs_by_name.setdefault(pair.split("=", 1)[0], []).append(pair)
+    problems += [
+        f"{name!r} is given {'twice' if len(repeats) == 2 else f'{len(repeats)} times'}: {', '.join(repeats)}"
+        for name, repeats in pairs_by_name.items()
+        if len(repeats) > 1 and all("=" in pair for pair in repeats)
     ]
-    if bad:
-        raise BadInput([mask_secrets(problem) for problem in bad])
+    if problems:
+        raise BadInput([mask_secrets(problem) for problem in problems])
     return dict(pair.split("=", 1) for pair in pairs)
 
 
@@ -342,13 +346,13 @@ def _translate_validation_error(
     fields: Mapping[str, FieldInfo], error: ErrorDetails, values: Mapping[str, Any]
 ) -> list[str]:
     """Translate one pydantic error into messages that begin with the parameter's name."""
-    name, *place = map(str, error["loc"])
+    name, *element_index = map(str, error["loc"])
     if error["type"] == "extra_forbidden":
         return [notebook_parameters.describe_unknown_parameter(name, fields)]
     cause = error.get("ctx", {}).get("error")
     if isinstance(cause, ValueError):
         return [f"{name}: {problem}" for problem in cause.args]
-    field, value = (_get_element_field(fields[name]), error["input"]) if place else (fields[name], values[name])
+    field, value = (_get_element_field(fields[name]), error["input"]) if element_index else (fields[name], values[name])
     if choices := _list_field_choices(fields[name]):
         # papermill reads its files as YAML 1.1, in which on and off are booleans. labkit's own reader does not.
         quote = "; YAML reads on and off as booleans: quote them" if {"on", "off"} & {*choices} else ""
@@ -377,12 +381,13 @@ def _list_field_choices(field: FieldInfo) -> tuple[str, ...]:
     item = _get_element_field(field)
     if get_origin(item.annotation) is Literal:
         return get_args(item.annotation)
-    return next((each.choices for each in item.metadata if isinstance(each, TextConversion)), ())
+    return next((annotation.choices for annotation in item.metadata if isinstance(annotation, TextConversion)), ())
 
 
 def _get_field_bounds(field: FieldInfo) -> tuple[Any, Any]:
     """Return a field's minimum and maximum, with None for a missing bound."""
     low, high = (
-        next((getattr(each, name) for each in field.metadata if hasattr(each, name)), None) for name in ("ge", "le")
+        next((getattr(constraint, name) for constraint in field.metadata if hasattr(constraint, name)), None)
+        for name in ("ge", "le")
     )
     return low, high

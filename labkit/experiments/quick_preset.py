@@ -16,9 +16,9 @@ class _QuickSwitch(Parameters):
     quick: bool = param(False, "run the short version")
 
 
-def load_preset(kind: type[Parameters]) -> dict[str, Any]:
+def load_preset(parameter_class: type[Parameters]) -> dict[str, Any]:
     """Return the values in an experiment's quick.yaml."""
-    return read_yaml(Path(inspect.getfile(kind)).with_name("quick.yaml"))
+    return read_yaml(Path(inspect.getfile(parameter_class)).with_name("quick.yaml"))
 
 
 def is_enabled(quick: object) -> bool:
@@ -27,7 +27,7 @@ def is_enabled(quick: object) -> bool:
 
 
 def apply_preset(
-    kind: type[Parameters], values: Mapping[str, Any], short: Mapping[str, Any] | None = None
+    parameter_class: type[Parameters], values: Mapping[str, Any], short: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
     """Return `values` without `quick`. If `quick` is true, fill the unset parameters from the preset, or from `short`.
 
@@ -38,16 +38,16 @@ def apply_preset(
         enabled = is_enabled(values.get("quick"))
     except BadInput as error:
         try:
-            kind.build(given)
-        except BadInput as others:
-            raise BadInput([*error.problems, *others.problems]) from None
+            parameter_class.build(given)
+        except BadInput as value_error:
+            raise BadInput([*error.problems, *value_error.problems]) from None
         raise
     if not enabled or given.get("run_id") or given.get("resume"):
         return given
-    filled = dict(load_preset(kind) if short is None else short)
+    preset = dict(load_preset(parameter_class) if short is None else short)
     if given.get("rounds") is not None:  # an explicit `rounds` turns off the preset's interleaving
-        filled = {name: value for name, value in filled.items() if name not in ("comparison", "turns_s")}
+        preset = {name: value for name, value in preset.items() if name not in ("comparison", "turns_s")}
     with contextlib.suppress(BadInput):  # the caller reports invalid values later
-        for name in kind.build(given).gave_way:  # drop preset values that conflict with the given ones
-            filled.pop(name, None)
-    return filled | {name: value for name, value in given.items() if value is not None or name not in filled}
+        for name in parameter_class.build(given).gave_way:  # drop preset values that conflict with the given ones
+            preset.pop(name, None)
+    return preset | {name: value for name, value in given.items() if value is not None or name not in preset}

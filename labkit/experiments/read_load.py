@@ -68,9 +68,9 @@ def prepare_read_load(
 
     The user's scripts use their own tables instead, and are validated on the servers first.
 
-    `seconds` is the progress bar's total, and `doing` is its label. `made` creates load generators that replace
-    labkit's own. `beside` names extra processes and probes to sample. On exit the run is marked `measured`. Raises
-    BadInput, before any load, if the servers do not allow the requested number of connections.
+    `seconds` is the progress bar's total, and `doing` is its label. `made` is a factory for load generators that
+    replace labkit's own. `beside` names extra processes and probes to sample. On exit the run is marked `measured`.
+    Raises BadInput, before any load, if the servers do not allow the requested number of connections.
     """
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
     scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_nodes_per_arm(p, cluster))

@@ -48,10 +48,10 @@ def problem(run: Run) -> str | None:
     if run.record.problem:
         return run.record.problem
     try:
-        invalid = answer(run).problems
+        problems = answer(run).problems
     except LabkitError as error:
-        invalid = (error.reason,)
-    return "; ".join([*describe_lost_rows(run), *invalid]) or None
+        problems = (error.reason,)
+    return "; ".join([*describe_lost_rows(run), *problems]) or None
 
 
 def describe_lost_rows(run: Run) -> list[str]:
@@ -189,8 +189,8 @@ def _warn_if_empty(run: Run, frame: pd.DataFrame) -> None:
     """Warn about an empty frame, because any assertion about all of its rows would pass silently."""
     if not frame.empty:
         return
-    if nothing := completeness.make_no_results_error(run):
-        warnings.warn(nothing.reason, stacklevel=4)
+    if no_results := completeness.make_no_results_error(run):
+        warnings.warn(no_results.reason, stacklevel=4)
         return
     available = [
         "run.answer",

@@ -43,26 +43,26 @@ def run(
     """
     values = {key: os.fspath(value) if isinstance(value, os.PathLike) else value for key, value in parameters.items()}
     if isinstance(name, ServerParameters):
-        checked = name.replace(**values) if values else name
+        validated = name.replace(**values) if values else name
     elif isinstance(name, str):
         parameter_class = catalogue.get_experiment(name).parameters
-        checked = parameter_class.build(quick_preset.apply_preset(parameter_class, values))
+        validated = parameter_class.build(quick_preset.apply_preset(parameter_class, values))
     else:
         raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
     thresholds, problems = parser.parse_thresholds([expect] if isinstance(expect, str) else expect)
-    problems += threshold_checks.find_problems_with_parameters(thresholds, checked) if thresholds else []
+    problems += threshold_checks.find_problems_with_parameters(thresholds, validated) if thresholds else []
     if problems := [
         *problems,
         *labels.validate_label_and_note(label, note),
-        *labels.find_ignored_labels(checked.as_dict(), label, note),
+        *labels.find_ignored_labels(validated.as_dict(), label, note),
     ]:
         raise BadInput(problems)
     with labels.label_new_runs(label, note):
-        result = open_recorded_run(checked) if checked.run_id else _execute_experiment(checked, executor)
+        result = open_recorded_run(validated) if validated.run_id else _execute_experiment(validated, executor)
     if thresholds:
         threshold_checks.raise_unless_thresholds_pass(thresholds, result)
     if "fail_if" in values:  # a notebook's own fail_if applies later, after it has shown its results
-        catalogue.verdicts(result, checked.fail_if)
+        catalogue.verdicts(result, validated.fail_if)
     return result
 
 

@@ -68,17 +68,17 @@ def compare(
     Raises BadInput if the runs belong to different experiments, have nothing in common, or are incomplete or invalid. A
     run that lost rows is compared even if it is invalid; the limits are then -1 and inf.
     """
-    sides = [resolve_runs(before), resolve_runs(after)]
-    _check_comparable(*sides)
-    all_runs = [run for side in sides for run in side]
-    run_tables = [[_build_normalized_table(run) for run in side] for side in sides]
-    tables = [pd.concat(side) for side in run_tables]
-    pairs = _match_rows(sides, tables)
-    by_run = min(map(len, sides)) >= intervals.MIN_ROUNDS
-    units = tables if by_run else [pd.concat([_build_per_round_table(run) for run in side]) for side in sides]
+    groups = [resolve_runs(before), resolve_runs(after)]
+    _check_comparable(*groups)
+    all_runs = [run for group in groups for run in group]
+    run_tables = [[_build_normalized_table(run) for run in group] for group in groups]
+    tables = [pd.concat(group) for group in run_tables]
+    pairs = _match_rows(groups, tables)
+    by_run = min(map(len, groups)) >= intervals.MIN_ROUNDS
+    units = tables if by_run else [pd.concat([_build_per_round_table(run) for run in group]) for group in groups]
     distrust_reasons = _list_reasons_to_distrust_limits(all_runs, by_run)
     for message in (
-        *_list_missing_arm_warnings(sides, run_tables, pairs),
+        *_list_missing_arm_warnings(groups, run_tables, pairs),
         *_list_interval_warnings(distrust_reasons, by_run),
     ):
         warnings.warn(message, stacklevel=_find_caller_stacklevel())
@@ -108,21 +108,25 @@ def _find_caller_stacklevel() -> int:
 
 def _check_comparable(before: Sequence[Run], after: Sequence[Run]) -> None:
     all_runs = [*before, *after]
-    problems = [f"{name} names no run" for name, side in (("before", before), ("after", after)) if not side]
-    if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
-        problems.append(f"these are runs of {' and '.join(kinds)}; only runs of the same experiment can be compared")
+    problems = [f"{name} names no run" for name, group in (("before", before), ("after", after)) if not group]
+    if len(experiments := dict.fromkeys(run.experiment for run in all_runs)) > 1:
+        problems.append(
+            f"these are runs of {' and '.join(experiments)}; only runs of the same experiment can be compared"
+        )
     problems += dict.fromkeys(why for run in all_runs if (why := _explain_why_not_comparable(run)))
     if len(all_runs) > 2:  # a run that counts twice would narrow the interval
-        problems += [twice for pair in itertools.combinations(all_runs, 2) if (twice := explain_duplicate_run(*pair))]
+        problems += [
+            duplicate for pair in itertools.combinations(all_runs, 2) if (duplicate := explain_duplicate_run(*pair))
+        ]
     if problems:
         raise BadInput(problems, subject="comparison")
 
 
 def _explain_why_not_comparable(run: Run) -> str | None:
-    if nothing := completeness.make_no_results_error(run):
-        return nothing.reason
-    if missing := completeness.find_problems(run):
-        return f"{run.id} is not complete: {'; '.join(missing)}"
+    if no_results := completeness.make_no_results_error(run):
+        return no_results.reason
+    if problems := completeness.find_problems(run):
+        return f"{run.id} is not complete: {'; '.join(problems)}"
     if run.answer.problems and not describe_lost_rows(run):
         return f"{run.id} is not valid: {'; '.join(run.answer.problems)}"
     return None
@@ -146,16 +150,16 @@ def _list_interval_warnings(distrust_reasons: Sequence[str], by_run: bool) -> li
 
 
 def _list_missing_arm_warnings(
-    sides: Sequence[Sequence[Run]], tables: Sequence[Sequence[pd.DataFrame]], pairs: Sequence[tuple[RowKey, RowKey]]
+    groups: Sequence[Sequence[Run]], tables: Sequence[Sequence[pd.DataFrame]], pairs: Sequence[tuple[RowKey, RowKey]]
 ) -> Iterator[str]:
     """Yield a warning for each run that lacks a workload, arm or step that another run has."""
-    all_keys = dict.fromkeys(key for side in tables for table in side for key in _list_row_keys(table))
+    all_keys = dict.fromkeys(key for group in tables for table in group for key in _list_row_keys(table))
     if len(all_keys) == 2 and pairs[0][0] != pairs[0][1]:
         return
-    for run, table in zip(itertools.chain(*sides), itertools.chain(*tables), strict=True):
+    for run, table in zip(itertools.chain(*groups), itertools.chain(*tables), strict=True):
         if missing := [key for key in all_keys if key not in _list_row_keys(table)]:
-            named = [f"{workload}, {arm}" + (f", vus {vus:g}" if vus else "") for workload, arm, vus in missing]
-            yield f"{run.id} lacks these workloads and arms, so they are not compared: {'; '.join(named)}."
+            descriptions = [f"{workload}, {arm}" + (f", vus {vus:g}" if vus else "") for workload, arm, vus in missing]
+            yield f"{run.id} lacks these workloads and arms, so they are not compared: {'; '.join(descriptions)}."
 
 
 def _list_row_keys(table: pd.DataFrame) -> list[RowKey]:
@@ -173,26 +177,26 @@ def _build_per_round_table(run: Run) -> pd.DataFrame:
     if not isinstance(run.blocks[0], LoadBlock):
         blocks = block_timeline.tabulate_block_times(run).assign(step=0.0)
         return blocks[blocks["phase"].isin(blocks["phase"].head(1))]  # the table covers only the first scenario
-    in_steps = block_timeline.is_sweep(run)
+    is_sweep = block_timeline.is_sweep(run)
     rows = [
         {"workload": workload, "arm": arm, "step": step} | compute_request_stats(round_blocks)
         for workload, arm, blocks in group_blocks_by_workload_and_arm(run)
         for (step, _), round_blocks in group_by(
-            blocks, lambda b: (b.facts.vus if in_steps else 0.0, b.facts.round)
+            blocks, lambda b: (b.facts.vus if is_sweep else 0.0, b.facts.round)
         ).items()
         if run.record.found_per_s is None  # max-throughput's trials differ in rate, so they are not repetitions
     ]
     return pd.DataFrame(rows, columns=["workload", "arm", "step", *METRICS])
 
 
-def _match_rows(sides: Sequence[Sequence[Run]], tables: Sequence[pd.DataFrame]) -> list[tuple[RowKey, RowKey]]:
+def _match_rows(groups: Sequence[Sequence[Run]], tables: Sequence[pd.DataFrame]) -> list[tuple[RowKey, RowKey]]:
     """Match the rows of the baseline with those of the candidate. Raises BadInput if none match."""
-    first, second = map(_list_row_keys, tables)
-    if len(first) == len(second) == 1 and first[0][::2] == second[0][::2]:
-        return [(first[0], second[0])]
-    if common := [(key, key) for key in first if key in second]:
+    baseline_keys, candidate_keys = map(_list_row_keys, tables)
+    if len(baseline_keys) == len(candidate_keys) == 1 and baseline_keys[0][::2] == candidate_keys[0][::2]:
+        return [(baseline_keys[0], candidate_keys[0])]
+    if common := [(key, key) for key in baseline_keys if key in candidate_keys]:
         return common
-    raise BadInput(f"{', '.join(run.id for side in sides for run in side)} have no workload and arm in common")
+    raise BadInput(f"{', '.join(run.id for group in groups for run in group)} have no workload and arm in common")
 
 
 def _extract_metric_values(

@@ -1,9 +1,9 @@
 """The lifecycle that all experiments share: create the run directory, provide the servers, and clean up afterwards.
 
-run_on_cluster            a new run on a cluster that may already exist and may be kept
-hold_run_on_cluster       the same, for a run that the caller continues step by step
-run_on_fresh_clusters     a new or resumed run that recreates its cluster for every trial
-run_on_existing_cluster   a new run on servers that labkit neither starts nor stops
+run_on_cluster                           a new run on a cluster that may already exist and may be kept
+run_on_cluster_without_sigterm_handler   the same, for a run that the caller continues step by step
+run_on_fresh_clusters                    a new or resumed run that recreates its cluster for every trial
+run_on_existing_cluster                  a new run on servers that labkit neither starts nor stops
 """
 
 from __future__ import annotations
@@ -166,8 +166,8 @@ def _show_startup_progress(p: ServerParameters, servers: int | None = None) -> c
     if not providers.get_provider(p.provider).declared.owns_servers:
         return show_waiting("connecting to your servers", about_s=2)
     # "Starting" covers both new servers and servers that an earlier run has left.
-    doing = f"starting {format_quantity(servers, 'server')}" if servers else "creating new servers"
-    return show_waiting(doing, about_s=5 if p.provider == EMBEDDED.name else 15)
+    label = f"starting {format_quantity(servers, 'server')}" if servers else "creating new servers"
+    return show_waiting(label, about_s=5 if p.provider == EMBEDDED.name else 15)
 
 
 @contextlib.contextmanager
@@ -197,8 +197,8 @@ def run_on_fresh_clusters(
     Embedded clusters are copied from one template cluster.
     """
     if p.provider == EMBEDDED.name:
-        copies = TemplateCloner(f"{p.cluster}-spare")
-        return run_on_custom_clusters(p, copies.up, resumed, [copies.spare])
+        cloner = TemplateCloner(f"{p.cluster}-spare")
+        return run_on_custom_clusters(p, cloner.up, resumed, [cloner.spare])
 
     def start_cluster(name: str, replicas: int) -> Cluster:
         return providers.get_provider(p.provider).up(ClusterSpec(name, replicas))
@@ -218,16 +218,16 @@ def run_on_custom_clusters(
     """
     check_resource_limits(p)
     provider = providers.get_provider(p.provider)
-    last: dict[str, C] = {}
+    current_clusters: dict[str, C] = {}
 
     def recreate(spec: T, name: str = p.cluster) -> C:
-        last.pop(name, None)
+        current_clusters.pop(name, None)
         with _show_startup_progress(p):
             provider.down(name, purge=True)
-            last[name] = make(name, spec)
+            current_clusters[name] = make(name, spec)
         if run.record.postgresql is None:
-            _record_cluster(run, p, last[name])
-        return last[name]
+            _record_cluster(run, p, current_clusters[name])
+        return current_clusters[name]
 
     with (
         interrupts.raise_on_sigterm(),
@@ -239,7 +239,7 @@ def run_on_custom_clusters(
             yield run, recreate
         finally:
             with interrupts.defer_sigterm():
-                for name, cluster in last.items():
+                for name, cluster in current_clusters.items():
                     save_logs(run, cluster, "" if name == p.cluster else f"{name}-")
 
 
@@ -279,7 +279,7 @@ def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> 
 def preserve_sync_replication(cluster: Cluster) -> Iterator[None]:
     """Restore the synchronous replication settings on exit, unless an error was raised or a node is down."""
     with cluster.primary().session() as connection:
-        before = sync_replication.read_sync_setting(connection)
+        original = sync_replication.read_sync_setting(connection)
     yield
     if all(node.control.running() for node in cluster.nodes):
-        cluster.synchronous(before.mode, before.k, before.level)
+        cluster.synchronous(original.mode, original.k, original.level)

@@ -1,4 +1,4 @@
-"""Parameters that only the caller may set: shell commands that labkit runs, and an address that it logs in to.
+"""Parameters that only the caller may set: shell commands that labkit runs, and a database address (`through`).
 
 A YAML file, a notebook or a run may come from someone else, so none of them can set these parameters. Runs are shared
 too, so a run stores no part of these values that could be a secret.

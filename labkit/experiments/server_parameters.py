@@ -41,8 +41,10 @@ class ServerParameters(Parameters):
         return {}
 
     def conflicts(self) -> list[str]:
-        named = [f"cluster: {problem}" for problem in provider_metadata.find_cluster_name_problems(self.cluster)]
-        return named + describe_missing_capabilities(self.provider, self.needs())
+        name_problems = [
+            f"cluster: {problem}" for problem in provider_metadata.find_cluster_name_problems(self.cluster)
+        ]
+        return name_problems + describe_missing_capabilities(self.provider, self.needs())
 
 
 class ClusterParameters(ServerParameters):

@@ -62,8 +62,8 @@ def find_problems_with_runs(
 ) -> list[str]:
     """Return the reasons why the thresholds cannot be evaluated on these recorded runs. Raises RunUnreadable."""
     all_runs = [*against, *runs]
-    if len(kinds := dict.fromkeys(run.experiment for run in all_runs)) > 1:
-        return [f"these are runs of {' and '.join(kinds)}; only runs of the same experiment can be compared"]
+    if len(experiments := dict.fromkeys(run.experiment for run in all_runs)) > 1:
+        return [f"these are runs of {' and '.join(experiments)}; only runs of the same experiment can be compared"]
     # A run that is compared with itself would always pass.
     duplicates = [why for pair in itertools.combinations(all_runs, 2) if (why := compare.explain_duplicate_run(*pair))]
     return duplicates + evaluation.list_unmatched_threshold_errors(thresholds, runs, against)
@@ -76,27 +76,28 @@ def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerPara
         return find_problems_with_runs(thresholds, [open_recorded_run(p)])
     if getattr(p, "resume", ""):
         return targets.list_unmatched_threshold_errors(thresholds, p.experiment, None, None)
-    planned, compared = _list_planned_subjects(p), None
+    planned, compared = _list_planned_targets(p), None
     if targets.has_failover_trials(p.experiment):
         compared = []
     elif planned is not None:
-        arms = [each.names[1] for each in planned]
-        compared = [each for each in planned if each.names[1] != (PRIMARY_ONLY if PRIMARY_ONLY in arms else arms[0])]
+        arms = [target.names[1] for target in planned]
+        baseline = PRIMARY_ONLY if PRIMARY_ONLY in arms else next(iter(arms), None)
+        compared = [target for target in planned if target.names[1] != baseline]
     problems = targets.list_unmatched_threshold_errors(thresholds, p.experiment, planned, compared)
     name = next((name for name in ("rounds", "kills", "trials") if hasattr(p, name)), "")
-    if not problems and (repeated := getattr(p, name, 1)) < MIN_ROUNDS and (name or isinstance(p, Failover)):
+    if not problems and (repetitions := getattr(p, name, 1)) < MIN_ROUNDS and (name or isinstance(p, Failover)):
         remedy = (
-            f"set {name} to {MIN_ROUNDS} or more, not {repeated}"
+            f"set {name} to {MIN_ROUNDS} or more, not {repetitions}"
             if name
             else "run durability-matrix, which repeats the failover"
         )
         unit = "rounds" if name == "rounds" else "trials"
         message = f"this threshold is evaluated with a confidence interval, which needs {MIN_ROUNDS} {unit}; {remedy}"
-        problems += [parser.format_problem(each.text, message) for each in thresholds if not each.is_exact]
+        problems += [parser.format_problem(item.text, message) for item in thresholds if not item.is_exact]
     return problems
 
 
-def _list_planned_subjects(p: ServerParameters) -> list[ThresholdTarget] | None:
+def _list_planned_targets(p: ServerParameters) -> list[ThresholdTarget] | None:
     """Return the workloads, arms or trials that the run will measure, or None if that is known only at run time."""
     if isinstance(p, ConcurrencySweep):
         return [
@@ -109,14 +110,14 @@ def _list_planned_subjects(p: ServerParameters) -> list[ThresholdTarget] | None:
     if isinstance(p, Failover):
         return [ThresholdTarget((str(p.mode), p.level, str(p.fault)))]
     if isinstance(p, ManagedFailover) and "external" not in p.manager:
-        tried = itertools.product(p.manager, p.presets, p.modes, [p.level], p.faults)
-        return [ThresholdTarget(tuple(map(str, names))) for names in tried]
+        combinations = itertools.product(p.manager, p.presets, p.modes, [p.level], p.faults)
+        return [ThresholdTarget(tuple(map(str, names))) for names in combinations]
     return None
 
 
 def raise_unless_thresholds_pass(thresholds: Sequence[Threshold], run: Run) -> None:
     """Raise RunError, with the verdicts, unless the run passes the thresholds."""
-    if not (decisions := evaluation.evaluate_thresholds(thresholds, [run])):
-        error = RunError(f"run {run.id}\n{decisions}")
+    if not (verdicts := evaluation.evaluate_thresholds(thresholds, [run])):
+        error = RunError(f"run {run.id}\n{verdicts}")
         error.exit_code = 1
         raise error

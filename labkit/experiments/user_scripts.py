@@ -255,8 +255,8 @@ def dry_run(p: ScriptParameters) -> str:
         lines = [f"Before the load, setup {setup} creates tables on {cluster.primary().name}."]
         scripts = [*([] if setup.isdigit() else [read_setup(setup)]), *p.own.scripts]
         lines += [line for script in scripts for line in (f"{script.name}:", *_describe_statements(script))]
-        last = "Nothing was sent: the statements are validated once these tables exist."
-        return "\n".join([*lines, *_describe_load(p, serving, cluster), last])
+        closing_line = "Nothing was sent: the statements are validated once these tables exist."
+        return "\n".join([*lines, *_describe_load(p, serving, cluster), closing_line])
     if isinstance(p, WorkloadOrScriptParameters):
         load, serving = validate_and_route_scripts(p, cluster, serving)
     else:
@@ -265,8 +265,8 @@ def dry_run(p: ScriptParameters) -> str:
     for script, writes in zip(load.scripts, load.writing, strict=True):
         lines += [f"{script.name} {'writes' if writes else 'only reads'}:", *_describe_statements(script)]
     lines += ["Each connection first runs:", *(f"  {sql}" for sql in load.first)] if load.first else []
-    last = "Nothing was measured. Each statement was run once, in a read-only transaction."
-    return "\n".join([*lines, *_describe_load(p, serving, cluster), last])
+    closing_line = "Nothing was measured. Each statement was run once, in a read-only transaction."
+    return "\n".join([*lines, *_describe_load(p, serving, cluster), closing_line])
 
 
 def _describe_load(p: ScriptParameters, serving: Mapping[Arm, ServingNodes], cluster: Cluster) -> list[str]:

@@ -1,4 +1,4 @@
-"""The analysis functions behind the methods of `Run`, as a protocol.
+"""The protocol of the analysis functions that the methods of `Run` call.
 
 They depend on the run's experiment, which this package must not import, so `labkit/_layer_hooks.py` registers them.
 `import labkit` loads this module: keep its imports light.

@@ -41,7 +41,7 @@ _MAGIC = b"labkit ledger 1\n"
 class Ledger:
     """The writer of a ledger file. Times are stored as ns since the run's epoch. `close` fsyncs the file.
 
-    After `most_transactions`, if given, the file is replaced by an empty one, so only a `LedgerTail` sees all records.
+    If `most_transactions` is given, the file is rotated after that many, so only a `LedgerTail` sees all records.
     """
 
     def __init__(self, path: Path, nodes: Sequence[str], epoch_ns: int, most_transactions: int | None = None) -> None:
@@ -86,9 +86,9 @@ class Ledger:
         self._transactions = 0
 
     def _sync_periodically(self) -> None:
-        ending = False
-        while not ending:
-            ending = self._closing.wait(SYNC_EVERY_S)
+        is_closing = False
+        while not is_closing:
+            is_closing = self._closing.wait(SYNC_EVERY_S)
             os.fsync(self._file)
 
 
@@ -136,8 +136,8 @@ class LedgerTail:
         if self._nodes is None:
             if self._unread[: len(_MAGIC)] != _MAGIC[: len(self._unread)]:
                 raise RunUnreadable(f"{self._path} is not a ledger")
-            names, ended, rest = self._unread[len(_MAGIC) :].partition(b"\n")
-            if not ended:
+            names, newline, rest = self._unread[len(_MAGIC) :].partition(b"\n")
+            if not newline:
                 return []
             self._nodes, self._unread = json.loads(names), rest
         complete = len(self._unread) - len(self._unread) % _RECORD.size
@@ -152,31 +152,33 @@ def read_ledger_columns(path: Path) -> tuple[dict[str, Any], int]:
     so that the audit finds the defect. A partly written record is skipped. Raises RunUnreadable.
     """
     records, nodes = _read_records(path)
-    endings = records[records["kind"] != INTENT]
-    by_key = np.argsort(endings["key"], kind="stable")
-    endings = endings[by_key]
+    outcomes = records[records["kind"] != INTENT]
+    by_key = np.argsort(outcomes["key"], kind="stable")
+    outcomes = outcomes[by_key]
     intents = records[records["kind"] == INTENT]
-    surplus = endings[_count_earlier_occurrences(endings["key"]) >= _count_occurrences(intents["key"], endings["key"])]
-    intents = np.concatenate([intents, surplus])
-    index = np.searchsorted(endings["key"], intents["key"]) + _count_earlier_occurrences(intents["key"])
+    without_intent = outcomes[
+        _count_earlier_occurrences(outcomes["key"]) >= _count_occurrences(intents["key"], outcomes["key"])
+    ]
+    intents = np.concatenate([intents, without_intent])
+    index = np.searchsorted(outcomes["key"], intents["key"]) + _count_earlier_occurrences(intents["key"])
     has_outcome = np.zeros(len(intents), dtype=bool)
-    inside = index < len(endings)
-    has_outcome[inside] = endings["key"][index[inside]] == intents["key"][inside]
-    done = np.full(len(intents), -1, dtype=np.int64)
-    done[has_outcome] = endings["t_ns"][index[has_outcome]]
+    inside = index < len(outcomes)
+    has_outcome[inside] = outcomes["key"][index[inside]] == intents["key"][inside]
+    done_ns = np.full(len(intents), -1, dtype=np.int64)
+    done_ns[has_outcome] = outcomes["t_ns"][index[has_outcome]]
     outcome = np.full(len(intents), UNKNOWN, dtype=np.int32)
-    outcome[has_outcome] = endings["kind"][index[has_outcome]]
+    outcome[has_outcome] = outcomes["kind"][index[has_outcome]]
     sqlstate = np.full(len(intents), LAB_KILLED.encode(), dtype="S5")
-    sqlstate[has_outcome] = endings["sqlstate"][index[has_outcome]]
+    sqlstate[has_outcome] = outcomes["sqlstate"][index[has_outcome]]
     node = intents["node"].astype(np.int32)
-    node[has_outcome] = endings["node"][index[has_outcome]]  # behind a pooler, only the response identifies the server
+    node[has_outcome] = outcomes["node"][index[has_outcome]]  # behind a pooler, only the response identifies the server
     distinct_states, codes = np.unique(sqlstate, return_inverse=True)
     columns = {
         "key": intents["key"],
         "rows": intents["rows"],
         "node": (node, nodes),
         "intent_ns": intents["t_ns"],
-        "done_ns": done,
+        "done_ns": done_ns,
         "outcome": (outcome, WRITE_OUTCOMES),
         "sqlstate": (codes.astype(np.int32), [state.decode() for state in distinct_states]),
     }
@@ -195,8 +197,8 @@ def _count_earlier_occurrences(keys: Keys) -> Keys:
 def _count_occurrences(keys: Keys, wanted: Keys) -> Keys:
     """Return how often each of `wanted` occurs in `keys`."""
     ordered = np.sort(keys)
-    times: Keys = np.searchsorted(ordered, wanted, side="right") - np.searchsorted(ordered, wanted)
-    return times
+    counts: Keys = np.searchsorted(ordered, wanted, side="right") - np.searchsorted(ordered, wanted)
+    return counts
 
 
 def count_records(path: Path) -> int:
@@ -210,11 +212,11 @@ def count_records(path: Path) -> int:
 def count_acknowledged(path: Path, node: str | None, since: int = 0) -> int:
     """Count the transactions acknowledged by `node` (None: any) after the first `since` records; 0 without a file."""
     try:
-        new, nodes = _read_records(path, since)
+        records, nodes = _read_records(path, since)
     except (FileNotFoundError, RunUnreadable):
         return 0
-    on_node = node is None or new["node"] == nodes.index(node)
-    return int(((new["kind"] == OK) & on_node).sum())
+    on_node = node is None or records["node"] == nodes.index(node)
+    return int(((records["kind"] == OK) & on_node).sum())
 
 
 def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], list[str]]:
@@ -255,11 +257,11 @@ def read_writes(run: Run, block: int | None = None) -> pd.DataFrame:
     frames = [run.table("writes", block=block)] if run.has("writes", block) else []
     for path in layout.list_ledgers(run.path, layout.optional_block_prefix(block)):
         columns, _ = read_ledger_columns(path)
-        plain = {
+        frame_columns = {
             name: pd.Categorical.from_codes(value[0], value[1]) if isinstance(value, tuple) else value
             for name, value in columns.items()
         }
-        frames.append(pd.DataFrame({"block": layout.parse_block_number(path), **plain}))
+        frames.append(pd.DataFrame({"block": layout.parse_block_number(path), **frame_columns}))
     if not frames:
         what = "ledger of writes" if block is None else f"ledger of trial {block}"
         raise RunUnreadable(f"{run.id} holds no {what}, so there is nothing to audit")

@@ -35,14 +35,14 @@ def hash_lines(file: Path) -> LinesDigest:
     return LinesDigest(bytes=len(complete), digest=_hash_bytes(complete))
 
 
-def verify_lines(file: Path, known: LinesDigest, *, ended: bool) -> None:
+def verify_lines(file: Path, recorded: LinesDigest, *, ended: bool) -> None:
     """Raise RunDamaged if the recorded lines have changed, or if lines were added after the run `ended`."""
     content = _read_bytes(file)
-    if known.bytes and not file.exists():
+    if recorded.bytes and not file.exists():
         raise make_damage_error(file, "is missing")
-    if len(content) < known.bytes or _hash_bytes(content[: known.bytes]) != known.digest:
+    if len(content) < recorded.bytes or _hash_bytes(content[: recorded.bytes]) != recorded.digest:
         raise make_damage_error(file, MISMATCH)
-    if ended and len(content) > known.bytes:
+    if ended and len(content) > recorded.bytes:
         raise make_damage_error(file, "has lines that were added after the run ended")
 
 
@@ -53,9 +53,9 @@ def hash_record(content: str | bytes) -> str:
     return _hash_bytes(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())
 
 
-def make_damage_error(file: Path, how: str, helps: str = "restore it from a copy of the run") -> RunDamaged:
-    """Build the RunDamaged error for a file; `how` describes the damage."""
-    return RunDamaged(f"{file} {how}; results that depend on this file are unknown", remedy=make_text_remedy(helps))
+def make_damage_error(file: Path, damage: str, advice: str = "restore it from a copy of the run") -> RunDamaged:
+    """Build the RunDamaged error for a file. `damage` follows the file's name, as in "is missing"."""
+    return RunDamaged(f"{file} {damage}; results that depend on this file are unknown", remedy=make_text_remedy(advice))
 
 
 def _read_bytes(file: Path) -> bytes:

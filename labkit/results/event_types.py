@@ -8,9 +8,11 @@ from labkit.results import failover_steps
 from labkit.results.schema import Event, events, trial_events
 
 _DECLARED_TYPES = {
-    each.default_kind(): each
-    for each in vars(events).values()
-    if isinstance(each, type) and issubclass(each, Event) and not each.model_fields["kind"].is_required()
+    event_class.default_kind(): event_class
+    for event_class in vars(events).values()
+    if isinstance(event_class, type)
+    and issubclass(event_class, Event)
+    and not event_class.model_fields["kind"].is_required()
 }
 """The event classes that declare a default `kind`, by that kind."""
 
@@ -21,7 +23,11 @@ def types_by_kind() -> dict[str, type[Event]]:
     return (
         _DECLARED_TYPES
         | failures
-        | {moment.default_kind(): moment for moment in failover_steps.list_event_classes() if not moment.fact}
+        | {
+            event_class.default_kind(): event_class
+            for event_class in failover_steps.list_event_classes()
+            if not event_class.fact
+        }
     )
 
 
@@ -36,7 +42,7 @@ def build_event(kind: str, **details: Any) -> Event:
     Raises pydantic.ValidationError, and TypeError for a field that the event's class does not declare.
     """
     event_type = get_event_class(kind)
-    built = event_type.model_validate({"kind": kind, **details})
-    if built.model_extra and event_type not in (Event, trial_events.StepFailed):
-        raise TypeError(f"an event of kind {kind} has no {', '.join(built.model_extra)}; see {event_type.__name__}")
-    return built
+    event = event_type.model_validate({"kind": kind, **details})
+    if event.model_extra and event_type not in (Event, trial_events.StepFailed):
+        raise TypeError(f"an event of kind {kind} has no {', '.join(event.model_extra)}; see {event_type.__name__}")
+    return event

@@ -15,10 +15,10 @@ from labkit.results.schema import trial_events as events
 
 @dataclass(frozen=True)
 class StepDefinition:
-    """One step. A failover step records an event of its own name when it ends; any step records `failed` on failure.
+    """A step of a failover or trial. On completion, a failover step records an event whose kind is the step's name.
 
     Attributes:
-        name: the name of the method that executes it, also on FailoverDrill.
+        name: the name of the method that executes the step; FailoverDrill has a method of the same name.
         does: its description, as an imperative sentence.
         moments: the events that it records, in order.
         needs: the steps that must be completed before it.
@@ -119,4 +119,4 @@ TRIAL = (WRITE, LOSE_PRIMARY, *FAILOVER, STOP_WRITING, READ_BACK, REJOIN)
 
 def list_event_classes() -> list[type[events.StepEvent]]:
     """Return the event classes of all steps of a trial, in order."""
-    return [moment for step in TRIAL for moment in step.moments]
+    return [event_class for step in TRIAL for event_class in step.moments]

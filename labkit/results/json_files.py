@@ -118,9 +118,9 @@ def _format_problem(details: ErrorDetails, *within: str) -> str:
         return f"{field} is missing"
     if details["type"] == "value_error":
         return f"{field}: {details['ctx']['error']}"
-    shown = repr(details["input"])
-    shown = shown if len(shown) <= _MAX_VALUE_LENGTH else f"{shown[:_MAX_VALUE_LENGTH]}…"
-    return f"{field} {details['msg'].removeprefix('Input ')}, not {shown}"
+    value = repr(details["input"])
+    value = value if len(value) <= _MAX_VALUE_LENGTH else f"{value[:_MAX_VALUE_LENGTH]}…"
+    return f"{field} {details['msg'].removeprefix('Input ')}, not {value}"
 
 
 def _read_bytes(file: Path) -> bytes:
@@ -173,8 +173,8 @@ class RunRecordWriter:
         self._scripts = dict(current.scripts)
         content = current.model_dump_json(indent=1, by_alias=True, exclude_unset=True, exclude={"seal"})
         current.seal = digests.hash_record(content)
-        sealed = f'{content.removesuffix("}").rstrip()},\n "seal": "{current.seal}"\n}}'
-        files.write_atomically(self._file, sealed)
+        with_digest = f'{content.removesuffix("}").rstrip()},\n "seal": "{current.seal}"\n}}'
+        files.write_atomically(self._file, with_digest)
 
 
 class EventLog:

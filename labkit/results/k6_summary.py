@@ -58,12 +58,11 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
         measured_s = requests / rate
     errors = _count_errors(summary, requests, over_http=over_http)
     trend = _find_success_duration_metric(summary, errors) if over_http else summary.metric("iteration_duration")
-    of_requests = over_http or any(
-        map(_LABKIT_METRIC.fullmatch, summary.metrics)
-    )  # labkit exports requests as iterations
-    if errors == requests or not of_requests:  # k6 writes zeros for a metric without samples
+    # labkit exports its requests as iterations.
+    counts_requests = over_http or any(map(_LABKIT_METRIC.fullmatch, summary.metrics))
+    if errors == requests or not counts_requests:  # k6 writes zeros for a metric without samples
         trend = None
-    return (GeneratorSummary if of_requests else IterationSummary)(
+    return (GeneratorSummary if counts_requests else IterationSummary)(
         measured_s=measured_s,
         requests=requests,
         errors=errors,
@@ -91,8 +90,8 @@ def _read_mean(trend: _K6Metric | None) -> float | None:
 
 
 def _read_percentiles(trend: _K6Metric) -> dict[str, float]:
-    known = {name: _parse_percent(name) for name in trend.values}
-    return {f"{percent:g}": trend.number(name) for name, percent in known.items() if percent is not None}
+    percents = {name: _parse_percent(name) for name in trend.values}
+    return {f"{percent:g}": trend.number(name) for name, percent in percents.items() if percent is not None}
 
 
 def _parse_percent(name: str) -> float | None:
@@ -126,7 +125,7 @@ class _K6Summary:
     tags: str
 
     def name(self, metric: str, *tags: str) -> str:
-        """Return k6's name for the submetric with these tags and the summary's own."""
+        """Return k6's name for the submetric that has both these tags and `self.tags`."""
         all_tags = ",".join(filter(None, (self.tags, *tags)))
         return f"{metric}{{{all_tags}}}" if all_tags else metric
 

@@ -54,17 +54,17 @@ def _is_existing_run_name(label: str) -> bool:
 def find_ignored_labels(parameters: Mapping[str, object], label: str, note: str) -> list[str]:
     """Return a problem for each label or note that would be ignored because the parameters name a recorded run."""
     selectors = [name for name in ("run_id", "resume") if parameters.get(name)]
-    named = [name for name, text in (("label", label), ("note", note)) if text]
+    given = [name for name, text in (("label", label), ("note", note)) if text]
     return [
-        f"{name}: it would be ignored, as {selector} names a recorded run" for name in named for selector in selectors
+        f"{name}: it would be ignored, as {selector} names a recorded run" for name in given for selector in selectors
     ]
 
 
 @contextlib.contextmanager
 def label_new_runs(label: str = "", note: str = "") -> Iterator[None]:
     """Give this label and note to the runs that this thread creates inside the with-block. Raises BadInput."""
-    if wrong := validate_label_and_note(label, note):
-        raise BadInput(wrong)
+    if problems := validate_label_and_note(label, note):
+        raise BadInput(problems)
     outer_label, outer_note = _CURRENT.get()  # `labkit run` may have labelled the run that a notebook creates
     token = _CURRENT.set((label.strip() or outer_label, note.strip() or outer_note))
     try:
@@ -94,6 +94,6 @@ def _read_start_time_if_labelled(path: Path, label: str) -> str:
 def find_runs_with_label(root: Path, label: str, experiment: str | None = None) -> list[Path]:
     """Return the runs under `root` that have the label, oldest first, optionally of one experiment only."""
     folders = [path for path in layout.list_runs(root) if experiment in (None, path.parent.name)] if label else []
-    started = {path: when for path in folders if (when := _read_start_time_if_labelled(path, label))}
+    start_times = {path: start_time for path in folders if (start_time := _read_start_time_if_labelled(path, label))}
     # Directory names have a resolution of one second, and several imports can happen within one.
-    return sorted(started, key=lambda path: (path.name.partition("-")[0], started[path]))
+    return sorted(start_times, key=lambda path: (path.name.partition("-")[0], start_times[path]))

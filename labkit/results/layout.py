@@ -53,12 +53,12 @@ def part_path(folder: Path, table: Table, name: str) -> Path:
     return folder / table / f"{name}{_PART}"
 
 
-def list_parts(folder: Path, table: Table, begins: str = "") -> list[Path]:
-    """Return the finished parts of a table whose names start with `begins`, sorted."""
+def list_parts(folder: Path, table: Table, prefix: str = "") -> list[Path]:
+    """Return the finished parts of a table whose names start with `prefix`, sorted."""
     with contextlib.suppress(FileNotFoundError):
         # This runs for each block on thousands of files. Building a Path for each would take four times as long.
         names = os.listdir(folder / table)  # noqa: PTH208
-        return [folder / table / name for name in sorted(names) if name.startswith(begins) and name.endswith(_PART)]
+        return [folder / table / name for name in sorted(names) if name.startswith(prefix) and name.endswith(_PART)]
     return []
 
 
@@ -79,8 +79,8 @@ def shard_path(path: Path, number: int) -> Path:
 
 def is_shard(part: Path, of: Path) -> bool:
     """Return whether `part` is one load generator's shard of the part `of`."""
-    of_load = of.parent.name in ("ops", "timings", "scripts")
-    return part.parent == of.parent and of_load and part.stem.removeprefix(f"{of.stem}-").isdecimal()
+    is_load_table = of.parent.name in ("ops", "timings", "scripts")
+    return part.parent == of.parent and is_load_table and part.stem.removeprefix(f"{of.stem}-").isdecimal()
 
 
 def ledger_path(folder: Path, block: int) -> Path:
@@ -88,9 +88,9 @@ def ledger_path(folder: Path, block: int) -> Path:
     return folder / LEDGERS / f"{block_prefix(block)}{_LEDGER}"
 
 
-def list_ledgers(folder: Path, begins: str = "") -> list[Path]:
-    """Return the remaining ledger files whose names start with `begins`, sorted."""
-    return sorted((folder / LEDGERS).glob(f"{begins}*{_LEDGER}"))
+def list_ledgers(folder: Path, prefix: str = "") -> list[Path]:
+    """Return the remaining ledger files whose names start with `prefix`, sorted."""
+    return sorted((folder / LEDGERS).glob(f"{prefix}*{_LEDGER}"))
 
 
 def writer_route_path(folder: Path, block: int) -> Path:

@@ -39,7 +39,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
         {
             "block": pa.int32(),  # number of the block in run.json
             "node": TEXT,
-            "start_ns": pa.int64(),  # since the run's epoch: the intended send time (open loop: the scheduled time)
+            "start_ns": pa.int64(),  # the intended (open loop: scheduled) send time, since the run's epoch
             "wait_ns": pa.int64(),  # from start until a connection was free and the request was sent
             "latency_ns": pa.int64(),  # from start until the response was read; includes wait_ns
             "outcome": TEXT,  # ok, fail, unknown
@@ -47,7 +47,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "rows": pa.int32(),
         }
     ),
-    "timings": pa.schema(  # requests to the HTTP service: the durations below latency_ns add up to it
+    "timings": pa.schema(  # requests to the HTTP service; the columns after latency_ns add up to latency_ns
         {
             "block": pa.int32(),
             "start_ns": pa.int64(),  # as in ops
@@ -61,7 +61,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
         }
     ),
     # Remote load generators and the fault trials of routing do not write this table.
-    "scripts": pa.schema(  # the rows of ops for a load of several scripts; script is "" if never sent
+    "scripts": pa.schema(  # each request's script, in a load of several scripts; "" if it was never sent
         {"block": pa.int32(), "script": TEXT, "start_ns": pa.int64(), "latency_ns": pa.int64(), "outcome": TEXT}
     ),
     "writes": pa.schema(
@@ -70,7 +70,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "key": pa.int64(),  # key of the transaction's first row; its other rows have consecutive keys
             "rows": pa.int32(),
             "node": TEXT,  # the node that it was sent to
-            "intent_ns": pa.int64(),  # since the run's epoch: just before it was sent
+            "intent_ns": pa.int64(),  # the time just before it was sent, since the run's epoch
             "done_ns": pa.int64(),  # when the writer saw it end; -1 if labkit was killed first
             "outcome": TEXT,  # ok, ok-with-warning, fail, unknown
             "sqlstate": TEXT,
@@ -97,7 +97,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
     "positions": pa.schema(  # one row per poll of a node; a missing LSN or timeline is -1
         {
             "block": pa.int32(),  # the trial; in routing, the trial's first block
-            "asked_ns": pa.int64(),  # since the run's epoch: just before all nodes were queried
+            "asked_ns": pa.int64(),  # the time just before all nodes were queried, since the run's epoch
             "t_ns": pa.int64(),  # when the node's response was read
             "node": TEXT,
             "role": TEXT,  # primary, replica
@@ -118,7 +118,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "key": pa.int32(),  # the register's key
             "version": pa.int64(),  # the version written or read, counted from 1; 0: the register did not exist
             "node": TEXT,  # the node that it was sent to
-            "start_ns": pa.int64(),  # since the run's epoch: just before it was sent
+            "start_ns": pa.int64(),  # the time just before it was sent, since the run's epoch
             "end_ns": pa.int64(),  # when the response was read; always after start_ns
             "outcome": TEXT,  # ok, fail, unknown
             "reply_to": pa.int64(),  # for a write that replies to register key - 1: the version read there; else 0
@@ -184,10 +184,11 @@ class Tables:
 
     def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
         """Return whether a table, or one block or view of it, has a part on disk or listed in run.json."""
-        begins = layout.optional_block_prefix(block, view)
-        kept = (self._folder / table).exists()
+        prefix = layout.optional_block_prefix(block, view)
+        folder_exists = (self._folder / table).exists()
         return bool(
-            layout.list_parts(self._folder, table, begins) or (kept and self._list_parts_with_digest(table, begins))
+            layout.list_parts(self._folder, table, prefix)
+            or (folder_exists and self._list_parts_with_digest(table, prefix))
         )
 
     def table(
@@ -197,13 +198,13 @@ class Tables:
 
         Raises RunUnreadable if there are no parts, and RunDamaged if one differs from what was recorded.
         """
-        read = []
+        arrow_tables = []
         for part in self._list_verified_parts(table, block, view):
             with _open_part(part) as file:
                 _check_columns(part, table, file)
                 threads = file.metadata.num_rows >= _MIN_ROWS_FOR_THREADS
-                read.append(file.read(columns=list(columns) if columns else None, use_threads=threads))
-        combined = pa.concat_tables(read).unify_dictionaries()
+                arrow_tables.append(file.read(columns=list(columns) if columns else None, use_threads=threads))
+        combined = pa.concat_tables(arrow_tables).unify_dictionaries()
         return sanitize.check_text_columns(
             combined.to_pandas(use_threads=len(combined) >= _MIN_ROWS_FOR_THREADS), self._folder / table
         )
@@ -228,10 +229,10 @@ class Tables:
                         sanitize.check_text_columns(_read_row_group(file, group, columns), part),
                     )
 
-    def read_row_group_at(self, place: RowGroupLocation, columns: Sequence[str]) -> pd.DataFrame:
+    def read_row_group_at(self, location: RowGroupLocation, columns: Sequence[str]) -> pd.DataFrame:
         """Read a row group that `iter_batches_with_location` has located and verified. Raises RunDamaged."""
-        with _open_part(place.part) as file:
-            return _read_row_group(file, place.group, columns)
+        with _open_part(location.part) as file:
+            return _read_row_group(file, location.group, columns)
 
     def collect_digests(self, without: Sequence[Path] = ()) -> dict[str, str]:
         """Return the digest of each Parquet file by name, except for the files in `without`.
@@ -275,10 +276,10 @@ class Tables:
     def _get_relative_name(self, part: Path) -> str:
         return part.relative_to(self._folder).as_posix()
 
-    def _list_parts_with_digest(self, table: Table, begins: str) -> list[str]:
-        """Return the table's parts that have a digest in run.json and whose names start with `begins`."""
-        prefix = f"{table}/{begins}"  # built once: this runs for each block, over thousands of parts
-        return [name for name in self._digests if name.startswith(prefix)]
+    def _list_parts_with_digest(self, table: Table, prefix: str) -> list[str]:
+        """Return the table's parts that have a digest in run.json and whose names start with `prefix`."""
+        path_prefix = f"{table}/{prefix}"  # built once: this runs for each block, over thousands of parts
+        return [name for name in self._digests if name.startswith(path_prefix)]
 
     def _filter_parts_without_digest(self, parts: Sequence[Path]) -> list[Path]:
         """Return the parts that have no digest and were not created here; none if the run has no digests at all."""
@@ -291,7 +292,7 @@ class Tables:
         ]
 
     def _was_created_here(self, part: Path) -> bool:
-        return part in self._created or any(layout.is_shard(part, own) for own in self._created)
+        return part in self._created or any(layout.is_shard(part, created) for created in self._created)
 
     def _is_unfinished(self, part: Path) -> bool:
         """Return whether an unlisted part belongs to an unfinished block. Digests are recorded when a block ends."""
@@ -300,11 +301,11 @@ class Tables:
         return self._record.status != "complete" and layout.parse_block_number(part) not in finished
 
     def _list_verified_parts(self, table: Table, block: int | None, view: View | None = None) -> list[Path]:
-        begins = layout.optional_block_prefix(block, view)
-        listed = self._list_parts_with_digest(table, begins)
+        prefix = layout.optional_block_prefix(block, view)
+        listed = self._list_parts_with_digest(table, prefix)
         for name in listed:
             self._verify_part_digest(name)
-        parts = layout.list_parts(self._folder, table, begins)
+        parts = layout.list_parts(self._folder, table, prefix)
         unlisted = self._filter_parts_without_digest(parts)
         for part in unlisted:
             if not self._is_unfinished(part):
@@ -351,10 +352,10 @@ def _open_part(part: Path) -> Iterator[pq.ParquetFile]:
 # Avoid `pa.array`: it imports pandas, which would cost every load generator most of a second and 40 MB.
 def _build_numeric_array(values: npt.ArrayLike, kind: pa.DataType) -> pa.Array:
     """Convert numbers to an Arrow array, without copying if the type matches. Raises ValueError if one does not fit."""
-    given = np.asarray(values)
-    numbers = np.ascontiguousarray(given, str(kind))  # older versions of `to_pandas_dtype` load pandas too
-    if numbers.dtype != given.dtype and not np.array_equal(numbers, given):
-        raise ValueError(f"not all values fit the type {kind}: {given}")
+    original = np.asarray(values)
+    numbers = np.ascontiguousarray(original, str(kind))  # older versions of `to_pandas_dtype` load pandas too
+    if numbers.dtype != original.dtype and not np.array_equal(numbers, original):
+        raise ValueError(f"not all values fit the type {kind}: {original}")
     return pa.Array.from_buffers(kind, len(numbers), [None, pa.py_buffer(numbers)])
 
 
@@ -387,13 +388,15 @@ def _make_missing_table_error(
     """Build the error for a table that a run lacks. `is_listed` means that run.json lists parts of it."""
     message, existing = f"{folder.parent.name}/{folder.name} holds no {table}", layout.list_tables(folder)
     if is_listed:
-        return RunUnreadable(f"{message}: they are not kept")
+        return RunUnreadable(f"{message}: that table's files were not kept")
     if table in get_args(Table) and (record is None or not (record.blocks or record.status == "complete")):
         return RunUnreadable(f"{message}: it was interrupted before anything was measured")
     if table in existing:
         return RunUnreadable(f"{message} of the requested block")
-    has = f"its tables are {', '.join(existing)}" if existing else "it has no tables"
-    return RunUnreadable(f"{message}: {has}; run.table() has its figures, and run.requests() its measured requests")
+    contents = f"its tables are {', '.join(existing)}" if existing else "it has no tables"
+    return RunUnreadable(
+        f"{message}: {contents}; run.table() has its figures, and run.requests() its measured requests"
+    )
 
 
 def _make_unlisted_part_error(part: Path) -> RunDamaged:
@@ -422,7 +425,7 @@ def _get_value_type(kind: pa.DataType) -> pa.DataType:
 class PartWriter:
     """One Parquet part of a table, written row group by row group; a context manager.
 
-    The part appears under its final name only when closed, so a reader never meets a file without a footer.
+    The part appears under its final name only when closed, so a reader never sees a file without a footer.
     """
 
     def __init__(self, path: Path, table: Table) -> None:
@@ -449,7 +452,7 @@ class PartWriter:
         if self._write_error is not None:
             raise self._write_error  # Arrow would only say that the file is closed, and hide why
         batch = pa.record_batch(
-            [_to_arrow(columns[each.name], each.type) for each in self._schema], schema=self._schema
+            [_to_arrow(columns[column.name], column.type) for column in self._schema], schema=self._schema
         )
         try:
             self._writer.write_batch(batch)

@@ -69,11 +69,11 @@ def make_run_not_found_error(
 
     `own` and `samples` are the ids of the experiment's runs in `root` and among labkit's samples.
     """
-    of = f" of {experiment}" if experiment else ""
+    of_experiment = f" of {experiment}" if experiment else ""
     if own:
-        message = f"there is no run {name!r} in {root}; the newest{of}:{format_ids(own[-_MAX_LISTED:])}"
+        message = f"there is no run {name!r} in {root}; the newest{of_experiment}:{format_ids(own[-_MAX_LISTED:])}"
         return RunNotFound(
-            message + (f"\nand among the samples:{format_ids(samples)}" if samples else ""),
+            message + (f"\nand these sample runs:{format_ids(samples)}" if samples else ""),
             remedy=suggest_numeric_id_remedies(name),
         )
     remedies = [
@@ -81,9 +81,9 @@ def make_run_not_found_error(
         Remedy("run", "makes one", experiment=experiment or SUGGESTED_EXPERIMENT),
     ]
     if not samples:
-        return RunNotFound(f"there is no run {name!r} in {root}, nor any other{of}", remedy=remedies)
-    message = f"there is no run {name!r}; among the samples{of}:{format_ids(samples)}"
-    return RunNotFound(f"{message}\nand in {root} there is none{of}", remedy=remedies)
+        return RunNotFound(f"there is no run {name!r} in {root}, nor any other{of_experiment}", remedy=remedies)
+    message = f"there is no run {name!r}; available sample runs{of_experiment}:{format_ids(samples)}"
+    return RunNotFound(f"{message}\nand {root} has no run{of_experiment}", remedy=remedies)
 
 
 def suggest_numeric_id_remedies(name: str) -> list[Remedy]:
@@ -99,4 +99,4 @@ def suggest_numeric_id_remedies(name: str) -> list[Remedy]:
 
 def format_ids(ids: Sequence[str]) -> str:
     """Format run ids as indented lines."""
-    return "".join(f"\n  {each}" for each in ids)
+    return "".join(f"\n  {run_id}" for run_id in ids)

@@ -33,11 +33,11 @@ def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -
     if isinstance(name, Run):
         return name
     prefix, _, last = str(name).rpartition("/")
-    own = RunStore(paths.runs_folder())
-    newest_first = own.ids(prefix or experiment)[::-1] if last == layout.LATEST else []
+    user_runs = RunStore(paths.runs_folder())
+    newest_first = user_runs.ids(prefix or experiment)[::-1] if last == layout.LATEST else []
     for run_id in newest_first:
         with contextlib.suppress(RunUnreadable):
-            run = read_run((own.root / run_id).resolve())
+            run = read_run((user_runs.root / run_id).resolve())
             if any(block.has_figures for block in run.blocks):
                 if run_id != newest_first[0]:
                     log.warning("%s has no results, so %s is %s", newest_first[0], name, run.id)
@@ -57,13 +57,13 @@ def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
     for root in (paths.runs_folder(), *[paths.sample_runs_folder()] * (not is_latest)):
         if (path := run_names.find_run_directory(root, name, experiment, parts=False)) is not None:
             return read_run(path)
-    accepted = (
+    advice = (
         "to check thresholds, identify the run by its label, its name in the list of runs, its full id or its directory"
     )
-    remedy = make_text_remedy("thresholds do not fall back to a sample run" if is_latest else accepted)
-    of = f" of {experiment}" if experiment else ""
+    remedy = make_text_remedy("thresholds do not fall back to a sample run" if is_latest else advice)
+    of_experiment = f" of {experiment}" if experiment else ""
     raise RunNotFound(
-        f"there is no run {str(name)!r}{of} in {paths.runs_folder()}",
+        f"there is no run {str(name)!r}{of_experiment} in {paths.runs_folder()}",
         remedy=[*run_names.suggest_numeric_id_remedies(str(name)), remedy],
     )
 
@@ -72,15 +72,15 @@ def resolve_runs(
     given: RunReference | Sequence[RunReference], opened: Callable[[RunReference], Run] = open_run
 ) -> list[Run]:
     """Return a comparison's baseline or candidate runs, given as a run, a name, a sequence of these, or a label."""
-    if isinstance(given, str) and (repeated := open_labelled_runs(given)):
-        return repeated
-    return [opened(each) for each in ([given] if isinstance(given, RunReference) else given)]
+    if isinstance(given, str) and (labelled := open_labelled_runs(given)):
+        return labelled
+    return [opened(reference) for reference in ([given] if isinstance(given, RunReference) else given)]
 
 
 def open_labelled_runs(label: str) -> list[Run]:
     """Return the runs that repeat one measurement under a label, oldest first; empty if no run has the label.
 
-    Of the runs with the label, these are the newest and the earlier complete runs of the same experiment. The newest is
+    These are the newest run with the label, and the earlier complete runs with that label and experiment. The newest is
     included even if it failed, so that older runs cannot pass in its place. Raises RunUnreadable.
     """
     folders = labels.find_runs_with_label(paths.runs_folder(), label)

@@ -36,7 +36,7 @@ _MAY_HOLD_CONTROL = re.compile(rb"\\|\x7f|\xc2[\x80-\x9f]")
 def check_run_folder(folder: Path) -> None:
     """Raise RunUnreadable if a run contains a symlink, a pipe, a device, sparse files, or an oversized JSON file.
 
-    labkit creates none of these. A symlink could expose the reader's own files, and reading the others may never end.
+    labkit creates none of these. A symlink could expose the reader's own files, and reading any of the rest may hang.
     """
     _check_name(f"{folder.parent.name}/{folder.name}", folder)
     folders, length, stored = [folder], 0, 0
@@ -82,10 +82,13 @@ def escape_json(content: bytes, where: Path | str) -> bytes:
 
     def escape_value(value: Any, key: str) -> Any:
         if isinstance(value, dict):
-            free = key == "parameters"  # Parameters are stored as typed, and may contain a newline.
-            return {_check_name(name, where): escape_value(each, "" if free else name) for name, each in value.items()}
+            is_free_text = key == "parameters"  # Parameters are stored as typed, and may contain a newline.
+            return {
+                _check_name(name, where): escape_value(item, "" if is_free_text else name)
+                for name, item in value.items()
+            }
         if isinstance(value, list):
-            return [escape_value(each, key) for each in value]
+            return [escape_value(item, key) for item in value]
         if isinstance(value, str):
             return _check_name(value, where) if key in _NAME_FIELDS else escape_controls(value)
         return value
@@ -94,7 +97,7 @@ def escape_json(content: bytes, where: Path | str) -> bytes:
 
 
 def check_text_columns(rows: pd.DataFrame, part: Path) -> pd.DataFrame:
-    """Return the rows unchanged. Raises RunUnreadable if a text value, always a name, has a control character."""
+    """Return the rows unchanged, or raise RunUnreadable if a text column contains a control character."""
     for kind in rows.dtypes:
         for name in kind.categories.tolist() if hasattr(kind, "categories") else ():
             _check_name(name, part)

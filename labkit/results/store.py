@@ -148,7 +148,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
             recorded = self.record.blocks
             index = next((i for i, other in enumerate(recorded) if other.block == block.block), len(recorded))
             if index == len(recorded):
-                _log_block(self.record, block)
+                log.info("%s: block %d has ended%s", self.experiment, block.block, block.cell and f": {block.cell}")
             recorded[index : index + 1] = [block]
         self._update_digests()
         self._write_record()
@@ -162,7 +162,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         self._update_digests()
         self.record.status, self.record.problem = status, problem and sanitize.anonymize_paths(problem)
         self._write_record()
-        _log_status(self.record)
+        log.info("%s: %s%s", self.experiment, status, f": {self.record.problem}" if self.record.problem else "")
 
     def _update_digests(self) -> None:
         """Compute the digests of newly finished files. This reads them, so it is done only between loads."""
@@ -197,7 +197,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     def note(self, event: Event) -> None:
         """Append an event to events.jsonl, stamped with the run's clock."""
         self._log.append(event, self.now_ns())
-        _log_event(self.record, event)
+        log.info("%s: %s", self.experiment, _LazyEventText(event))
 
     # --- events and integrity -------------------------------------------------------------------------------------
 
@@ -260,8 +260,12 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         Raises RunUnreadable if a recorded block has no `writes` data, and RunDamaged if a file is damaged.
         """
         finished = {recorded.block for recorded in self.blocks}
-        written = {file: layout.parse_block_number(file) for file in layout.list_block_files(self.path)}
-        unfinished = [file for file, owner in written.items() if owner not in finished and block in (None, owner)]
+        block_by_file = {file: layout.parse_block_number(file) for file in layout.list_block_files(self.path)}
+        unfinished = [
+            file
+            for file, file_block in block_by_file.items()
+            if file_block not in finished and block in (None, file_block)
+        ]
         with self._lock:
             if self.record.digests is not None:
                 self.record.digests = self.tables.collect_digests(without=unfinished)
@@ -314,13 +318,13 @@ class RunStore:
 
     def create(self, experiment: str, parameters: Mapping[str, Any], **facts: Unpack[UpdatableRunFields]) -> Run:
         """Create a run directory with status `started`, and point the `latest` symlink to it."""
-        wall, folder = dt.datetime.now(dt.UTC), self.root / experiment
+        now, folder = dt.datetime.now(dt.UTC), self.root / experiment
         # The leading letter keeps papermill and YAML from reading the short id as a number, as they do 230e76.
-        path = folder / f"{wall:%Y%m%dT%H%M%SZ}-{secrets.choice('abcdef')}{secrets.token_hex(3)[1:]}"
+        path = folder / f"{now:%Y%m%dT%H%M%SZ}-{secrets.choice('abcdef')}{secrets.token_hex(3)[1:]}"
         folder.mkdir(parents=True, exist_ok=True)
         path.mkdir(mode=0o700)  # parameters, logs and rows are private to the owner
         (path / layout.DISK_RESERVE_FILE).write_bytes(bytes(_RESERVE_BYTES))
-        epoch = Epoch(utc=wall.isoformat(timespec="milliseconds"), monotonic_ns=time.monotonic_ns())
+        epoch = Epoch(utc=now.isoformat(timespec="milliseconds"), monotonic_ns=time.monotonic_ns())
         record = get_run_record_class(experiment)(
             schema=SCHEMA_VERSION,
             experiment=experiment,
@@ -388,12 +392,12 @@ def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
     Searches the user's runs first, then the samples that ship with labkit. With `experiment`, `latest` is that
     experiment's newest run, and the error for an unknown name lists its runs. Raises RunNotFound, RunUnreadable.
     """
-    own, samples = RunStore(paths.runs_folder()), RunStore(paths.sample_runs_folder())
-    for store in (own, samples):
+    user_runs, samples = RunStore(paths.runs_folder()), RunStore(paths.sample_runs_folder())
+    for store in (user_runs, samples):
         if (path := store.find(name, experiment)) is not None:
             return read_run(path)
     kind = run_names.infer_experiment(str(name), experiment)
-    raise run_names.make_run_not_found_error(str(name), own.root, kind, own.ids(kind), samples.ids(kind))
+    raise run_names.make_run_not_found_error(str(name), user_runs.root, kind, user_runs.ids(kind), samples.ids(kind))
 
 
 def runs() -> list[Path]:
@@ -417,7 +421,7 @@ def read_script(run: Run, name: str) -> str:
     """
     if name not in run.record.scripts:
         remedy = Remedy("run", "makes a run that stores one", experiment=run.experiment)
-        raise RunError(f"{run.id} does not prove which text {name} had: no checksum was stored", remedy=remedy)
+        raise RunError(f"{run.id} has no checksum of {name}, so the script's text cannot be verified", remedy=remedy)
     file = layout.log_path(run.path, name)
     if digests.hash_file(file) != run.record.scripts[name]:
         raise digests.make_damage_error(file, digests.MISMATCH)
@@ -432,24 +436,11 @@ def _log_setup_progress(record: RunRecord[Any], fields: UpdatableRunFields) -> N
         log.info("%s: the table users has %s", record.experiment, format_quantity(record.dataset.rows, "row"))
 
 
-def _log_event(record: RunRecord[Any], event: Event) -> None:
-    """Log an event's description, or its kind if it has none."""
-    log.info("%s: %s", record.experiment, _LazyEventText(event))
-
-
 @dataclass(frozen=True)
 class _LazyEventText:
-    """An event that is formatted only if the log record is emitted, because failover steps are timed."""
+    """An event's description or kind. It is formatted only if it is logged, to keep timed failover steps fast."""
 
     event: Event
 
     def __str__(self) -> str:
         return "; ".join(self.event.describe().splitlines()) or self.event.kind.replace("_", " ")
-
-
-def _log_block(record: RunRecord[Any], block: Block) -> None:
-    log.info("%s: block %d has ended%s", record.experiment, block.block, block.cell and f": {block.cell}")
-
-
-def _log_status(record: RunRecord[Any]) -> None:
-    log.info("%s: %s%s", record.experiment, record.status, f": {record.problem}" if record.problem else "")

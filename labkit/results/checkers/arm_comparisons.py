@@ -1,4 +1,4 @@
-"""The choice of which arms of a run are compared, and the settings that differ within each pair.
+"""Selection of the pairs of arms (configurations) that a run compares, and the settings that differ in each pair.
 
 A difference in results has a known cause only if exactly one setting differs. All code that compares arms takes its
 pairs from here. A run stores them in run.json, and its report begins with them.
@@ -38,8 +38,8 @@ _RELATIVE_TOLERANCE = 0.01  # users and rates are means over the measured part, 
 
 def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:
     """Return a run's comparisons in the order of its arms; none if the experiment compares no arms."""
-    if costs := [block for block in blocks if isinstance(block, QuorumCommitBlock)]:
-        return _list_commit_level_comparisons(costs)
+    if commit_blocks := [block for block in blocks if isinstance(block, QuorumCommitBlock)]:
+        return _list_commit_level_comparisons(commit_blocks)
     settings = _group_settings_by_arm([block for block in blocks if isinstance(block, LoadBlock) and block.counts])
     pairs = {
         "measuring-honestly": ((OPEN, CLOSED), SELF_COMPARISON),
@@ -53,16 +53,16 @@ def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Compariso
 
 def _list_service_arm_pairs(settings: SettingsByArm) -> list[tuple[str, str]]:
     """Return pairs of arms that differ in one thing: replicas, the HTTP service, its process count or its policy."""
-    alone, spread = (PRIMARY_ONLY, direct_arm_name(PRIMARY_ONLY)), (REPLICAS, direct_arm_name(REPLICAS))
+    primary_arms, replica_arms = (PRIMARY_ONLY, direct_arm_name(PRIMARY_ONLY)), (REPLICAS, direct_arm_name(REPLICAS))
     policies = [name for name in get_args(Policy) if name in settings and name != ROUND_ROBIN]
     processes = [
         (PRIMARY_ONLY, multiprocess_arm_name(PRIMARY_ONLY)),
         (multiprocess_arm_name(PRIMARY_ONLY), multiprocess_arm_name(REPLICAS)),
     ]
     return [
-        *zip(alone, spread, strict=True),
-        alone[::-1],
-        spread[::-1],
+        *zip(primary_arms, replica_arms, strict=True),
+        primary_arms[::-1],
+        replica_arms[::-1],
         *processes,
         *((ROUND_ROBIN, name) for name in policies),
     ]
@@ -109,8 +109,8 @@ def _get_block_settings(block: LoadBlock) -> Settings:
 def _get_routing_settings(block: LoadBlock) -> dict[str, Setting]:
     if isinstance(block, RouteBlock):
         return {ROUTE: block.arm}  # all routes lead to the same replicas
-    way = "through the service" if block.pools else "direct"
-    return {NODES: ", ".join(block.nodes), ACCESS_PATH_LABEL: way, POLICY: block.policy or ROUND_ROBIN}
+    access_path = "through the service" if block.pools else "direct"
+    return {NODES: ", ".join(block.nodes), ACCESS_PATH_LABEL: access_path, POLICY: block.policy or ROUND_ROBIN}
 
 
 def _compare_arms(settings: SettingsByArm, arm: str, against: str) -> Comparison:
@@ -123,12 +123,12 @@ def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[Settin
     """Return the settings that differ between baseline and candidate in any pair."""
     differences = []
     for name in pairs[0][0] if pairs else ():
-        unlike = [
+        differing = [
             (before[name], after[name]) for before, after in pairs if not _is_same_setting(before[name], after[name])
         ]
-        if unlike:
+        if differing:
             before, after = (
-                " or ".join(dict.fromkeys(map(_format_setting, values))) for values in zip(*unlike, strict=True)
+                " or ".join(dict.fromkeys(map(_format_setting, values))) for values in zip(*differing, strict=True)
             )
             differences.append(SettingDifference(thing=name, before=before, after=after))
     return differences
@@ -157,15 +157,15 @@ def _format_setting(value: Setting) -> str:
 
 def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[Comparison]:
     """Compare each synchronous_commit level with the next lower one, and each mode's lowest level with local."""
-    ladders: dict[str, list[str]] = {}
+    levels_by_mode: dict[str, list[str]] = {}
     for block in sorted(blocks, key=lambda block: LEVELS.index(block.level)):
-        levels = ladders.setdefault(block.mode, [])
+        levels = levels_by_mode.setdefault(block.mode, [])
         if block.level not in levels:
             levels.append(block.level)
-    alone = [(ASYNC, level) for level in ladders.get(ASYNC, [])]
-    steps = list(itertools.pairwise(alone))
+    async_settings = [(ASYNC, level) for level in levels_by_mode.get(ASYNC, [])]
+    steps = list(itertools.pairwise(async_settings))
     for mode in dict.fromkeys(block.mode for block in blocks if block.mode != ASYNC):
-        steps += itertools.pairwise([*alone[-1:], *((mode, level) for level in ladders[mode])])
+        steps += itertools.pairwise([*async_settings[-1:], *((mode, level) for level in levels_by_mode[mode])])
     candidates = [
         Comparison(
             arm="/".join(after), against="/".join(before), differs=_find_commit_setting_differences(before, after)

@@ -83,26 +83,28 @@ def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None
     acknowledged = collect_distinct_keys(writes[ok])
     failed = collect_distinct_keys(writes[writes["outcome"] == "fail"])
     unknown = collect_distinct_keys(writes[~ok & (writes["outcome"] != "fail")])
-    attempted, entries = np.unique(_expand_keys(writes), return_counts=True)
+    attempted, occurrences = np.unique(_expand_keys(writes), return_counts=True)
     classes: dict[str, Any] = classify_keys(
         acknowledged, failed, unknown, present if present is not None else _make_empty_keys()
     )
-    late = int((writes.loc[ok, "done_ns"] > read_ns).sum()) if read_ns is not None else 0
+    late_count = int((writes.loc[ok, "done_ns"] > read_ns).sum()) if read_ns is not None else 0
     if present is None:
         return make_unknown_audit(
             f"nothing was read back, of {format_quantity(int(writes.loc[ok, 'rows'].sum()), 'acknowledged row')}"
         )
-    if len(twice := attempted[entries > 1]):
-        held = format_quantity(len(twice), "key")
-        return Audit("unknown", f"the ledger is wrong: it holds {held} more than once, as {twice[0]}", **classes)
-    if late:
+    if len(reused_keys := attempted[occurrences > 1]):
+        key_count = format_quantity(len(reused_keys), "key")
+        return Audit(
+            "unknown", f"the ledger is wrong: it holds {key_count} more than once, as {reused_keys[0]}", **classes
+        )
+    if late_count:
         return Audit(
             "unknown",
-            f"{format_quantity(late, 'row was', 'rows were')} acknowledged after the rows were read back",
+            f"{format_quantity(late_count, 'row was', 'rows were')} acknowledged after the rows were read back",
             **classes,
         )
-    if wrong := [f"{len(classes[name]):,} {name}" for name in DEFECT_CLASSES if len(classes[name])]:
-        return Audit("false", ", ".join(wrong), **classes)
+    if defects := [f"{len(classes[name]):,} {name}" for name in DEFECT_CLASSES if len(classes[name])]:
+        return Audit("false", ", ".join(defects), **classes)
     if not len(acknowledged):
         return Audit("unknown", "no row was acknowledged, so none could be lost", **classes)
     reason = "the one acknowledged row is there"
@@ -113,12 +115,12 @@ def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None
 
 def classify_keys(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys) -> dict[str, Keys]:
     """Return the keys of each class, given the keys of each outcome and the keys that were read back."""
-    distinct, copies = np.unique(present, return_counts=True)
+    distinct, occurrences = np.unique(present, return_counts=True)
     classes: dict[str, Keys] = {}
     classes["kept"], classes["lost"] = _split_by_membership(acknowledged, distinct)
     classes["recovered"], classes["gone"] = _split_by_membership(unknown, distinct)
     classes["contradicted"], classes["refused"] = _split_by_membership(failed, distinct)
-    classes["duplicated"] = distinct[copies > 1]
+    classes["duplicated"] = distinct[occurrences > 1]
     classes["unexpected"] = _split_by_membership(
         distinct, _sort_unique_keys(np.concatenate([acknowledged, failed, unknown]))
     )[1]
@@ -128,8 +130,8 @@ def classify_keys(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys
 def _split_by_membership(keys: Keys, distinct: Keys) -> tuple[Keys, Keys]:
     """Split keys into those in `distinct` and the rest, both sorted and without duplicates."""
     keys = _sort_unique_keys(keys)
-    among = np.isin(keys, distinct, assume_unique=True)
-    return keys[among], keys[~among]
+    is_member = np.isin(keys, distinct, assume_unique=True)
+    return keys[is_member], keys[~is_member]
 
 
 def _sort_unique_keys(keys: Keys) -> Keys:
@@ -139,8 +141,8 @@ def _sort_unique_keys(keys: Keys) -> Keys:
 
 def make_unknown_audit(reason: str) -> Audit:
     """Return an `unknown` audit for rows that were not read back."""
-    nothing: dict[str, Any] = dict.fromkeys(ROW_CLASSES, _make_empty_keys())
-    return Audit("unknown", reason, **nothing, was_read=False)
+    empty_classes: dict[str, Any] = dict.fromkeys(ROW_CLASSES, _make_empty_keys())
+    return Audit("unknown", reason, **empty_classes, was_read=False)
 
 
 def audit_run(run: Run, block: int | None = None) -> Audit:
@@ -166,7 +168,7 @@ def count_in_flight(run: Run) -> int:
 
 
 def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | None:
-    """Return the keys that were read back from the node that `view` names; None if they were not read."""
+    """Return the keys read back from one node (`view`: promoted, other or old); None if they were not read."""
     if not run.has("survivors", block, view):
         return None
     survivors = run.table("survivors", ["view", "key"], block, view)
@@ -176,7 +178,7 @@ def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | 
     return in_view["key"].to_numpy(dtype=np.int64) if was_read or len(in_view) else None
 
 
-def tabulate_lost_rows(run: Run, found: Audit, block: int | None = None) -> pd.DataFrame:
+def tabulate_lost_rows(run: Run, audit: Audit, block: int | None = None) -> pd.DataFrame:
     """Return one row per lost key: key, node, and intent_ms and acknowledged_ms since the start of the run.
 
     If the failed primary's own rows were read, the frame also has xid, commit_lsn and commit_utc.
@@ -194,10 +196,10 @@ def tabulate_lost_rows(run: Run, found: Audit, block: int | None = None) -> pd.D
             "acknowledged_ms": np.repeat(writes["done_ns"].to_numpy() / 1e6, writes["rows"]),
         }
     )
-    lost = rows[rows["key"].isin(found.lost)].drop_duplicates("key")
+    lost = rows[rows["key"].isin(audit.lost)].drop_duplicates("key")
     if run.has("ghosts", block):
-        ghosts = run.table("ghosts", block=block)
-        lost = lost.merge(ghosts.drop(columns="block"), on="key", how="left")
+        unreplicated = run.table("ghosts", block=block)
+        lost = lost.merge(unreplicated.drop(columns="block"), on="key", how="left")
     return lost.sort_values("key", ignore_index=True)
 
 
@@ -212,10 +214,10 @@ def count_lost_after_fault(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> i
     )
 
 
-def is_loss_allowed(judged: Audit, replication: Replication) -> bool:
+def is_loss_allowed(audit: Audit, replication: Replication) -> bool:
     """Return whether the only defect is lost rows that the replication setting does not guarantee to keep."""
-    wrong = [name for name in DEFECT_CLASSES if len(getattr(judged, name))]
-    return judged.verdict == "false" and wrong == ["lost"] and not replication.guaranteed_replicas
+    defects = [name for name in DEFECT_CLASSES if len(getattr(audit, name))]
+    return audit.verdict == "false" and defects == ["lost"] and not replication.guaranteed_replicas
 
 
 def collect_distinct_keys(writes: pd.DataFrame) -> Keys:
@@ -229,8 +231,8 @@ def _expand_keys(writes: pd.DataFrame) -> Keys:
     if not len(first):
         return _make_empty_keys()
     offsets = np.arange(int(rows.sum())) - np.repeat(np.cumsum(rows) - rows, rows)
-    spread: Keys = np.repeat(first, rows) + offsets
-    return spread
+    keys: Keys = np.repeat(first, rows) + offsets
+    return keys
 
 
 def _make_empty_keys() -> Keys:

@@ -63,18 +63,20 @@ def _is_finished(block: Block) -> bool:
 
 def _describe_interrupted_blocks(run: Run) -> list[str]:
     """Describe the blocks that were interrupted but still have results."""
-    short = [block for block in run.blocks if isinstance(block, LoadBlock) and block.has_figures and block.interrupted]
+    interrupted = [
+        block for block in run.blocks if isinstance(block, LoadBlock) and block.has_figures and block.interrupted
+    ]
     return [
         f"a block of {block.cell} was cut short after {format_measurement(block.measured_s)} "
         "s, and its figures cover that time"
-        for block in short
+        for block in interrupted
     ]
 
 
 def _describe_missing_blocks(run: Run, missing: Counter[str]) -> str:
     planned = run.record.planned or {}
-    named = [f"{cell} ({n} of {planned[cell]})" if planned[cell] > 1 else cell for cell, n in missing.items()]
-    more = [f"{len(named) - _MAX_NAMED} more"] if len(named) > _MAX_NAMED else []
+    descriptions = [f"{cell} ({n} of {planned[cell]})" if planned[cell] > 1 else cell for cell, n in missing.items()]
+    more = [f"{len(descriptions) - _MAX_NAMED} more"] if len(descriptions) > _MAX_NAMED else []
     blocks = format_quantity(sum(planned.values()), "planned block")
     verb = "is" if missing.total() == 1 else "are"
-    return f"{missing.total()} of {blocks} {verb} missing: {'; '.join([*named[:_MAX_NAMED], *more])}"
+    return f"{missing.total()} of {blocks} {verb} missing: {'; '.join([*descriptions[:_MAX_NAMED], *more])}"

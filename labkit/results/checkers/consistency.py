@@ -58,7 +58,7 @@ Versions = np.ndarray[Any, np.dtype[np.int32]]
 
 @dataclass(frozen=True)
 class SnapshotConflicts:
-    """Pairs of snapshots that form a long fork, by index: `snapshots[i]` conflicts with `by[i]`, its first conflict."""
+    """Index pairs of snapshots that form a long fork. `by[i]` is the first one that contradicts `snapshots[i]`."""
 
     snapshots: Int64Array
     by: Int64Array
@@ -66,18 +66,18 @@ class SnapshotConflicts:
 
 def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotConflicts:
     """Find conflicting snapshots. `versions` is (snapshots, registers); `node` is each snapshot's node number."""
-    by = np.full(len(versions), -1, np.int64)
+    first_conflict = np.full(len(versions), -1, np.int64)
     for chain in split_into_chains(versions, node):
         columns = np.ascontiguousarray(versions[chain].T)
         has_all, has_none = np.full(len(versions), len(chain)), np.zeros(len(versions), np.int64)
-        for column, seen in zip(columns, versions.T, strict=True):
+        for column, snapshot_versions in zip(columns, versions.T, strict=True):
             # Chain entries before index has_all are no newer than the snapshot. Entries from has_none on are no older.
-            has_all = np.minimum(has_all, np.searchsorted(column, seen, side="right"))
-            has_none = np.maximum(has_none, np.searchsorted(column, seen, side="left"))
-        found = np.flatnonzero((has_none > has_all) & (by < 0))
-        by[found] = chain[has_all[found]]
-    snapshots = np.flatnonzero(by >= 0)
-    return SnapshotConflicts(snapshots, by[snapshots])
+            has_all = np.minimum(has_all, np.searchsorted(column, snapshot_versions, side="right"))
+            has_none = np.maximum(has_none, np.searchsorted(column, snapshot_versions, side="left"))
+        conflicting = np.flatnonzero((has_none > has_all) & (first_conflict < 0))
+        first_conflict[conflicting] = chain[has_all[conflicting]]
+    snapshots = np.flatnonzero(first_conflict >= 0)
+    return SnapshotConflicts(snapshots, first_conflict[snapshots])
 
 
 def split_into_chains(versions: Versions, node: Int64Array) -> Iterator[Int64Array]:
@@ -85,25 +85,27 @@ def split_into_chains(versions: Versions, node: Int64Array) -> Iterator[Int64Arr
 
     There is one chain per node, unless a node contradicts itself, as after a failover that lost commits.
     """
-    for one in np.unique(node):
-        left = np.flatnonzero(node == one)
-        left = left[np.argsort(versions[left].sum(axis=1, dtype=np.int64), kind="stable")]
-        while len(left):
-            rows = versions[left]
-            follows = (rows == np.maximum.accumulate(rows, axis=0)).all(axis=1)
-            yield left[follows]
-            left = left[~follows]
+    for number in np.unique(node):
+        remaining = np.flatnonzero(node == number)
+        remaining = remaining[np.argsort(versions[remaining].sum(axis=1, dtype=np.int64), kind="stable")]
+        while len(remaining):
+            rows = versions[remaining]
+            extends_chain = (rows == np.maximum.accumulate(rows, axis=0)).all(axis=1)
+            yield remaining[extends_chain]
+            remaining = remaining[~extends_chain]
 
 
 def recheck_block(run: Run, block: ConsistencyBlock) -> ConsistencyResult:
     """Repeat the consistency check of a recorded block. Raises RunUnreadable if its rows were not kept."""
-    since = {block.primary: 0} | ({block.promoted: block.promoted_ns} if block.promoted and block.promoted_ns else {})
+    primary_since = {block.primary: 0} | (
+        {block.promoted: block.promoted_ns} if block.promoted and block.promoted_ns else {}
+    )
     return check_block_consistency(
         run,
         block.block,
         measured_ns=block.measured_ns,
         bound_ms=block.bound_ms,
-        primary_since=since,
+        primary_since=primary_since,
         levels=block.levels,
     )
 
@@ -142,21 +144,21 @@ def check_row_consistency(
     """Check the given rows of `sessions` and `snapshots`; see `check_block_consistency`."""
     ops, bound_ns = SessionOperations(sessions), int(bound_ms * 1e6)
     node = sessions["node"].astype("category")
-    late = session_guarantees.find_bounded_staleness_violations(ops, bound_ns)
-    ever_missed = session_guarantees.find_bounded_staleness_violations(ops)
-    own = session_guarantees.find_read_your_writes_violations(ops)
+    beyond_bound = session_guarantees.find_bounded_staleness_violations(ops, bound_ns)
+    all_stale = session_guarantees.find_bounded_staleness_violations(ops)
+    missed_own_writes = session_guarantees.find_read_your_writes_violations(ops)
     anomalies = [
-        _summarize_anomaly("stale-own-write", own, ops, node),
+        _summarize_anomaly("stale-own-write", missed_own_writes, ops, node),
         _summarize_anomaly("older-than-before", session_guarantees.find_non_monotonic_reads(ops), ops, node),
         _summarize_anomaly("reply-before-original", session_guarantees.find_causality_violations(ops), ops, node),
         # The histograms cover all stale reads, including those within the bound.
-        _summarize_anomaly("unseen-write", late, ops, node).changed(**_compute_staleness_fields(ever_missed)),
+        _summarize_anomaly("unseen-write", beyond_bound, ops, node).changed(**_compute_staleness_fields(all_stale)),
         _summarize_long_forks(snapshots, ops, node),
     ]
     return ConsistencyResult(
         snapshots=0 if snapshots is None else len(snapshots),
         found=anomalies,
-        first_reads=_summarize_reads_after_write(ops, own, levels),
+        first_reads=_summarize_reads_after_write(ops, missed_own_writes, levels),
         served=[
             *_find_uninterrupted_spans(ops, node, ops.reads, "reads"),
             *_find_uninterrupted_spans(ops, node, ops.writes, "commits"),
@@ -166,7 +168,7 @@ def check_row_consistency(
 
 
 def _summarize_reads_after_write(
-    ops: SessionOperations, own: StaleReads, levels: Sequence[SyncCommitLevel]
+    ops: SessionOperations, missed_own_writes: StaleReads, levels: Sequence[SyncCommitLevel]
 ) -> list[ReadsAfterWrite]:
     """Summarize, per commit level, the reads that directly follow the session's write of the same register."""
     order = np.lexsort((ops.start_ns, ops.session))
@@ -177,13 +179,13 @@ def _summarize_reads_after_write(
         & (ops.compute_session_register_ids(writes) == ops.compute_session_register_ids(reads))
     )
     writes, reads = writes[follows], reads[follows]
-    pause_ms, missed = (ops.start_ns[reads] - ops.end_ns[writes]) / 1e6, np.isin(reads, own.reads)
-    both_ms, summaries = (ops.end_ns[reads] - ops.start_ns[writes]) / 1e6, []
+    pause_ms, missed = (ops.start_ns[reads] - ops.end_ns[writes]) / 1e6, np.isin(reads, missed_own_writes.reads)
+    write_and_read_ms, summaries = (ops.end_ns[reads] - ops.start_ns[writes]) / 1e6, []
     for level in dict.fromkeys(levels):
         at_level = np.asarray(levels)[ops.session[reads] % len(levels)] == level
         if at_level.any():
             (pause,) = percentiles(pause_ms[at_level], 50).tolist()
-            p50, p99 = percentiles(both_ms[at_level], 50, 99).tolist()
+            p50, p99 = percentiles(write_and_read_ms[at_level], 50, 99).tolist()
             summaries.append(
                 ReadsAfterWrite(
                     level=level,
@@ -202,18 +204,18 @@ def _compute_performance_fields(
 ) -> dict[str, Any]:
     """Return the throughput, latency and primary-share fields of `ConsistencyResult`."""
     from_ns, to_ns = measured_ns
-    inside = (ops.end_ns >= from_ns) & (ops.end_ns < to_ns)
-    reads, commits = ops.reads[inside[ops.reads]], ops.writes[inside[ops.writes]]
-    cost: dict[str, Any] = {"reads": len(reads), "commits": len(commits)}
+    is_measured = (ops.end_ns >= from_ns) & (ops.end_ns < to_ns)
+    reads, commits = ops.reads[is_measured[ops.reads]], ops.writes[is_measured[ops.writes]]
+    fields: dict[str, Any] = {"reads": len(reads), "commits": len(commits)}
     for name, rows in (("read", reads), ("commit", commits)):
         p50, p99 = percentiles((ops.end_ns - ops.start_ns)[rows] / 1e6, 50, 99).tolist() if len(rows) else (None, None)
-        cost[f"{name}s_per_s"] = len(rows) / ((to_ns - from_ns) / 1e9) if to_ns > from_ns else 0.0
-        cost |= {f"{name}_p50_ms": p50, f"{name}_p99_ms": p99}
+        fields[f"{name}s_per_s"] = len(rows) / ((to_ns - from_ns) / 1e9) if to_ns > from_ns else 0.0
+        fields |= {f"{name}_p50_ms": p50, f"{name}_p99_ms": p99}
     on_primary = np.zeros(len(reads), bool)
-    for primary, since_ns in sorted(primary_since.items(), key=lambda each: each[1]):
+    for primary, since_ns in sorted(primary_since.items(), key=lambda item: item[1]):
         served = (node.iloc[reads] == primary).to_numpy(bool)
         on_primary = np.where(ops.start_ns[reads] >= since_ns, served, on_primary)
-    return cost | {"on_primary": float(on_primary.mean()) if len(reads) else None}
+    return fields | {"on_primary": float(on_primary.mean()) if len(reads) else None}
 
 
 def _find_uninterrupted_spans(
@@ -222,8 +224,8 @@ def _find_uninterrupted_spans(
     """Return the spans in which each node served operations without a long pause."""
     spans = []
     for name, indices in node.iloc[rows].groupby(node.iloc[rows], observed=True).indices.items():
-        ended = np.sort(ops.end_ns[rows[indices]])
-        for span in np.split(ended, np.flatnonzero(np.diff(ended) > PAUSE_NS) + 1):
+        end_times = np.sort(ops.end_ns[rows[indices]])
+        for span in np.split(end_times, np.flatnonzero(np.diff(end_times) > PAUSE_NS) + 1):
             spans.append(
                 ServingSpan(node=str(name), what=what, from_ns=int(span[0]), to_ns=int(span[-1]), operations=len(span))
             )
@@ -244,8 +246,11 @@ def _summarize_anomaly(
     rows = {read, first}
     if anomaly == "reply-before-original":
         reply = ops.find_write(ops.key[first], ops.version[first])
-        rows |= {*reply, *(row for each in reply for row in ops.find_write(ops.key[read], ops.reply_to[each]))}
-    return summary.changed(witness=[moment.as_json() for moment in _build_example_operations(rows, ops, node)])
+        rows |= {
+            *reply,
+            *(row for reply_row in reply for row in ops.find_write(ops.key[read], ops.reply_to[reply_row])),
+        }
+    return summary.changed(witness=[operation.as_json() for operation in _build_example_operations(rows, ops, node)])
 
 
 def _compute_staleness_fields(missed: StaleReads) -> dict[str, Any]:
@@ -289,16 +294,16 @@ def _summarize_long_forks(
     if snapshots is None or len(snapshots) < 2:
         return AnomalySummary(anomaly="long-fork", chances=0, count=0)
     versions = np.stack(snapshots["versions"].to_list()).astype(np.int32, copy=False)
-    where = snapshots["node"].astype("category")
-    forked = find_snapshot_conflicts(versions, np.asarray(where.cat.codes, np.int64))
-    summary = AnomalySummary(anomaly="long-fork", chances=len(snapshots), count=len(forked.snapshots))
+    snapshot_node = snapshots["node"].astype("category")
+    conflicts = find_snapshot_conflicts(versions, np.asarray(snapshot_node.cat.codes, np.int64))
+    summary = AnomalySummary(anomaly="long-fork", chances=len(snapshots), count=len(conflicts.snapshots))
     if not summary.count:
         return summary
     start_ns, end_ns = (snapshots[column].to_numpy(np.int64) for column in ("start_ns", "end_ns"))
-    closest = int(np.argmin(np.abs(start_ns[forked.snapshots] - start_ns[forked.by])))
-    pair = [int(forked.snapshots[closest]), int(forked.by[closest])]
-    ahead = versions[pair[0]].astype(np.int64) - versions[pair[1]]
-    registers = [int(np.argmax(ahead)), int(np.argmin(ahead))]
+    closest = int(np.argmin(np.abs(start_ns[conflicts.snapshots] - start_ns[conflicts.by])))
+    pair = [int(conflicts.snapshots[closest]), int(conflicts.by[closest])]
+    version_gaps = versions[pair[0]].astype(np.int64) - versions[pair[1]]
+    registers = [int(np.argmax(version_gaps)), int(np.argmin(version_gaps))]
     commits = {
         row
         for snapshot, register in zip(pair, registers, strict=True)
@@ -308,12 +313,12 @@ def _summarize_long_forks(
         ExampleOperation(
             who=f"observer {snapshots['observer'].iloc[snapshot]}",
             did="read",
-            node=str(where.iloc[snapshot]),
+            node=str(snapshot_node.iloc[snapshot]),
             versions={register: int(versions[snapshot][register]) for register in sorted(registers)},
             start_ns=int(start_ns[snapshot]),
             end_ns=int(end_ns[snapshot]),
         )
         for snapshot in pair
     ]
-    witness = [*_build_example_operations(commits, ops, node), *reads]
-    return summary.changed(witness=[moment.as_json() for moment in witness])
+    example = [*_build_example_operations(commits, ops, node), *reads]
+    return summary.changed(witness=[operation.as_json() for operation in example])

@@ -8,7 +8,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-# Letters, _ and all non-ASCII characters; WORD adds digits. Negated, as the positive range takes 20 ms to compile.
+# _LETTER matches a letter, `_` or any non-ASCII character, and WORD also matches digits. The character classes are
+# negated because the equivalent positive range takes 20 ms to compile.
 _LETTER, WORD = r"[^\x00-@\[-^`{-\x7f]", r"[^\x00-/:-@\[-^`{-\x7f]+"
 NAME = rf"{_LETTER}(?:{WORD})?"
 """The pattern for the name of a column or script variable."""

@@ -28,8 +28,8 @@ class RouteRequests:
     ok: npt.NDArray[np.bool_]
     by_node: npt.NDArray[np.bool_]  # whether the faulted node served the request
 
-    def select(self, chosen: npt.NDArray[Any]) -> RouteRequests:
-        return RouteRequests(self.asked_ns[chosen], self.latency_ns[chosen], self.ok[chosen], self.by_node[chosen])
+    def select(self, mask: npt.NDArray[Any]) -> RouteRequests:
+        return RouteRequests(self.asked_ns[mask], self.latency_ns[mask], self.ok[mask], self.by_node[mask])
 
 
 def measure_impact(
@@ -40,7 +40,7 @@ def measure_impact(
     replicas: int,
     wrong_ns: tuple[int, int] | None = None,
 ) -> FaultImpact:
-    """Summarize the requests that were due between `trouble_ns` and `to_ns`.
+    """Summarize the requests that were scheduled between the fault, at `trouble_ns`, and `to_ns`.
 
     `back_ns` is when the faulted node returned as one of `replicas` replicas; None if it did not. `wrong_ns` is the
     span in which it should have served nothing; None if there is no such span.
@@ -60,8 +60,8 @@ def measure_impact(
 
 
 def _compute_misrouted_share(reads: RouteRequests, from_ns: int, to_ns: int) -> float | None:
-    answers = reads.select(reads.ok & (reads.asked_ns >= from_ns) & (reads.asked_ns < to_ns))
-    return float(answers.by_node.mean()) if len(answers.ok) else None
+    responses = reads.select(reads.ok & (reads.asked_ns >= from_ns) & (reads.asked_ns < to_ns))
+    return float(responses.by_node.mean()) if len(responses.ok) else None
 
 
 def _measure_rebalance_time_s(reads: RouteRequests, back_ns: int, to_ns: int, replicas: int) -> float | None:

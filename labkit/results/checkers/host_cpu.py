@@ -65,7 +65,7 @@ class CpuCounters:
         if 2 * (span[1] - span[0]) < to_ns - from_ns:
             return None
         busy, idle, stolen = (self._compute_counter_increase(HOST, metric, *span) for metric in (BUSY, IDLE, STOLEN))
-        parts = {
+        cpu_by_process = {
             node: self._compute_counter_increase(node, PROCESS_CPU_SECONDS, *span) or 0.0
             for node in self._list_measured_nodes()
         }
@@ -73,19 +73,19 @@ class CpuCounters:
         if total <= 0:
             return None
         scale = self._cores / total
-        blind = self._has_unmeasured_servers or any(
+        has_unmeasured = self._has_unmeasured_servers or any(
             2 * self._measure_covered_ns(node, PROCESS_CPU_SECONDS, *span) < span[1] - span[0]
             for node in self._delayed_nodes
         )
-        others = max((busy or 0.0) - sum(parts.values()), 0.0)
-        generator = parts.pop(GENERATOR, 0.0)
-        lab, kernel, service = (parts.pop(name, None) for name in (LAB, KERNEL, SERVICE))
+        others = max((busy or 0.0) - sum(cpu_by_process.values()), 0.0)
+        generator = cpu_by_process.pop(GENERATOR, 0.0)
+        lab, kernel, service = (cpu_by_process.pop(name, None) for name in (LAB, KERNEL, SERVICE))
         return HostCpu(
             cores=self._cores,
-            servers=None if blind else {node: used * scale for node, used in parts.items()},
+            servers=None if has_unmeasured else {node: used * scale for node, used in cpu_by_process.items()},
             generator=generator * scale,
             lab=None if lab is None else lab * scale,
-            others=None if blind else others * scale,
+            others=None if has_unmeasured else others * scale,
             idle=(idle or 0.0) * scale,
             stolen=None if stolen is None else stolen * scale,
             kernel=None if kernel is None else kernel * scale,
@@ -117,8 +117,8 @@ class CpuCounters:
         before, after = np.interp([from_ns, to_ns], times, values)
         # Docker updates its counters once a second, so extrapolate over the rest of the span.
         counted_ns = self._measure_covered_ns(node, metric, from_ns, to_ns)
-        missing = 2 * counted_ns < to_ns - from_ns
-        return float(after - before) * (1.0 if missing else (to_ns - from_ns) / counted_ns)
+        is_mostly_uncovered = 2 * counted_ns < to_ns - from_ns
+        return float(after - before) * (1.0 if is_mostly_uncovered else (to_ns - from_ns) / counted_ns)
 
 
 def _remove_counter_resets(
@@ -135,32 +135,32 @@ def _remove_counter_resets(
     return times, np.concatenate([[0.0], np.cumsum(steps)])
 
 
-def compute_average_usage(accounts: Sequence[tuple[HostCpu, float]]) -> HostCpu:
+def compute_average_usage(weighted_usages: Sequence[tuple[HostCpu, float]]) -> HostCpu:
     """Return the weighted mean of several CPU usages of one machine. A field is None if it is None in any of them."""
-    total_weight = sum(weight for _, weight in accounts)
+    total_weight = sum(weight for _, weight in weighted_usages)
 
     def compute_weighted_mean(values: Sequence[float | None]) -> float | None:
         known = [value for value in values if value is not None]
         if len(known) < len(values):
             return None
-        return sum(value * weight for value, (_, weight) in zip(known, accounts, strict=True)) / total_weight
+        return sum(value * weight for value, (_, weight) in zip(known, weighted_usages, strict=True)) / total_weight
 
-    by_node = [usage.servers for usage, _ in accounts if usage.servers is not None]
+    by_node = [usage.servers for usage, _ in weighted_usages if usage.servers is not None]
     names = dict.fromkeys(name for usage in by_node for name in usage)
-    is_known = len(by_node) == len(accounts)
+    is_known = len(by_node) == len(weighted_usages)
     servers = (
         {name: compute_weighted_mean([usage.get(name, 0.0) for usage in by_node]) or 0.0 for name in names}
         if is_known
         else None
     )
     parts: dict[str, Any] = {
-        name: compute_weighted_mean([getattr(usage, name) for usage, _ in accounts])
+        name: compute_weighted_mean([getattr(usage, name) for usage, _ in weighted_usages])
         for name in HostCpu.model_fields.keys() - {"cores", "servers"}
     }
-    return HostCpu(cores=accounts[0][0].cores, servers=servers, **parts)
+    return HostCpu(cores=weighted_usages[0][0].cores, servers=servers, **parts)
 
 
-def find_disturbed_blocks(known: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
+def find_disturbed_blocks(usages: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
     """Return, by block number, whether other programs disturbed the block; None if unknown.
 
     The kernel counts CPU time in ticks, which are too coarse for a short block, so short blocks are averaged in groups.
@@ -168,7 +168,7 @@ def find_disturbed_blocks(known: Sequence[tuple[Block, HostCpu]]) -> dict[int, b
     repetitions.
     """
     groups: dict[Hashable, list[tuple[Block, HostCpu]]] = {}
-    for block, usage in known:
+    for block, usage in usages:
         key: Hashable = block.block
         if isinstance(block, LoadBlock) and block.intervention:
             key = block.workload, block.arm

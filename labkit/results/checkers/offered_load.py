@@ -8,16 +8,16 @@ from collections.abc import Sequence
 from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import DROPPED, LoadBlock
 
-ERROR_LIMIT = 0.01  # This is the highest tolerated share of failed requests.
+ERROR_LIMIT = 0.01  # the highest tolerated share of failed requests
 _MIN_SERVED_SHARE = 0.99  # Below this fraction of the offered rate, requests queue up.
 _MIN_THINK_SHARE = 0.9  # Users must think for this fraction of their time for the load to be the limit.
 
 
-def kept_up_with_rate(answered: float, offered_per_s: float, seconds: float) -> bool:
+def kept_up_with_rate(responses: float, offered_per_s: float, seconds: float) -> bool:
     """Return whether the number of responses kept up with the offered rate."""
     # Allow five standard deviations. For a Poisson count, the standard deviation is the square root of the mean.
     expected = offered_per_s * seconds
-    return answered >= _MIN_SERVED_SHARE * expected - 5 * math.sqrt(expected)
+    return responses >= _MIN_SERVED_SHARE * expected - 5 * math.sqrt(expected)
 
 
 def has_too_many_errors(blocks: Sequence[LoadBlock]) -> bool:
@@ -38,27 +38,27 @@ def explain_load_limit(blocks: Sequence[LoadBlock]) -> str | None:
     if has_too_many_errors(blocks):
         return None
     seconds = sum(block.measured_s for block in blocks)
-    answered = sum(block.measured for block in blocks)
+    responses = sum(block.measured for block in blocks)
     rates = [block.offered_per_s for block in blocks if block.offered_per_s is not None]
     if len(rates) == len(blocks):
         offered_rate = sum(rates) / len(rates)
-        kept_up = kept_up_with_rate(answered, offered_rate, seconds) and _kept_up_with_arrivals(blocks)
+        kept_up = kept_up_with_rate(responses, offered_rate, seconds) and _kept_up_with_arrivals(blocks)
         if any(block.dropped for block in blocks) or not kept_up:
             return None
-        return f"{offered_rate:,.0f} requests/s were offered, {answered / seconds:,.0f} were served"
+        return f"{offered_rate:,.0f} requests/s were offered, {responses / seconds:,.0f} were served"
     users = [block.vus for block in blocks if block.vus is not None]
     think_s = min(block.think_s for block in blocks)
     if len(users) < len(blocks) or not think_s:
         return None
     max_rate = sum(users) / len(users) / think_s
     cpu_usages = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
-    if answered / seconds < _MIN_THINK_SHARE * max_rate or (
+    if responses / seconds < _MIN_THINK_SHARE * max_rate or (
         cpu_usages and compute_average_usage(cpu_usages).is_saturated
     ):
         return None
     return (
         f"users with a think time of {think_s:g} s can send at most {max_rate:,.0f} requests/s; "
-        f"{answered / seconds:,.0f}/s were served"
+        f"{responses / seconds:,.0f}/s were served"
     )
 
 

@@ -54,16 +54,18 @@ def compute_outage(writes: pd.DataFrame, fault_ns: int) -> Outage:
     first_node = str(writes["node"].iloc[0]) if len(writes) else ""
     on_first_node = ok[ok["node"].astype(str) == first_node]
     on_other_nodes = ok[ok["node"].astype(str) != first_node]
-    last = int(on_first_node["done_ns"].max()) if len(on_first_node) else None
-    first = int(on_other_nodes["done_ns"].min()) if len(on_other_nodes) else None
+    last_before_ns = int(on_first_node["done_ns"].max()) if len(on_first_node) else None
+    first_after_ns = int(on_other_nodes["done_ns"].min()) if len(on_other_nodes) else None
     before = on_first_node[on_first_node["done_ns"] < fault_ns]
     latency_ms = (before["done_ns"] - before["intent_ns"]).to_numpy() / 1e6
     span_s = (before["done_ns"].max() - before["intent_ns"].min()) / 1e9 if len(before) else 0.0
     return Outage(
         transactions=counts,
-        last_before_ns=last,
-        first_after_ns=first,
-        rto_ms=(first - last) / 1e6 if first is not None and last is not None else None,
+        last_before_ns=last_before_ns,
+        first_after_ns=first_after_ns,
+        rto_ms=(first_after_ns - last_before_ns) / 1e6
+        if first_after_ns is not None and last_before_ns is not None
+        else None,
         rate_per_s=float(before["rows"].sum() / span_s) if span_s else 0.0,
         commit_p50_ms=percentile(latency_ms, 50) if len(before) else None,
         commit_p99_ms=percentile(latency_ms, 99) if len(before) else None,
@@ -77,23 +79,23 @@ def compute_longest_outage(writes: pd.DataFrame, fault_ns: int, to_ns: int) -> O
     stopped. If the longest gap was still open then, its length is unknown, and `first_after_ns` and `rto_ms` are None.
     A final gap no longer than PAUSE_NS is ignored.
     """
-    base = compute_outage(writes, fault_ns)
-    done = np.sort(writes.loc[writes["outcome"] == "ok", "done_ns"].to_numpy(dtype=np.int64))
-    after = done[done > fault_ns]
-    if not len(done) or not len(after):
-        last = int(done[-1]) if len(done) else None
-        return base.changed(last_before_ns=last, first_after_ns=None, rto_ms=None)
+    outage = compute_outage(writes, fault_ns)
+    ack_times = np.sort(writes.loc[writes["outcome"] == "ok", "done_ns"].to_numpy(dtype=np.int64))
+    after = ack_times[ack_times > fault_ns]
+    if not len(ack_times) or not len(after):
+        last = int(ack_times[-1]) if len(ack_times) else None
+        return outage.changed(last_before_ns=last, first_after_ns=None, rto_ms=None)
     # The first gap starts at the last acknowledgement before the fault, if there was one.
-    times = done[max(len(done) - len(after) - 1, 0) :]
+    times = ack_times[max(len(ack_times) - len(after) - 1, 0) :]
     gaps = np.diff(times)
     longest = int(gaps.argmax()) if len(gaps) else -1
-    final_gap_ns = to_ns - int(done[-1])
+    final_gap_ns = to_ns - int(ack_times[-1])
     if final_gap_ns > PAUSE_NS and (longest < 0 or final_gap_ns > gaps[longest]):
-        return base.changed(last_before_ns=int(done[-1]), first_after_ns=None, rto_ms=None)
+        return outage.changed(last_before_ns=int(ack_times[-1]), first_after_ns=None, rto_ms=None)
     if longest < 0:
-        return base.changed(last_before_ns=None, first_after_ns=int(done[0]), rto_ms=None)
+        return outage.changed(last_before_ns=None, first_after_ns=int(ack_times[0]), rto_ms=None)
     last, first = int(times[longest]), int(times[longest + 1])
-    return base.changed(last_before_ns=last, first_after_ns=first, rto_ms=(first - last) / 1e6)
+    return outage.changed(last_before_ns=last, first_after_ns=first, rto_ms=(first - last) / 1e6)
 
 
 @dataclass(frozen=True)
@@ -116,11 +118,11 @@ class PrimaryPeriod:
         return min(begin, end), max(begin, end)
 
 
-def find_dual_primary_spans(reigns: list[PrimaryPeriod]) -> list[Span]:
+def find_dual_primary_spans(periods: list[PrimaryPeriod]) -> list[Span]:
     """Return the sorted, disjoint spans in which there was more than one primary."""
-    shared = [span for one, other in itertools.combinations(reigns, 2) if (span := one.find_overlap_with(other))]
+    overlaps = [span for one, other in itertools.combinations(periods, 2) if (span := one.find_overlap_with(other))]
     merged: list[Span] = []
-    for begin, end in sorted(shared):
+    for begin, end in sorted(overlaps):
         if merged and begin <= merged[-1][1]:
             merged[-1] = merged[-1][0], max(end, merged[-1][1])
         else:
@@ -136,20 +138,20 @@ def detect_split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int
     is reported. Otherwise both nodes were primaries at once.
     """
     spans_of_nodes = _split_at_pauses(writes, pause_ns)
-    shared = find_dual_primary_spans(
+    overlaps = find_dual_primary_spans(
         [PrimaryPeriod(n, int(s["done_ns"].min()), int(s["intent_ns"].max())) for n, s in spans_of_nodes]
     )
-    if not shared:
+    if not overlaps:
         return None
     ok = writes[writes["outcome"] == "ok"]
     # Select the transactions that were acknowledged within one of these spans, or were in flight when it ended.
-    within = np.logical_or.reduce([(ok["intent_ns"] <= end) & (ok["done_ns"] >= begin) for begin, end in shared])
+    within = np.logical_or.reduce([(ok["intent_ns"] <= end) & (ok["done_ns"] >= begin) for begin, end in overlaps])
     rows = {
         str(node): collect_distinct_keys(node_writes) for node, node_writes in ok[within].groupby("node", observed=True)
     }
     return SplitBrain(
-        from_ns=shared[0][0],
-        to_ns=shared[-1][1],
+        from_ns=overlaps[0][0],
+        to_ns=overlaps[-1][1],
         acknowledged={node: len(keys) for node, keys in rows.items()},
         survived=None if present is None else {node: int(np.isin(keys, present).sum()) for node, keys in rows.items()},
     )

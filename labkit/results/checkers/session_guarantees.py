@@ -25,7 +25,7 @@ Mask = np.ndarray[Any, np.dtype[np.bool_]]
 
 @dataclass(frozen=True)
 class TimedVersions:
-    """Register versions with their times, as parallel arrays. `row` is the operation that each comes from."""
+    """Register versions with their times, as parallel arrays. `row` is the row number of each version's operation."""
 
     register: Int64Array  # an arbitrary id, equal for the same register and reader
     at_ns: Int64Array
@@ -37,11 +37,11 @@ class TimedVersions:
 class StaleReads:
     """The reads that returned an older version than one that was already acknowledged or read (a *due* version)."""
 
-    chances: int  # the number of reads for which a version was due
-    reads: Int64Array  # the rows of the reads that missed a due version
+    chances: int  # the number of reads that could have been stale
+    reads: Int64Array  # the row numbers of the stale reads
     first: Int64Array  # for each stale read, the row of the earliest operation that it missed
-    versions: Int64Array  # how many versions the read was behind the newest due one
-    for_ns: Int64Array  # how long the earliest missed version had been due when the read began
+    versions: Int64Array  # for each stale read, the number of versions by which it was behind
+    for_ns: Int64Array  # for each stale read, the age of the earliest missed version when the read began
 
 
 class SessionOperations:
@@ -60,8 +60,8 @@ class SessionOperations:
     def compute_session_register_ids(self, rows: Int64Array, key: Int64Array | None = None) -> Int64Array:
         """Return an id for each row's (session, register) pair. `key` replaces the rows' own registers."""
         registers = int(self.key.max(initial=0)) + 2  # leaves room for key -1, from a reply without an original
-        own: Int64Array = self.session[rows] * registers + (self.key[rows] if key is None else key)
-        return own
+        ids: Int64Array = self.session[rows] * registers + (self.key[rows] if key is None else key)
+        return ids
 
     def get_versions_read(self, rows: Int64Array) -> TimedVersions:
         """Return the versions that these reads returned, with their start times."""
@@ -95,9 +95,9 @@ def find_causality_violations(ops: SessionOperations) -> StaleReads:
     committed, whatever outcome its writer saw.
     """
     writes = np.flatnonzero(ops.is_write & (ops.version > 0))  # Version 0 means that the write's version is unknown.
-    answers = pd.Series(ops.reply_to[writes]).groupby([ops.key[writes], ops.version[writes]]).min()
-    seen = pd.MultiIndex.from_arrays([ops.key[ops.reads], ops.version[ops.reads]])
-    original = answers.reindex(seen, fill_value=0).to_numpy(np.int64)
+    original_by_reply = pd.Series(ops.reply_to[writes]).groupby([ops.key[writes], ops.version[writes]]).min()
+    versions_read = pd.MultiIndex.from_arrays([ops.key[ops.reads], ops.version[ops.reads]])
+    original = original_by_reply.reindex(versions_read, fill_value=0).to_numpy(np.int64)
     replies, original = ops.reads[original > 0], original[original > 0]
     due = TimedVersions(
         ops.compute_session_register_ids(replies, ops.key[replies] - 1), ops.end_ns[replies], original, replies
@@ -113,31 +113,31 @@ def find_bounded_staleness_violations(ops: SessionOperations, bound_ns: int = 0)
     """
     due = TimedVersions(ops.key[ops.writes], ops.end_ns[ops.writes] + bound_ns, ops.version[ops.writes], ops.writes)
     reads = ops.reads
-    found = find_stale_reads(due, TimedVersions(ops.key[reads], ops.start_ns[reads], ops.version[reads], reads))
-    return StaleReads(found.chances, found.reads, found.first, found.versions, found.for_ns + bound_ns)
+    stale = find_stale_reads(due, TimedVersions(ops.key[reads], ops.start_ns[reads], ops.version[reads], reads))
+    return StaleReads(stale.chances, stale.reads, stale.first, stale.versions, stale.for_ns + bound_ns)
 
 
-def find_stale_reads(due: TimedVersions, shown: TimedVersions) -> StaleReads:
-    """Find the reads in `shown` that are older than the version due at their start, in O(n log n)."""
-    register = _compute_dense_ranks(np.concatenate([due.register, shown.register]))
-    versions, rank = np.unique(np.concatenate([due.version, shown.version]), return_inverse=True)
+def find_stale_reads(due: TimedVersions, returned: TimedVersions) -> StaleReads:
+    """Find the reads that returned an older version than the one due at their start, in O(n log n)."""
+    register = _compute_dense_ranks(np.concatenate([due.register, returned.register]))
+    versions, rank = np.unique(np.concatenate([due.version, returned.version]), return_inverse=True)
     rank, ranks = rank + 1, len(versions) + 1  # Rank 0 means that no version was due.
     is_read = np.arange(len(register)) >= len(due.register)
-    order = np.lexsort((is_read, np.concatenate([due.at_ns, shown.at_ns]), register))
+    order = np.lexsort((is_read, np.concatenate([due.at_ns, returned.at_ns]), register))
     # Running maximum of the due version. The register is the high part of the number, so each register starts afresh.
     newest = np.maximum.accumulate(register[order] * ranks + np.where(is_read, 0, rank)[order])
-    at = np.flatnonzero(is_read[order])
-    needed, seen = newest[at] % ranks, rank[order[at]]
-    late = needed > seen
-    at, needed, seen = at[late], needed[late], seen[late]
-    first = order[np.searchsorted(newest, newest[at] - needed + seen, side="right")]
-    reads = order[at] - len(due.register)
+    positions = np.flatnonzero(is_read[order])
+    needed, seen = newest[positions] % ranks, rank[order[positions]]
+    is_stale = needed > seen
+    positions, needed, seen = positions[is_stale], needed[is_stale], seen[is_stale]
+    first = order[np.searchsorted(newest, newest[positions] - needed + seen, side="right")]
+    reads = order[positions] - len(due.register)
     return StaleReads(
         chances=int((newest[is_read[order]] % ranks > 0).sum()),
-        reads=shown.row[reads],
+        reads=returned.row[reads],
         first=due.row[first],
         versions=versions[needed - 1] - versions[seen - 1],
-        for_ns=shown.at_ns[reads] - due.at_ns[first],
+        for_ns=returned.at_ns[reads] - due.at_ns[first],
     )
 
 

@@ -8,11 +8,11 @@ from labkit.results.schema.base import StoredModel
 
 BetterDirection = Literal["more", "less"]
 MAX_SHORT_LENGTH = 80
-"""The maximum length of an answer in the list of runs."""
+"""The maximum length of a run's conclusion in the list of runs."""
 
 
 class KeyFigure(StoredModel):
-    """One key figure behind an answer. None means unknown, and integers are counts."""
+    """A measured value that supports a run's conclusion. None means unknown, and integers are counts."""
 
     label: str  # the subject: a workload, a mode or a manager
     measure: str  # the metric and its unit: `requests/s`, `p99, ms`
@@ -38,10 +38,10 @@ class KeyFigure(StoredModel):
 
 
 class Caveat(StoredModel):
-    """A warning that makes an answer less reliable."""
+    """A warning that a run's conclusion may be unreliable."""
 
-    phrase: str  # without a full stop
-    tag: str  # two or three words for a list: `shared CPU`
+    phrase: str  # the warning, without a full stop
+    tag: str  # two or three words for the list of runs, such as `shared CPU`
 
 
 class FollowUp(StoredModel):
@@ -54,7 +54,7 @@ class FollowUp(StoredModel):
 
 
 class Answer(StoredModel):
-    """The result of a run. It claims no more than its 95 % confidence intervals support.
+    """The conclusion of a run. It states only what the 95 % confidence intervals support.
 
     `says` answers the `question` in one sentence, `adds` may be a second one, and `short` is the answer in a few words.
     `rows` are the figures behind it. `doubts` are warnings, the most serious first. `problems` say why the run is not

@@ -44,11 +44,11 @@ WRITE_OUTCOMES = ("ok", "ok-with-warning", "fail", "unknown")
 def _validate_replication_mode(text: str) -> str:
     """Raise ValueError unless the mode is in the canonical spelling of `Replication`."""
     try:
-        written = str(Replication.parse(text))
+        canonical = str(Replication.parse(text))
     except BadInput as error:
         raise ValueError(error.reason) from error
-    if written != text:
-        raise ValueError(f"{text!r} is written {written!r}")
+    if canonical != text:
+        raise ValueError(f"{text!r} must be written as {canonical!r}")
     return text
 
 

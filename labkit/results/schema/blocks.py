@@ -81,7 +81,7 @@ class Block(StoredModel):
 
     @property
     def measures_waiting(self) -> bool:
-        """Whether the block measures waiting time, which other programs disturb only if they saturate the CPU."""
+        """Whether timeouts, not CPU, determine the result. Other programs then matter only if they saturate the CPU."""
         return False
 
     @property
@@ -194,7 +194,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
 
     @property
     def widening(self) -> float:
-        """The factor by which a confidence interval over such rounds must be widened."""
+        """The factor by which to widen a confidence interval computed from this block; see `widened_by`."""
         return self.widened_by
 
     @property
@@ -234,7 +234,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return (end_ns - first_ns).clip(min=0) / latency_ns.clip(min=1)
 
     def due_mask(self, start_ns: Any, latency_ns: Any) -> Any:
-        """Return a mask of the requests that were due in the measured part. Latencies and errors are based on these.
+        """Return a mask of the requests scheduled in the measured part. Latencies and errors are based on these.
 
         Selecting by completion time would leave out the slowest requests. In an interrupted block, only requests that
         completed in time count, because the others were abandoned.
@@ -317,7 +317,7 @@ class QuorumCommitBlock(Block, ReplicationFields, WriteStats):
     round: int
     sync_states: dict[str, str]  # replica -> sync_state on the primary, before the load
     from_ns: int
-    warm_until_ns: int | None = None  # None in runs that did not record it
+    warm_until_ns: int | None = None  # the end of the warm-up; None in older runs
     to_ns: int
 
     @property
@@ -339,10 +339,10 @@ class SurvivingNodeState(StoredModel):
     timeline: int | None
     replay_paused: bool
     priority: int
-    role: str = "replica"  # the default is for older runs, which did not record it
+    role: str = "replica"  # older runs did not record the role
     on_disk: int | None = None  # the end of the WAL in its pg_wal, if the server reported no LSN
     delayed: bool = False  # whether the replica delays replay (recovery_min_apply_delay)
-    lacks: dict[str, int] = {}  # settings that are lower than on its primary -> the required value
+    lacks: dict[str, int] = {}  # the required value of each setting that is lower than on the primary
     stray: bool = False  # whether the node's WAL has diverged from the primary's history
 
 
@@ -403,7 +403,7 @@ class AuditedBlock(Block, ReplicationFields, Outage):
 
     @property
     def measured_ns(self) -> tuple[int, int]:
-        """The span up to the fault. The CPU usage of killed processes cannot be read afterwards."""
+        """The time span before the fault. The CPU usage of killed processes cannot be read afterwards."""
         return self.from_ns, self.fault_ns
 
 
@@ -415,7 +415,7 @@ class TrialBlock(AuditedBlock):
     decision: list[CandidateRow]
     choices: dict[str, str | None]  # manager -> the node that its rule would promote; None if it would refuse
     overridden: list[str]  # reasons to refuse that accept_data_loss overrode
-    times: dict[str, int]  # <step>_ns -> when it ended
+    times: dict[str, int]  # the end time of each step, under the key `<step>_ns`
     promoted_ns: int
     lost_late: int | None = None  # lost rows that were acknowledged after the fault's first signal
     other_lost: int | None = None  # the rows that promoting the other replica would have lost

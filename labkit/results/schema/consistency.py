@@ -13,7 +13,7 @@ from labkit.results.schema.blocks import Block
 class ExampleOperation(StoredModel):
     """One operation in the example of an anomaly: a session's or observer's read or write, with its node and time."""
 
-    who: str  # a session or an observer, as "session 12"
+    who: str  # a session or an observer, such as "session 12"
     did: Literal["wrote", "read"]
     node: str
     versions: dict[int, int]  # register -> the version written or read; 0: the register did not exist
@@ -81,9 +81,9 @@ class ConsistencyResult(StoredModel):
 
 
 class Disturbance(StoredModel):
-    """A disturbance that a scenario applied to a node, with its start and end."""
+    """A fault that a scenario injected into a node, with its start and end."""
 
-    cause: str  # a few words for a figure, as "replay held by a query"
+    cause: str  # a label for charts, such as "replay held by a query"
     node: str
     from_ns: int
     to_ns: int
@@ -108,12 +108,12 @@ class ConsistencyBlock(Block, ConsistencyResult):
     sessions: int
     observers: int
     registers: int  # shared registers, with keys 0, 1, …; the sessions' private ones follow
-    bound_ms: float  # missing an acknowledged write that is older than this is an anomaly
+    bound_ms: float  # the staleness bound: a read must see every write acknowledged longer ago than this
     from_ns: int  # the start of the load
     warm_until_ns: int
     to_ns: int  # the end of the load
     disturbances: list[Disturbance] = []
-    gone: list[str] = []  # servers that became unresponsive or restarted, though the scenario left them alone
+    gone: list[str] = []  # servers that became unresponsive or restarted, for a reason other than the scenario
     sqlstates: dict[str, int] = {}  # operations that did not succeed, by SQLSTATE
     problems: dict[str, str] = {}  # the first error message for each SQLSTATE
     generator_cpu_percent: float | None = None  # % of the one core that all sessions share; None: not measured

@@ -47,7 +47,7 @@ class Event(StoredModel):
     """The base class of events. `t_ns` is set when the event is recorded."""
 
     kind: str
-    t_ns: int = 0  # since the run's epoch: when it was recorded
+    t_ns: int = 0  # when the event was recorded, since the run's epoch
     text: ClassVar[str] = ""  # the description, as a format string over the fields
 
     def describe(self) -> str:
@@ -95,7 +95,7 @@ class UserOperation(Event):
 
     kind: str = "operation"
     what: str  # such as `kill pg1`
-    at_ns: int  # since the run's epoch: when it began; `t_ns` is when it was complete
+    at_ns: int  # when the operation began, since the run's epoch; `t_ns` is when it ended
 
 
 class InsertTarget(Event):
@@ -286,14 +286,14 @@ class ReplicaRebuilt(Event):
     seconds: float
 
 
-# --- read-scaling whose rounds may end early ------------------------------------------------------------------------
+# --- read-scaling with early stopping -------------------------------------------------------------------------------
 
 StopReason = Literal["within_percent", "time_limit_s", "rounds"]
 """The parameter that stopped the rounds."""
 
 
 class RoundsEnded(Event):
-    """The run stopped starting new rounds."""
+    """The run has measured its last round. `why` names the limit that was reached."""
 
     kind: str = "rounds_ended"
     why: StopReason
@@ -322,7 +322,7 @@ class ExplainSkipped(Event):
 
 
 class ServersCompared(Event):
-    """A comparison of the primary with the explained replica: cache use under the load, and CPU speed after it."""
+    """The cache use and CPU speed of the primary and of the replica on which statements were explained."""
 
     kind: str = "servers_compared"
     primary: ServerLoadStats

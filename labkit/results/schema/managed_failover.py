@@ -29,7 +29,7 @@ class ManagerPreset(StoredModel):
     title: str  # the display name
     store: str  # the DCS in which the manager keeps the cluster state
     version: str | None = None  # None: not known
-    timings: dict[str, int] = {}  # under the manager's own setting names
+    timings: dict[str, int] = {}  # the manager's timing settings, by its own names for them
     promises: dict[str, tuple[float, float]] = {}
     phases: dict[str, dict[names.FailoverPhase, tuple[float, float]]] = {}
     source: str = ""
@@ -75,7 +75,7 @@ class SplitBrain(StoredModel):
     from_ns: int
     to_ns: int
     acknowledged: dict[str, int]  # the rows that each node acknowledged during the split brain
-    survived: dict[str, int] | None  # node -> how many of them the last primary has; None: not read back
+    survived: dict[str, int] | None  # by node, how many of those rows the final primary has; None: not read back
 
 
 class ManagedFailoverBlock(AuditedBlock):
@@ -88,7 +88,7 @@ class ManagedFailoverBlock(AuditedBlock):
 
     manager: names.Manager
     preset: str
-    timings: dict[str, int]  # under the manager's own setting names
+    timings: dict[str, int]  # the manager's timing settings, by its own names for them
     postgresql: str  # the PostgreSQL version
     healed_ns: int | None = None  # when the fault was removed: a paused agent resumed, or a link restored
     phases: list[PhaseReached] = []

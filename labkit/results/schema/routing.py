@@ -13,7 +13,7 @@ WRITES_SUFFIX = "-writes"
 class FaultImpact(StoredModel):
     """The impact of a fault on one route's requests; see labkit.results.checkers.fault_impact. Times are seconds."""
 
-    requests: int  # the requests that were due between the fault and the end of the trial
+    requests: int  # the requests scheduled between the fault and the end of the trial
     errors: int  # the number of those requests that failed
     hanging: int  # requests that took longer than a second, whether or not they succeeded
     bad_s: float  # total length of the 0.1 s bins in which a failed or hanging request was due
@@ -35,9 +35,9 @@ class RouteBlock(LoadBlock):
 
     trouble: names.RouteFault | None = None  # the trial's fault; None: measured in normal operation
     node: str | None = None  # trials only: the faulted node
-    trouble_ns: int | None = None  # trials only: just before the fault
+    trouble_ns: int | None = None  # trials only: the time just before the fault
     back_ns: int | None = None  # trials only: when the node served again
-    through: FaultImpact | None = None  # trials only
+    through: FaultImpact | None = None  # trials only: the fault's impact on this route
 
     @property
     def kind(self) -> str:

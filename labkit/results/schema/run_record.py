@@ -32,7 +32,7 @@ B = TypeVar("B", bound=Block)
 
 
 class Epoch(StoredModel):
-    """Time 0 of a run."""
+    """The start time of a run, from which all its timestamps are counted."""
 
     utc: str  # ISO 8601
     monotonic_ns: int  # the same moment on the monotonic clock of the machine that executes the run
@@ -85,7 +85,7 @@ class NonDefaultSetting(StoredModel):
 
 
 class ServerConfiguration(StoredModel):
-    """A server's configuration at the start of a read load: the things that a user may change between runs."""
+    """A server's configuration at the start of a read load: what a user may change between runs."""
 
     version: str
     tls: bool  # whether labkit's connections are encrypted
@@ -182,11 +182,11 @@ class SettingDifference(StoredModel):
         """Accept the format of older runs, which stored the three fields as one string."""
         if not isinstance(stored, str):
             return stored
-        thing, colon, sides = stored.partition(": ")
-        before, arrow, after = sides.partition(" → ")
+        setting, colon, values = stored.partition(": ")
+        before, arrow, after = values.partition(" → ")
         if not (colon and arrow):
             raise ValueError(f"{stored!r} is not in the form `thing: before → after`")
-        return {"thing": thing, "before": before, "after": after}
+        return {"thing": setting, "before": before, "after": after}
 
     def __str__(self) -> str:
         return f"{self.thing}: {self.before} → {self.after}"
@@ -254,18 +254,18 @@ class RunRecord(StoredModel, Generic[B]):
 
     @field_validator("digests", "scripts")
     @classmethod
-    def _check_paths_are_inside_run(cls, named: dict[str, str] | None) -> dict[str, str] | None:
-        for name in named or ():
+    def _check_paths_are_inside_run(cls, digest_by_path: dict[str, str] | None) -> dict[str, str] | None:
+        for name in digest_by_path or ():
             if {"", ".", ".."} & set(name.split("/")):
                 raise ValueError(f"{name!r:.60} is not the name of a file inside the run")
-        return named
+        return digest_by_path
 
     @field_validator("blocks")
     @classmethod
     def _check_unique_block_numbers(cls, blocks: list[B]) -> list[B]:
-        twice = [str(number) for number, count in Counter(block.block for block in blocks).items() if count > 1]
-        if twice:
-            raise ValueError(f"there is more than one block {', '.join(twice)}")
+        duplicates = [str(number) for number, count in Counter(block.block for block in blocks).items() if count > 1]
+        if duplicates:
+            raise ValueError(f"there is more than one block {', '.join(duplicates)}")
         return blocks
 
 
@@ -300,7 +300,7 @@ class UpdatableRunFields(TypedDict, total=False):
 
 
 class Summary(StoredModel):
-    """The machine-readable summary of a run, summary.json. `labkit report` writes it anew each time."""
+    """The machine-readable summary of a run, summary.json. Every `labkit report` overwrites it."""
 
     id: str
     path: str

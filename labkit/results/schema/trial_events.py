@@ -35,8 +35,8 @@ class SyncReplicationConfigured(StepEvent):
 
     def describe(self) -> str:
         states = ", ".join(f"{node} {state}" for node, state in self.states.items())
-        who = "no replica" if self.mode == ASYNC else self.mode
-        return f"commits wait for {who}, synchronous_commit = {self.level}: {states}"
+        awaited = "no replica" if self.mode == ASYNC else self.mode
+        return f"commits wait for {awaited}, synchronous_commit = {self.level}: {states}"
 
 
 class WritersStarted(StepEvent):
@@ -66,7 +66,7 @@ class FaultInjected(StepEvent):
     kind: str = "fault"
     fault: str
     node: str
-    at_ns: int  # since the run's epoch: just before the fault
+    at_ns: int  # the time just before the fault, since the run's epoch
     signalled_ms: float | None = None  # from the first process's signal to the last one's
     text = "{node} is lost: {fault}"
     caption = "the primary is lost"
@@ -86,8 +86,8 @@ class FailureDetected(StepEvent):
         """Describe how the open connection ended and why a new one failed, using libpq's messages."""
         first, _, second = self.reason.partition("; ")
         new = second.splitlines()[0] if second else "not tried"
-        known = ["existing connection: " + first.splitlines()[0], f"new connection: {new}"]
-        return "\n".join([f"detected: {self.node} accepts no connections", *known])
+        details = ["existing connection: " + first.splitlines()[0], f"new connection: {new}"]
+        return "\n".join([f"detected: {self.node} accepts no connections", *details])
 
 
 class StepCompleted(StepEvent):
@@ -102,7 +102,7 @@ class WalPositionsRead(StepCompleted):
     kind: str = "survey"
     primary_lsn: int | None = None  # the last known LSN of the failed primary
     survivors: list[SurvivingNodeState]
-    replication: str  # what commits waited for: <mode>/<level>
+    replication: str  # the synchronous replication setting, as <mode>/<level>
     caption = "LSNs of the survivors read, their WAL receivers stopped"
 
     def describe(self) -> str:
@@ -133,10 +133,10 @@ class CandidateChosen(StepCompleted):
     def describe(self) -> str:
         overridden = [f"overridden: {reason}" for reason in self.refusals]
         is_behind = any(row.node == self.chosen and row.behind_best_bytes for row in self.table)
-        which = f"{self.chosen} lacks" if is_behind else "only the old primary has"
-        lost = [f"lost: {self.loss}, which {which}"] if self.loss else []
+        clause = f"{self.chosen} lacks" if is_behind else "only the old primary has"
+        lost = [f"lost: {self.loss}, which {clause}"] if self.loss else []
         others = [f"{manager} {name or 'none'}" for manager, name in self.choices.items()]
-        rules = f"; by each rule: {', '.join(others)}" if others else ""
+        rules = f"; each manager's rule would choose: {', '.join(others)}" if others else ""
         return "\n".join([f"{self.chosen} is chosen{rules}", *lost, *overridden])
 
 
@@ -167,7 +167,7 @@ class OldPrimaryFenced(StepCompleted):
 
     def describe(self) -> str:
         fenced = f"{self.replica} was fenced before, and runs as a replica" if self.replica else ""
-        done = fenced or "the old primary is stopped, and its data marked as a replica's"
+        done = fenced or "the old primary is stopped, and can restart only as a replica"
         return ("; ".join(self.unfenced) or done) + (f"; lost so far: {self.loss}" if self.loss else "")
 
 
@@ -185,7 +185,7 @@ class CandidatePromoted(StepCompleted):
 
     kind: str = "promote"
     node: str
-    left_behind: dict[str, str] = {}  # survivor -> why it cannot follow
+    left_behind: dict[str, str] = {}  # surviving node -> why it cannot replicate from the new primary
     text = "{node} is the primary"
     caption = "promotion done"
     mark = "promoted"
@@ -215,7 +215,7 @@ class WritersRedirected(StepCompleted):
 
 
 class FirstWrite(StepEvent):
-    """The new primary acknowledges its first row. Only the ledger shows it: no such event is recorded."""
+    """The new primary acknowledges its first row. This event is not recorded, but derived from the writers' log."""
 
     kind: str = "first_write"
     caption = "first row acknowledged by the new primary"
@@ -242,7 +242,7 @@ class ReplicasRepointed(StepCompleted):
 
 
 class StepFailed(StepEvent):
-    """A failover step was refused or failed. It also carries the fields of the step's own event known by then."""
+    """A failover step was refused or failed. The event also has the step's result fields that were already known."""
 
     problem: str
     table: list[CandidateRow] = []
@@ -328,7 +328,7 @@ class Rejoined(StepEvent):
     kind: str = "rejoined"
     node: str
     how: str
-    text = "{node} follows as a replica, by {how}"
+    text = "{node} has rejoined as a replica, using {how}"
     caption = "old primary back as a replica"
 
 
