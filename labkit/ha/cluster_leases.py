@@ -34,9 +34,9 @@ _USE_ANOTHER_CLUSTER = "choose another cluster with the parameter `cluster`"
 @contextlib.contextmanager
 def reserve_clusters(provider: ProviderName, *names: str) -> Iterator[None]:
     """Reserve clusters for one experiment. Raises ClusterError if a cluster is still in use after $LABKIT_WAIT_S."""
-    with contextlib.ExitStack() as held:
+    with contextlib.ExitStack() as reservations:
         for name in names:
-            held.enter_context(
+            reservations.enter_context(
                 reserve_cluster(provider, name, f"set LABKIT_WAIT_S, or {_USE_ANOTHER_CLUSTER}", read_wait_timeout_s())
             )
         yield
@@ -50,9 +50,9 @@ def lease_cluster(
 
     `by_hand` means that the user works on the cluster during the run. Raises the same errors as `Provider.up`.
     """
-    source, name = providers.get_provider(provider), spec.name
-    if not source.declared.owns_servers:
-        yield source.up(spec)
+    cluster_provider, name = providers.get_provider(provider), spec.name
+    if not cluster_provider.declared.owns_servers:
+        yield cluster_provider.up(spec)
         return
     was_running = up_down.was_started_by_user(name, provider)
     if was_running:
@@ -62,7 +62,7 @@ def lease_cluster(
             remove_markers(provider, name, "run")
         else:
             cleanup.enter_context(ensure_teardown_if_killed(provider, run, name, purge=False))
-            cleanup.callback(interrupts.defer_sigterm()(source.down), name)
+            cleanup.callback(interrupts.defer_sigterm()(cluster_provider.down), name)
         cluster = _start_healthy_cluster(provider, spec, run)
         if stays or by_hand:
             remove_markers(provider, name, "own")
@@ -80,30 +80,30 @@ def _start_healthy_cluster(provider: ProviderName, spec: ClusterSpec, run: str) 
 
     A failed run may have left two primaries, a delayed replica or a half-finished pg_rewind.
     """
-    source, name = providers.get_provider(provider), spec.name
+    cluster_provider, name = providers.get_provider(provider), spec.name
     if last_run := read_marker(provider, name, "unfinished"):
         if read_marker(provider, name, "own"):
             print_notice(f"Run {last_run} did not finish. Cluster {name} is recreated: only labkit runs have used it.")
-            source.down(name, purge=True)
+            cluster_provider.down(name, purge=True)
         else:
             print_notice(f"Run {last_run} did not finish. You have used cluster {name}, so it is not recreated.")
     existing = up_down.find(name, provider=provider)
     if isinstance(existing, ManagedCluster):
         return up_down.up(name, spec.replicas, provider=provider)
-    if is_new := name not in source.names():  # `find` misses a Docker cluster that has data but no containers
+    if is_new := name not in cluster_provider.names():  # `find` misses a Docker cluster that has data but no containers
         write_marker(provider, name, "own", run)
         write_marker(provider, name, "unfinished", run)
     elif existing and (interrupted := describe_unfinished_operation(existing)):
         raise ClusterError(f"cluster {name} is not healthy: {interrupted.reason}", remedy=interrupted.remedies)
     try:
-        return source.up(spec)
+        return cluster_provider.up(spec)
     except TooManyReplicas:
         if not read_marker(provider, name, "own"):
             raise
         print_notice(
             f"Cluster {name} is recreated: it has more replicas than this run needs, and only labkit runs have used it."
         )
-        source.down(name, purge=True)
+        cluster_provider.down(name, purge=True)
         return _start_healthy_cluster(provider, spec, run)
     except LabkitError:
         if is_new:  # the provider has removed the half-created cluster
@@ -117,10 +117,10 @@ def lease_disposable_clusters(provider: ProviderName, run: str, *names: str) -> 
 
     Raises ClusterError if the user has a cluster with one of the names.
     """
-    source = providers.get_provider(provider)
+    cluster_provider = providers.get_provider(provider)
     for name in names:
-        is_own = read_marker(provider, name, "own") and not up_down.was_started_by_user(name, provider)
-        if not is_own and name in source.names():
+        is_disposable = read_marker(provider, name, "own") and not up_down.was_started_by_user(name, provider)
+        if not is_disposable and name in cluster_provider.names():
             remedies = [
                 make_text_remedy(_USE_ANOTHER_CLUSTER),
                 Remedy("down", "deletes it", purge=True, name=name, provider=provider),
@@ -139,7 +139,7 @@ def lease_disposable_clusters(provider: ProviderName, run: str, *names: str) -> 
             with interrupts.defer_sigterm(), contextlib.ExitStack() as teardown:
                 for name in names:
                     teardown.callback(remove_markers, provider, name, "own", "unfinished")
-                    teardown.callback(source.down, name, purge=True)
+                    teardown.callback(cluster_provider.down, name, purge=True)
 
 
 def make_temporary_cluster_name() -> str:

@@ -65,11 +65,11 @@ def up(
 
     Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot run servers or lacks the manager.
     """
-    source, manager_record = providers.get_provider(provider), None
-    if source.declared.owns_servers:
+    cluster_provider, manager_record = providers.get_provider(provider), None
+    if cluster_provider.declared.owns_servers:
         startup_checks.check_spec(ClusterSpec(name, replicas, base_port, settings or {}))
-        private_folders.create_private_folder(source.declared.root())
-        cancel_teardown(source.declared.name, name)
+        private_folders.create_private_folder(cluster_provider.declared.root())
+        cancel_teardown(cluster_provider.declared.name, name)
     if provider == EMBEDDED.name:
         manager_record = record.read(name)
     if manager_record is None and manager is None:
@@ -80,7 +80,7 @@ def up(
             if value is not None
         ]:
             raise BadInput(problems, remedy=make_text_remedy("specify one with `manager`"))
-        cluster = source.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
+        cluster = cluster_provider.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
         mark_as_user_owned(cluster.provider, name)
         return cluster
     if provider != EMBEDDED.name:
@@ -100,8 +100,8 @@ def up(
         from labkit.ha.managers import external_cluster
 
         return external_cluster.ExternalCluster(external_cluster.attach_cluster(name))
-    servers = state.read_cluster_state(paths.clusters_folder(), name)
-    spec = _build_current_cluster_spec(name, manager_record, servers)
+    cluster_state = state.read_cluster_state(paths.clusters_folder(), name)
+    spec = _build_current_cluster_spec(name, manager_record, cluster_state)
     if preset is not None:
         spec = replace(spec, preset=preset, timings={})
     if timings is not None:
@@ -110,7 +110,7 @@ def up(
         spec = replace(spec, stores=stores)
     if settings is not None:
         spec = replace(spec, settings=dict(settings))
-    for agent in background_agents.find_agents(servers.servers) if servers else []:
+    for agent in background_agents.find_agents(cluster_state.servers) if cluster_state else []:
         # Resume paused agents: they count as running, so `up` would wait for them instead of starting them.
         agent.resume()
     # Installing a manager restarts the servers, so no experiment may be using them. An existing manager needs no lock.
@@ -122,10 +122,10 @@ def up(
 
 
 def _build_current_cluster_spec(
-    name: str, manager_record: ManagerRecord | None, servers: ClusterState | None
+    name: str, manager_record: ManagerRecord | None, cluster_state: ClusterState | None
 ) -> ManagedSpec:
     """Return the current specification of a cluster, with the default preset if it has no manager."""
-    spec = ManagedSpec(name, settings=servers.settings if servers else {}, preset=DEFAULT_PRESET)
+    spec = ManagedSpec(name, settings=cluster_state.settings if cluster_state else {}, preset=DEFAULT_PRESET)
     if manager_record is None:
         return spec
     return replace(
@@ -155,19 +155,19 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
 
     Raises ClusterError while an experiment is using the cluster.
     """
-    source = providers.get_provider(provider)
-    kind = source.declared.name
-    with reserve_cluster(kind, name):
-        if not purge and read_marker(kind, name, "own") and was_started_by_user(name, kind):
-            mark_as_user_owned(kind, name)
-        source.down(name, purge=purge)
-        remove_markers(kind, name, "run")
+    cluster_provider = providers.get_provider(provider)
+    provider_name = cluster_provider.declared.name
+    with reserve_cluster(provider_name, name):
+        if not purge and read_marker(provider_name, name, "own") and was_started_by_user(name, provider_name):
+            mark_as_user_owned(provider_name, name)
+        cluster_provider.down(name, purge=purge)
+        remove_markers(provider_name, name, "run")
         if purge:
-            mark_as_user_owned(kind, name)
+            mark_as_user_owned(provider_name, name)
 
 
 def was_started_by_user(name: str, provider: ProviderName) -> bool:
-    """Return whether the cluster has running servers that no run will stop. The caller must have reserved it."""
+    """Return whether the cluster is running and no run is due to stop it. The caller must have reserved the cluster."""
     existing = None if read_marker(provider, name, "run") else providers.get_provider(provider).find(name)
     return existing is not None and any(node.control.running() for node in existing.nodes)
 
@@ -180,18 +180,18 @@ class _HasStopTime(Protocol):
 def read_last_use_time(name: str, provider: ProviderName) -> float:
     """Return when a stopped cluster was last used, in seconds since the epoch. Raises OSError, ClusterError.
 
-    labkit writes to the cluster's lock file at every start and stop. For servers that a reboot ended, only the
+    labkit writes to the cluster's lock file at every start and stop. If a reboot stopped the servers, only the
     modification times of their own files show the last use.
     """
-    source = providers.get_provider(provider)
-    written = [source.declared.root() / f".{name}.lock"]
-    if provider == EMBEDDED.name and (servers := state.read_cluster_state(paths.clusters_folder(), name)):
-        for node in (node for node in servers.nodes if node.has_data):
-            written += [node.data / "global" / "pg_control", *(node.data / "pg_wal").iterdir()]
-    existing = source.find(name)
-    ends = (
+    cluster_provider = providers.get_provider(provider)
+    activity_files = [cluster_provider.declared.root() / f".{name}.lock"]
+    if provider == EMBEDDED.name and (cluster_state := state.read_cluster_state(paths.clusters_folder(), name)):
+        for node in (node for node in cluster_state.nodes if node.has_data):
+            activity_files += [node.data / "global" / "pg_control", *(node.data / "pg_wal").iterdir()]
+    existing = cluster_provider.find(name)
+    stop_times = (
         [node.control.ended_at() for node in existing.nodes if isinstance(node.control, _HasStopTime)]
         if existing
         else []
     )
-    return max([*ends, *(file.stat().st_mtime for file in written)])
+    return max([*stop_times, *(file.stat().st_mtime for file in activity_files)])

@@ -36,23 +36,25 @@ _SLOW_STEPS = {
 """The progress message for each step that takes several seconds."""
 
 
-def _add_step_methods(drill: type[FailoverDrill]) -> type[FailoverDrill]:
+def _add_step_methods(drill_class: type[FailoverDrill]) -> type[FailoverDrill]:
     """Generate a method for each trial step that the class does not define, and list the steps in its docstring."""
 
     def make_step_method(step: StepDefinition) -> Callable[[FailoverDrill], StepSummary]:
         def method(self: FailoverDrill) -> StepSummary:
             return self._run_and_summarize(step)
 
-        method.__name__, method.__qualname__, method.__doc__ = step.name, f"{drill.__name__}.{step.name}", step.does
+        method.__name__ = step.name
+        method.__qualname__ = f"{drill_class.__name__}.{step.name}"
+        method.__doc__ = step.does
         return method
 
     for step in failover_steps.TRIAL:
-        if step.name not in vars(drill):
-            setattr(drill, step.name, make_step_method(step))
+        if step.name not in vars(drill_class):
+            setattr(drill_class, step.name, make_step_method(step))
     step_list = "\n".join(f"    {f'{step}()':<16}{step.does}" for step in failover_steps.TRIAL)
     # getdoc() dedents the docstring; Python 3.13 and later do so at compile time.
-    drill.__doc__ = f"{inspect.getdoc(drill)}\n\nThe step methods, in order:\n\n{step_list}\n"
-    return drill
+    drill_class.__doc__ = f"{inspect.getdoc(drill_class)}\n\nThe step methods, in order:\n\n{step_list}\n"
+    return drill_class
 
 
 @_add_step_methods
@@ -79,7 +81,7 @@ class FailoverDrill:
         self.cluster: Cluster | None = None
         self._steps: FailoverTrialSteps | None = None
         self._completed: list[StepDefinition] = []
-        self._not_shown: list[StepDefinition] = []
+        self._steps_since_last_look: list[StepDefinition] = []
         self._failure = ""
         self._stack = contextlib.ExitStack()
         if parameters.run_id:
@@ -138,8 +140,8 @@ class FailoverDrill:
 
         While the servers run, the summary includes a diagram of their state, which takes a second to collect.
         """
-        summaries = tuple(summarize_step(self.run, step) for step in dict.fromkeys(self._not_shown))
-        self._not_shown.clear()
+        summaries = tuple(summarize_step(self.run, step) for step in dict.fromkeys(self._steps_since_last_look))
+        self._steps_since_last_look.clear()
         if self._steps is None or not self._completed:
             return DrillStatus(summaries)
         from labkit.experiments.failover import drill_animation
@@ -177,20 +179,20 @@ class FailoverDrill:
         """
         if self._steps is None:
             return
-        last = f"after {self._completed[-1]}()" if self._completed else "before its first step"
+        stopped_at = f"after {self._completed[-1]}()" if self._completed else "before its first step"
         cause = self._failure or why
-        aborted = RunError(f"the drill was left {last}, before its end" + (f"; {cause}" if cause else ""))
+        abort_error = RunError(f"the drill was left {stopped_at}, before its end" + (f"; {cause}" if cause else ""))
         if failover_steps.LOSE_PRIMARY in self._completed and failover_steps.REJOIN not in self._completed:
             assert self.cluster is not None
             remedy = self.cluster.remedy("down", "removes it", purge=True)
-            aborted = RunError(f"{aborted.reason}. The cluster is not healthy", remedy=remedy)
+            abort_error = RunError(f"{abort_error.reason}. The cluster is not healthy", remedy=remedy)
         # Mark the run first: the process may be killed before the servers have stopped.
-        self.run.mark("failed", str(aborted))
+        self.run.mark("failed", str(abort_error))
         try:
-            self._release_resources(aborted)
+            self._release_resources(abort_error)
         except LabkitError as error:
             self.run.note(DrillCleanupFailed(reason=str(error)))
-        self.run.mark("failed", str(aborted))
+        self.run.mark("failed", str(abort_error))
 
     def __enter__(self) -> Self:
         return self
@@ -211,11 +213,11 @@ class FailoverDrill:
             replicas = [node.name for node in self._steps.cluster.nodes if node.name != self._steps.old.name]
             if to not in replicas:
                 raise BadInput(f"to: {to!r} is not a replica; the replicas are: {', '.join(replicas)}")
-        decided = self.run.events_of(CandidateChosen)
-        if not decided or decided[-1].chosen == to:
+        choices = self.run.events_of(CandidateChosen)
+        if not choices or choices[-1].chosen == to:
             return
         if self._steps is None or failover_steps.FENCE in self._completed:
-            print_notice(f"It is too late to choose {to}: this failover has continued with {decided[-1].chosen}.")
+            print_notice(f"It is too late to choose {to}: this failover has continued with {choices[-1].chosen}.")
         else:
             self._completed = [
                 step for step in self._completed if step not in (failover_steps.DECIDE, failover_steps.PREFLIGHT)
@@ -228,35 +230,41 @@ class FailoverDrill:
         elif step not in self._completed and not self.parameters.run_id:
             reason = f"{step}() can no longer be called: the drill is closed"
             raise ClusterError(reason, remedy=make_text_remedy("start a new drill"))
-        self._not_shown.append(step)
+        self._steps_since_last_look.append(step)
         return summarize_step(self.run, step)
 
     @interrupts.raise_on_sigterm()
     def _run_step(self, step: StepDefinition, **options: Any) -> None:
         assert self._steps is not None
-        missing = [
+        missing_steps = [
             earlier
             for earlier in failover_steps.TRIAL[: failover_steps.TRIAL.index(step)]
             if earlier not in self._completed
         ]
-        if missing:
-            raise ClusterError(f"{step}() cannot be called yet, and nothing was changed: {missing[0]}() comes first")
+        if missing_steps:
+            raise ClusterError(
+                f"{step}() cannot be called yet, and nothing was changed: {missing_steps[0]}() comes first"
+            )
         try:
             self._steps.run_step(step, **options)
         except BaseException as error:
             interrupted = isinstance(error, KeyboardInterrupt)
-            ending = f"ended with {type(error).__name__}{f': {error}' if str(error) else ''}"
+            outcome = f"ended with {type(error).__name__}{f': {error}' if str(error) else ''}"
             self._failure = (
-                f"{step}() was {interrupts.describe_interrupt(error)}" if interrupted else f"{step}() {ending}"
+                f"{step}() was {interrupts.describe_interrupt(error)}" if interrupted else f"{step}() {outcome}"
             )
             if step in failover_steps.FAILOVER:
                 # The survey of the replicas may be out of date, so the failover must start over.
-                self._completed = [taken for taken in self._completed if taken not in failover_steps.FAILOVER]
+                self._completed = [
+                    completed_step
+                    for completed_step in self._completed
+                    if completed_step not in failover_steps.FAILOVER
+                ]
             raise
         self._failure = ""
         self._completed.append(step)
-        if self._steps.facts is not None:
-            self.run.note_block(self._steps.facts)
+        if self._steps.trial_block is not None:
+            self.run.note_block(self._steps.trial_block)
 
     def _release_resources(self, error: BaseException | None = None) -> None:
         """Release the drill's resources. Later calls do nothing."""

@@ -22,54 +22,53 @@ from labkit.results.schema import LAB_KILLED
 from labkit.results.schema import trial_events as happened
 
 _OBSERVE_S = 0.5
-"""How long the writers are observed, so that the rate shown is the rate after the step."""
+"""How long to measure the write rate after a step, so that the frame shows the step's effect."""
 
 
-def build_animation_frame(trial: FailoverTrialSteps, last: StepDefinition) -> Frame:
-    """Return a frame that shows the servers and writers after the step `last`."""
+def build_animation_frame(trial: FailoverTrialSteps, last_step: StepDefinition) -> Frame:
+    """Return a frame that shows the servers and writers after the step `last_step`."""
     since_ns = trial.run.now_ns()
     time.sleep(_OBSERVE_S)
     writes, now_ns = client_write_log.read_writes(trial.run), trial.run.now_ns()
     acknowledged = writes[writes["outcome"] == "ok"]
-    per_s = float(acknowledged.loc[acknowledged["done_ns"] > since_ns, "rows"].sum()) * 1e9 / (now_ns - since_ns)
-    hanging = (writes["sqlstate"] == LAB_KILLED) & (writes["intent_ns"] < since_ns + _OBSERVE_S * 0.5e9)
-    to = (trial.load.serving,) if trial.load.serving else ()
-    writers = WriterStats(int(acknowledged["rows"].sum()), per_s, to, waiting=int(hanging.sum()))
+    rows_per_s = float(acknowledged.loc[acknowledged["done_ns"] > since_ns, "rows"].sum()) * 1e9 / (now_ns - since_ns)
+    in_flight = (writes["sqlstate"] == LAB_KILLED) & (writes["intent_ns"] < since_ns + _OBSERVE_S * 0.5e9)
+    target_nodes = (trial.load.serving,) if trial.load.serving else ()
+    writers = WriterStats(int(acknowledged["rows"].sum()), rows_per_s, target_nodes, waiting=int(in_flight.sum()))
     keys = audit.collect_distinct_keys(acknowledged)
-    primary = trial.new if _has_reached_step(last, failover_steps.PROMOTE) else trial.old
+    primary = trial.new if _has_reached_step(last_step, failover_steps.PROMOTE) else trial.old
     # Query the primary last; otherwise a replica could appear to be ahead of it.
     query_order = sorted(trial.cluster.nodes, key=lambda node: node.name == primary.name)
-    views = {node.name: _build_server_view(trial, node, keys, last) for node in query_order}
+    views = {node.name: _build_server_view(trial, node, keys, last_step) for node in query_order}
     servers = tuple(views[node.name] for node in trial.cluster.nodes)
-    story, hint = _build_caption(trial, last, writers, servers)
+    caption, hint = _build_caption(trial, last_step, writers, servers)
     return Frame(
         now_ns / 1e9,
-        story,
+        caption,
         hint,
         servers,
-        None if _has_reached_step(last, failover_steps.STOP_WRITING) else writers,
+        None if _has_reached_step(last_step, failover_steps.STOP_WRITING) else writers,
         noun="row",
     )
 
 
-def _has_reached_step(last: StepDefinition, step: StepDefinition) -> bool:
-    return failover_steps.TRIAL.index(last) >= failover_steps.TRIAL.index(step)
+def _has_reached_step(last_step: StepDefinition, step: StepDefinition) -> bool:
+    return failover_steps.TRIAL.index(last_step) >= failover_steps.TRIAL.index(step)
 
 
 def _build_server_view(
-    trial: FailoverTrialSteps, node: Node, acknowledged: audit.Keys, last: StepDefinition
+    trial: FailoverTrialSteps, node: Node, acknowledged: audit.Keys, last_step: StepDefinition
 ) -> ServerView:
-    is_old, has_rejoined = node.name == trial.old.name, last is failover_steps.REJOIN and trial.trial.rejoin
-    if (
-        is_old and _has_reached_step(last, failover_steps.LOSE_PRIMARY) and not has_rejoined
-    ):  # Do not query the failed primary, because the query may hang.
-        caption = "gone, and fenced" if _has_reached_step(last, failover_steps.FENCE) else "gone"
+    is_old, has_rejoined = node.name == trial.old.name, last_step is failover_steps.REJOIN and trial.trial.rejoin
+    # Do not query the failed primary, because the query may hang.
+    if is_old and _has_reached_step(last_step, failover_steps.LOSE_PRIMARY) and not has_rejoined:
+        caption = "gone, and fenced" if _has_reached_step(last_step, failover_steps.FENCE) else "gone"
         return ServerView(node.name, "primary", "dead", caption=caption, holds=("does not respond",))
     with contextlib.suppress(ClusterError, psycopg.Error), node.session() as connection:
-        position, present = sql.read_wal_position(connection), readback.read_rows(connection)[0]
-        missing_rows = len(np.setdiff1d(acknowledged, present))
-        primary = trial.new if _has_reached_step(last, failover_steps.REPOINT) else trial.old
-        streams = connection.execute("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'").rowcount > 0
+        position, present_keys = sql.read_wal_position(connection), readback.read_rows(connection)[0]
+        missing_rows = len(np.setdiff1d(acknowledged, present_keys))
+        primary = trial.new if _has_reached_step(last_step, failover_steps.REPOINT) else trial.old
+        is_streaming = connection.execute("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'").rowcount > 0
         is_replica = position.role == "replica"
         return ServerView(
             node.name,
@@ -77,7 +76,7 @@ def _build_server_view(
             wal_lsn=position.furthest,
             replayed_lsn=position.replayed if is_replica else None,
             follows=primary.name if is_replica else None,
-            wire="whole" if streams or not is_replica else "cut",
+            wire="whole" if is_streaming or not is_replica else "cut",
             has=len(acknowledged) - missing_rows,
             lacks=missing_rows,
             caption=f"replica of {primary.name}" if is_replica else "primary",
@@ -86,34 +85,36 @@ def _build_server_view(
 
 
 def _build_caption(
-    trial: FailoverTrialSteps, last: StepDefinition, writers: WriterStats, servers: tuple[ServerView, ...]
+    trial: FailoverTrialSteps, last_step: StepDefinition, writers: WriterStats, servers: tuple[ServerView, ...]
 ) -> tuple[RichText, RichText]:
     """Return the frame's caption and hint."""
     old, rate = trial.old.name, f"{writers.per_s:,.0f} rows a second"
-    if last is failover_steps.WRITE:
+    if last_step is failover_steps.WRITE:
         return (f"{old} acknowledges {rate}.",), ("The rows stream to the replicas.",)
-    if not _has_reached_step(last, failover_steps.DECIDE):
-        behind = [
+    if not _has_reached_step(last_step, failover_steps.DECIDE):
+        lag_notes = [
             f"{server.name} lacks {format_quantity(server.lacks, 'acknowledged row')}"
             for server in servers
             if server.lacks
         ]
-        hint = f"{', '.join(behind)}." if behind else "No replica lacks an acknowledged row."
+        hint = f"{', '.join(lag_notes)}." if lag_notes else "No replica lacks an acknowledged row."
         return (failure_span(f"{old} is gone."), " No client can write."), (hint,)
     new = trial.new.name
-    if not _has_reached_step(last, failover_steps.PROMOTE):
+    if not _has_reached_step(last_step, failover_steps.PROMOTE):
         return _build_replica_choice_caption(trial)
-    if not _has_reached_step(last, failover_steps.STOP_WRITING):
+    if not _has_reached_step(last_step, failover_steps.STOP_WRITING):
         is_followed = any(server.follows == new and server.wire == "whole" for server in servers)
-        if last is failover_steps.REPOINT and (left := ", ".join(trial.failover.left_behind)):
-            why = " ".join(
+        if last_step is failover_steps.REPOINT and (left_behind := ", ".join(trial.failover.left_behind)):
+            reasons = " ".join(
                 f"{error.reason[:1].upper()}{error.reason[1:]}." for error in trial.failover.left_behind.values()
             )
-            alone = "" if is_followed else f" New rows are on {new} alone."
-            return (f"{new} acknowledges {rate}, but ", failure_span(f"{left} cannot follow it.")), (why + alone,)
+            no_replica_note = "" if is_followed else f" New rows are on {new} alone."
+            return (f"{new} acknowledges {rate}, but ", failure_span(f"{left_behind} cannot follow it.")), (
+                reasons + no_replica_note,
+            )
         if (
             writers.per_s
-            and last is failover_steps.REPOINT
+            and last_step is failover_steps.REPOINT
             and is_followed
             and not trial.trial.replication.guaranteed_replicas
         ):
@@ -122,34 +123,33 @@ def _build_caption(
             return (success_span(f"Writes have resumed: {new} acknowledges {rate}."),), (
                 "But did every earlier row survive?",
             )
-        if not _has_reached_step(last, failover_steps.ROUTE):
+        if not _has_reached_step(last_step, failover_steps.ROUTE):
             return (f"{new} is the primary, and ", failure_span("writes have not resumed.")), (
                 f"The writers still connect to {old}.",
             )
         return (f"The writers reach {new}, and ", failure_span("their commits hang.")), (
             "Each commit waits for a replica.",
         )
-    if trial.facts is None:
+    if trial.trial_block is None:
         return ("The writers have stopped.",), ()
     audited = trial.run.events_of(happened.WritesAudited)[-1]
-    if last is failover_steps.REJOIN and trial.facts.rejoined:
-        back = (f"{old} is back, as a replica of {new}.",)
-        if not trial.facts.ghosts:
-            return back, (f"All rows of the old primary had been replicated to {new}.",)
-        harmless = " None had been acknowledged to a writer." if audited.verdict == "true" else ""
-        return back, (
-            f"{old} discarded {format_quantity(trial.facts.ghosts, 'row')} never replicated to {new}.{harmless}",
-        )
+    if last_step is failover_steps.REJOIN and trial.trial_block.rejoined:
+        caption = (f"{old} is back, as a replica of {new}.",)
+        if not trial.trial_block.ghosts:
+            return caption, (f"All rows of the old primary had been replicated to {new}.",)
+        ack_note = " None had been acknowledged to a writer." if audited.verdict == "true" else ""
+        discarded = format_quantity(trial.trial_block.ghosts, "row")
+        return caption, (f"{old} discarded {discarded} never replicated to {new}.{ack_note}",)
     if audited.verdict == "unknown":
         return ("Whether rows are lost is unknown.",), (audited.reason,)
-    checked = (f"{format_quantity(writers.confirmed, 'row was', 'rows were')} looked up on {new}.",)
+    lookup_hint = (f"{format_quantity(writers.confirmed, 'row was', 'rows were')} looked up on {new}.",)
     if audited.lost:
         return (
             failure_span(f"{format_quantity(audited.lost, 'acknowledged row is', 'acknowledged rows are')} lost."),
-        ), checked
+        ), lookup_hint
     return (
         success_span("No acknowledged row is lost.") if audited.verdict == "true" else failure_span(audited.reason),
-    ), checked
+    ), lookup_hint
 
 
 def _build_replica_choice_caption(trial: FailoverTrialSteps) -> tuple[RichText, RichText]:
@@ -157,16 +157,16 @@ def _build_replica_choice_caption(trial: FailoverTrialSteps) -> tuple[RichText, 
     decision = trial.failover.decision
     assert decision is not None
     assert decision.chosen is not None
-    new = decision.chosen
+    chosen = decision.chosen
     bytes_ahead = {
-        s.name: s.has - new.has for s in decision.survivors if s.name != new.name and s.answers and not s.stray
+        s.name: s.has - chosen.has for s in decision.survivors if s.name != chosen.name and s.answers and not s.stray
     }
     comparisons = [
         f"{name} has {format_quantity(abs(n), 'byte')} of WAL {'more' if n > 0 else 'less'}."
         if n
-        else f"{name} has as much."
+        else f"{name} has the same amount of WAL."
         for name, n in bytes_ahead.items()
     ]
     is_behind = any(n > 0 for n in bytes_ahead.values())
     verdict = failure_span(" Another replica received more WAL.") if is_behind else " No replica received more WAL."
-    return (bold_span(f"{new.name} is chosen."), verdict), (" ".join(comparisons),)
+    return (bold_span(f"{chosen.name} is chosen."), verdict), (" ".join(comparisons),)

@@ -30,18 +30,18 @@ def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
         ax = sheet.subplots()
         for node, line in rows.groupby("node", sort=False):
             ax.step(line["at_ms"], line["rows_per_s"], where="mid", label=str(node), **node_style(str(node)))
-        top = float(rows["rows_per_s"].max()) if len(rows) else 1.0
-        ax.set_ylim(0, top * 1.57)
+        peak_rate = float(rows["rows_per_s"].max()) if len(rows) else 1.0
+        ax.set_ylim(0, peak_rate * 1.57)
         flip_labels_ms = float(rows["at_ms"].max()) * 0.55 if len(rows) else np.inf
-        marks = {
+        labels_by_step = {
             event_class.default_kind(): event_class.mark for event_class in list_event_classes() if event_class.mark
         }
-        marked = [row for row in iter_rows(steps) if row.step in marks]
-        for position, row in enumerate(marked):
+        marked_steps = [row for row in iter_rows(steps) if row.step in labels_by_step]
+        for position, row in enumerate(marked_steps):
             ax.axvline(row.at_ms, color=GREY, linewidth=0.8)
             ax.annotate(
-                f"{marks[row.step]} {row.at_ms:,.0f} ms",
-                (row.at_ms, top * (1.5 - 0.1 * position)),
+                f"{labels_by_step[row.step]} {row.at_ms:,.0f} ms",
+                (row.at_ms, peak_rate * (1.5 - 0.1 * position)),
                 (4, 0) if row.at_ms < flip_labels_ms else (-4, 0),
                 textcoords="offset points",
                 color=BLACK,

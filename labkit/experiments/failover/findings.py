@@ -65,8 +65,8 @@ def read_trial(run: Run) -> TrialBlock:
 def find_skipped_better_replica(trial: TrialBlock) -> str | None:
     """Return the replica that had more WAL than the promoted one and could have been promoted instead, if any."""
     best = trial.choices.get("labkit")
-    behind = {row.node: row.behind_best_bytes or 0 for row in trial.decision}
-    return best if best in behind and behind[best] < behind.get(trial.new, 0) else None
+    lag_bytes = {row.node: row.behind_best_bytes or 0 for row in trial.decision}
+    return best if best in lag_bytes and lag_bytes[best] < lag_bytes.get(trial.new, 0) else None
 
 
 def _build_step_not_reached_error(run: Run, step: StepDefinition) -> RunUnreadable:
@@ -102,17 +102,17 @@ def _find_step_event(
     Some events are stored only as a timestamp in `trial`. These are rebuilt from that timestamp.
     """
     if event_class.fact:
-        at = None if trial is None else getattr(trial, event_class.fact)
-        return None if at is None else event_class(kind=event_class.default_kind(), t_ns=at)
+        at_ns = None if trial is None else getattr(trial, event_class.fact)
+        return None if at_ns is None else event_class(kind=event_class.default_kind(), t_ns=at_ns)
     return next((event for event in reversed(events) if isinstance(event, event_class)), None)
 
 
 def _read_fault_time_ns(run: Run) -> int:
     """Return the time of the fault from the run's events. Raises RunUnreadable if there was no fault yet."""
-    lost = run.events_of(happened.FaultInjected)
-    if not lost:
+    faults = run.events_of(happened.FaultInjected)
+    if not faults:
         raise _build_step_not_reached_error(run, LOSE_PRIMARY)
-    return lost[-1].at_ns
+    return faults[-1].at_ns
 
 
 def tabulate_step_times(run: Run) -> pd.DataFrame:
@@ -165,18 +165,18 @@ def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
 def writes_by_outcome(run: Run) -> pd.DataFrame:
     """Count transactions and rows by the outcome that the writer saw, next to the reference report's counts."""
     block, writes = read_trial(run), client_write_log.read_writes(run)
-    names = {
+    outcome_labels = {
         "ok": "acknowledged",
         "ok-with-warning": "acknowledged with a warning: local only",
         "fail": "refused",
         "unknown": "unknown: the connection ended first",
     }
     rows = {}
-    for name, label in names.items():
-        ended = writes[writes["outcome"] == name]
+    for outcome, label in outcome_labels.items():
+        matching_writes = writes[writes["outcome"] == outcome]
         rows[label] = {
-            "transactions": format_integer(len(ended)),
-            "rows": format_integer(len(audit.collect_distinct_keys(ended))),
+            "transactions": format_integer(len(matching_writes)),
+            "rows": format_integer(len(audit.collect_distinct_keys(matching_writes))),
         }
     not_connected = block.sqlstates.get(CANNOT_CONNECT, 0)
     rows["not sent: no connection"] = {"transactions": format_integer(not_connected), "rows": UNKNOWN}
@@ -211,8 +211,8 @@ def audit_all_servers(run: Run) -> dict[View, audit.Audit]:
     block = read_trial(run)
     by_view: dict[View, audit.Audit] = {"promoted": _audit_new_primary(run)}
     writes = client_write_log.read_writes(run)
-    others: tuple[View, ...] = ("other", "old")
-    for view in others:
+    other_views: tuple[View, ...] = ("other", "old")
+    for view in other_views:
         keys = audit.read_present_keys(run, view, block.block)
         if keys is not None:
             by_view[view] = audit.audit_writes(writes[writes["node"].astype(str) == block.old], keys)
@@ -233,14 +233,14 @@ def table(run: Run) -> pd.DataFrame:
 
 def list_lost_rows(run: Run, most: int = 20) -> pd.DataFrame:
     """Return the first `most` lost keys with their commits. Times count from the loss of the primary."""
-    block, lost_ms = read_trial(run).block, read_trial(run).fault_ns / 1e6
+    block, fault_ms = read_trial(run).block, read_trial(run).fault_ns / 1e6
     rows = audit.tabulate_lost_rows(run, _audit_new_primary(run), block).head(most)
     if "commit_lsn" in rows:
         rows = rows.assign(commit_lsn=rows["commit_lsn"].map(_format_commit_lsn))
-    names = {"intent_ms": "sent, ms after", "acknowledged_ms": "acknowledged, ms after"}
-    rows = rows.assign(**{name: (rows[name] - lost_ms).round(3) for name in names})
-    names |= {"commit_lsn": "commit LSN", "commit_utc": "committed"}
-    return rows.rename(columns=names).set_index("key")
+    column_labels = {"intent_ms": "sent, ms after", "acknowledged_ms": "acknowledged, ms after"}
+    rows = rows.assign(**{name: (rows[name] - fault_ms).round(3) for name in column_labels})
+    column_labels |= {"commit_lsn": "commit LSN", "commit_utc": "committed"}
+    return rows.rename(columns=column_labels).set_index("key")
 
 
 def unreplicated_transactions(run: Run) -> pd.DataFrame:
@@ -268,12 +268,20 @@ def unreplicated_transactions(run: Run) -> pd.DataFrame:
 def acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
     """Return the write rate around the outage: at_ms (the bin's middle, since the fault), node and rows_per_s."""
     block, writes = read_trial(run), client_write_log.read_writes(run)
-    ok = writes[writes["outcome"] == "ok"]
-    at = (ok["done_ns"] - block.fault_ns) / 1e6
-    near = at.between(-1000, ((block.first_after_ns or block.fault_ns) - block.fault_ns) / 1e6 + 1000)
-    bins = np.floor(at[near] / bin_ms).astype(int)
-    chosen = pd.DataFrame({"bin": bins, "node": ok.loc[near, "node"].astype(str), "rows": ok.loc[near, "rows"]})
-    summed = chosen.groupby(["bin", "node"], as_index=False)["rows"].sum()
+    acknowledged = writes[writes["outcome"] == "ok"]
+    since_fault_ms = (acknowledged["done_ns"] - block.fault_ns) / 1e6
+    near_outage = since_fault_ms.between(
+        -1000, ((block.first_after_ns or block.fault_ns) - block.fault_ns) / 1e6 + 1000
+    )
+    bins = np.floor(since_fault_ms[near_outage] / bin_ms).astype(int)
+    binned = pd.DataFrame(
+        {
+            "bin": bins,
+            "node": acknowledged.loc[near_outage, "node"].astype(str),
+            "rows": acknowledged.loc[near_outage, "rows"],
+        }
+    )
+    summed = binned.groupby(["bin", "node"], as_index=False)["rows"].sum()
     return pd.DataFrame(
         {
             "at_ms": (summed["bin"] + 0.5) * bin_ms,
@@ -305,12 +313,16 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def validity(run: Run) -> list[str]:
-    """Return a problem if the audit failed or has no verdict. Ignore a loss that the replication mode allows."""
+    """Return the reasons why the run is invalid: a failed or inconclusive audit, unless the mode allows the loss."""
     block = read_trial(run)
     audited = _audit_new_primary(run)
-    other = audit_all_servers(run).get("other") if find_skipped_better_replica(block) else None
-    # If the skipped replica had every row, synchronous replication worked, and the choice of replica caused the loss.
-    guarantee = Replication() if other is not None and other.verdict == "true" else block.replication
+    skipped_replica_audit = audit_all_servers(run).get("other") if find_skipped_better_replica(block) else None
+    # If a replica that was not promoted has every row, the choice of replica caused the loss, not the replication mode.
+    guarantee = (
+        Replication()
+        if skipped_replica_audit is not None and skipped_replica_audit.verdict == "true"
+        else block.replication
+    )
     is_valid = audited.verdict == "true" or audit.is_loss_allowed(audited, guarantee)
     return [] if is_valid else [f"the audit {VERDICT_DESCRIPTIONS[audited.verdict]}: {audited.reason}"]
 

@@ -1,4 +1,4 @@
-"""Parameters of `failover`, and those that it shares with other experiments in which the primary fails."""
+"""Parameters of the `failover` experiment, and their base class for other experiments in which the primary fails."""
 
 from __future__ import annotations
 

@@ -73,8 +73,10 @@ class DrillStatus:
     frame: Frame | None = None
 
     def __str__(self) -> str:
-        now = [f"{to_plain_text(self.frame.story)} {to_plain_text(self.frame.hint)}".strip()] if self.frame else []
-        return "\n".join([*map(str, self.summaries), *now])
+        current_state = (
+            [f"{to_plain_text(self.frame.story)} {to_plain_text(self.frame.hint)}".strip()] if self.frame else []
+        )
+        return "\n".join([*map(str, self.summaries), *current_state])
 
     def _repr_html_(self) -> str:
         lines = tuple(line for summary in self.summaries for line in summary)
@@ -86,10 +88,10 @@ class DrillStatus:
 
     def _ipython_display_(self) -> None:
         """Show the servers, and below them the events as text, which remains visible without JavaScript."""
-        stills = [CellOutput(build_replay_cell_output([Clip("", [self.frame])]))] if self.frame else []
-        done = [tag("li", f"{line.at_s:,.3f} s: {line.words}") for summary in self.summaries for line in summary]
-        story = to_plain_text(self.frame.story) if self.frame else ""
-        display_outputs([*stills, html_output(tag("ul", done) if done else "", story)])
+        diagrams = [CellOutput(build_replay_cell_output([Clip("", [self.frame])]))] if self.frame else []
+        event_items = [tag("li", f"{line.at_s:,.3f} s: {line.words}") for summary in self.summaries for line in summary]
+        caption = to_plain_text(self.frame.story) if self.frame else ""
+        display_outputs([*diagrams, html_output(tag("ul", event_items) if event_items else "", caption)])
 
     def _repr_pretty_(self, printer: Any, _: bool) -> None:
         printer.text(str(self))
@@ -116,5 +118,5 @@ def _fill_in_mode_and_level(event: Event, run: Run) -> Event:
 
 def _convert_event_to_lines(event: Event) -> list[SummaryLine]:
     at_s, took_ms = failover_steps.get_event_time_ns(event) / 1e9, getattr(event, "took_ms", None)
-    first, *more = event.describe().splitlines()
-    return [SummaryLine(at_s, first, took_ms), *(SummaryLine(at_s, text) for text in more)]
+    first, *continuation_lines = event.describe().splitlines()
+    return [SummaryLine(at_s, first, took_ms), *(SummaryLine(at_s, text) for text in continuation_lines)]

@@ -30,9 +30,9 @@ _CHART_BINS = 70
 
 
 def summarize_run(run: Run) -> Answer:
-    """Summarize the audit and the outage. Row counts do not depend on CPU use by other programs."""
+    """Summarize the audit and the outage. CPU load from other programs does not affect the row counts."""
     trial, audited = findings.read_trial(run), findings.audit_all_servers(run)["promoted"]
-    says, short = _describe_loss(audited)
+    loss_sentence, loss_phrase = _describe_loss(audited)
     outage = formatting.format_duration(trial.rto_ms)
     has_outage = trial.rto_ms is not None
     # Include synchronous_commit: `ANY 1` alone would suggest durability that `local` and `off` do not provide.
@@ -41,17 +41,19 @@ def summarize_run(run: Run) -> Answer:
     rows.append(
         KeyFigure(label="lost", measure="rows", value=None if audited.verdict == "unknown" else len(audited.lost))
     )
-    parts = ", ".join(
+    phase_times = ", ".join(
         f"{part.name} {formatting.format_number(part.value, 2)}" for part in _split_outage_into_phases(run)
     )
     rows.append(
-        KeyFigure(label="writes stopped", measure="ms", value=formatting.finite_or_none(trial.rto_ms), remark=parts)
+        KeyFigure(
+            label="writes stopped", measure="ms", value=formatting.finite_or_none(trial.rto_ms), remark=phase_times
+        )
     )
     return Answer(
         question=QUESTION,
-        says=says,
+        says=loss_sentence,
         adds=f"Writes stopped for {outage}." if has_outage else "How long writes stopped was not measured.",
-        short=f"{setting}: {short}" + f", {outage} without writes" * has_outage,
+        short=f"{setting}: {loss_phrase}" + f", {outage} without writes" * has_outage,
         setup=f"{trial.mode}, synchronous_commit = {trial.level}, {trial.fault}",
         rows=tuple(rows),
         doubts=tuple(_build_summary_warnings(run)),
@@ -85,8 +87,8 @@ def _build_summary_warnings(run: Run) -> list[Caveat]:
         phrase = f"The outage includes your time between notebook cells: the steps themselves took {steps_duration}"
         warnings.append(Caveat(phrase=phrase, tag=caveats.MANUAL_RUN_TAG))
     if in_flight := audit.count_in_flight(run):
-        have = format_quantity(in_flight, "transaction has", "transactions have")
-        warnings.append(Caveat(phrase=f"{have} no outcome: the load generator was killed", tag="writers killed"))
+        subject = format_quantity(in_flight, "transaction has", "transactions have")
+        warnings.append(Caveat(phrase=f"{subject} no outcome: the load generator was killed", tag="writers killed"))
     return warnings
 
 
@@ -95,21 +97,21 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp
     if audited.verdict == "unknown":
         return FollowUp(question="Why is the loss unknown?", answer=f"Because {audited.reason}.", section=_LOSS_SECTION)
     if not len(audited.lost):
-        checked = (
+        audit_scope = (
             f"All {format_quantity(audited.acknowledged or 0, 'acknowledged row')} "
             f"were looked up by key on {trial.new}."
         )
         caveat = "" if required_acks else " No commit waited for a replica, so another kill may lose some."
-        return FollowUp(question="How sure is this?", answer=checked + caveat, section=_LOSS_SECTION)
-    why = f"Commits had to wait for {format_quantity(required_acks, 'replica')}, yet {trial.new} lacks them"
-    why = why if required_acks else "No commit waited for a replica"
-    # Blame the disconnection only if it affected every replica; otherwise an up-to-date one could have been promoted.
-    if better := findings.find_skipped_better_replica(trial):
-        why += f": {better} had received more WAL but was not promoted"
+        return FollowUp(question="How sure is this?", answer=audit_scope + caveat, section=_LOSS_SECTION)
+    reason = f"Commits had to wait for {format_quantity(required_acks, 'replica')}, yet {trial.new} lacks them"
+    reason = reason if required_acks else "No commit waited for a replica"
+    # Name the disconnection as the cause only if it hit every replica; otherwise an up-to-date one was available.
+    if better_replica := findings.find_skipped_better_replica(trial):
+        reason += f": {better_replica} had received more WAL but was not promoted"
     elif trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):
         replicas = "the replicas" if len(trial.decision) > 1 else "the replica"
-        why += f", and this test disconnects {replicas} {run.parameters.get('behind_s')} s before the kill"
-    return FollowUp(question="Why were rows lost?", answer=f"{why}.", section=_LOSS_SECTION)
+        reason += f", and this test disconnects {replicas} {run.parameters.get('behind_s')} s before the kill"
+    return FollowUp(question="Why were rows lost?", answer=f"{reason}.", section=_LOSS_SECTION)
 
 
 def _suggest_other_mode(trial: TrialBlock, audited: audit.Audit) -> FollowUp:
@@ -135,12 +137,12 @@ def _explain_replica_choice(run: Run, trial: TrialBlock) -> FollowUp:
         text += f" With {'another' if len(trial.decision) > 2 else 'the other'} replica {would_lose} would be lost."
     elif len(trial.decision) == 1:
         text += " There was no other replica."
-    others = [
+    differing_choices = [
         f"{manager} would {f'choose {name}' if name else 'refuse to promote any replica'}"
         for manager, name in trial.choices.items()
         if name != trial.new
     ]
-    text += f" {', '.join(others)}." if others else ""
+    text += f" {', '.join(differing_choices)}." if differing_choices else ""
     return FollowUp(question="Did the choice of replica matter?", answer=text, section="Who took over?")
 
 
@@ -161,9 +163,9 @@ def _build_summary_notes(run: Run, trial: TrialBlock, audited: audit.Audit) -> l
     if repointed and not any(event.followers for event in repointed):
         notes.append(f"No replica was left to follow {trial.new}: until one is back, new rows are on one server only.")
     if trial.ghosts:
-        how = "replaced its data" if trial.rejoined == "a copy" else "ran there"
-        until = f", until {trial.rejoined} {how}" if trial.rejoined else ""
-        notes.append(f"{format_quantity(trial.ghosts, 'row')} existed only on the old primary{until}.")
+        rejoin_effect = "replaced its data" if trial.rejoined == "a copy" else "ran there"
+        until_clause = f", until {trial.rejoined} {rejoin_effect}" if trial.rejoined else ""
+        notes.append(f"{format_quantity(trial.ghosts, 'row')} existed only on the old primary{until_clause}.")
     return notes
 
 
@@ -173,44 +175,57 @@ def _split_outage_into_phases(run: Run) -> list[Segment]:
     if trial.last_before_ns is None or trial.first_after_ns is None:
         return []
     begin, end = ((ns - trial.fault_ns) / 1e6 for ns in (trial.last_before_ns, trial.first_after_ns))
-    at = findings.load_step_times(run).set_index("step")["at_ms"]
-    ends = {name: min(max(float(at[kind]), begin), end) for kind, name in _PHASE_LABELS.items() if kind in at}
-    ends["first new row"] = end
-    lengths = (after - before for before, after in itertools.pairwise([begin, *ends.values()]))
-    return [Segment(name, ms, formatting.format_duration(ms)) for name, ms in zip(ends, lengths, strict=True) if ms > 0]
+    step_times_ms = findings.load_step_times(run).set_index("step")["at_ms"]
+    phase_ends_ms = {
+        name: min(max(float(step_times_ms[kind]), begin), end)
+        for kind, name in _PHASE_LABELS.items()
+        if kind in step_times_ms
+    }
+    phase_ends_ms["first new row"] = end
+    lengths = (after - before for before, after in itertools.pairwise([begin, *phase_ends_ms.values()]))
+    return [
+        Segment(name, ms, formatting.format_duration(ms))
+        for name, ms in zip(phase_ends_ms, lengths, strict=True)
+        if ms > 0
+    ]
 
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Chart acknowledged rows per second around the fault, with lost rows in red, above the phases of the outage."""
     trial, audited = findings.read_trial(run), findings.audit_all_servers(run)["promoted"]
     writes = client_write_log.read_writes(run)
-    ok = writes[writes["outcome"] == "ok"]
-    if not len(ok):
+    acknowledged = writes[writes["outcome"] == "ok"]
+    if not len(acknowledged):
         return None
-    at = ((ok["done_ns"] - trial.fault_ns) / 1e9).to_numpy()
-    lost = np.isin(ok["key"], audited.lost)
+    times_s = ((acknowledged["done_ns"] - trial.fault_ns) / 1e9).to_numpy()
+    is_lost = np.isin(acknowledged["key"], audited.lost)
     resumed_s = ((trial.first_after_ns or trial.fault_ns) - trial.fault_ns) / 1e9
-    since = min(0.0, float(at[lost].min())) if lost.any() else 0.0
-    margin_s = max(0.5, (resumed_s - since) / 2)
-    low, high = max(since - margin_s, float(at.min())), min(resumed_s + margin_s, float(at.max()))
-    step = max(high - low, 1e-3) / _CHART_BINS
-    edges = step * np.arange(np.ceil(low / step), np.floor(high / step) + 1)
-    old = (ok["node"].astype(str) == trial.old).to_numpy()
+    loss_s = min(0.0, float(times_s[is_lost].min())) if is_lost.any() else 0.0
+    margin_s = max(0.5, (resumed_s - loss_s) / 2)
+    low = max(loss_s - margin_s, float(times_s.min()))
+    high = min(resumed_s + margin_s, float(times_s.max()))
+    bin_s = max(high - low, 1e-3) / _CHART_BINS
+    edges = bin_s * np.arange(np.ceil(low / bin_s), np.floor(high / bin_s) + 1)
+    on_old = (acknowledged["node"].astype(str) == trial.old).to_numpy()
 
-    def bin_rows_per_second(chosen: np.ndarray[tuple[int], np.dtype[np.bool_]]) -> list[float]:
-        return list(np.histogram(at[chosen], edges, weights=ok["rows"].to_numpy()[chosen])[0] / step)
+    def bin_rows_per_second(mask: np.ndarray[tuple[int], np.dtype[np.bool_]]) -> list[float]:
+        return list(np.histogram(times_s[mask], edges, weights=acknowledged["rows"].to_numpy()[mask])[0] / bin_s)
 
     if len(edges) < 2:
         return None
-    x = list(edges[:-1] + step / 2)
-    series = [Series(f"kept, old primary {trial.old}", x, bin_rows_per_second(old & ~lost), "blue", "columns")]
-    series.append(Series(f"kept, new primary {trial.new}", x, bin_rows_per_second(~old & ~lost), "sky", "columns"))
+    x = list(edges[:-1] + bin_s / 2)
+    series = [Series(f"kept, old primary {trial.old}", x, bin_rows_per_second(on_old & ~is_lost), "blue", "columns")]
+    series.append(
+        Series(f"kept, new primary {trial.new}", x, bin_rows_per_second(~on_old & ~is_lost), "sky", "columns")
+    )
     marks = [Annotation("fault", x=0.0)]
-    if lost.any():
+    if is_lost.any():
         # Draw the lost rows first, at the full height of their bin; the surviving rows are drawn over them.
-        totals = np.where(np.array(bin_rows_per_second(lost)) > 0, bin_rows_per_second(old | lost), 0.0)
+        totals = np.where(np.array(bin_rows_per_second(is_lost)) > 0, bin_rows_per_second(on_old | is_lost), 0.0)
         series.insert(0, Series("lost", x, list(totals), "red", "columns"))
-        marks.append(Annotation(f"{len(audited.lost):,} lost", x=since, until=float(at[lost].max()), tone="red"))
+        marks.append(
+            Annotation(f"{len(audited.lost):,} lost", x=loss_s, until=float(times_s[is_lost].max()), tone="red")
+        )
     time = Axis("time since the primary was lost", "s", low=float(edges[0]), high=float(edges[-1]))
     plot = Plot("Acknowledged rows per second", series, time, Axis(unit="rows/s"), marks, height=12)
     phases = _split_outage_into_phases(run)

@@ -62,14 +62,14 @@ def run_trial(
     with FailoverTrialSteps(trial, cluster, run, generators, sampler) as trial_steps:
         for step in failover_steps.TRIAL:
             trial_steps.run_step(step)
-    assert trial_steps.facts is not None
-    return trial_steps.facts
+    assert trial_steps.trial_block is not None
+    return trial_steps.trial_block
 
 
 class FailoverTrialSteps:
     """A trial on a healthy cluster, run step by step: call `run_step` for each of `failover_steps.TRIAL` in order.
 
-    As a context manager, it stops all writers on exit. `facts` holds the trial's results once `read_back` has run.
+    As a context manager, it stops all writers on exit. `read_back` stores the results in `trial_block`.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class FailoverTrialSteps:
         self.trial, self.cluster, self.run, self.generators = trial, cluster, run, generators
         self._sampler = sampler
         self.old = cluster.primary()
-        self.facts: TrialBlock | None = None
+        self.trial_block: TrialBlock | None = None
         self._load: WriteLoad | None = None
         self._failover: FailoverSteps | None = None
         self._readers: surviving_replicas.Sessions = {}
@@ -121,22 +121,22 @@ class FailoverTrialSteps:
 
     def lose_primary(self) -> None:
         """Let replicas fall behind if the fault requires it, inject the fault, and wait until it is detected."""
-        known: dict[str, Any] = {"replication": self.trial.replication}
-        if self._recorder.done is None:  # An interrupted attempt may have injected the fault already.
+        last_known_state: dict[str, Any] = {"replication": self.trial.replication}
+        if self._recorder.fault_timing is None:  # An interrupted attempt may have injected the fault already.
             replicas = self.cluster.replicas()
-            with FailureDetector(self.old, replicas) as watch:
+            with FailureDetector(self.old, replicas) as detector:
                 surviving_replicas.connect_to_responsive_nodes(replicas, self._readers)
                 self._let_replicas_fall_behind()
                 self._sampler.sample_now()  # A server's resource usage cannot be read after it is killed.
-                watch.probe()
+                detector.probe()
                 self._recorder.record_fault(self.old, faults.inject(self.old, self.trial.fault.does))
-                reason = watch.wait_for_failure(_DEADLINE_S)
+                reason = detector.wait_for_failure(_DEADLINE_S)
                 self._recorder.record_step(happened.FailureDetected, node=self.old.name, reason=reason)
-                known = {"primary_lsn": watch.primary_lsn, "replication": watch.replication}
-                known["timeline"] = watch.timeline
-                known["sessions"] = watch.take_sessions()
+                last_known_state = {"primary_lsn": detector.primary_lsn, "replication": detector.replication}
+                last_known_state["timeline"] = detector.timeline
+                last_known_state["sessions"] = detector.take_sessions()
         self._failover = FailoverSteps(
-            self.cluster, self.old, self.trial.policy, log=self._recorder.record_event, **known
+            self.cluster, self.old, self.trial.policy, log=self._recorder.record_event, **last_known_state
         )
 
     def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> None:
@@ -153,12 +153,11 @@ class FailoverTrialSteps:
 
         Also read the rows that one other replica had before repointing, to show what promoting it would have lost.
         """
-        others, snapshot = self._list_unpromoted_replicas(), None
+        unpromoted, snapshot = self._list_unpromoted_replicas(), None
         with contextlib.suppress(ClusterError, psycopg.Error):  # The failover skips a failed replica.
-            for node, received in others[:1]:
-                surviving_replicas.connect_to_responsive_nodes(
-                    [node], self._readers
-                )  # Reconnect if the replica was restarted.
+            for node, received in unpromoted[:1]:
+                # Reconnect if the replica was restarted.
+                surviving_replicas.connect_to_responsive_nodes([node], self._readers)
                 snapshot = readback.ReplicaSnapshot(node, received, _DEADLINE_S, self._readers.pop(node.name, None))
         self.failover.repoint()
         self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
@@ -178,25 +177,25 @@ class FailoverTrialSteps:
         """Read the new primary's rows, and audit every write in the ledger against them."""
         recorder, decision, read_ns = self._recorder, self.failover.decision, self.run.now_ns()
         assert decision is not None
-        assert recorder.done is not None
+        assert recorder.fault_timing is not None
         recorder.read_primary(self.new)
-        facts = recorder.audit_block(self.load, self.old, self.new, read_ns)
-        times_ns = {happened.FaultInjected.default_kind(): recorder.done.first_ns} | self.failover.times_ns
+        audited_fields = recorder.audit_block(self.load, self.old, self.new, read_ns)
+        times_ns = {happened.FaultInjected.default_kind(): recorder.fault_timing.first_ns} | self.failover.times_ns
         times = {f"{step}_ns": at_ns - self.run.epoch_ns for step, at_ns in times_ns.items()}
-        self.facts = TrialBlock(
-            **facts,
+        self.trial_block = TrialBlock(
+            **audited_fields,
             decision=decision.table(),
             choices=decision.choices,
             overridden=list(decision.refusals),
             times=times,
             promoted_ns=times[f"{failover_steps.PROMOTE}_ns"],
-            lost_late=audit.count_lost_after_fault(recorder.writes, recorder.judged.lost, recorder.fault_ns)
-            if recorder.done.last_ns
+            lost_late=audit.count_lost_after_fault(recorder.writes, recorder.audited.lost, recorder.fault_ns)
+            if recorder.fault_timing.last_ns
             else None,
         )
         if "other" in recorder.views:
             to_old_primary = recorder.writes[recorder.writes["node"].astype(str) == self.old.name]
-            self.facts = self.facts.changed(
+            self.trial_block = self.trial_block.changed(
                 other_lost=len(audit.audit_writes(to_old_primary, recorder.views["other"][1]).lost)
             )
 
@@ -209,7 +208,7 @@ class FailoverTrialSteps:
     @connection_reuse.reuse_connections()
     def _rejoin_old_primary(self) -> None:
         decision = self.failover.decision
-        assert self.facts is not None
+        assert self.trial_block is not None
         assert decision is not None
         assert decision.chosen is not None
         if "old" not in self._recorder.views:  # An interrupted attempt may have read the rows already.
@@ -224,7 +223,7 @@ class FailoverTrialSteps:
             unreplicated_rows.record_unreplicated_rows(self.run, self.trial.block, unreplicated)
             self._recorder.views["old"] = (self.old.name, old_rows[0], old_rows[1])
             readback.record_rows(self.run, self.trial.block, "old", *self._recorder.views["old"])
-            self.facts = self.facts.changed(views=list(self._recorder.views), ghosts=rows)
+            self.trial_block = self.trial_block.changed(views=list(self._recorder.views), ghosts=rows)
         # A replica with more WAL than the new primary cannot follow it, and must be rejoined too.
         for ahead in rules.list_replicas_ahead_of(decision.chosen, decision.survivors):
             if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):
@@ -233,7 +232,7 @@ class FailoverTrialSteps:
             self.cluster, self.old, self.new, self.trial.replication, _DEADLINE_S, self._recorder.record_event
         )
         self.cluster.wait_for_catchup(_DEADLINE_S)
-        self.facts = self.facts.changed(rejoined=method, back_ns=self.run.now_ns())
+        self.trial_block = self.trial_block.changed(rejoined=method, back_ns=self.run.now_ns())
 
     def close(self) -> None:
         """Stop the writers and close all connections. Commits that still wait for a replica get no outcome."""
@@ -275,15 +274,15 @@ class FailoverTrialSteps:
             self._readers.popitem()[1].close()
 
     def _let_replicas_fall_behind(self) -> None:
-        """Stop all replicas, or a random one, from receiving WAL `behind_s` before the fault. This is not undone."""
+        """Stop the WAL receiver of all replicas, or of a random one, and wait `behind_s`. It stays stopped."""
         if not self.trial.fault.behind:
             return
         replicas = self.cluster.replicas()
-        everyone = self.trial.fault.behind == "all"
-        held = replicas if everyone else [random.Random(self.trial.seed).choice(replicas)]
-        for node in held:
+        affects_all = self.trial.fault.behind == "all"
+        lagging = replicas if affects_all else [random.Random(self.trial.seed).choice(replicas)]
+        for node in lagging:
             faults.stop_wal_receiver(node, _DEADLINE_S)
-        self._recorder.record_step(happened.ReplicasHeldBack, nodes=[node.name for node in held])
+        self._recorder.record_step(happened.ReplicasHeldBack, nodes=[node.name for node in lagging])
         time.sleep(self.trial.p.behind_s)
 
     def _list_unpromoted_replicas(self) -> list[tuple[Node, int | None]]:

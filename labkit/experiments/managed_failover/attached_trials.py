@@ -79,12 +79,12 @@ def run_attached_trials(p: ManagedFailover) -> Run:
         if p.fault_command
         else Progress("watching", p.trials * p.watched_s, "s") as bar,
     ):
-        declared = MANAGER_DECLARATIONS[EXTERNAL_MANAGER]
+        declaration = MANAGER_DECLARATIONS[EXTERNAL_MANAGER]
         run.update(
             planned={f"{EXTERNAL_MANAGER} {DEFAULT_PRESET} {fault.fault} {replication}/{replication.level}": p.trials},
             managers=[
                 ManagerPreset(
-                    manager=EXTERNAL_MANAGER, preset=DEFAULT_PRESET, title=declared.title, store=declared.store
+                    manager=EXTERNAL_MANAGER, preset=DEFAULT_PRESET, title=declaration.title, store=declaration.store
                 )
             ],
             faults=[fault],
@@ -133,11 +133,13 @@ def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress)
 def _stop_and_audit(observer: TrialObserver, cluster: Cluster) -> ManagedFailoverBlock:
     """Stop the writers, read their rows back, and return the audited trial."""
     observer.stop_writers(observer.load)
-    last, why_none = _wait_for_primary(cluster)
+    final_primary, why_no_primary = _wait_for_primary(cluster)
     for node in map(cluster.node, observer.claims.current_primaries()):
-        if node is not last:
+        if node is not final_primary:
             observer.read_other_primary(node)
-    return observer.read_back(last, why_none, manager=EXTERNAL_MANAGER, preset=DEFAULT_PRESET, timings={}, phases=[])
+    return observer.read_back(
+        final_primary, why_no_primary, manager=EXTERNAL_MANAGER, preset=DEFAULT_PRESET, timings={}, phases=[]
+    )
 
 
 def _wait_for_primary(cluster: Cluster) -> tuple[Node | None, str]:
@@ -153,8 +155,8 @@ def _wait_for_primary(cluster: Cluster) -> tuple[Node | None, str]:
 
 def list_user_commands(p: ManagedFailover) -> list[UserShellCommand]:
     """Return the fault command and then the repair command, omitting any that is not set."""
-    given = {"fault_command": p.fault_command, "repair_command": p.repair_command}
-    return [UserShellCommand(name, text, p.command_s) for name, text in given.items() if text]
+    commands = {"fault_command": p.fault_command, "repair_command": p.repair_command}
+    return [UserShellCommand(name, text, p.command_s) for name, text in commands.items() if text]
 
 
 class UserCommandTrial:
@@ -192,7 +194,7 @@ class UserCommandTrial:
                     self._build_command_environment() | build_node_environment("LABKIT_PRIMARY", observer.old)
                 )
                 self._keep_writing_during_fault(tail)
-                if observer.old.name in (claiming := observer.claims.current_primaries()) and len(claiming) > 1:
+                if observer.old.name in (primaries := observer.claims.current_primaries()) and len(primaries) > 1:
                     observer.read_other_primary(observer.old)  # Read it now, because the repair may rewind it.
             except BaseException:
                 self._repair_after_abort()
@@ -224,20 +226,20 @@ class UserCommandTrial:
         deadline, rows, claims = time.monotonic() + p.command_s, 0, (1, [observer.old.name])
         acknowledged_ns = [observer.fault_ns]
         while (now := time.monotonic()) < deadline:
-            now_ns, ended = (
-                observer.run.now_ns(),
-                [entry for entry in tail.read_new() if entry.kind != client_write_log.INTENT],
-            )
+            now_ns = observer.run.now_ns()
+            outcomes = [entry for entry in tail.read_new() if entry.kind != client_write_log.INTENT]
             # Use the writers' timestamps, because a stall may have begun and ended while fault_command was running.
             acknowledged_ns = sorted(
-                [acknowledged_ns[-1], *(entry.t_ns for entry in ended if entry.kind == client_write_log.OK)]
+                [acknowledged_ns[-1], *(entry.t_ns for entry in outcomes if entry.kind == client_write_log.OK)]
             )
             pause_ns = max(later - earlier for earlier, later in itertools.pairwise([*acknowledged_ns, now_ns]))
             rows += len(acknowledged_ns) - 1
             new_claims = sum(claim.from_ns > observer.fault_ns for claim in observer.claims.list_claims())
-            before, claims = claims, (1 + new_claims, observer.claims.current_primaries())
-            stopped = pause_ns / 1e9 > _STALL_S + p.think_s or any(entry.kind != client_write_log.OK for entry in ended)
-            if stopped or claims != before or not claims[1]:
+            previous_claims, claims = claims, (1 + new_claims, observer.claims.current_primaries())
+            writes_stalled = pause_ns / 1e9 > _STALL_S + p.think_s or any(
+                entry.kind != client_write_log.OK for entry in outcomes
+            )
+            if writes_stalled or claims != previous_claims or not claims[1]:
                 deadline = now + p.outage_s if last_disruption is None else deadline
                 last_disruption, rows = now, 0
             elif last_disruption is not None and now - last_disruption >= p.after_s and rows > p.writers:
@@ -290,7 +292,7 @@ class UserCommandTrial:
             self.back_ns = observer.run.now_ns()
             observer.load.wait_acknowledged(p.writers + 1, p.return_s)
         except WaitTimeout as error:
-            check = "check repair_command" if self._repair else "specify a repair_command"
-            error.remedies = (make_text_remedy(check), make_text_remedy("raise return_s"))
+            hint = "check repair_command" if self._repair else "specify a repair_command"
+            error.remedies = (make_text_remedy(hint), make_text_remedy("raise return_s"))
             raise
         observer.run.note(events.ClusterHealthy(block=observer.block))

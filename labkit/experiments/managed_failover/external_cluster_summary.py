@@ -31,29 +31,29 @@ def uses_own_cluster(run: Run) -> bool:
     return bool(run.parameters.get("fault_command") or run.parameters.get("through"))
 
 
-def adapt_summary_to_own_cluster(run: Run, general: Answer) -> Answer:
-    """Adapt `general`, the summary that any manager would get, to the user's own cluster."""
+def adapt_summary_to_own_cluster(run: Run, general_summary: Answer) -> Answer:
+    """Rewrite the standard summary of a run so that it describes the user's own cluster."""
     (result,), through = iter_rows(summarize_by_manager_and_fault(run)), run.parameters.get("through")
     outage = _format_outage(result.rto_p50_ms)
     if not result.timed or math.isinf(result.rto_p50_ms):
-        says = "Writes did not come back." if result.timed else "How long writes stopped is unknown."
+        heading = "Writes did not come back." if result.timed else "How long writes stopped is unknown."
     elif not trials(run)["failed_over"].any() and result.rto_max_ms <= PAUSE_NS / 1e6:
-        says = f"Writes continued: their longest pause took {_format_outage(result.rto_max_ms)}."
+        heading = f"Writes continued: their longest pause took {_format_outage(result.rto_max_ms)}."
     elif result.timed == 1:
-        says = f"Writes stopped for {outage}."
+        heading = f"Writes stopped for {outage}."
     else:
         longest = _format_outage(result.rto_max_ms)
-        says = f"Writes stopped for {outage} (median of {result.timed} trials; longest: {longest})."
-    lost, split_brain, _ = general.next
-    return general.changed(
+        heading = f"Writes stopped for {outage} (median of {result.timed} trials; longest: {longest})."
+    lost, split_brain, _ = general_summary.next
+    return general_summary.changed(
         question=QUESTION,
-        says=says,
+        says=heading,
         short=f"no writes for {outage}" if math.isfinite(result.rto_p50_ms) else "outage unknown",
         setup=f"{result.mode}/{result.level}" + f", through {through}" * bool(through),
-        rows=[row.changed(label="your cluster", **_get_median_outage_with_ci(result)) for row in general.rows],
+        rows=[row.changed(label="your cluster", **_get_median_outage_with_ci(result)) for row in general_summary.rows],
         doubts=[
             *_build_summary_warnings(run, result),
-            *(each for each in general.doubts if each.tag in ("no end", "no writes")),
+            *(warning for warning in general_summary.doubts if warning.tag in ("no end", "no writes")),
         ],
         next=(lost, split_brain, _build_longest_outage_follow_up(result)),
         notes=[f"Times exclude the {format_quantity(result.disturbed, 'trial')} that other programs disturbed."]
@@ -69,20 +69,20 @@ def _get_median_outage_with_ci(result: Any) -> dict[str, float | None]:
 
 
 def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
-    warnings, tried = [], format_quantity(result.trials, "trial")
-    if stayed := int((~trials(run)["failed_over"]).sum()):
-        warnings.append(Caveat(phrase=f"In {stayed} of {tried} no other server became primary", tag="no failover"))
-    # For each outage that ended after the repair began, record whether it also started after that time.
-    late = [
+    warnings, trial_count = [], format_quantity(result.trials, "trial")
+    if count := int((~trials(run)["failed_over"]).sum()):
+        warnings.append(Caveat(phrase=f"In {count} of {trial_count} no other server became primary", tag="no failover"))
+    # This list has one entry per outage that ended after the repair began: True if it also started after that.
+    began_after_repair = [
         (block.last_before_ns or 0) > block.healed_ns
         for block in run.blocks_of(ManagedFailoverBlock)
         if block.healed_ns is not None and block.healed_ns < (block.first_after_ns or 0)
     ]
-    if lasted := late.count(False):
-        phrase = f"In {lasted} of {tried} the outage lasted into the repair: it includes labkit's delay before it"
+    if count := began_after_repair.count(False):
+        phrase = f"In {count} of {trial_count} the outage lasted into the repair: it includes the wait for the repair"
         warnings.append(Caveat(phrase=phrase, tag="until repair"))
-    if caused := late.count(True):
-        phrase = f"In {caused} of {tried} the longest pause came after the repair began, not with the fault"
+    if count := began_after_repair.count(True):
+        phrase = f"In {count} of {trial_count} the longest pause came after the repair began, not with the fault"
         warnings.append(Caveat(phrase=phrase, tag="in repair"))
     if result.timed and math.isnan(result.rto_low_ms):
         warnings.append(
@@ -98,13 +98,13 @@ def _build_longest_outage_follow_up(result: Any) -> FollowUp:
     text = "Unknown: no trial was timed."
     if result.timed:
         # None of the n trials had a longer outage, so use the upper confidence bound for 0 events in n trials.
-        longer = formatting.format_percent(proportion_upper_bound(0, result.timed), math.ceil)
+        longer_share = formatting.format_percent(proportion_upper_bound(0, result.timed), math.ceil)
         text = f"The shortest outage took {_format_outage(result.rto_min_ms)}."
         if math.isfinite(result.rto_max_ms):
             longest = (
                 f"The longest of {format_quantity(result.timed, 'outage')} took {_format_outage(result.rto_max_ms)}."
             )
-            text = f"{longest} Up to {longer} of such outages could take longer."
+            text = f"{longest} Up to {longer_share} of such outages could take longer."
     return FollowUp(question="How long can an outage last?", answer=text, section="How long could nobody write?")
 
 
@@ -121,19 +121,21 @@ def build_outage_per_trial_chart(run: Run) -> Chart | None:
     if not timed:
         return None
     indexes = np.linspace(0, len(timed) - 1, min(len(timed), _MAX_BARS)).round().astype(int)
-    some = f"; {len(indexes)} of {len(timed)} trials, from the shortest to the longest" * (len(indexes) < len(timed))
+    selection_note = f"; {len(indexes)} of {len(timed)} trials, from the shortest to the longest" * (
+        len(indexes) < len(timed)
+    )
     bars = [_build_trial_bar(timed[index]) for index in indexes]
-    return BarChart("The outage in each trial", bars, f"time without an acknowledged row{some}")
+    return BarChart("The outage in each trial", bars, f"time without an acknowledged row{selection_note}")
 
 
 def _build_trial_bar(trial: Any) -> Bar:
     parts = []
-    if np.isfinite(later := trial.client_ms):
-        first = trial.rto_ms - later
-        reach = "until writers reach it" + " through your proxy" * trial.through
+    if np.isfinite(client_delay_ms := trial.client_ms):
+        server_outage_ms = trial.rto_ms - client_delay_ms
+        client_label = "until writers reach it" + " through your proxy" * trial.through
         parts = [
-            Segment("until a primary takes writes", first, _format_outage(first), "blue"),
-            Segment(reach, later, _format_outage(later), "sky"),
+            Segment("until a primary takes writes", server_outage_ms, _format_outage(server_outage_ms), "blue"),
+            Segment(client_label, client_delay_ms, _format_outage(client_delay_ms), "sky"),
         ]
-    lost = f"{format_quantity(trial.lost, 'row')} lost" * bool(trial.lost)
-    return Bar(f"trial {trial.block}", trial.rto_ms, _format_outage(trial.rto_ms), lost, parts=parts)
+    loss_note = f"{format_quantity(trial.lost, 'row')} lost" * bool(trial.lost)
+    return Bar(f"trial {trial.block}", trial.rto_ms, _format_outage(trial.rto_ms), loss_note, parts=parts)

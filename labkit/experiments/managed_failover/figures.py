@@ -49,10 +49,11 @@ _NO_OUTAGE = "None of these faults stopped writes."
 def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) -> Sheet:
     """Plot the outage of every manager and preset, with one panel per fault and the shortest outage first.
 
-    `trials` and `cells` come from `findings`. With `fatal`, show the faults that the old primary did not survive;
-    otherwise those that it survived but that still stopped writes. Bars are median outages, split into the phases that
-    the manager logged. Dots are single trials, and brackets the documented range. Restarts have their own bars, and the
-    built-in failover comes last.
+    `trials` and `cells` come from `findings`. With `fatal`, show the faults that took the old primary down. Otherwise
+    show the faults that left it running but still stopped writes.
+
+    Bars are median outages, split into the phases that the manager logged. Dots are single trials, and brackets show
+    the documented range. Trials in which the primary was restarted get their own bars. The built-in failover is last.
     """
     shown = cells[(cells["fatal"] == fatal) & cells["stopped"] & (cells["timed"] > 0)]
     timed = trials[~trials["disturbed"] & trials["rto_ms"].notna()]
@@ -70,9 +71,12 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
             return _build_placeholder_figure(
                 _NO_OUTAGE if of_kind["timed"].any() else "How long writes stopped is unknown: see the table."
             )
-        lanes = [len(arms) for arms in panels.values()]
-        sheet = Sheet(figsize=(WIDTH_IN, _ROW_HEIGHT_IN * sum(lanes) + 0.45 * len(lanes) + 0.9), layout="constrained")
-        axes = sheet.subplots(len(lanes), 1, sharex=True, squeeze=False, height_ratios=lanes)[:, 0]
+        bars_per_panel = [len(arms) for arms in panels.values()]
+        sheet = Sheet(
+            figsize=(WIDTH_IN, _ROW_HEIGHT_IN * sum(bars_per_panel) + 0.45 * len(bars_per_panel) + 0.9),
+            layout="constrained",
+        )
+        axes = sheet.subplots(len(bars_per_panel), 1, sharex=True, squeeze=False, height_ratios=bars_per_panel)[:, 0]
         end_s = _compute_axis_end_s(pd.concat([arm for arms in panels.values() for arm in arms]))
         for ax, (fault, arms) in zip(axes, panels.items(), strict=True):
             _draw_outage_bars(ax, arms, end_s)
@@ -80,15 +84,15 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
             ax.set_title(fault, loc="left")
         axes[0].set_xlim(0, end_s * 1.2)
         axes[-1].set_xlabel("time without an acknowledged row, s")
-        known: list[str] = [name for name in PHASES if timed[f"{name}_ms"].notna().any()]
-        known += ["it takes writes"] if timed["client_ms"].notna().any() else []
-        marks: list[Any] = [
-            Patch(color=_SEGMENT_COLOURS[name], label=f"until {name}") for name in (*known, "first row")
+        shown_phases: list[str] = [name for name in PHASES if timed[f"{name}_ms"].notna().any()]
+        shown_phases += ["it takes writes"] if timed["client_ms"].notna().any() else []
+        handles: list[Any] = [
+            Patch(color=_SEGMENT_COLOURS[name], label=f"until {name}") for name in (*shown_phases, "first row")
         ]
-        marks.append(Line2D([], [], linestyle="", marker="o", markersize=3, color=BLACK, label="a trial"))
+        handles.append(Line2D([], [], linestyle="", marker="o", markersize=3, color=BLACK, label="a trial"))
         if shown["promised_high_s"].notna().any():
-            marks.append(Line2D([], [], marker="|", markersize=6, color=BLACK, linewidth=1, label="documented range"))
-        sheet.legend(handles=marks, loc="outside upper right", ncols=4, columnspacing=1.0, handlelength=1.2)
+            handles.append(Line2D([], [], marker="|", markersize=6, color=BLACK, linewidth=1, label="documented range"))
+        sheet.legend(handles=handles, loc="outside upper right", ncols=4, columnspacing=1.0, handlelength=1.2)
     sheet.alt = "Time without an acknowledged row by fault, manager and preset, with the phases of the failover"
     return sheet
 
@@ -111,19 +115,23 @@ def _compute_axis_end_s(timed: pd.DataFrame) -> float:
 
 
 def _draw_outage_bars(ax: Axes, arms: list[pd.DataFrame], end_s: float) -> None:
-    for lane, trials in enumerate(arms):
+    for position, trials in enumerate(arms):
         rto_s = trials["rto_ms"].to_numpy(dtype=float) / 1e3
-        begins = 0.0
-        for name, until in _compute_phase_ends_ms(trials).items():
-            upto = min(until / 1e3, end_s)
-            ax.barh(lane, upto - begins, 0.62, left=begins, color=_SEGMENT_COLOURS[name], linewidth=0)
-            begins = upto
-        ends = np.isfinite(rto_s)
-        ax.plot(rto_s[ends], np.full(ends.sum(), lane), "o", color=BLACK, markersize=3, alpha=0.45, markeredgewidth=0)
-        ax.plot(np.full((~ends).sum(), end_s), np.full((~ends).sum(), lane), ">", color=BLACK, markersize=4)
-        farthest = end_s if (~ends).any() else float(rto_s.max())
+        start_s = 0.0
+        for name, phase_end_ms in _compute_phase_ends_ms(trials).items():
+            stop_s = min(phase_end_ms / 1e3, end_s)
+            ax.barh(position, stop_s - start_s, 0.62, left=start_s, color=_SEGMENT_COLOURS[name], linewidth=0)
+            start_s = stop_s
+        ended = np.isfinite(rto_s)
+        ax.plot(
+            rto_s[ended], np.full(ended.sum(), position), "o", color=BLACK, markersize=3, alpha=0.45, markeredgewidth=0
+        )
+        ax.plot(np.full((~ended).sum(), end_s), np.full((~ended).sum(), position), ">", color=BLACK, markersize=4)
+        label_x_s = end_s if (~ended).any() else float(rto_s.max())
         text = format_seconds_with_unit(float(np.median(rto_s)) * 1e3) + trials["note"].iloc[0]
-        ax.annotate(text, (farthest, lane), (5, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
+        ax.annotate(
+            text, (label_x_s, position), (5, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT
+        )
     ax.set_yticks(range(len(arms)), [_format_arm_label(trials.iloc[0]) for trials in arms])
     ax.set_ylim(len(arms) - 0.4, -0.6)
     ax.grid(visible=False, axis="y")
@@ -132,24 +140,24 @@ def _draw_outage_bars(ax: Axes, arms: list[pd.DataFrame], end_s: float) -> None:
 def _compute_phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
     """Return each phase's median end, in ms since the outage began. An unlogged phase is merged into the next."""
     rto = trials["rto_ms"]
-    reached = pd.DataFrame({name: trials[f"{name}_ms"] - trials["silent_ms"] for name in PHASES})
-    reached["it takes writes"] = rto - trials["client_ms"]
-    reached = reached.dropna(axis="columns", how="all").assign(**{"first row": rto}).bfill(axis="columns")
-    inside = reached.clip(lower=0).clip(upper=rto, axis="index").cummax(axis="columns")
-    return {str(name): float(value) for name, value in inside.median().items()}
+    phase_ends = pd.DataFrame({name: trials[f"{name}_ms"] - trials["silent_ms"] for name in PHASES})
+    phase_ends["it takes writes"] = rto - trials["client_ms"]
+    phase_ends = phase_ends.dropna(axis="columns", how="all").assign(**{"first row": rto}).bfill(axis="columns")
+    clipped = phase_ends.clip(lower=0).clip(upper=rto, axis="index").cummax(axis="columns")
+    return {str(name): float(value) for name, value in clipped.median().items()}
 
 
 def _draw_documented_ranges(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFrame, end_s: float) -> None:
     """Draw each arm's documented range as a bracket, or as an arrow if the range extends beyond the axis."""
-    lanes = {trials["arm"].iloc[0]: lane for lane, trials in enumerate(arms)}
+    positions = {trials["arm"].iloc[0]: position for position, trials in enumerate(arms)}
     for row in iter_rows(cells[cells["promised_high_s"].notna()].drop_duplicates("arm")):
-        at = lanes[row.arm] + 0.4
+        y = positions[row.arm] + 0.4
         low, high = row.promised_low_s, row.promised_high_s
-        ax.plot([low], [at], "|", color=BLACK, markersize=5)
+        ax.plot([low], [y], "|", color=BLACK, markersize=5)
         if high > end_s * 1.2:
-            ax.annotate("", (low + end_s / 12, at), (low, at), arrowprops={"arrowstyle": "->", "linewidth": 1})
+            ax.annotate("", (low + end_s / 12, y), (low, y), arrowprops={"arrowstyle": "->", "linewidth": 1})
         else:
-            ax.plot([low, high], [at, at], "|-", color=BLACK, linewidth=1, markersize=5)
+            ax.plot([low, high], [y, y], "|-", color=BLACK, linewidth=1, markersize=5)
 
 
 def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
@@ -162,51 +170,51 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
     )
     with style_context():
         sheet = Sheet(figsize=(WIDTH_IN, _ROW_HEIGHT_IN * len(ordered) + 1.35), layout="constrained")
-        outage, false, lost = sheet.subplots(1, 3, sharey=True, width_ratios=[1.1, 1, 1])
-        for lane, row in enumerate(iter_rows(ordered)):
-            _draw_median_outage(outage, lane, row)
-            _draw_proportion_bar(false, lane, row.false_failovers, row.watched_over, GREY)
+        outage_ax, needless_ax, loss_ax = sheet.subplots(1, 3, sharey=True, width_ratios=[1.1, 1, 1])
+        for position, row in enumerate(iter_rows(ordered)):
+            _draw_median_outage(outage_ax, position, row)
+            _draw_proportion_bar(needless_ax, position, row.false_failovers, row.watched_over, GREY)
             if row.judged:
-                _draw_proportion_bar(lost, lane - 0.2, row.losing, row.judged, mode_colour(ASYNC), 0.36)
+                _draw_proportion_bar(loss_ax, position - 0.2, row.losing, row.judged, mode_colour(ASYNC), 0.36)
             if row.judged_waiting:
                 _draw_proportion_bar(
-                    lost, lane + 0.2, row.losing_waiting, row.judged_waiting, mode_colour("ANY 1"), 0.36
+                    loss_ax, position + 0.2, row.losing_waiting, row.judged_waiting, mode_colour("ANY 1"), 0.36
                 )
-        outage.set_yticks(range(len(ordered)), [_format_arm_label(row) for row in iter_rows(ordered)])
-        outage.set_ylim(len(ordered) - 0.4, -0.6)
-        outage.set_xlim(0, None)
+        outage_ax.set_yticks(range(len(ordered)), [_format_arm_label(row) for row in iter_rows(ordered)])
+        outage_ax.set_ylim(len(ordered) - 0.4, -0.6)
+        outage_ax.set_xlim(0, None)
         if not np.isfinite(ordered["net_p50_ms"]).any():
-            outage.set_xticks([])
+            outage_ax.set_xticks([])
         for ax, title in zip(
-            (outage, false, lost), ("median\noutage, s", "needless\nfailover", "lost rows"), strict=True
+            (outage_ax, needless_ax, loss_ax), ("median\noutage, s", "needless\nfailover", "lost rows"), strict=True
         ):
             ax.set_title(title, loc="left")
             ax.grid(visible=False, axis="y")
-        for ax in (false, lost):
+        for ax in (needless_ax, loss_ax):
             ax.set_xlim(0, 1.45)
             ax.set_xticks([0, 1], ["0", "100 %"])
         colours = {"commits waited for no replica": mode_colour(ASYNC), "for a replica": mode_colour("ANY 1")}
-        marks = [Patch(color=colour, label=label) for label, colour in colours.items()]
-        sheet.legend(handles=marks, loc="outside lower right", ncols=2, handlelength=1.0)
+        handles = [Patch(color=colour, label=label) for label, colour in colours.items()]
+        sheet.legend(handles=handles, loc="outside lower right", ncols=2, handlelength=1.0)
     sheet.alt = "Median outage, needless failovers and trials that lost rows, by manager and preset"
     return sheet
 
 
-def _draw_median_outage(ax: Axes, lane: int, row: Any) -> None:
+def _draw_median_outage(ax: Axes, position: int, row: Any) -> None:
     if np.isfinite(row.net_p50_ms):
-        ax.barh(lane, row.net_p50_ms / 1e3, 0.62, color=BLUE)
-    at = row.net_p50_ms / 1e3 if np.isfinite(row.net_p50_ms) else 0
+        ax.barh(position, row.net_p50_ms / 1e3, 0.62, color=BLUE)
+    label_x_s = row.net_p50_ms / 1e3 if np.isfinite(row.net_p50_ms) else 0
     text = format_seconds_with_unit(row.net_p50_ms).removesuffix(" s")
-    ax.annotate(text, (at, lane), (3, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
+    ax.annotate(text, (label_x_s, position), (3, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
 
 
-def _draw_proportion_bar(ax: Axes, lane: float, hits: int, total: int, colour: str, height: float = 0.62) -> None:
+def _draw_proportion_bar(ax: Axes, position: float, hits: int, total: int, colour: str, height: float = 0.62) -> None:
     share = hits / total if total else 0.0
-    ax.barh(lane, share, height, color=colour)
+    ax.barh(position, share, height, color=colour)
     text = f"{hits}/{total}" if total else UNKNOWN
     ax.annotate(
         text,
-        (share, lane),
+        (share, position),
         (3, 0),
         textcoords="offset points",
         va="center",
@@ -228,24 +236,24 @@ def plot_split_brain(block: ManagedFailoverBlock) -> Sheet:
             )
         sheet = Sheet(figsize=(WIDTH_IN, 0.62 * len(nodes) + 1.55), layout="constrained")
         ax = sheet.subplots()
-        for lane, node in enumerate(nodes):
+        for position, node in enumerate(nodes):
             colour = node_style(node)["color"]
-            claimed = [
+            claim_spans = [
                 _convert_span_to_seconds_since_fault(block, claim) for claim in block.claims if claim.node == node
             ]
-            served = [
+            write_spans = [
                 _convert_span_to_seconds_since_fault(block, span) for span in block.acknowledged if span.node == node
             ]
-            _draw_spans(ax, lane - 0.24, 0.2, claimed, colour, _PALE_ALPHA)
-            _draw_spans(ax, lane + 0.1, 0.42, served, colour)
-        marks = [
+            _draw_spans(ax, position - 0.24, 0.2, claim_spans, colour, _PALE_ALPHA)
+            _draw_spans(ax, position + 0.1, 0.42, write_spans, colour)
+        handles = [
             Patch(color=GREY, alpha=_PALE_ALPHA, label="claims to be primary"),
             Patch(color=GREY, label="acknowledges rows"),
         ]
         if block.split_brain:
-            begins, ends = _convert_span_to_seconds_since_fault(block, block.split_brain)
-            ax.axvspan(begins, ends, color=BLACK, alpha=0.14, linewidth=0, zorder=0)
-            marks.append(Patch(color=BLACK, alpha=0.14, linewidth=0, label="split brain"))
+            start_s, end_s = _convert_span_to_seconds_since_fault(block, block.split_brain)
+            ax.axvspan(start_s, end_s, color=BLACK, alpha=0.14, linewidth=0, zorder=0)
+            handles.append(Patch(color=BLACK, alpha=0.14, linewidth=0, label="split brain"))
         ax.axvline(0, color=BLACK, linewidth=1)
         ax.set_yticks(range(len(nodes)), [_format_node_label(block, node) for node in nodes])
         ax.set_ylim(len(nodes) - 0.5, -0.5)
@@ -253,16 +261,16 @@ def plot_split_brain(block: ManagedFailoverBlock) -> Sheet:
         ax.grid(visible=False, axis="y")
         ax.set_xlabel(f"time since {block.fault}, s")
         sheet.suptitle(f"{wrap_text(_describe_primaries(block), 66)}\n{block.cell}", x=0.01, ha="left", fontsize=10)
-        sheet.legend(handles=marks, loc="outside lower right", ncols=3, handlelength=1.2)
+        sheet.legend(handles=handles, loc="outside lower right", ncols=3, handlelength=1.2)
     sheet.alt = f"When each node claimed to be primary, and when it acknowledged rows. {_describe_primaries(block)}"
     return sheet
 
 
 def _draw_spans(
-    ax: Axes, at: float, height: float, spans: list[tuple[float, float]], colour: str, alpha: float = 1
+    ax: Axes, y: float, height: float, spans: list[tuple[float, float]], colour: str, alpha: float = 1
 ) -> None:
-    widths, begins = [end - begin for begin, end in spans], [begin for begin, _ in spans]
-    ax.barh([at] * len(spans), widths, height, left=begins, color=colour, alpha=alpha, linewidth=0)
+    widths, starts = [end - begin for begin, end in spans], [begin for begin, _ in spans]
+    ax.barh([y] * len(spans), widths, height, left=starts, color=colour, alpha=alpha, linewidth=0)
 
 
 def _convert_span_to_seconds_since_fault(
@@ -283,11 +291,11 @@ def _format_node_label(block: ManagedFailoverBlock, node: str) -> str:
 
 def _describe_primaries(block: ManagedFailoverBlock) -> str:
     """Describe briefly whether the trial had two primaries."""
-    if both := block.split_brain:
-        rows = sum(both.acknowledged.values())
+    if split_brain := block.split_brain:
+        rows = sum(split_brain.acknowledged.values())
         return f"Two nodes acknowledged {format_quantity(rows, 'row')} at the same time"
-    if (together := longest_overlap_ns(block.claims)) > 0:
-        seconds = format_measurement(together / 1e9)
+    if (overlap_ns := longest_overlap_ns(block.claims)) > 0:
+        seconds = format_measurement(overlap_ns / 1e9)
         return f"Two nodes claimed to be primary for {seconds} s, but never both acknowledged rows"
     return "One primary at a time"
 

@@ -73,7 +73,7 @@ def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
         stopped: the fault was fatal, or the median pause in writes exceeded one second.
         able: the old primary could still acknowledge commits.
 
-    Numbers of trials (in "x of y", y counts the trials for which x is known):
+    Numbers of trials ("x of y" names two columns: y counts the trials in which x could be determined):
         disturbed: other programs used the CPU.
         timed: undisturbed, with a known outage.
         endless: timed, and writes never resumed.
@@ -93,17 +93,17 @@ def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
         shorter, longer: the numbers of trials whose net outage was outside that range.
 
     Median times since the fault, NaN if unknown: silent_ms (writes stopped), detected_ms, elected_ms, promoted_ms,
-    writable_ms, written_ms (the first row afterwards), back_ms. If some trials were plain promotions, only those are
-    used. client_ms is the median of that column of `trials`.
+    writable_ms, written_ms (the first row afterwards), back_ms. If some trials had a promotion without a restart, only
+    those are used. client_ms is the median time that writers needed to find the new primary.
 
     Rows acknowledged during split brain: by_two counts them, and by_two_survived those that the final primary has (NaN
     if they were not read back).
     """
-    known = get_manager_presets(run)
+    presets = get_manager_presets(run)
     return summarize_trials_by_settings(
         trials(run).sort_values("block"),
         _GROUPING_COLUMNS,
-        lambda group: _compute_trial_counts(group) | _compute_timing_columns(group, known),
+        lambda group: _compute_trial_counts(group) | _compute_timing_columns(group, presets),
     )
 
 
@@ -132,7 +132,9 @@ def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str],
     declaration = managers.get((group["manager"].iloc[0], group["preset"].iloc[0]))
     timed = group[~group["disturbed"] & group["rto_ms"].notna()]
     rto = timed["rto_ms"].to_numpy(dtype=float)
-    least, most = (declaration.promises if declaration else {}).get(str(group["fault"].iloc[0]), (np.nan, np.nan))
+    documented_min_s, documented_max_s = (declaration.promises if declaration else {}).get(
+        str(group["fault"].iloc[0]), (np.nan, np.nan)
+    )
     p50, low, high = map(float, intervals.median(rto))
     net = rto - timed["client_ms"].mask(timed["through"]).fillna(0).to_numpy(dtype=float)
     promoted = timed[timed["failed_over"] & ~timed["restarted"]]
@@ -149,10 +151,10 @@ def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str],
         "net_max_ms": float(net.max()) if len(net) else np.nan,
         "client_ms": float(timed["client_ms"].median()),
         **{f"{name}_ms": float(comparable[f"{name}_ms"].median()) for name in _MILESTONES_SINCE_FAULT},
-        "promised_low_s": float(least),
-        "promised_high_s": float(most),
-        "shorter": int((net < least * 1e3 - _TOLERANCE_MS).sum()),
-        "longer": int((net > most * 1e3 + _TOLERANCE_MS).sum()),
+        "promised_low_s": float(documented_min_s),
+        "promised_high_s": float(documented_max_s),
+        "shorter": int((net < documented_min_s * 1e3 - _TOLERANCE_MS).sum()),
+        "longer": int((net > documented_max_s * 1e3 + _TOLERANCE_MS).sum()),
     }
 
 
@@ -172,30 +174,28 @@ def summarize_by_manager_preset(run: Run) -> pd.DataFrame:
         failovers_waiting: synchronous trials in which a failover happened.
     """
     groups = [group for _, group in summarize_by_manager_and_fault(run).groupby(["manager", "preset"], sort=False)]
-    common = set.intersection(*(_collect_tested_settings(group[group["fatal"]]) for group in groups))
+    shared_fatal = set.intersection(*(_collect_tested_settings(group[group["fatal"]]) for group in groups))
     managers = [group for group in groups if group["manager"].iloc[0] != BUILTIN_MANAGER] or groups
-    survived = set.intersection(*(_collect_tested_settings(group[group["able"]]) for group in managers))
-    return pd.DataFrame([_summarize_arm(group, common, survived) for group in groups])
+    shared_nonfatal = set.intersection(*(_collect_tested_settings(group[group["able"]]) for group in managers))
+    return pd.DataFrame([_summarize_arm(group, shared_fatal, shared_nonfatal) for group in groups])
 
 
 def _summarize_arm(
-    group: pd.DataFrame, common: set[tuple[str, str, str]], survived: set[tuple[str, str, str]]
+    group: pd.DataFrame, shared_fatal: set[tuple[str, str, str]], shared_nonfatal: set[tuple[str, str, str]]
 ) -> dict[str, Any]:
-    able, waits = (
-        group[[(row.fault, row.mode, row.level) in survived for row in iter_rows(group)]],
-        is_synchronous(group),
-    )
+    nonfatal = group[[(row.fault, row.mode, row.level) in shared_nonfatal for row in iter_rows(group)]]
+    is_sync = is_synchronous(group)
     return {
         "manager": group["manager"].iloc[0],
         "arm": group["arm"].iloc[0],
-        **_find_longest_outage_row(group, common),
-        "watched_over": int(able["watched_over"].sum()),
-        "false_failovers": int(able["false_failovers"].sum()),
-        "judged": int(group.loc[~waits, "judged"].sum()),
-        "losing": int(group.loc[~waits, "losing"].sum()),
-        "judged_waiting": int(group.loc[waits, "judged"].sum()),
-        "failovers_waiting": int(group.loc[waits, "failovers"].sum()),
-        "losing_waiting": int(group.loc[waits, "losing"].sum()),
+        **_find_longest_outage_row(group, shared_fatal),
+        "watched_over": int(nonfatal["watched_over"].sum()),
+        "false_failovers": int(nonfatal["false_failovers"].sum()),
+        "judged": int(group.loc[~is_sync, "judged"].sum()),
+        "losing": int(group.loc[~is_sync, "losing"].sum()),
+        "judged_waiting": int(group.loc[is_sync, "judged"].sum()),
+        "failovers_waiting": int(group.loc[is_sync, "failovers"].sum()),
+        "losing_waiting": int(group.loc[is_sync, "losing"].sum()),
     }
 
 
@@ -204,7 +204,7 @@ def _collect_tested_settings(group: pd.DataFrame) -> set[tuple[str, str, str]]:
 
 
 def _find_longest_outage_row(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
-    """Return the row with the longest median outage among the settings in `common`. Unknown counts as longest."""
+    """Return the row with the longest median outage among the settings in `common`. An unknown outage ranks highest."""
     candidates = [row for row in iter_rows(group) if (row.fault, row.mode, row.level) in common]
     if not candidates:
         return {"fault": "", "mode": "", "level": "", "timed": 0} | dict.fromkeys(
@@ -253,8 +253,8 @@ def worst_split_brain_trial(run: Run) -> ManagedFailoverBlock:
     """
 
     def rank_split_brain_severity(block: ManagedFailoverBlock) -> tuple[int, int]:
-        both = block.split_brain.acknowledged.values() if block.split_brain else ()
-        return sum(both), longest_overlap_ns(block.claims)
+        rows_per_node = block.split_brain.acknowledged.values() if block.split_brain else ()
+        return sum(rows_per_node), longest_overlap_ns(block.claims)
 
     trials(run)
     return max(run.blocks_of(ManagedFailoverBlock), key=rank_split_brain_severity)
@@ -321,15 +321,15 @@ def validity(run: Run) -> list[str]:
 
 @dataclass(frozen=True)
 class ManagerRecommendation:
-    """A recommendation: a goal (`want`), the managers and presets that meet it (`take`), and the evidence."""
+    """A goal, the managers and presets that are recommended for it, and the evidence."""
 
-    want: str
-    take: str
-    because: str
+    goal: str
+    recommended: str
+    evidence: str
 
 
 def recommend_managers(arms: pd.DataFrame) -> list[ManagerRecommendation]:
-    """Recommend managers for each goal, given one row per manager and preset. Fewer than two rows give none."""
+    """Recommend managers for each goal. `arms` has one row per manager and preset; at least two are needed."""
     candidates = arms[~arms["manager"].isin(_NOT_RECOMMENDED)]
     if len(candidates) < 2:
         return []
@@ -341,55 +341,61 @@ def recommend_managers(arms: pd.DataFrame) -> list[ManagerRecommendation]:
 
 
 def _recommend_fastest(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
-    """Recommend by the median outage after each arm's worst fault, among the faults that all were tested with."""
+    """Recommend the arms with the shortest median outage after their worst fault. Only shared faults count."""
     timed = list(iter_rows(candidates[candidates["timed"] > 0].sort_values("net_p50_ms", kind="stable")))
     if len(timed) < 2:
         return []
     best, worst = timed[0], timed[-1]
     tied = [row for row in timed if not best.net_high_ms < row.net_low_ms]
-    because = (
+    evidence = (
         f"median outage after its worst fault: {format_seconds_with_unit(best.net_p50_ms)} with {best.arm} "
         f"({best.fault}), {format_seconds_with_unit(worst.net_p50_ms)} with {worst.arm} ({worst.fault})"
     )
     if any(row.rto_p50_ms - row.net_p50_ms >= _NOTABLE_DELAY_MS for row in (best, worst)):
-        because += ", without the time that writers took to find the new primary"
-    return [ManagerRecommendation(SHORTEST_OUTAGE_GOAL, _name_best_arms(tied, timed, candidates), because)]
+        evidence += ", without the time that writers took to find the new primary"
+    return [ManagerRecommendation(SHORTEST_OUTAGE_GOAL, _name_best_arms(tied, timed, candidates), evidence)]
 
 
 def _recommend_lossless(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
     """Recommend the arms that lost no acknowledged row under synchronous replication."""
-    tried = list(iter_rows(candidates[(candidates["failovers_waiting"] > 0) | (candidates["losing_waiting"] > 0)]))
-    safe = [row for row in tried if not row.losing_waiting]
-    want = "No acknowledged row lost"
-    if not tried:
+    tested = list(iter_rows(candidates[(candidates["failovers_waiting"] > 0) | (candidates["losing_waiting"] > 0)]))
+    lossless = [row for row in tested if not row.losing_waiting]
+    goal = "No acknowledged row lost"
+    if not tested:
         return []
-    if not safe:
-        return [ManagerRecommendation(want, "none of them", "each lost rows, although commits waited for a replica")]
-    fewest = min(row.failovers_waiting for row in safe)
-    bound = format_percent_one_decimal(proportion_upper_bound(0, fewest), signed=False)
-    because = (
-        f"where commits waited for a replica, in {format_quantity(fewest, 'failover')} "
+    if not lossless:
+        return [ManagerRecommendation(goal, "none of them", "each lost rows, although commits waited for a replica")]
+    min_failovers = min(row.failovers_waiting for row in lossless)
+    bound = format_percent_one_decimal(proportion_upper_bound(0, min_failovers), signed=False)
+    evidence = (
+        f"where commits waited for a replica, in {format_quantity(min_failovers, 'failover')} "
         f"or more of each: at most {bound} lose any"
     )
     return [
-        ManagerRecommendation(want, "any of them" if len(safe) == len(candidates) else _join_arm_names(safe), because)
+        ManagerRecommendation(
+            goal, "any of them" if len(lossless) == len(candidates) else _join_arm_names(lossless), evidence
+        )
     ]
 
 
 def _recommend_fewest_needless_failovers(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
-    """Recommend by the share of trials that failed over although the old primary could still serve."""
-    tried = [row for row in iter_rows(candidates) if row.watched_over]
-    if len(tried) < 2:
+    """Recommend the arms that least often failed over while the old primary could still serve."""
+    tested = [row for row in iter_rows(candidates) if row.watched_over]
+    if len(tested) < 2:
         return []
-    ordered = sorted(tried, key=lambda row: row.false_failovers / row.watched_over)
+    ordered = sorted(tested, key=lambda row: row.false_failovers / row.watched_over)
     best, worst = ordered[0], ordered[-1]
-    at_most = proportion_upper_bound(best.false_failovers, best.watched_over)
-    tied = [row for row in ordered if at_most >= _compute_proportion_lower_bound(row.false_failovers, row.watched_over)]
-    because = (
+    best_upper_bound = proportion_upper_bound(best.false_failovers, best.watched_over)
+    tied = [
+        row
+        for row in ordered
+        if best_upper_bound >= _compute_proportion_lower_bound(row.false_failovers, row.watched_over)
+    ]
+    evidence = (
         f"of trials in which the old primary could serve: {best.false_failovers} of {best.watched_over} with "
         f"{best.arm}, {worst.false_failovers} of {worst.watched_over} with {worst.arm}"
     )
-    return [ManagerRecommendation("No needless failover", _name_best_arms(tied, ordered, candidates), because)]
+    return [ManagerRecommendation("No needless failover", _name_best_arms(tied, ordered, candidates), evidence)]
 
 
 def _compute_proportion_lower_bound(hits: int, total: int) -> float:
@@ -397,15 +403,15 @@ def _compute_proportion_lower_bound(hits: int, total: int) -> float:
     return 1 - proportion_upper_bound(total - hits, total)
 
 
-def _name_best_arms(tied: Sequence[Any], tried: Sequence[Any], candidates: pd.DataFrame) -> str:
+def _name_best_arms(tied: Sequence[Any], tested: Sequence[Any], candidates: pd.DataFrame) -> str:
     """Name the arms that are not significantly worse than the best. Untested arms are never recommended."""
-    if len(tied) == len(tried):
+    if len(tied) == len(tested):
         return INCONCLUSIVE
-    others = [row for row in tried if row not in tied]
-    name_the_others = len(others) < len(tied) and len(tried) == len(candidates)
-    return f"any but {_join_arm_names(others, 'and')}" if name_the_others else _join_arm_names(tied)
+    worse = [row for row in tested if row not in tied]
+    name_by_exclusion = len(worse) < len(tied) and len(tested) == len(candidates)
+    return f"any but {_join_arm_names(worse, 'and')}" if name_by_exclusion else _join_arm_names(tied)
 
 
-def _join_arm_names(rows: Sequence[Any], between: str = "or") -> str:
+def _join_arm_names(rows: Sequence[Any], conjunction: str = "or") -> str:
     *first, last = [row.arm for row in rows]
-    return f"{', '.join(first)} {between} {last}" if first else str(last)
+    return f"{', '.join(first)} {conjunction} {last}" if first else str(last)

@@ -26,7 +26,9 @@ from labkit.results.schema import ManagedFailoverBlock, SkippedCase
 EXTERNAL_MANAGER: names.Manager = "external"
 COMMAND_FAULT_NAME = "your-command"
 """The name under which a run records the fault that `fault_command` causes."""
-_PRESETS = tuple(dict.fromkeys(preset for each in MANAGER_DECLARATIONS.values() for preset in each.presets))
+_PRESETS = tuple(
+    dict.fromkeys(preset for declaration in MANAGER_DECLARATIONS.values() for preset in declaration.presets)
+)
 _DEFAULT_WATCH_S, _EXTERNAL_WATCH_S = 45.0, 180.0
 
 
@@ -37,7 +39,7 @@ AnyFault = Annotated[
 Preset = Annotated[str, one_of(*_PRESETS)]
 _NOT_FROM_FILE_HINT = "never read from a file or notebook cell"
 _URI = re.compile(r"postgres(ql)?://([^@/]*@)?[^@/?=\s]*(/[^@?=]*)?(\?[^@]*)?")
-"""The URIs from which `_strip_secrets` can remove the secrets. libpq validates the URI when the run begins."""
+"""Matches the URIs whose secrets `_strip_secrets` can remove. libpq fully validates the URI when the run begins."""
 
 
 def _strip_secrets(uri: str) -> str:
@@ -186,7 +188,7 @@ class ManagedFailover(ServerParameters):
 
     @property
     def watched_s(self) -> float:
-        """The duration of a fault that the primary survives, or with manager=external, of the observation."""
+        """Seconds that a non-fatal fault lasts. With manager=external, seconds for which the cluster is observed."""
         return self.watch_s or (_EXTERNAL_WATCH_S if EXTERNAL_MANAGER in self.manager else _DEFAULT_WATCH_S)
 
     def drawn(self, number: int, cell: TrialCombination) -> tuple[float, int]:
@@ -204,7 +206,7 @@ class ManagedFailover(ServerParameters):
             for manager, preset in itertools.product(self.manager, self.presets)
             if preset in MANAGER_DECLARATIONS[manager].presets
             for mode in self.modes
-            if not MANAGER_DECLARATIONS[manager].waits(mode, self.replicas)
+            if not MANAGER_DECLARATIONS[manager].why_sync_unsupported(mode, self.replicas)
             for fault in self.faults
             if not fault.why_unsupported(manager)
         ]
@@ -214,24 +216,24 @@ class ManagedFailover(ServerParameters):
         """The requested presets, modes and faults that a manager does not support, each with the reason."""
         skipped = []
         for manager in self.manager:
-            declared = MANAGER_DECLARATIONS[manager]
+            declaration = MANAGER_DECLARATIONS[manager]
             skipped += [
-                SkippedCase(what=f"{declared.title} {preset}", reason="the manager has no preset of that name")
+                SkippedCase(what=f"{declaration.title} {preset}", reason="the manager has no preset of that name")
                 for preset in self.presets
                 # A manager with no `-fenced` variant of a preset always fences. Do not report that variant as skipped
                 # if the plain preset is tested.
-                if preset not in declared.presets
-                and preset.removesuffix(FENCED_SUFFIX) not in declared.presets.keys() & set(self.presets)
+                if preset not in declaration.presets
+                and preset.removesuffix(FENCED_SUFFIX) not in declaration.presets.keys() & set(self.presets)
             ]
             skipped += [
-                SkippedCase(what=f"{declared.title} {mode}", reason=reason)
+                SkippedCase(what=f"{declaration.title} {mode}", reason=reason)
                 for mode in self.modes
-                if (reason := declared.waits(mode, self.replicas))
+                if (reason := declaration.why_sync_unsupported(mode, self.replicas))
             ]
             skipped += [
-                SkippedCase(what=f"{fault} of {declared.title}", reason=why_not)
+                SkippedCase(what=f"{fault} of {declaration.title}", reason=reason)
                 for fault in self.faults
-                if (why_not := fault.why_unsupported(manager))
+                if (reason := fault.why_unsupported(manager))
             ]
         return skipped
 

@@ -41,7 +41,7 @@ _TRIAL_S, _BUILTIN_TRIAL_S = 50.0, 10.0
 """Approximate duration of a trial with a manager's fastest preset, and with the built-in failover."""
 RecreateCluster = Callable[[TrialCombination, str], ManagedCluster]
 ManagerAndPreset = tuple[Manager, str]
-"""A manager and its preset. Each cluster is created for one arm."""
+"""An arm of the experiment: a manager and its preset. Each cluster is created for one arm."""
 TrialSchedule = Sequence[tuple[int, TrialCombination]]
 """Each trial's number and its combination of manager, preset, fault and mode."""
 
@@ -69,21 +69,23 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         if combination.manager in versions
     ]
     names = list_parallel_cluster_names(p)
-    doing = f"{format_quantity(len(schedule), 'trial')}: a fault, then waiting for the manager"
+    description = f"{format_quantity(len(schedule), 'trial')}: a fault, then waiting for the manager"
     about_s = sum(
         _BUILTIN_TRIAL_S if combination.manager == "labkit" else _TRIAL_S for _, combination in schedule
     ) / len(names)
     with (
         run_on_custom_clusters(p, partial(_start_cluster, p), resumed, names[1:]) as (run, recreate),
         contextlib.ExitStack() as workers,
-        Progress(doing, len(schedule), "trials", about_s=about_s) as bar,
+        Progress(description, len(schedule), "trials", about_s=about_s) as bar,
     ):
         run.drop_unfinished()
         _record_schedule(run, p, schedule, versions, missing)
-        done = {block.block for block in run.blocks}
-        bar.update(len(done))
+        finished_trials = {block.block for block in run.blocks}
+        bar.update(len(finished_trials))
         queue = TrialQueue(
-            [(number, combination) for number, combination in schedule if number not in done], len(p.cells), len(names)
+            [(number, combination) for number, combination in schedule if number not in finished_trials],
+            len(p.cells),
+            len(names),
         )
 
         def run_queued_trials(worker: TrialWorker) -> None:
@@ -102,10 +104,10 @@ def managed_failover(parameters: ManagedFailover) -> Run:
 
 def _start_cluster(p: ManagedFailover, name: str, combination: TrialCombination) -> ManagedCluster:
     """Start a healthy cluster under the combination's manager and preset."""
-    links = any(other.fault.kind.links for other in p.cells if other.manager == combination.manager)
-    stores = p.stores if combination.manager == "patroni" else 1
+    needs_relays = any(other.fault.kind.links for other in p.cells if other.manager == combination.manager)
+    dcs_members = p.stores if combination.manager == "patroni" else 1
     return managers.get_manager(combination.manager).up(
-        ManagedSpec(name, p.replicas, combination.preset, stores=stores, links=links)
+        ManagedSpec(name, p.replicas, combination.preset, stores=dcs_members, links=needs_relays)
     )
 
 
@@ -137,7 +139,7 @@ def _run_trial(
                 block = trial.execute(worker.generators, sampler)
                 run.note_block(block.changed(took_s=time.monotonic() - began))
         except (ClusterError, LoadError) as error:
-            if worker.ended or attempt == _MAX_ATTEMPTS or (trial is not None and trial.done):
+            if worker.ended or attempt == _MAX_ATTEMPTS or (trial is not None and trial.fault_timing):
                 raise
             run.note(events.TrialSetupFailed(block=number, reason=str(error)))
             run.drop_unfinished(number)
@@ -193,20 +195,20 @@ def _record_schedule(
 
 
 def _describe_manager(manager: Manager, preset: str, version: str) -> ManagerPreset:
-    declared = MANAGER_DECLARATIONS[manager]
-    known = asdict(declared.presets[preset])
+    declaration = MANAGER_DECLARATIONS[manager]
+    preset_fields = asdict(declaration.presets[preset])
     return ManagerPreset(
         manager=manager,
         preset=preset,
-        title=declared.title,
-        store=declared.store,
+        title=declaration.title,
+        store=declaration.store,
         version=anonymize_paths(version),
-        **known,
+        **preset_fields,
     )
 
 
 class TrialQueue:
-    """The remaining trials, handed out round by round. In a round, one cluster runs all of a manager preset's trials.
+    """A queue that hands out the remaining trials to workers, in batches of one round and one arm.
 
     If there is a worker for every arm (manager and preset), each worker keeps its arm and cluster across rounds. All
     arms then run at the same time, so a slowdown of the machine affects them equally without interleaving. Recreating
@@ -215,10 +217,8 @@ class TrialQueue:
 
     def __init__(self, schedule: TrialSchedule, cells: int, lanes: int = 1) -> None:
         self._sticky_arms = lanes >= len({combination.arm for _, combination in schedule})
-        self._lock, self._remaining = (
-            threading.Lock(),
-            dict[tuple[int, ManagerAndPreset], list[tuple[int, TrialCombination]]](),
-        )
+        self._lock = threading.Lock()
+        self._remaining = dict[tuple[int, ManagerAndPreset], list[tuple[int, TrialCombination]]]()
         for number, combination in schedule:
             self._remaining.setdefault((number // cells, combination.arm), []).append((number, combination))
         self.closed = False
@@ -228,11 +228,11 @@ class TrialQueue:
         with self._lock:
             if self.closed or not self._remaining:
                 return []
-            if self._sticky_arms and (own := [key for key in self._remaining if key[1] == arm]):
-                return self._remaining.pop(own[0])
-            first = min(number for number, _ in self._remaining)
+            if self._sticky_arms and (same_arm := [key for key in self._remaining if key[1] == arm]):
+                return self._remaining.pop(same_arm[0])
+            first_round = min(number for number, _ in self._remaining)
             return self._remaining.pop(
-                (first, arm) if arm and (first, arm) in self._remaining else next(iter(self._remaining))
+                (first_round, arm) if arm and (first_round, arm) in self._remaining else next(iter(self._remaining))
             )
 
     def close(self) -> None:
@@ -254,17 +254,17 @@ class TrialWorker:
 
 
 class OtherWorkerPids(Sequence[int]):
-    """The postmaster PIDs of the other workers' clusters, including those still starting, read on each access."""
+    """A live view of the postmaster PIDs in the other workers' clusters, including clusters that are starting."""
 
     def __init__(self, worker: TrialWorker) -> None:
-        self._lane = worker
+        self._worker = worker
 
     def _iter_postmaster_pids(self) -> Iterator[int]:
-        for other in self._lane.others:
-            known = state.read_cluster_state(paths.clusters_folder(), other.name)
-            for node in known.nodes if known else ():
-                if running := processes.find_postmaster(node.data):
-                    yield running.pid
+        for other in self._worker.others:
+            cluster_state = state.read_cluster_state(paths.clusters_folder(), other.name)
+            for node in cluster_state.nodes if cluster_state else ():
+                if postmaster := processes.find_postmaster(node.data):
+                    yield postmaster.pid
 
     def __getitem__(self, index: int) -> int:  # type: ignore[override]
         return list(self._iter_postmaster_pids())[index]
@@ -281,25 +281,25 @@ def list_parallel_cluster_names(p: ManagedFailover) -> list[str]:
     return [p.cluster, *(f"{p.cluster}-{number}" for number in range(2, p.at_once + 1))]
 
 
-def run_trial_workers(lanes: Sequence[TrialWorker], work: Callable[[TrialWorker], None], queue: TrialQueue) -> None:
+def run_trial_workers(workers: Sequence[TrialWorker], work: Callable[[TrialWorker], None], queue: TrialQueue) -> None:
     """Call `work` for all workers in parallel. If one fails, stop and await the others, then re-raise its error."""
-    if len(lanes) == 1:
-        work(lanes[0])
+    if len(workers) == 1:
+        work(workers[0])
         return
-    for worker in lanes:
-        worker.others = [other for other in lanes if other is not worker]
-    with ThreadPoolExecutor(len(lanes), "labkit-lane") as threads:
-        futures = [threads.submit(work, worker) for worker in lanes]
+    for worker in workers:
+        worker.others = [other for other in workers if other is not worker]
+    with ThreadPoolExecutor(len(workers), "labkit-lane") as threads:
+        futures = [threads.submit(work, worker) for worker in workers]
         try:
             for future in wait(futures, return_when=FIRST_EXCEPTION).done:
                 future.result()
         except BaseException:
             queue.close()
             with interrupts.defer_sigterm():  # Unblock the workers that still wait for a cluster or a writer.
-                for worker in lanes:
+                for worker in workers:
                     worker.ended = True
                     worker.generators.kill()
-                for worker in lanes:
+                for worker in workers:
                     with contextlib.suppress(ClusterError):  # A starting cluster is removed when the run ends.
                         providers.get_provider("embedded").down(worker.name, purge=True)
             raise

@@ -51,16 +51,16 @@ def summarize_run(run: Run) -> Answer:
     shown = _select_rows_of_main_fault(results)[0]
     first, managers = shown.iloc[0], _exclude_builtin_failover(shown)
     fault = str(first["fault"]).replace("-", " ")
-    stopped, short = _describe_outage(run, managers)
-    listed = list(iter_rows(shown))
+    outage_sentence, outage_phrase = _describe_outage(run, managers)
+    rows = list(iter_rows(shown))
     summary = Answer(
         question=QUESTION,
-        says=f"{fault[0].upper()}{fault[1:]}: {stopped}.",
+        says=f"{fault[0].upper()}{fault[1:]}: {outage_sentence}.",
         adds=_describe_split_brain_or_loss(results, managers),
-        short=f"{fault}: {short}",
+        short=f"{fault}: {outage_phrase}",
         setup=f"{first['fault']}, {first['mode']}/{first['level']}"
         + f", preset {_find_shared_preset(run)}" * bool(_find_shared_preset(run)),
-        rows=tuple(map(_build_outage_row, listed if len(listed) <= _MAX_ROWS else [*listed[:3], *listed[-3:]])),
+        rows=tuple(map(_build_outage_row, rows if len(rows) <= _MAX_ROWS else [*rows[:3], *rows[-3:]])),
         doubts=tuple(_build_summary_warnings(run, managers)),
         next=(
             _build_loss_follow_up(results),
@@ -78,8 +78,8 @@ def summarize_run(run: Run) -> Answer:
 
 def _find_shared_preset(run: Run) -> str:
     """Return the preset that all managers were tested with if there is exactly one, and otherwise an empty string."""
-    tried = _exclude_builtin_failover(summarize_by_manager_and_fault(run)).groupby("manager")["preset"]
-    shared = set.intersection(*(set(presets) for _, presets in tried))
+    presets_by_manager = _exclude_builtin_failover(summarize_by_manager_and_fault(run)).groupby("manager")["preset"]
+    shared = set.intersection(*(set(presets) for _, presets in presets_by_manager))
     return str(shared.pop()) if len(shared) == 1 else ""
 
 
@@ -98,16 +98,21 @@ def _exclude_builtin_failover(rows: pd.DataFrame) -> pd.DataFrame:
 def _select_rows_of_main_fault(results: pd.DataFrame) -> list[pd.DataFrame]:
     """Return the result rows of the fault that the summary reports, as one DataFrame per replication mode.
 
-    That fault, and the first mode, are those for which the most managers have a measured outage. Ties go to
-    `node-killed` and to synchronous replication. Rows are sorted by outage, with the built-in failover last.
+    The fault and mode with a measured outage for the most managers come first. Ties go to `node-killed` and to
+    synchronous replication. Rows are sorted by outage, with the built-in failover last.
     """
     has_managers = (results["manager"] != BUILTIN_MANAGER).any()
 
     def rank_fault_and_mode(group: pd.DataFrame) -> tuple[int, ...]:
         managers, first = group[(group["manager"] != BUILTIN_MANAGER) | (not has_managers)], group.iloc[0]
         timed = managers.loc[managers["timed"] > 0, "manager"].nunique()
-        kind = first["fatal"], first["fault"] == _PREFERRED_FAULT, managers["stopped"].any(), is_synchronous(group)[0]
-        return timed, len(managers) > 0, *map(int, kind)
+        tie_breakers = (
+            first["fatal"],
+            first["fault"] == _PREFERRED_FAULT,
+            managers["stopped"].any(),
+            is_synchronous(group)[0],
+        )
+        return timed, len(managers) > 0, *map(int, tie_breakers)
 
     ordered = results.assign(floor=results["manager"] == BUILTIN_MANAGER).sort_values(
         ["floor", "net_p50_ms"], kind="stable"
@@ -129,19 +134,19 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
         continued = "writes mostly continued" if longest > _MAX_PAUSE_MS else "writes continued"
         return continued + f" (longest stop: {_format_outage(longest)})" * (longest > _MAX_PAUSE_MS), continued
     ended, endless = timed[np.isfinite(timed["net_p50_ms"])], timed[np.isinf(timed["net_p50_ms"])]
-    clauses, short = [], []
+    clauses, phrases = [], []
     if len(ended):
-        named = _group_by_display_name(run, ended)
+        groups = _group_by_display_name(run, ended)
         clauses.append(
             "stopped for "
-            + ", ".join(f"{_format_duration_range(group['net_p50_ms'])} ({name})" for name, group in named)
+            + ", ".join(f"{_format_duration_range(group['net_p50_ms'])} ({name})" for name, group in groups)
         )
-        short.append(f"no writes for {_format_duration_range(pd.concat(group for _, group in named)['net_p50_ms'])}")
+        phrases.append(f"no writes for {_format_duration_range(pd.concat(group for _, group in groups)['net_p50_ms'])}")
     if len(endless):
-        never = f"did not {'always ' * bool((endless['endless'] < endless['timed']).any())}come back"
-        clauses.append(f"{never} with {', '.join(endless['arm'])}")
-        short.append("or never resumed" if len(ended) else f"writes {never}")
-    return f"writes {', and '.join(clauses)}", ", ".join(short)
+        no_recovery = f"did not {'always ' * bool((endless['endless'] < endless['timed']).any())}come back"
+        clauses.append(f"{no_recovery} with {', '.join(endless['arm'])}")
+        phrases.append("or never resumed" if len(ended) else f"writes {no_recovery}")
+    return f"writes {', and '.join(clauses)}", ", ".join(phrases)
 
 
 def _group_by_display_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.DataFrame]]:
@@ -155,7 +160,7 @@ def _group_by_display_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.D
         rows = shared
     if len(rows) <= _MAX_NAMED_ARMS or rows["manager"].is_unique:
         return [(str(arm), group) for arm, group in rows.groupby("arm", sort=False)]
-    titles = {name: known.title for (name, _), known in get_manager_presets(run).items()}
+    titles = {name: preset.title for (name, _), preset in get_manager_presets(run).items()}
     return [(titles.get(str(name), str(name)), group) for name, group in rows.groupby("manager", sort=False)]
 
 
@@ -164,18 +169,18 @@ def _format_duration_range(times: pd.Series[float]) -> str:
 
 
 def _describe_split_brain_or_loss(results: pd.DataFrame, shown: pd.DataFrame) -> str:
-    """Describe the worst split brain or data loss, preferring the trials that the heading covers."""
+    """Return a sentence on split brain or data loss. The rows in `shown` take precedence over other `results`."""
     if split_brains := int(shown["divided"].sum()):
         return f"Two primaries took writes in {split_brains} of {format_quantity(int(shown['trials'].sum()), 'trial')}."
     if losing := int(shown["losing"].sum()):
         return f"Rows were lost in {losing} of {format_quantity(int(shown['judged'].sum()), 'trial')}."
     if shown["unknown"].any():
         return "Whether rows were lost is unknown."
-    lost = results[results["losing"] > 0]
-    lost_by_managers = lost[lost["manager"].isin(_exclude_builtin_failover(results)["manager"])]
-    if len(same := lost_by_managers[lost_by_managers["fault"].isin(shown["fault"])]):
-        return f"With {' and '.join(sorted(set(same['mode'])))}, rows were lost."
-    if len(lost):
+    lossy_rows = results[results["losing"] > 0]
+    lost_by_managers = lossy_rows[lossy_rows["manager"].isin(_exclude_builtin_failover(results)["manager"])]
+    if len(same_fault := lost_by_managers[lost_by_managers["fault"].isin(shown["fault"])]):
+        return f"With {' and '.join(sorted(set(same_fault['mode'])))}, rows were lost."
+    if len(lossy_rows):
         return (
             "No rows were lost; with other faults some were."
             if len(lost_by_managers)
@@ -209,8 +214,8 @@ def _build_outage_row(row: Any) -> KeyFigure:
 def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
     all_trials, timed, warnings = trials(run), shown[shown["timed"] > 0], []
     if len(endless := all_trials[np.isinf(all_trials["rto_ms"])]):
-        least = formatting.format_duration(float(endless["watched_ms"].min()), math.floor)
-        phrase = f"In {len(endless)} of {format_quantity(len(all_trials), 'trial')} writes were not back after {least}"
+        waited = formatting.format_duration(float(endless["watched_ms"].min()), math.floor)
+        phrase = f"In {len(endless)} of {format_quantity(len(all_trials), 'trial')} writes were not back after {waited}"
         warnings.append(Caveat(phrase=phrase, tag="no end"))
     if (shown["manager"] == BUILTIN_MANAGER).all():
         warnings.append(
@@ -220,12 +225,14 @@ def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
         phrase = "These times include the writers' own timeouts; how much they add is unknown"
         warnings.append(Caveat(phrase=phrase, tag="with timeouts"))
     if (timed["client_ms"] >= _CLIENT_DELAY_MS).any():
-        later = formatting.format_duration(float(timed["client_ms"].max()))
-        phrase = f"Writers needed up to {later} more to find the new primary: these times exclude that"
+        delay = formatting.format_duration(float(timed["client_ms"].max()))
+        phrase = f"Writers needed up to {delay} more to find the new primary: these times exclude that"
         warnings.append(Caveat(phrase=phrase, tag="writers later"))
     if timed["net_low_ms"].isna().any():
-        few = format_quantity(int(timed["timed"].min()), "timed trial")
-        warnings.append(Caveat(phrase=f"Only {few} per manager: a confidence interval needs 6", tag="few trials"))
+        trial_count = format_quantity(int(timed["timed"].min()), "timed trial")
+        warnings.append(
+            Caveat(phrase=f"Only {trial_count} per manager: a confidence interval needs 6", tag="few trials")
+        )
     if without_writes := int(all_trials["rto_ms"].isna().sum()):
         phrase = (
             f"No row was acknowledged before the fault in {format_quantity(without_writes, 'trial')}: "
@@ -238,18 +245,20 @@ def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
 def _name_worst_arm_and_fault(rows: pd.DataFrame, column: str) -> str:
     """Name the arm and fault with the largest total in `column`."""
     summed = rows[rows[column] > 0].groupby(["arm", "fault"], sort=False)[column].sum().reset_index()
-    most = summed.sort_values(column, ascending=False, kind="stable").iloc[0]
-    return f"{most['arm']}, {most['fault']}" + ", and elsewhere" * (len(summed) > 1)
+    worst = summed.sort_values(column, ascending=False, kind="stable").iloc[0]
+    return f"{worst['arm']}, {worst['fault']}" + ", and elsewhere" * (len(summed) > 1)
 
 
 def _build_loss_follow_up(results: pd.DataFrame) -> FollowUp:
-    waits, clauses = is_synchronous(results), []
-    for group, kind in ((results[waits], "waited for a replica"), (results[~waits], "did not wait")):
-        if judged := int(group["judged"].sum()):
+    is_sync, clauses = is_synchronous(results), []
+    for group, waiting in ((results[is_sync], "waited for a replica"), (results[~is_sync], "did not wait")):
+        if audited := int(group["judged"].sum()):
             losing = int(group["losing"].sum())
             # Name the arm and fault of a loss that synchronous replication should have prevented.
-            place = f" ({_name_worst_arm_and_fault(group, 'losing')})" if losing and is_synchronous(group).all() else ""
-            clauses.append(f"in {losing} of {format_quantity(judged, 'trial')} where commits {kind}{place}")
+            worst_case = (
+                f" ({_name_worst_arm_and_fault(group, 'losing')})" if losing and is_synchronous(group).all() else ""
+            )
+            clauses.append(f"in {losing} of {format_quantity(audited, 'trial')} where commits {waiting}{worst_case}")
     text = f"I{'; '.join(clauses)[1:]}." if clauses else "Unknown: no trial has a verdict."
     if clauses and not results["losing"].any():
         text += f" {_describe_loss_bound(results)}"
@@ -260,38 +269,38 @@ def _describe_loss_bound(results: pd.DataFrame) -> str:
     """State the upper confidence bound of the loss rate, which applies to each manager, fault and mode separately."""
     if not results["failovers"].any():
         return "No trial had a failover."
-    fewest = int(results.loc[results["failovers"] > 0, "failovers"].min())
-    bound = formatting.format_percent(proportion_upper_bound(0, fewest), math.ceil)
-    return f"With {format_quantity(fewest, 'failover')} per setting, up to {bound} could still lose rows."
+    min_failovers = int(results.loc[results["failovers"] > 0, "failovers"].min())
+    bound = formatting.format_percent(proportion_upper_bound(0, min_failovers), math.ceil)
+    return f"With {format_quantity(min_failovers, 'failover')} per setting, up to {bound} could still lose rows."
 
 
 def _build_split_brain_follow_up(results: pd.DataFrame) -> FollowUp:
-    tried, split_brains = format_quantity(int(results["trials"].sum()), "trial"), results[results["divided"] > 0]
-    text = f"In none of {tried} did two nodes acknowledge rows at the same time."
+    trial_count, split_brains = format_quantity(int(results["trials"].sum()), "trial"), results[results["divided"] > 0]
+    text = f"In none of {trial_count} did two nodes acknowledge rows at the same time."
     if len(split_brains):
         survived = float(split_brains["by_two_survived"].sum(skipna=False))
-        kept = "how many survived is unknown" if np.isnan(survived) else f"{survived:,.0f} survived"
-        place = f" ({_name_worst_arm_and_fault(split_brains, 'divided')})" * (len(results) > 1)
+        survival_note = "how many survived is unknown" if np.isnan(survived) else f"{survived:,.0f} survived"
+        worst_case = f" ({_name_worst_arm_and_fault(split_brains, 'divided')})" * (len(results) > 1)
         text = (
-            f"In {split_brains['divided'].sum()} of {tried}{place}. They acknowledged "
-            f"{format_quantity(int(split_brains['by_two'].sum()), 'row')} meanwhile; {kept}."
+            f"In {split_brains['divided'].sum()} of {trial_count}{worst_case}. They acknowledged "
+            f"{format_quantity(int(split_brains['by_two'].sum()), 'row')} meanwhile; {survival_note}."
         )
     return FollowUp(question="Did writers reach two primaries?", answer=text, section="Were there two primaries?")
 
 
 def _build_fastest_manager_follow_up(run: Run) -> FollowUp:
     question, all_arms = "Which manager recovers first?", _apply_display_names(run, summarize_by_manager_preset(run))
-    soonest = [choice for choice in recommend_managers(all_arms) if choice.want == SHORTEST_OUTAGE_GOAL]
-    if not soonest:
+    fastest = [choice for choice in recommend_managers(all_arms) if choice.goal == SHORTEST_OUTAGE_GOAL]
+    if not fastest:
         text = "A ranking needs two managers, timed after the same primary failure."
         return FollowUp(question=question, answer=text, command="labkit run managed-failover -p trials=6")
-    text = f"Comparing each manager's worst fault: {soonest[0].take}."
-    if soonest[0].take == INCONCLUSIVE:
-        worst = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0]).sort_values("net_p50_ms").iloc[[0, -1]]
-        ends = " to ".join(f"{_format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(worst))
-        few = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0])["net_low_ms"].isna().any()
-        why = "there are too few trials to rank them" if few else "their confidence intervals overlap"
-        text = f"No clear winner: {why}. Their worst faults took from {ends}."
+    text = f"Comparing each manager's worst fault: {fastest[0].recommended}."
+    if fastest[0].recommended == INCONCLUSIVE:
+        extremes = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0]).sort_values("net_p50_ms").iloc[[0, -1]]
+        outage_range = " to ".join(f"{_format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(extremes))
+        lacks_intervals = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0])["net_low_ms"].isna().any()
+        reason = "there are too few trials to rank them" if lacks_intervals else "their confidence intervals overlap"
+        text = f"No clear winner: {reason}. Their worst faults took from {outage_range}."
     return FollowUp(question=question, answer=text, section="Which one to choose?")
 
 
@@ -303,27 +312,28 @@ def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -
     notes = []
     if disturbed := int(results["disturbed"].sum()):
         notes.append(f"Times exclude the {format_quantity(disturbed, 'trial')} that other programs disturbed.")
-    if (
-        results["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS
-    ):  # Otherwise the summary already has a warning about this delay.
-        later = formatting.format_duration(float(results["client_ms"].max()))
-        notes.append(f"Writers found the new primary up to {later} later (a median). The times here exclude that.")
+    # A delay in the rows shown is already reported as a warning, so add this note only for the other rows.
+    if results["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS:
+        delay = formatting.format_duration(float(results["client_ms"].max()))
+        notes.append(f"Writers found the new primary up to {delay} later (a median). The times here exclude that.")
     could_serve = results[results["able"]]
     if needless := int(could_serve["false_failovers"].sum()):
-        tried = format_quantity(int(could_serve["watched_over"].sum()), "trial")
-        notes.append(f"Another node took over in {needless} of the {tried} in which the old primary could still serve.")
+        trial_count = format_quantity(int(could_serve["watched_over"].sum()), "trial")
+        notes.append(
+            f"Another node took over in {needless} of the {trial_count} in which the old primary could still serve."
+        )
     if (results["manager"] == BUILTIN_MANAGER).any():
         notes.append(
             "The built-in failover is a lower bound, not a manager to choose: one watcher without a quorum, which can "
             "kill the old primary only because both are on one machine."
         )
     if skipped := run.record.left_out:
-        notes.append(f"Not tried: {'; '.join(f'{left.what} ({left.reason})' for left in skipped)}.")
+        notes.append(f"Not tried: {'; '.join(f'{case.what} ({case.reason})' for case in skipped)}.")
     return notes
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Chart each manager's outage after the heading's fault, next to the same chart for a second mode."""
+    """Chart each manager's outage after the run's main fault, with one panel for each of up to two modes."""
     if external_cluster_summary.uses_own_cluster(run):
         return external_cluster_summary.build_outage_per_trial_chart(run)
     panels = [
@@ -338,10 +348,10 @@ def build_summary_chart(run: Run) -> Chart | None:
     )
 
 
-def _build_outage_bar_chart(rows: Sequence[Any], most: float, preset: str) -> BarChart:
+def _build_outage_bar_chart(rows: Sequence[Any], axis_max_ms: float, preset: str) -> BarChart:
     # Split the bars into detection and promotion only if every trial was a failover with a logged detection time.
     # A trial in which the manager restarted the old primary has different phases.
-    split = all(
+    split_bars = all(
         row.fatal and row.failovers == row.trials and np.isfinite([row.detected_ms, row.net_p50_ms]).all()
         for row in rows
         if row.manager != BUILTIN_MANAGER
@@ -354,21 +364,23 @@ def _build_outage_bar_chart(rows: Sequence[Any], most: float, preset: str) -> Ba
             low=row.net_low_ms,
             high=row.net_high_ms,
             tone="grey" if row.manager == BUILTIN_MANAGER else "blue",
-            parts=_split_bar_at_failure_detection(row) if split and row.manager != BUILTIN_MANAGER else (),
+            parts=_split_bar_at_failure_detection(row) if split_bars and row.manager != BUILTIN_MANAGER else (),
         )
         for row in rows
     ]
-    waits = "a replica" if is_synchronous(pd.DataFrame(rows))[0] else "no replica"
+    awaited = "a replica" if is_synchronous(pd.DataFrame(rows))[0] else "no replica"
     timed = [int(row.timed) for row in rows if row.timed] or [0]
-    of = f"{formatting.format_min_to_max(timed)} {'trial' if max(timed) == 1 else 'trials'}"
-    hint = f"time until a primary takes writes, median of {of}; {rows[0].mode}" + f"; preset {preset}" * bool(preset)
-    return BarChart(f"Commits wait for {waits}", bars, hint, most)
+    trial_count = f"{formatting.format_min_to_max(timed)} {'trial' if max(timed) == 1 else 'trials'}"
+    hint = f"time until a primary takes writes, median of {trial_count}; {rows[0].mode}" + f"; preset {preset}" * bool(
+        preset
+    )
+    return BarChart(f"Commits wait for {awaited}", bars, hint, axis_max_ms)
 
 
 def _split_bar_at_failure_detection(row: Any) -> list[Segment]:
-    noticed = float(np.clip(row.detected_ms - row.silent_ms, 0, row.net_p50_ms))
-    rest = row.net_p50_ms - noticed
+    detection_ms = float(np.clip(row.detected_ms - row.silent_ms, 0, row.net_p50_ms))
+    promotion_ms = row.net_p50_ms - detection_ms
     return [
-        Segment("until failure is detected", noticed, formatting.format_duration(noticed), "blue"),
-        Segment("until a new primary takes writes", rest, formatting.format_duration(rest), "sky"),
+        Segment("until failure is detected", detection_ms, formatting.format_duration(detection_ms), "blue"),
+        Segment("until a new primary takes writes", promotion_ms, formatting.format_duration(promotion_ms), "sky"),
     ]

@@ -85,20 +85,20 @@ def tabulate_failover_phases(run: Run) -> pd.DataFrame:
 
     Times are medians in seconds since the fault, with the documented range in brackets.
     """
-    known = get_manager_presets(run)
+    presets = get_manager_presets(run)
 
     def format_phase_times(row: Any) -> dict[str, str]:
-        declaration = known.get((row.manager, row.preset))
+        declaration = presets.get((row.manager, row.preset))
         documented = declaration.phases.get(row.fault, {}) if declaration else {}
-        reached: dict[str, str] = {phase: format_seconds(getattr(row, f"{phase}_ms")) for phase in PHASES}
+        phase_times: dict[str, str] = {phase: format_seconds(getattr(row, f"{phase}_ms")) for phase in PHASES}
         for phase, (low, high) in documented.items():
-            reached[phase] += f" ({format_measurement(low)} … {format_measurement(high)})"
-        reached["takes writes"] = format_seconds(row.writable_ms)
+            phase_times[phase] += f" ({format_measurement(low)} … {format_measurement(high)})"
+        phase_times["takes writes"] = format_seconds(row.writable_ms)
         if row.timed and not row.stopped:
-            return {"writes stopped": "never", **reached, "first write": ""}
+            return {"writes stopped": "never", **phase_times, "first write": ""}
         return {
             "writes stopped": format_seconds(float(np.maximum(0, row.silent_ms))),
-            **reached,
+            **phase_times,
             "first write": format_seconds(row.written_ms),
         }
 
@@ -134,11 +134,11 @@ def needless_failovers_and_rejoins(run: Run) -> pd.DataFrame:
 def tabulate_recommendations(run: Run) -> pd.DataFrame:
     """Return the recommended manager and preset for each goal, or one row saying that there is nothing to compare."""
     rows = {
-        choice.want: {"take": choice.take, "because": choice.because}
+        choice.goal: {"take": choice.recommended, "because": choice.evidence}
         for choice in recommend_managers(summarize_by_manager_preset(run))
     }
-    nothing = {"nothing to choose": {"take": UNKNOWN, "because": "fewer than two managers or presets were tried"}}
-    return TextTable(pd.DataFrame.from_dict(rows or nothing, orient="index"))
+    placeholder = {"nothing to choose": {"take": UNKNOWN, "because": "fewer than two managers or presets were tried"}}
+    return TextTable(pd.DataFrame.from_dict(rows or placeholder, orient="index"))
 
 
 def tabulate_manager_settings(run: Run) -> pd.DataFrame:
@@ -157,12 +157,14 @@ def tabulate_manager_settings(run: Run) -> pd.DataFrame:
 
 def tabulate_injected_faults(run: Run) -> pd.DataFrame:
     """Return the injected faults with their numbers of trials, and the combinations that were skipped."""
-    times = trials(run)["fault"].value_counts()
-    done = {kind.fault: {"what": kind.does, "trials": f"{times.get(kind.fault, 0)}"} for kind in run.record.faults}
+    trial_counts = trials(run)["fault"].value_counts()
+    injected = {
+        kind.fault: {"what": kind.does, "trials": f"{trial_counts.get(kind.fault, 0)}"} for kind in run.record.faults
+    }
     not_tried = {
         skipped.what: {"what": f"not tried: {skipped.reason}", "trials": "0"} for skipped in run.record.left_out
     }
-    return TextTable(pd.DataFrame.from_dict(done | not_tried, orient="index"))
+    return TextTable(pd.DataFrame.from_dict(injected | not_tried, orient="index"))
 
 
 def _has_documented_range(row: Any) -> bool:
@@ -172,7 +174,9 @@ def _has_documented_range(row: Any) -> bool:
 
 def _describe_outages_outside_range(row: Any) -> str:
     """Describe how many of a result row's outages were shorter or longer than documented; empty if none was."""
-    return " and ".join(f"{many} {how}" for many, how in ((row.shorter, "shorter"), (row.longer, "longer")) if many)
+    return " and ".join(
+        f"{count} {direction}" for count, direction in ((row.shorter, "shorter"), (row.longer, "longer")) if count
+    )
 
 
 def _format_upper_bound(hits: int, total: int) -> str:

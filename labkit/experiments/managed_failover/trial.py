@@ -37,7 +37,7 @@ _RECONNECT_S = 10.0
 class TrialObserver(readback.FailoverTrialRecorder):
     """The write load, role monitoring and audit of a trial in which a manager or an operator performs the failover.
 
-    `old`, `load` and `claims` are set once `writing` has been entered.
+    Entering `run_writers` sets `old` (the primary before the fault), `load` and `claims` (a RoleMonitor).
     """
 
     def __init__(
@@ -75,11 +75,14 @@ class TrialObserver(readback.FailoverTrialRecorder):
             finally:
                 self.load.abandon()
 
-    def keep_writing(self, duration_s: float, show: Callable[[float], None] = lambda _: None) -> None:
-        """Keep writing for `duration_s`, passing the elapsed time to `show`. Raises LoadError if the load ends."""
+    def keep_writing(self, duration_s: float, on_progress: Callable[[float], None] = lambda _: None) -> None:
+        """Keep writing for `duration_s`, passing the elapsed time to `on_progress`.
+
+        Raises LoadError if the load ends early.
+        """
         deadline = time.monotonic() + duration_s
         while (left_s := deadline - time.monotonic()) > 0:
-            show(duration_s - left_s)
+            on_progress(duration_s - left_s)
             if self.load.future.done():
                 self.load.stop()
                 raise LoadError("the write load ended early")
@@ -90,31 +93,31 @@ class TrialObserver(readback.FailoverTrialRecorder):
         with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
             self.views["old"] = (node.name, *readback.read_rows(connection, self._table))
 
-    def read_back(self, last: Node | None, why_none: str, **more: Any) -> ManagedFailoverBlock:
-        """Audit the rows after `stop_writers`, and return the trial's block with the extra fields `more`.
+    def read_back(self, final_primary: Node | None, why_no_primary: str, **extra_fields: Any) -> ManagedFailoverBlock:
+        """Audit the rows after `stop_writers`, and return the trial's block with the extra fields `extra_fields`.
 
-        `last` is the final primary, or None if that is unknown for the reason `why_none`. Raises RunUnreadable.
+        If `final_primary` is None, `why_no_primary` gives the reason. Raises RunUnreadable.
         """
         read_ns = self.run.now_ns()
-        if last is not None:
+        if final_primary is not None:
             try:
-                self.read_primary(last, self._table)
+                self.read_primary(final_primary, self._table)
             except ClusterError as error:
-                why_none = f"{last.name} could not be read: {error.reason}"
+                why_no_primary = f"{final_primary.name} could not be read: {error.reason}"
         return ManagedFailoverBlock(
-            **self.audit_block(self.load, self.old, last, read_ns, why_none),
+            **self.audit_block(self.load, self.old, final_primary, read_ns, why_no_primary),
             postgresql=self._version,
             claims=self.claims.list_claims(),
             acknowledged=outages.find_acknowledgement_spans(self.writes, self.primary_keys),
             split_brain=outages.detect_split_brain(self.writes, self.primary_keys),
-            **more,
+            **extra_fields,
         )
 
 
 class ManagedTrial(TrialObserver):
     """One trial on a healthy managed cluster. `healthy` says whether the cluster is healthy again at the end.
 
-    The trial can safely be restarted until its fault is injected, which sets `done`.
+    The trial can safely be restarted until its fault is injected, which sets `fault_timing`.
     """
 
     def __init__(
@@ -148,20 +151,20 @@ class ManagedTrial(TrialObserver):
         if problem:
             self.run.note(events.ClusterHealthy(block=self.block, lacks=problem))
             self._rejoin_manually(old)
-        last, why_none = self._find_final_primary()
-        failed_over = last is not None and last is not old
-        others = [
+        final_primary, why_no_primary = self._find_final_primary()
+        failed_over = final_primary is not None and final_primary is not old
+        other_claims = [
             claim for claim in self.claims.list_claims() if claim.node != old.name and claim.to_ns > self.fault_ns
         ]
         return self.read_back(
-            last,
-            why_none,
+            final_primary,
+            why_no_primary,
             manager=cell.manager,
             preset=cell.preset,
             timings=MANAGER_DECLARATIONS[cell.manager].timings(cell.preset),
             healed_ns=healed_ns,
             phases=self._read_logged_phases(began_s),
-            false_failover=cell.fault.kind.keeps_serving and bool(others),
+            false_failover=cell.fault.kind.keeps_serving and bool(other_claims),
             by_itself=returned if failed_over else None,
             back_ns=back_ns if failed_over and not problem else None,
         )
@@ -179,7 +182,7 @@ class ManagedTrial(TrialObserver):
     def _wait_for_writes(self, deadline_s: float) -> bool:
         """Wait until writes resume, and return whether they did.
 
-        Each writer may still receive one acknowledgement from before the fault, so wait for one more than that.
+        Each writer may still receive one acknowledgement from before the fault, so wait for `writers` + 1 of them.
         """
         with contextlib.suppress(WaitTimeout):
             self.load.wait_acknowledged(self.p.writers + 1, deadline_s)
@@ -188,8 +191,8 @@ class ManagedTrial(TrialObserver):
 
     def _read_second_primary(self, old: Node) -> None:
         """Read the old primary's rows if it is one of two primaries: its manager may rewind it at any moment."""
-        claiming = self.claims.current_primaries()
-        if old.name in claiming and len(claiming) > 1:
+        primaries = self.claims.current_primaries()
+        if old.name in primaries and len(primaries) > 1:
             self.read_other_primary(old)
 
     def _undo_fault(self, node: Node) -> tuple[str, int | None]:
@@ -243,18 +246,20 @@ class ManagedTrial(TrialObserver):
         try:
             return self.cluster.primary(), ""
         except ClusterError as error:
-            why_none = error.reason
+            why_no_primary = error.reason
         try:
             leader = self.cluster.leader()
         except ClusterError as error:
-            return None, f"{why_none}; {error.reason}"
-        return (self.cluster.node(leader), "") if leader else (None, why_none)
+            return None, f"{why_no_primary}; {error.reason}"
+        return (self.cluster.node(leader), "") if leader else (None, why_no_primary)
 
     def _read_logged_phases(self, since_s: float) -> list[PhaseReached]:
         """Return the failover phases from the manager's log, converted to the run's clock."""
-        ahead_ns = time.time_ns() - self.run.now_ns()
+        clock_offset_ns = time.time_ns() - self.run.now_ns()
         return [
-            PhaseReached(phase=entry.phase, at_ns=int(entry.at_s * 1e9) - ahead_ns, node=entry.node, text=entry.text)
+            PhaseReached(
+                phase=entry.phase, at_ns=int(entry.at_s * 1e9) - clock_offset_ns, node=entry.node, text=entry.text
+            )
             for entry in self.cluster.read_failover_log(since_s)
         ]
 
@@ -262,5 +267,5 @@ class ManagedTrial(TrialObserver):
 def is_down_without_supervisor(cluster: ManagedCluster, node: Node) -> bool:
     """Return whether a node is down and nothing can restart it: its agent, or the cluster's watcher, is down too."""
     agent = cluster.agents.get(node.name)
-    watching = cluster.stores if agent is None else [agent]
-    return not any(each.running() for each in watching) and not node.control.running()
+    supervisors = cluster.stores if agent is None else [agent]
+    return not any(supervisor.running() for supervisor in supervisors) and not node.control.running()

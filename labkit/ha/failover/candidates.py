@@ -91,19 +91,19 @@ class FailedPrimaryEvidence:
     """The facts known about the failed primary, apart from its last LSN.
 
     Attributes:
-        promised: every synchronous replication setting under which it may have committed.
+        sync_settings: every synchronous replication setting under which it may have committed.
         timeline: its newest timeline, or None if that is unknown.
         is_end: whether its last known LSN is the end of its WAL, not just a lower bound.
-        lacks: returns the WAL and commits that the primary has and a given replica lacks.
-        rivals: nodes that hold commits from a split brain, which no failover or rejoin has discarded yet.
-        why_unproven: returns why the quorum may not cover a given loss, or "" if it does.
+        lacks: a function that returns the WAL and commits that the primary has and a given replica lacks.
+        split_brain_nodes: nodes that hold commits from a split brain, which no failover or rejoin has discarded yet.
+        why_unproven: a function that returns why the quorum may not cover a given loss, or "" if it does.
     """
 
-    promised: Sequence[Replication] = ()
+    sync_settings: Sequence[Replication] = ()
     timeline: int | None = None
     is_end: bool = True
     lacks: Callable[[SurveyedReplica], UnreplicatedWal | None] | None = None
-    rivals: Sequence[str] = ()
+    split_brain_nodes: Sequence[str] = ()
     why_unproven: Callable[[UnreplicatedWal | None], str] | None = None
 
 
@@ -120,7 +120,7 @@ def choose_candidate(
     `replication` is the failed primary's synchronous replication setting, and `primary_lsn` its last known LSN. If `to`
     is given, that replica is evaluated instead of the best one.
     """
-    known = evidence or FailedPrimaryEvidence()
+    primary = evidence or FailedPrimaryEvidence()
     choices = {manager: rule(survivors, primary_lsn, replication) for manager, rule in MANAGER_RULES.items()}
     best = rules.pick_best_candidate(survivors)
     chosen = best if to is None else rules.pick_best_candidate(s for s in survivors if s.name == to)
@@ -129,45 +129,47 @@ def choose_candidate(
             _explain_no_candidate(survivors) if best is None else _explain_ineligible_replica(str(to), best)
         )
         return PromotionDecision(None, tuple(survivors), choices, (), impossible, remedies, primary_lsn)
-    promised = known.promised or (replication,)
-    behind = max(0, primary_lsn - chosen.has) if primary_lsn is not None else 0
-    timeline_problems = rules.find_timeline_refusals(chosen, survivors, known.timeline)
-    loss = known.lacks(chosen) if known.lacks else UnreplicatedWal(behind) if behind else None
+    sync_settings = primary.sync_settings or (replication,)
+    lag_bytes = max(0, primary_lsn - chosen.has) if primary_lsn is not None else 0
+    timeline_problems = rules.find_timeline_refusals(chosen, survivors, primary.timeline)
+    loss = primary.lacks(chosen) if primary.lacks else UnreplicatedWal(lag_bytes) if lag_bytes else None
     unconfirmed, unproven = None, ""
     # The quorum guarantees every commit only on the replica with the most WAL, which may not be the chosen one.
-    has_most = not rules.list_replicas_ahead_of(chosen, survivors)
+    has_most_wal = not rules.list_replicas_ahead_of(chosen, survivors)
     if (
         not timeline_problems
-        and has_most
-        and rules.is_quorum_proven(survivors, rules.pick_weakest_sync_setting(promised), chosen)
+        and has_most_wal
+        and rules.is_quorum_proven(survivors, rules.pick_weakest_sync_setting(sync_settings), chosen)
     ):
-        unproven = known.why_unproven(loss) if known.why_unproven else ""
+        unproven = primary.why_unproven(loss) if primary.why_unproven else ""
         if not unproven:
             loss, unconfirmed = None, loss if loss and loss.commits else None
     refusals = timeline_problems or rules.find_data_loss_refusals(
-        chosen, survivors, promised, primary_lsn if known.is_end else None, loss
+        chosen, survivors, sync_settings, primary_lsn if primary.is_end else None, loss
     )
     # Treat an unproven quorum like asynchronous replication: refuse unless the size of the loss is known.
-    if unproven and not known.is_end:
+    if unproven and not primary.is_end:
         refusals.append(
             FailoverSafetyRule.NO_DATA_LOSS.cite(
                 f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read"
             )
         )
-    if behind > max_lag_bytes:
-        reason = f"{chosen.name} is {behind:,} bytes of WAL behind the last known position of the primary"
+    if lag_bytes > max_lag_bytes:
+        reason = f"{chosen.name} is {lag_bytes:,} bytes of WAL behind the last known position of the primary"
         refusals.append(
             FailoverSafetyRule.NO_DATA_LOSS.cite(f"{reason}; the limit is {max_lag_bytes:,} (max_lag_bytes)")
         )
     if refusals and loss is not None:
-        lost = "data that only the primary has" if chosen is best else f"data that {chosen.name} lacks"
-        refusals.append(f"a failover would lose {lost}: {loss}")
-    if known.rivals:
-        refusals = [*refusals, rules.describe_split_brain_refusal(known.rivals)]
-        loss = UnreplicatedWal(0, node=" or ".join(sorted({*known.rivals, *([loss.node] if loss else [])})))
-    missing = [s.name for s in survivors if not s.answers]
+        lost_data = "data that only the primary has" if chosen is best else f"data that {chosen.name} lacks"
+        refusals.append(f"a failover would lose {lost_data}: {loss}")
+    if primary.split_brain_nodes:
+        refusals = [*refusals, rules.describe_split_brain_refusal(primary.split_brain_nodes)]
+        loss = UnreplicatedWal(
+            0, node=" or ".join(sorted({*primary.split_brain_nodes, *([loss.node] if loss else [])}))
+        )
+    unresponsive = [s.name for s in survivors if not s.answers]
     suggestions = [make_text_remedy("start the old primary again")] if timeline_problems else []
-    suggestions += [make_text_remedy(f"start {' and '.join(missing)}")] if refusals and missing else []
+    suggestions += [make_text_remedy(f"start {' and '.join(unresponsive)}")] if refusals and unresponsive else []
     suggestions += [
         make_text_remedy(f"let {name} replay all of its WAL")
         for name in rules.list_replicas_with_unknown_wal(survivors, chosen)
@@ -212,10 +214,8 @@ def prefer_pending_promotion(decision: PromotionDecision, promoting: str | None)
         f"{pending.name} was being promoted by an earlier failover that was interrupted, and does not respond: it may "
         "have acknowledged commits since"
     )
-    refusals, suggestions = (
-        (FailoverSafetyRule.ELIGIBILITY.cite(reason), *decision.refusals),
-        make_text_remedy(f"start {pending.name}"),
-    )
+    refusals = (FailoverSafetyRule.ELIGIBILITY.cite(reason), *decision.refusals)
+    suggestions = make_text_remedy(f"start {pending.name}")
     return replace(decision, refusals=refusals, remedies=(suggestions, *decision.remedies))
 
 

@@ -125,8 +125,10 @@ def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
     with primary.session() as connection:
         setting, streaming = sync_replication.read_sync_setting(connection), sql.list_streaming_replicas(connection, 0)
     not_streaming = [n for n in cluster.nodes if n is not primary and not (n.name in streaming and n.control.running())]
-    if (left := len(cluster.nodes) - 1 - len(not_streaming)) < setting.guaranteed_replicas:
-        reason = f"a switchover would lower {setting}: {format_quantity(left, 'replica')} would follow the new primary"
+    if (followers := len(cluster.nodes) - 1 - len(not_streaming)) < setting.guaranteed_replicas:
+        reason = (
+            f"a switchover would lower {setting}: {format_quantity(followers, 'replica')} would follow the new primary"
+        )
         remedies = [
             *(build_rejoin_remedy(cluster, node) for node in not_streaming),
             make_text_remedy("`cluster.synchronous()` can require fewer replicas"),
@@ -138,10 +140,12 @@ def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
 def _freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
     """Freeze the nodes that a relay has partitioned.
 
-    The failover connects to nodes directly, past the relays, and must not see nodes that their peers cannot reach.
+    The failover's connections bypass the relays. Without freezing, it would reach nodes that their peers cannot.
     """
-    cut = [node for node in map(cluster.node, cluster.partitioned()) if not isinstance(node.control, Isolatable)]
-    frozen = [node for node in cut if node.control.running() and not node.is_frozen()]
+    partitioned = [
+        node for node in map(cluster.node, cluster.partitioned()) if not isinstance(node.control, Isolatable)
+    ]
+    frozen = [node for node in partitioned if node.control.running() and not node.is_frozen()]
     try:
         for node in frozen:
             node.control.pause()

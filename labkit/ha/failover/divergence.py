@@ -18,12 +18,12 @@ from labkit.ha.failover.rules import SurveyedReplica
 
 
 def find_diverged_nodes(
-    cluster: Cluster, primary: Node, sessions: Mapping[str, sql.Connection], *, last: bool = False
+    cluster: Cluster, primary: Node, sessions: Mapping[str, sql.Connection], *, is_latest_primary: bool = False
 ) -> set[str]:
     """Return the names of the nodes that have diverged from `primary`. Nodes without a session are read from disk.
 
     If `primary` has no session, another node may have been promoted since. The nodes are then compared with that newer
-    primary. Set `last` if `primary` is known to be the most recent primary.
+    primary. Set `is_latest_primary` if `primary` is known to be the most recent primary.
     """
     histories = {
         node.name: timeline_history.read_from_server(sessions[node.name])
@@ -36,7 +36,7 @@ def find_diverged_nodes(
         return recorded - {primary.name}
     others = {name: other for name, other in histories.items() if other is not None}
     successors = set()
-    if primary.name not in sessions and not last:
+    if primary.name not in sessions and not is_latest_primary:
         successors = {name for name, other in others.items() if _is_descendant_timeline(other, reference)} - recorded
     if unresponsive := sorted(successors - sessions.keys()):
         primary = cluster.node(
@@ -47,14 +47,14 @@ def find_diverged_nodes(
     diverged |= {
         name for name, other in others.items() if other.timeline > reference.timeline and name not in successors
     }
-    unsure = {name for name, other in others.items() if reference.conflicts_with(other) is None}
+    undetermined = {name for name, other in others.items() if reference.conflicts_with(other) is None}
     if primary.name in recorded:  # a diverged node was promoted by hand, so the other nodes are now the diverged ones
-        recorded = unsure - recorded
+        recorded = undetermined - recorded
     # A second primary on the same timeline has diverged. So have its replicas, which are found from its slot names.
     for name in others.keys() - recorded:
-        node, half_copied = cluster.node(name), progress_journal.read_rejoin_state(cluster, name).begun
-        if others[name].timeline == reference.timeline and not half_copied and _would_start_as_primary(node):
-            diverged |= {name} | unsure.intersection(offline_state.read_slot_names(node))
+        node, is_rejoining = cluster.node(name), progress_journal.read_rejoin_state(cluster, name).begun
+        if others[name].timeline == reference.timeline and not is_rejoining and _would_start_as_primary(node):
+            diverged |= {name} | undetermined.intersection(offline_state.read_slot_names(node))
     return diverged | recorded
 
 
@@ -70,25 +70,30 @@ def _would_start_as_primary(node: Node) -> bool:
     return offline_state.has_standby_signal(node) is False
 
 
-def find_split_brain_nodes(cluster: Cluster, diverged: set[str], unresponsive: Iterable[Node], last: Node) -> list[str]:
+def find_split_brain_nodes(
+    cluster: Cluster, diverged: set[str], unresponsive: Iterable[Node], last_primary: Node
+) -> list[str]:
     """Return the `diverged` and `unresponsive` nodes that hold split-brain commits which nobody has discarded yet."""
     abandoned = {name for name in read_diverged_nodes(cluster) if not _would_start_as_primary(cluster.node(name))}
-    earlier = {node.name for node in unresponsive if _has_unresolved_split_brain_commits(node, last)}
+    earlier_primaries = {node.name for node in unresponsive if _has_unresolved_split_brain_commits(node, last_primary)}
     return sorted(
-        name for name in (diverged - abandoned) | earlier if not progress_journal.read_rejoin_state(cluster, name).begun
+        name
+        for name in (diverged - abandoned) | earlier_primaries
+        if not progress_journal.read_rejoin_state(cluster, name).begun
     )
 
 
-def _has_unresolved_split_brain_commits(node: Node, last: Node) -> bool:
-    """Return whether `node` is an unfenced earlier primary that may have commits which `last` never had."""
-    if node is last or not _would_start_as_primary(node):
+def _has_unresolved_split_brain_commits(node: Node, last_primary: Node) -> bool:
+    """Return whether `node` is an unfenced earlier primary that may have commits which `last_primary` never had."""
+    if node is last_primary or not _would_start_as_primary(node):
         return False
-    last_history, node_history = offline_state.read_timeline_history(last), offline_state.read_timeline_history(node)
-    if last_history is None or node_history is None or (shared := last_history.common_wal_end(node_history)) is None:
+    last_history = offline_state.read_timeline_history(last_primary)
+    node_history = offline_state.read_timeline_history(node)
+    if last_history is None or node_history is None or (fork_lsn := last_history.common_wal_end(node_history)) is None:
         return False
-    if not shared or (end := offline_state.read_primary_wal_end(node)) is None:
+    if not fork_lsn or (end := offline_state.read_primary_wal_end(node)) is None:
         return True
-    loss = offline_state.measure_unreplicated_wal(node, end, SurveyedReplica(last.name, received=shared))
+    loss = offline_state.measure_unreplicated_wal(node, end, SurveyedReplica(last_primary.name, received=fork_lsn))
     return loss is not None and loss.commits != 0
 
 
@@ -98,10 +103,10 @@ def read_diverged_nodes(cluster: Cluster) -> set[str]:
 
 def record_diverged_nodes(cluster: Cluster, names: Iterable[str]) -> None:
     """Mark these nodes as diverged in the journal, and clear the mark of all other nodes."""
-    now = set(names)
-    for name in now ^ read_diverged_nodes(cluster):
+    diverged = set(names)
+    for name in diverged ^ read_diverged_nodes(cluster):
         progress_journal.write_rejoin_state(
-            cluster, name, replace(progress_journal.read_rejoin_state(cluster, name), stray=name in now)
+            cluster, name, replace(progress_journal.read_rejoin_state(cluster, name), stray=name in diverged)
         )
 
 

@@ -92,15 +92,15 @@ class FailureDetector:
     def _try_reconnect(self, patience_s: float) -> str:
         """Try to replace the connection with a new one. Return why the server did not respond, or "" if it did."""
         try:
-            fresh = self.node.connect(connect_timeout=patience_s)
+            connection = self.node.connect(connect_timeout=patience_s)
         except ClusterError as error:
-            hangs = isinstance(error.__cause__, psycopg.errors.ConnectionTimeout)
-            if hangs and patience_s < _SLOW_LOGIN_S and is_responding(self.node):
+            timed_out = isinstance(error.__cause__, psycopg.errors.ConnectionTimeout)
+            if timed_out and patience_s < _SLOW_LOGIN_S and is_responding(self.node):
                 return self._try_reconnect(_SLOW_LOGIN_S)
-            return error.reason if hangs or not is_responding(self.node) else ""
+            return error.reason if timed_out or not is_responding(self.node) else ""
         with contextlib.suppress(psycopg.Error):
             self._connection.close()
-        self._connection = fresh
+        self._connection = connection
         return ""
 
     def keep_replica_connections(self, others: Sequence[Node]) -> None:
@@ -114,8 +114,8 @@ class FailureDetector:
 
     def take_sessions(self) -> dict[str, sql.Connection]:
         """Hand over the connections to the replicas, by node name. The caller must close them."""
-        taken, self._others = self._others, {}
-        return taken
+        sessions, self._others = self._others, {}
+        return sessions
 
     def close(self) -> None:
         """Close all connections that were not handed over."""

@@ -21,7 +21,7 @@ REQUIRED_CAPABILITY: dict[str, type] = {
 class PrimaryFault(str):
     """A fault of the primary, optionally while replicas are lagging.
 
-    `does` is the fault to inject. `behind` says how many replicas stop receiving WAL some time before: none, `one` or
+    `does` is the fault to inject. `behind` says how many replicas stop receiving WAL before it: none, `one` or
     `all`. The object is also a string: `name` if given, otherwise a name derived from the other two fields.
     """
 

@@ -61,7 +61,7 @@ def could_be_primary(node: Node, *, promote_requested: bool) -> bool:
     """
     signal = offline_state.has_standby_signal(node)
     requested = promote_requested or (bool(signal) and offline_state.has_promote_request(node))
-    return rules.could_be_primary(has_standby_signal=signal, was_told_to_promote=requested)
+    return rules.could_be_primary(has_standby_signal=signal, promote_requested=requested)
 
 
 def write_standby_signal(node: Node) -> str:

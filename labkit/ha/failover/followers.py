@@ -55,15 +55,15 @@ class FollowingReplicas:
         self._need_rejoin.clear()
         for survivor in responsive:
             with self._exclude_replica_on_error(survivor.name, new) as (node, session):
-                if why := explain_required_rejoin(self._cluster, survivor, session, new, source):
+                if error := explain_required_rejoin(self._cluster, survivor, session, new, source):
                     self._need_rejoin.add(survivor.name)
-                    raise why
-                if why := explain_stalled_replay(node, session, new, source):
-                    raise why
+                    raise error
+                if error := explain_stalled_replay(node, session, new, source):
+                    raise error
                 if (survivor.replayed or 0) < survivor.has and (
-                    why := _find_persistent_recovery_conflict(node, session)
+                    error := _find_persistent_recovery_conflict(node, session)
                 ):
-                    raise why
+                    raise error
 
     def repoint(self, new: Node, deadline_s: float) -> None:
         """Point every replica that needs no rejoin at `new`, and wait until the available ones stream."""
@@ -106,12 +106,12 @@ def explain_required_rejoin(
     A rejoin is needed if the replica has diverged, or if `new` has already removed WAL that the replica needs. `source`
     is a connection to `new`.
     """
-    shared = (
+    fork_lsn = (
         0
         if replica.name in divergence.read_diverged_nodes(cluster)
         else timeline_history.find_common_wal_end(source, session)
     )
-    if problem := describe_divergence(replica.replayed or 0, shared, new.name):
+    if problem := describe_divergence(replica.replayed or 0, fork_lsn, new.name):
         remedy = cluster.remedy("rejoin", "rewinds it", node=replica.name)
         return ClusterError(problem, node=replica.name, remedy=remedy)
     if not replica.may_have_more and replica.has < sql.read_oldest_wal_lsn(source):

@@ -21,8 +21,10 @@ def read_slot_names(node: Node) -> list[str]:
     control = node.control
     if isinstance(control, SupportsOfflineFileAccess):
         with contextlib.suppress(ClusterError):
-            others = [name for name in offline_state.read_slot_names(node) if not name.removeprefix("pg").isdigit()]
-            return sorted(n for n in others if any(control.read_file(f"pg_replslot/{n}/state", _DATABASE_OFFSET, 4)))
+            user_slots = [name for name in offline_state.read_slot_names(node) if not name.removeprefix("pg").isdigit()]
+            return sorted(
+                n for n in user_slots if any(control.read_file(f"pg_replslot/{n}/state", _DATABASE_OFFSET, 4))
+            )
     return []
 
 

@@ -1,9 +1,9 @@
 """The state of a stopped or unresponsive server, read from its data directory and its log.
 
-The log also shows since when synchronous replication was in force on a primary, and with which standbys. The last value
-of `synchronous_standby_names` proves nothing about earlier commits: an operator may have cleared it for a while. Nor
-does it show who acknowledged them: any standby with a matching name can, including one outside the cluster. The
-postmaster logs each change of a setting, and a WAL sender logs when its standby becomes synchronous.
+The log also gives the history of synchronous replication on a primary: the postmaster logs each change of a setting,
+and a WAL sender logs when its standby becomes synchronous. The last value of `synchronous_standby_names` is not enough.
+An operator may have cleared the setting for a while, and any standby with a matching name can acknowledge commits,
+including one outside the cluster.
 """
 
 from __future__ import annotations
@@ -54,18 +54,18 @@ class SyncReplicationHistory:
     """The history of synchronous replication in a primary's log. Times are epoch seconds on the primary's clock.
 
     Attributes:
-        in_force_since: the time of the last start, or of the last change that may have raised a setting. Infinite if
-            the log shows neither.
-        was_announced: whether the log shows a standby becoming synchronous after `in_force_since`.
-        lower_until: the last time at which commits waited for fewer replicas, or for standbys outside the cluster. None
-            if the log shows no such time.
-        outsiders: synchronous standbys since the last start that are not nodes of the cluster.
+        in_force_since: the time of the last start, or of the last change that may have made a setting stricter.
+            Infinite if the log shows neither.
+        has_sync_standby: whether the log shows a standby becoming synchronous after `in_force_since`.
+        weaker_until: the last time at which commits waited for fewer replicas, or for standbys outside the cluster.
+            None if the log shows no such time.
+        external_standbys: synchronous standbys since the last start that are not nodes of the cluster.
     """
 
     in_force_since: float = math.inf
-    was_announced: bool = False
-    lower_until: float | None = None
-    outsiders: set[str] = field(default_factory=set)
+    has_sync_standby: bool = False
+    weaker_until: float | None = None
+    external_standbys: set[str] = field(default_factory=set)
 
     def why_unproven(self, missing_since: float | None, replayed_until: float | None) -> str:
         """Explain why commits that no replica has may have been acknowledged; return "" if they cannot have been.
@@ -77,16 +77,16 @@ class SyncReplicationHistory:
             return reason
         # The postmaster logs a new setting before the backends apply it, so that log line alone is not enough.
         # Also require evidence that a standby was connected afterwards.
-        had_replica = self.was_announced or (replayed_until or 0) > self.in_force_since
+        had_replica = self.has_sync_standby or (replayed_until or 0) > self.in_force_since
         if had_replica and (missing_since or 0) > self.in_force_since:
             return ""
         return "the primary's log does not show that commits waited for synchronous_standby_names"
 
     def find_evidence_against_quorum(self, missing_since: float | None) -> str:
         """Return log evidence that the missing commits may have been acknowledged; "" if the log shows none."""
-        if self.outsiders:
-            return f"{join_with_and(sorted(self.outsiders))}, outside this cluster, could acknowledge commits"
-        if self.lower_until is not None and (missing_since or 0) <= self.lower_until:
+        if self.external_standbys:
+            return f"{join_with_and(sorted(self.external_standbys))}, outside this cluster, could acknowledge commits"
+        if self.weaker_until is not None and (missing_since or 0) <= self.weaker_until:
             return "commits may have been made while synchronous_standby_names or synchronous_commit was lower"
         return ""
 
@@ -94,31 +94,31 @@ class SyncReplicationHistory:
 def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -> SyncReplicationHistory:
     """Parse a server log. `replicas_needed` is the number of standbys that the server's last setting requires."""
     history, has_start = SyncReplicationHistory(), False
-    # For each setting, this holds the number of standbys that a commit can wait for under its last logged value.
-    strengths: dict[str, int] = {}
+    # Setting name -> the number of standbys that a commit waits for under its last logged value.
+    standbys_by_setting: dict[str, int] = {}
     for prefix, message in _parse_log_entries(log):
         if message.startswith(STARTUP_MESSAGE):
-            was_lower = history.outsiders or min(strengths.values(), default=math.inf) < replicas_needed
-            lower_until = parse_timestamp(prefix) if was_lower else history.lower_until
-            history, has_start, strengths = (
-                SyncReplicationHistory(parse_timestamp(prefix) or math.inf, False, lower_until),
-                True,
-                {},
+            was_weaker = (
+                history.external_standbys or min(standbys_by_setting.values(), default=math.inf) < replicas_needed
             )
+            weaker_until = parse_timestamp(prefix) if was_weaker else history.weaker_until
+            history = SyncReplicationHistory(parse_timestamp(prefix) or math.inf, False, weaker_until)
+            has_start = True
+            standbys_by_setting = {}
         elif announced := SYNC_STANDBY_LOG_LINE.match(message):
-            history.was_announced = True
-            history.outsiders |= {announced[1].lower()} - set(nodes)  # standby names are case-insensitive
+            history.has_sync_standby = True
+            history.external_standbys |= {announced[1].lower()} - set(nodes)  # standby names are case-insensitive
         elif changed := _CHANGED.match(message):
             name, value = changed[1], _DEFAULTS[changed[1]] if changed[2] is None else changed[2]
             # The startup value is not logged. If a standby became synchronous, the setting cannot have been empty.
-            at_start = name == _STANDBY_NAMES and history.was_announced
-            if strengths.get(name, at_start) < replicas_needed:
-                history.in_force_since, history.was_announced = parse_timestamp(prefix) or math.inf, False
-                history.lower_until = parse_timestamp(prefix) or history.lower_until
-            strengths[name] = _count_required_standbys(name, value, replicas_needed)
+            at_start = name == _STANDBY_NAMES and history.has_sync_standby
+            if standbys_by_setting.get(name, at_start) < replicas_needed:
+                history.in_force_since, history.has_sync_standby = parse_timestamp(prefix) or math.inf, False
+                history.weaker_until = parse_timestamp(prefix) or history.weaker_until
+            standbys_by_setting[name] = _count_required_standbys(name, value, replicas_needed)
     # The last logged value is weaker than the configuration files, which were changed without a reload.
-    if min(strengths.values(), default=math.inf) < replicas_needed:
-        history.lower_until = math.inf
+    if min(standbys_by_setting.values(), default=math.inf) < replicas_needed:
+        history.weaker_until = math.inf
     if not has_start:  # a standby outside the cluster may have become synchronous before these lines
         history.in_force_since = math.inf
     return history
@@ -135,8 +135,8 @@ def _parse_log_entries(log: str) -> Iterator[tuple[str, str]]:
 
 def parse_timestamp(text: str) -> float | None:
     """Return the first UTC timestamp in a line of the server log or of pg_waldump, in epoch seconds, or None."""
-    found = _TIME.search(text)
-    return dt.datetime.fromisoformat(found[1]).replace(tzinfo=dt.UTC).timestamp() if found else None
+    match = _TIME.search(text)
+    return dt.datetime.fromisoformat(match[1]).replace(tzinfo=dt.UTC).timestamp() if match else None
 
 
 def _count_required_standbys(name: str, value: str, replicas_needed: int) -> int:
@@ -176,12 +176,14 @@ def _scan_wal_to_end(node: Node) -> tuple[int | None, bool]:
         controldata = control.program("pg_controldata", f"--pgdata={control.data}")
         redo, timeline, segment = (pattern.search(controldata) for pattern in (_REDO, _TIMELINE, _SEGMENT))
         if redo and timeline and segment:
-            size = int(segment[1])
-            if written := find_wal_segment_range(control.list_files("pg_wal"), int(timeline[1]), size):
-                newest, first, end = written
+            segment_bytes = int(segment[1])
+            if segment_range := find_wal_segment_range(control.list_files("pg_wal"), int(timeline[1]), segment_bytes):
+                newest_timeline, first, end = segment_range
                 # After a promotion, pg_control shows the new timeline only from the next checkpoint on.
-                start = parse_lsn(redo[1]) if newest == int(timeline[1]) else first
-                return _find_end_of_valid_wal(partial(wal.run_waldump, control, size, newest), start, end, size)
+                start = parse_lsn(redo[1]) if newest_timeline == int(timeline[1]) else first
+                return _find_end_of_valid_wal(
+                    partial(wal.run_waldump, control, segment_bytes, newest_timeline), start, end, segment_bytes
+                )
     return None, False
 
 
@@ -213,11 +215,11 @@ def compute_record_end_lsn(start: int, length: int, segment_bytes: int) -> int:
     This adds the headers of the pages that the record crosses, and aligns to 8 bytes (XLogDecodeNextRecord in
     xlogreader.c).
     """
-    at, left = start, length
-    while left > (room := PAGE_BYTES - at % PAGE_BYTES):
-        at, left = at + room, left - room
-        at += page_header_size(at, segment_bytes)
-    return -(-(at + left) // 8) * 8
+    lsn, remaining_bytes = start, length
+    while remaining_bytes > (room := PAGE_BYTES - lsn % PAGE_BYTES):
+        lsn, remaining_bytes = lsn + room, remaining_bytes - room
+        lsn += page_header_size(lsn, segment_bytes)
+    return -(-(lsn + remaining_bytes) // 8) * 8
 
 
 def measure_unreplicated_wal(node: Node, end: int | None, survivor: SurveyedReplica) -> UnreplicatedWal | None:
@@ -234,8 +236,8 @@ def measure_unreplicated_wal(node: Node, end: int | None, survivor: SurveyedRepl
         or (primary_history := read_timeline_history(node)) is None
     ):
         return None
-    newest = primary_history.timeline
-    if survivor.timeline is not None and survivor.timeline < newest:
+    newest_timeline = primary_history.timeline
+    if survivor.timeline is not None and survivor.timeline < newest_timeline:
         replica_end = min(
             [replica_end, *(fork.at for number, fork in primary_history.forks.items() if number > survivor.timeline)]
         )
@@ -244,19 +246,25 @@ def measure_unreplicated_wal(node: Node, end: int | None, survivor: SurveyedRepl
     if replica_end >= end:
         return None
     try:
-        size = _read_wal_segment_size(control)
+        segment_bytes = _read_wal_segment_size(control)
         # Read from the start of the segment: the survivor may have only the first part of a record.
-        text = wal.run_waldump(control, size, newest, ((replica_end - 1) // size * size, end), "--rmgr=Transaction")
+        text = wal.run_waldump(
+            control,
+            segment_bytes,
+            newest_timeline,
+            ((replica_end - 1) // segment_bytes * segment_bytes, end),
+            "--rmgr=Transaction",
+        )
     except ClusterError:
         return UnreplicatedWal(end - replica_end, node=node.name)
     commits = [record for record in _RECORD.finditer(text) if record[3] in _COMMITS]
-    times = [
+    commit_times = [
         parse_timestamp(record[4])
         for record in commits
-        if compute_record_end_lsn(parse_lsn(record[2]), int(record[1]), size) > replica_end
+        if compute_record_end_lsn(parse_lsn(record[2]), int(record[1]), segment_bytes) > replica_end
     ]
-    oldest = None if None in times else min(filter(None, times), default=None)
-    return UnreplicatedWal(end - replica_end, len(times), node.name, oldest)
+    oldest = None if None in commit_times else min(filter(None, commit_times), default=None)
+    return UnreplicatedWal(end - replica_end, len(commit_times), node.name, oldest)
 
 
 def read_timeline_history(node: Node) -> TimelineHistory | None:

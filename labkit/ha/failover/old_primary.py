@@ -20,7 +20,7 @@ from labkit.ha.failover.offline_state import SyncReplicationHistory
 from labkit.ha.failover.rules import FailoverSafetyRule
 
 _LOG_LINES = (2000, 100_000)
-"""How many log lines to search for the server's start. The small limit comes first: reading prolongs the outage."""
+"""Numbers of log lines to search for the server's start. The smaller is tried first, to keep the outage short."""
 # pg_control on a replica holds the time of the last replayed checkpoint, which survives a restart.
 _REPLAYED_UNTIL = """
 SELECT extract(epoch FROM greatest(pg_last_xact_replay_timestamp(),
@@ -37,13 +37,13 @@ def identify_failed_primary(cluster: Cluster) -> Node:
     primaries = [node for node, role in roles.items() if role == "primary"]
     unresponsive = [node for node, role in roles.items() if role is None]
     if primaries:
-        others = f"{', '.join(unresponsive)} does not respond" if unresponsive else "every node responds"
+        availability = f"{', '.join(unresponsive)} does not respond" if unresponsive else "every node responds"
         detached = cluster.detached_replicas()
-        remedies = [remedy for each in detached.values() for remedy in each.remedies]
+        remedies = [remedy for error in detached.values() for remedy in error.remedies]
         if starting := [name for name in unresponsive if name not in detached]:
             remedies.append(cluster.remedy("up", f"starts {', '.join(starting)}"))
         raise ClusterError(
-            f"{', '.join(primaries)} is primary: there is nothing to fail over ({others})",
+            f"{', '.join(primaries)} is primary: there is nothing to fail over ({availability})",
             remedy=[*remedies, Remedy("again", "names the old primary, if this one was promoted by hand", old="NODE")],
         )
     if len(unresponsive) > 1:
@@ -59,8 +59,8 @@ def check_primary_has_failed(old: Node, *, fenced: bool, certain: bool = False, 
     """Raise ClusterError if `old` responds, because a failover would kill it, or if it was not the primary.
 
     If `old` is already `fenced`, it is allowed to be running as a replica. Otherwise a standby.signal file suggests
-    that the wrong node was named. `certain` overrides that check, unless one of the `others` could be the primary,
-    because it is unresponsive and has no standby.signal.
+    that the wrong node was named. `certain` overrides that check, unless one of the `others` could be the primary
+    (it is unresponsive and has no standby.signal).
     """
     is_running = old.control.running()
     role = query_role_or_none(old) if is_running else None
@@ -82,12 +82,16 @@ def check_primary_has_failed(old: Node, *, fenced: bool, certain: bool = False, 
         if certain and not possible_primaries:
             return
         reason = "it has a standby.signal file, so the primary is another node, and may be alive"
-        named = [Remedy("again", f"names {name}, which could be the primary", old=name) for name in possible_primaries]
-        unnamed = [
+        specific_remedies = [
+            Remedy("again", f"names {name}, which could be the primary", old=name) for name in possible_primaries
+        ]
+        general_remedies = [
             make_text_remedy("specify the node that was the primary"),
             Remedy("again", "continues anyway", accept_data_loss=True),
         ]
-        raise ClusterError(FailoverSafetyRule.FENCING.cite(reason), node=old.name, remedy=named or unnamed)
+        raise ClusterError(
+            FailoverSafetyRule.FENCING.cite(reason), node=old.name, remedy=specific_remedies or general_remedies
+        )
 
 
 def check_unresponsive(node: Node) -> None:
@@ -128,7 +132,9 @@ class OldPrimary:
         """
         if any((s.timeline or 1) > 1 or not s.answers for s in survivors) or divergence.read_diverged_nodes(cluster):
             primary = next((cluster.node(s.name) for s in survivors if s.role == "primary"), self.node)
-            self.diverged = divergence.find_diverged_nodes(cluster, primary, sessions, last=self.was_monitored)
+            self.diverged = divergence.find_diverged_nodes(
+                cluster, primary, sessions, is_latest_primary=self.was_monitored
+            )
         return [replace(s, stray=s.name in self.diverged) for s in survivors]
 
     def list_diverged_after_promoting(self, new: Node, survivors: Sequence[SurveyedReplica]) -> set[str]:
@@ -143,25 +149,25 @@ class OldPrimary:
         """Collect the missing facts, and set `sync_setting` to the strictest setting that may have been in force.
 
         Another unresponsive node may have been primary more recently, or the user may have named the wrong node. So the
-        WAL that counts is that of the node with the newest timeline, and with the most WAL on it.
+        loss is measured against the node with the newest timeline and, among those, the most WAL.
 
-        labkit gives all nodes the same synchronous replication setting, but a node that was down at the time has kept
-        its earlier one. While a node is unresponsive, or has not rejoined since an earlier failover, the primary's
-        setting may have been weaker than the one that the others report. Until a rejoin that raises the setting has
-        finished, earlier commits may be on no replica.
+        labkit gives all nodes the same synchronous replication setting, but a node that was down misses the change.
+        So the primary's setting may have been weaker than the replicas report, if a node is unresponsive or has not
+        rejoined since an earlier failover. Also, a rejoin makes the setting stricter before the rejoined node has
+        caught up: until it finishes, earlier commits may be on no replica.
         """
         self._last_log_line = self.node.control.log_tail(1)
         unresponsive = [cluster.node(s.name) for s in survivors if not s.answers]
         rejoin_states = [progress_journal.read_rejoin_state(cluster, s.name) for s in survivors]
-        lowered = any(rejoin.replication is not None for rejoin in rejoin_states)
+        was_sync_lowered = any(rejoin.replication is not None for rejoin in rejoin_states)
         if self.was_monitored and self.sync_setting is not None:
             settings = [self.sync_setting]
         else:
-            in_files = offline_state.read_sync_setting(self.node) or (
-                Replication("off") if lowered or unresponsive else None
+            setting_on_disk = offline_state.read_sync_setting(self.node) or (
+                Replication("off") if was_sync_lowered or unresponsive else None
             )
             replica_settings = {name: sync_replication.read_sync_setting(session) for name, session in sessions.items()}
-            primary_settings = [in_files] if in_files is not None else []
+            primary_settings = [setting_on_disk] if setting_on_disk is not None else []
             settings = [*replica_settings.values(), *primary_settings]
             intended = [
                 pending_sync_config.read_pending_setting(cluster, name) or setting
@@ -187,28 +193,30 @@ class OldPrimary:
             self._evidence = FailedPrimaryEvidence(settings, self._timeline, is_end=False)
             return
         # The setting in the configuration files may be newer than the one that the primary last reported.
-        if self.was_monitored and (in_files := offline_state.read_sync_setting(self.node)) is not None:
-            settings.append(in_files)
+        if self.was_monitored and (setting_on_disk := offline_state.read_sync_setting(self.node)) is not None:
+            settings.append(setting_on_disk)
             self.sync_setting = sync_replication_setting.choose_strictest_setting(settings)
-        ends = {self.node: offline_state.read_primary_wal_end(self.node)}
-        ends |= {node: offline_state.read_last_lsn(node) for node in unresponsive if node.name not in self.diverged}
+        wal_ends = {self.node: offline_state.read_primary_wal_end(self.node)}
+        wal_ends |= {node: offline_state.read_last_lsn(node) for node in unresponsive if node.name not in self.diverged}
         timelines = {s.name: s.timeline or 0 for s in survivors if not s.stray} | {self.node.name: self._timeline or 0}
-        newest = max(ends, key=lambda node: (timelines[node.name], ends[node] or 0))
+        latest_node = max(wal_ends, key=lambda node: (timelines[node.name], wal_ends[node] or 0))
         promoted = next((cluster.node(s.name) for s in survivors if s.role == "primary"), None)
-        was_last = promoted or timelines[newest.name] == max(timelines.values())
-        end = ends[newest] if was_last and ends[self.node] is not None else None
-        lacks = partial(offline_state.measure_unreplicated_wal, newest, end)
-        rivals = divergence.find_split_brain_nodes(cluster, self.diverged, ends, promoted or newest)
+        was_last_primary = promoted or timelines[latest_node.name] == max(timelines.values())
+        end = wal_ends[latest_node] if was_last_primary and wal_ends[self.node] is not None else None
+        measure_loss = partial(offline_state.measure_unreplicated_wal, latest_node, end)
+        split_brain_nodes = divergence.find_split_brain_nodes(cluster, self.diverged, wal_ends, promoted or latest_node)
         # Do not report the old primary as a split brain here: `decide_after_promotion` counts its lost commits.
-        if promoted and rivals == [self.node.name]:
-            rivals = []
+        if promoted and split_brain_nodes == [self.node.name]:
+            split_brain_nodes = []
         why_unproven = partial(
             _explain_unproven_quorum,
-            _read_sync_replication_history(cluster, newest, settings),
+            _read_sync_replication_history(cluster, latest_node, settings),
             replayed_until,
             end is not None,
         )
-        self._evidence = FailedPrimaryEvidence(settings, self._timeline, end is not None, lacks, rivals, why_unproven)
+        self._evidence = FailedPrimaryEvidence(
+            settings, self._timeline, end is not None, measure_loss, split_brain_nodes, why_unproven
+        )
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
 
     def has_restarted(self) -> bool:
@@ -234,12 +242,12 @@ class OldPrimary:
         After a manual promotion (`by_hand`), the old primary may have kept committing, acknowledged by its remaining
         synchronous replicas.
         """
-        on_quorum = rules.is_quorum_proven(
-            decision.survivors, rules.pick_weakest_sync_setting(self._evidence.promised), decision.chosen
+        quorum_holds = rules.is_quorum_proven(
+            decision.survivors, rules.pick_weakest_sync_setting(self._evidence.sync_settings), decision.chosen
         )
-        on_quorum = on_quorum and not by_hand and self.node.name not in self.diverged
+        quorum_holds = quorum_holds and not by_hand and self.node.name not in self.diverged
         why_unproven = self._evidence.why_unproven
-        if self._evidence.rivals or (on_quorum and why_unproven is None):
+        if self._evidence.split_brain_nodes or (quorum_holds and why_unproven is None):
             return decision
         old_history = None if self.node.name in self.diverged else offline_state.read_timeline_history(self.node)
         fork_lsn = timeline_history.read_from_server(promoted).common_wal_end(old_history) if old_history else 0
@@ -252,8 +260,8 @@ class OldPrimary:
             loss = offline_state.measure_unreplicated_wal(
                 self.node, end, SurveyedReplica("", received=fork_lsn, timeline=self._timeline)
             )
-        unproven = why_unproven(loss) if on_quorum and why_unproven else ""
-        if on_quorum and not unproven:
+        unproven = why_unproven(loss) if quorum_holds and why_unproven else ""
+        if quorum_holds and not unproven:
             return decision
         return replace(decision, loss=loss, unconfirmed=None, unproven=unproven)
 

@@ -1,4 +1,4 @@
-"""The options of a failover. No I/O, as experiment parameters and the command line import their defaults from here."""
+"""The options of a failover. This module does no I/O: experiment parameters and the CLI import its defaults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reading rows back from the servers after a failover, and recording and auditing them for a trial."""
+"""The audit of a failover trial: read the rows back from the servers, store them, and compare them with the writes."""
 
 from __future__ import annotations
 
@@ -103,20 +103,20 @@ def record_rows(run: Run, block: int, view: View, node: str, keys: Int64Array, x
 class FailoverTrialRecorder:
     """The recorder of one failover trial: its events, the rows read from the nodes, and the audit's verdict.
 
-    `views` maps each view that was read to its node, keys and transaction ids. `record_fault` sets `done`, and
-    `audit_block` sets `writes` and `judged`.
+    `views` maps each server that was read (`promoted`, `other` or `old`) to its node name, keys and transaction ids.
+    `record_fault` sets `fault_timing`, and `audit_trial` sets `writes` and `audited`.
     """
 
     def __init__(self, run: Run, block: int, replication: Replication, fault: str, seed: int) -> None:
         self.run, self.block, self.replication, self.fault, self.seed = run, block, replication, fault, seed
         self.views: dict[View, tuple[str, Int64Array, Int64Array]] = {}
-        self.done: SignalTiming | None = None
+        self.fault_timing: SignalTiming | None = None
 
     def record_event(self, kind: str, **details: object) -> None:
         self.run.note(build_event(kind, block=self.block, **details))
 
-    def record_step(self, moment: type[trial_events.StepEvent], **details: object) -> None:
-        self.record_event(moment.default_kind(), **details)
+    def record_step(self, event_class: type[trial_events.StepEvent], **details: object) -> None:
+        self.record_event(event_class.default_kind(), **details)
 
     @connection_reuse.reuse_connections()
     def prepare(self, cluster: Cluster, workload: AppendRows, deadline_s: float) -> None:
@@ -126,17 +126,21 @@ class FailoverTrialRecorder:
         write_load.recreate_append_table(cluster, workload, deadline_s)
         self.record_step(trial_events.SyncReplicationConfigured, mode=str(setting), level=setting.level, states=states)
 
-    def record_fault(self, node: Node, done: SignalTiming) -> None:
-        self.done = done
+    def record_fault(self, node: Node, timing: SignalTiming) -> None:
+        self.fault_timing = timing
         self.record_step(
-            trial_events.FaultInjected, fault=self.fault, node=node.name, at_ns=self.fault_ns, signalled_ms=done.took_ms
+            trial_events.FaultInjected,
+            fault=self.fault,
+            node=node.name,
+            at_ns=self.fault_ns,
+            signalled_ms=timing.took_ms,
         )
 
     @property
     def fault_ns(self) -> int:
         """Return the time of the fault, in nanoseconds since the run's epoch."""
-        assert self.done is not None
-        return self.done.first_ns - self.run.epoch_ns
+        assert self.fault_timing is not None
+        return self.fault_timing.first_ns - self.run.epoch_ns
 
     def stop_writers(self, load: WriteLoad) -> None:
         """Stop the writers, and record how many writes had each outcome. Raises LoadError."""
@@ -160,7 +164,7 @@ class FailoverTrialRecorder:
         return self.views["promoted"][1] if "promoted" in self.views else None
 
     def audit_block(
-        self, load: WriteLoad, old: Node, new: Node | None, read_ns: int, why_unread: str = ""
+        self, load: WriteLoad, old: Node, new: Node | None, read_ns: int, why_not_read: str = ""
     ) -> dict[str, Any]:
         """Store the rows read from each node, audit every logged write, and return the fields of an `AuditedBlock`.
 
@@ -168,16 +172,16 @@ class FailoverTrialRecorder:
         """
         result = load.result
         assert result is not None
-        assert self.done is not None
-        for view, read in self.views.items():
-            record_rows(self.run, self.block, view, *read)
-        self.writes, present = self.run.table("writes", block=self.block), self.primary_keys
-        self.judged = judged = (
-            audit.make_unknown_audit(why_unread)
-            if present is None
-            else audit.audit_writes(self.writes, present, read_ns)
+        assert self.fault_timing is not None
+        for view, view_rows in self.views.items():
+            record_rows(self.run, self.block, view, *view_rows)
+        self.writes, present_keys = self.run.table("writes", block=self.block), self.primary_keys
+        self.audited = audited = (
+            audit.make_unknown_audit(why_not_read)
+            if present_keys is None
+            else audit.audit_writes(self.writes, present_keys, read_ns)
         )
-        self.record_step(trial_events.WritesAudited, verdict=judged.verdict, reason=judged.reason, **judged.counts)
+        self.record_step(trial_events.WritesAudited, verdict=audited.verdict, reason=audited.reason, **audited.counts)
         # The writers were not redirected; they searched for the new primary themselves.
         if load.serving is None:
             outage = outages.compute_longest_outage(self.writes, self.fault_ns, result.to_ns)
@@ -192,7 +196,7 @@ class FailoverTrialRecorder:
             "old": old.name,
             "new": new.name if new else None,
             "fault_ns": self.fault_ns,
-            "signalled_ms": self.done.took_ms,
+            "signalled_ms": self.fault_timing.took_ms,
             "from_ns": result.from_ns,
             "to_ns": result.to_ns,
             "cut_off": load.cut_off,
@@ -200,7 +204,7 @@ class FailoverTrialRecorder:
             "problems": result.problems,
             "read_ns": read_ns,
             "views": list(self.views),
-            "verdict": judged.verdict,
-            "reason": judged.reason,
-            "counts": AuditRowCounts.model_validate(judged.counts) if judged.was_read else None,
+            "verdict": audited.verdict,
+            "reason": audited.reason,
+            "counts": AuditRowCounts.model_validate(audited.counts) if audited.was_read else None,
         }

@@ -67,12 +67,12 @@ def rejoin(
             remedy = make_text_remedy("do not ask for a copy")
             raise ClusterError("an interrupted rejoin overwrote the old data", node=old.name, remedy=remedy)
         control.copy_to(keep)
-    kept = str(keep) if keep else progress.kept
-    wanted = replication or pending_sync_config.read_pending_setting(cluster, old.name) or progress.replication
-    progress = replace(progress, replication=wanted, begun=True, kept=kept)
+    copy_path = str(keep) if keep else progress.kept
+    sync_setting = replication or pending_sync_config.read_pending_setting(cluster, old.name) or progress.replication
+    progress = replace(progress, replication=sync_setting, begun=True, kept=copy_path)
     progress_journal.write_rejoin_state(cluster, old.name, progress)
     with new.session() as connection:
-        since = sql.flush_wal(connection)
+        flushed_lsn = sql.flush_wal(connection)
         sql.create_slot(connection, old.name)
         # pg_rewind reads the timeline from pg_control, which a promotion updates only at the next checkpoint.
         connection.execute("CHECKPOINT")
@@ -102,13 +102,12 @@ def rejoin(
         _replace_with_base_backup(new, old, control)
         _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
     if progress.replication is not None:
-        restore_sync_replication(cluster, new, progress.replication, since, old, deadline_s)
+        restore_sync_replication(cluster, new, progress.replication, flushed_lsn, old, deadline_s)
     progress_journal.remove_rejoin_state(cluster, old.name)
     failover = progress_journal.read_failover_progress(cluster)
     if failover and failover.old == old.name and not cluster.detached_replicas():
-        progress_journal.remove_failover_progress(
-            cluster
-        )  # the failover was interrupted at its very end, so nothing is left to resume
+        # The failover was interrupted at its very end, so nothing is left to resume.
+        progress_journal.remove_failover_progress(cluster)
     if log is not None:
         log(trial_events.Rejoined.default_kind(), node=old.name, how=method)
     return method
@@ -124,8 +123,8 @@ def check_can_rebuild(old: Node, new: Node) -> None:
 def find_source_primary(cluster: Cluster, old: Node) -> Node:
     """Return the primary that `old` should follow. Raises WaitTimeout, and ClusterError if there is none.
 
-    If that primary is down and `old` has no standby.signal either, the primary is started here. No other command would
-    start it, because two nodes have a primary's data directory.
+    If that primary is down and `old` has no standby.signal either, start the primary. No other command would start it,
+    because both nodes would come up as primaries.
     """
     try:
         return cluster.source_for(old.name)
@@ -153,19 +152,17 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
         return None
     with new.session() as connection:
         new_history, flushed = timeline_history.read_from_server(connection), sql.read_wal_position(connection).flushed
-    shared, old_timeline, new_timeline = (
-        new_history.common_wal_end(old_history),
-        old_history.timeline,
-        new_history.timeline,
-    )
-    if shared is None:
+    fork_lsn = new_history.common_wal_end(old_history)
+    old_timeline = old_history.timeline
+    new_timeline = new_history.timeline
+    if fork_lsn is None:
         return 0
-    if not shared and new_timeline > old_timeline:  # the two nodes were promoted independently
+    if not fork_lsn and new_timeline > old_timeline:  # the two nodes were promoted independently
         return None
     if (end := offline_state.read_primary_wal_end(old)) is None:
         return None
     new_position = SurveyedReplica(
-        new.name, received=shared or flushed, timeline=old_timeline if shared else new_timeline
+        new.name, received=fork_lsn or flushed, timeline=old_timeline if fork_lsn else new_timeline
     )
     loss = offline_state.measure_unreplicated_wal(old, end, new_position)
     return loss.commits if loss else 0
@@ -175,7 +172,7 @@ def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) ->
     """Return the synchronous replication setting from before the failover lowered it.
 
     This is the strictest of the settings on the responsive nodes, in the files of `old`, and in the journal of an
-    interrupted rejoin. If a node was down during a later change, that later setting replaces its own. Raises
+    interrupted rejoin. For a node that was down during a change, its pending setting is used. Raises
     ClusterError, BadInput.
     """
     settings = []
@@ -185,8 +182,8 @@ def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) ->
                 (node is not new and pending_sync_config.read_pending_setting(cluster, node.name))
                 or sync_replication.read_sync_setting(connection)
             )
-    if later := pending_sync_config.read_pending_setting(cluster, old.name):
-        settings.append(later)
+    if pending_setting := pending_sync_config.read_pending_setting(cluster, old.name):
+        settings.append(pending_setting)
     else:
         recorded = progress_journal.read_rejoin_state(cluster, old.name).replication
         settings += [setting for setting in (offline_state.read_sync_setting(old), recorded) if setting is not None]
@@ -195,64 +192,69 @@ def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) ->
 
 @connection_reuse.reuse_connections()
 def restore_sync_replication(
-    cluster: Cluster, new: Node, wanted: Replication, since: int, back: Node | None = None, deadline_s: float = 120.0
+    cluster: Cluster,
+    new: Node,
+    wanted: Replication,
+    min_lsn: int,
+    rejoined: Node | None = None,
+    deadline_s: float = 120.0,
 ) -> None:
     """Restore the synchronous replication setting `wanted` on the primary `new`, as far as its replicas allow.
 
-    On `new`, the setting is capped at the number of streaming replicas that have reached the LSN `since`. The other
-    nodes get the uncapped setting, because the next failover or rejoin reads it from them. `back` is the node that has
-    rejoined. Returns when earlier commits are on as many replicas as the setting requires.
+    On `new`, the setting is capped at the number of streaming replicas that have reached the LSN `min_lsn`. The other
+    nodes get the uncapped setting, because the next failover or rejoin reads it from them. `rejoined` is the node that
+    has just rejoined. Returns when earlier commits are on as many replicas as the setting requires.
 
     Raises ClusterError, and WaitTimeout after restoring the previous setting.
     """
     roles = cluster.roles()
     responsive = [node for node in cluster.nodes if roles[node.name] is not None]  # a hung node cannot be configured
     with new.session() as source:
-        streaming = sql.list_streaming_replicas(source, since) - cluster.cut_from(new)
-        counted = [
+        streaming = sql.list_streaming_replicas(source, min_lsn) - cluster.cut_from(new)
+        sync_candidates = [
             node.name
             for node in responsive
             if node.name in streaming and _can_acknowledge_commits(node, wanted, new, source)
         ]
-        capped = rules.cap_sync_setting(wanted, len(counted))
+        capped = rules.cap_sync_setting(wanted, len(sync_candidates))
         is_stricter = capped.guaranteed_replicas > sync_replication.read_sync_setting(source).guaranteed_replicas
         with (
-            _journal_added_sync_standby(cluster, back if is_stricter else None),
+            _journal_added_sync_standby(cluster, rejoined if is_stricter else None),
             sync_replication.restore_sync_settings_on_timeout([new]),
         ):
             for node in responsive:
                 others = rules.order_followers_first(
-                    [other.name for other in cluster.nodes if other is not node], counted
+                    [other.name for other in cluster.nodes if other is not node], sync_candidates
                 )
                 node.configure(sync_replication.build_node_settings(capped if node is new else wanted, others))
             sync_replication.wait_until_enforced(new, source, capped, deadline_s)
 
 
 @contextlib.contextmanager
-def _journal_added_sync_standby(cluster: Cluster, back: Node | None) -> Iterator[None]:
-    """Record in the journal that the rejoined node `back` is becoming a synchronous standby. Undo that on a timeout."""
-    if back is None:
+def _journal_added_sync_standby(cluster: Cluster, rejoined: Node | None) -> Iterator[None]:
+    """Record in the journal that the node `rejoined` is becoming a synchronous standby. Undo that on a timeout."""
+    if rejoined is None:
         yield
         return
-    before = progress_journal.read_rejoin_state(cluster, back.name)
-    progress_journal.write_rejoin_state(cluster, back.name, replace(before, raising=True))
+    before = progress_journal.read_rejoin_state(cluster, rejoined.name)
+    progress_journal.write_rejoin_state(cluster, rejoined.name, replace(before, raising=True))
     try:
         yield
     except WaitTimeout:
-        progress_journal.write_rejoin_state(cluster, back.name, before)
+        progress_journal.write_rejoin_state(cluster, rejoined.name, before)
         raise
 
 
-def restore_sync_if_lowered(cluster: Cluster, back: Node, new: Node) -> None:
-    """Restore the synchronous replication setting that a failover lowered, once the node `back` streams again.
+def restore_sync_if_lowered(cluster: Cluster, rejoined: Node, new: Node) -> None:
+    """Restore the synchronous replication setting that a failover lowered, once the node `rejoined` streams again.
 
     Raises ClusterError, WaitTimeout.
     """
     with new.session() as connection:
-        now = sync_replication.read_sync_setting(connection)
-    if read_sync_setting_before_failover(cluster, back, new).guaranteed_replicas > now.guaranteed_replicas:
-        with restore_sync_replication_on_exit(cluster, back, new), back.session() as session:
-            back.wait_following(new, session)
+        current = sync_replication.read_sync_setting(connection)
+    if read_sync_setting_before_failover(cluster, rejoined, new).guaranteed_replicas > current.guaranteed_replicas:
+        with restore_sync_replication_on_exit(cluster, rejoined, new), rejoined.session() as session:
+            rejoined.wait_following(new, session)
 
 
 def _can_acknowledge_commits(replica: Node, wanted: Replication, new: Node, source: sql.Connection) -> bool:
@@ -269,16 +271,16 @@ def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> 
 
     Raises ClusterError, WaitTimeout.
     """
-    before = read_sync_setting_before_failover(cluster, old, new)
+    previous_setting = read_sync_setting_before_failover(cluster, old, new)
     progress_journal.write_rejoin_state(
         cluster,
         old.name,
-        replace(progress_journal.read_rejoin_state(cluster, old.name), replication=before, begun=True),
+        replace(progress_journal.read_rejoin_state(cluster, old.name), replication=previous_setting, begun=True),
     )
     with new.session() as connection:
-        since = sql.flush_wal(connection)
+        flushed_lsn = sql.flush_wal(connection)
     yield
-    restore_sync_replication(cluster, new, before, since, old)
+    restore_sync_replication(cluster, new, previous_setting, flushed_lsn, old)
     progress_journal.remove_rejoin_state(cluster, old.name)
 
 
@@ -288,9 +290,9 @@ def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
     Raises WaitTimeout. Raises ClusterError, without stopping the node, if it cannot rejoin.
     """
     if old.name == new.name or new.role() != "primary":
-        what = "itself" if old.name == new.name else f"{new.name}, which is not a primary"
+        target = "itself" if old.name == new.name else f"{new.name}, which is not a primary"
         raise ClusterError(
-            f"the node cannot become a replica of {what}",
+            f"the node cannot become a replica of {target}",
             node=old.name,
             remedy=make_text_remedy("promote another node first"),
         )
@@ -311,10 +313,8 @@ def _lacks_program(node: Node, program: str) -> bool:
 def _timeline_shows_divergence(old: Node, new: Node) -> bool:
     """Return whether the timeline ID alone shows that `old` has diverged, which is all that pg_rewind checks."""
     with new.session() as connection:
-        new_history, old_history = (
-            timeline_history.read_from_server(connection),
-            offline_state.read_timeline_history(old),
-        )
+        new_history = timeline_history.read_from_server(connection)
+        old_history = offline_state.read_timeline_history(old)
     return (
         old_history is not None
         and new_history.conflicts_with(old_history) is False

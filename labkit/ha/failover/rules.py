@@ -132,14 +132,14 @@ def rank_candidate(survivor: SurveyedReplica) -> tuple[int, ...]:
 def find_timeline_refusals(
     chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica], primary_timeline: int | None
 ) -> list[str]:
-    """Return the refusals for a candidate whose timeline has diverged or is older than another node's."""
+    """Return the reasons to refuse a candidate whose timeline has diverged or is older than another node's."""
     if chosen.stray:
         reason = f"{chosen.name} is on a timeline that the primary was never on: it lacks the primary's commits"
         return [FailoverSafetyRule.ELIGIBILITY.cite(reason)]
     if chosen.timeline is None:
         return []
-    known = {"the primary": primary_timeline} | {s.name: s.timeline for s in survivors if not s.stray}
-    newer = {name: timeline for name, timeline in known.items() if (timeline or 0) > chosen.timeline}
+    timelines = {"the primary": primary_timeline} | {s.name: s.timeline for s in survivors if not s.stray}
+    newer = {name: timeline for name, timeline in timelines.items() if (timeline or 0) > chosen.timeline}
     others = " and ".join(f"{name} has timeline {timeline}" for name, timeline in newer.items())
     reason = f"{chosen.name} has timeline {chosen.timeline}, but {others}: it lacks every commit on the newer timeline"
     return [FailoverSafetyRule.ELIGIBILITY.cite(reason)] if newer else []
@@ -148,9 +148,9 @@ def find_timeline_refusals(
 # --- 2. Proof of no data loss -------------------------------------------------------------------------------------
 
 
-def pick_weakest_sync_setting(promised: Iterable[Replication]) -> Replication:
+def pick_weakest_sync_setting(settings: Iterable[Replication]) -> Replication:
     """Return the synchronous replication setting that waits for the fewest replicas."""
-    return min(promised, key=lambda setting: setting.guaranteed_replicas)
+    return min(settings, key=lambda setting: setting.guaranteed_replicas)
 
 
 def list_replicas_with_unknown_wal(survivors: Iterable[SurveyedReplica], chosen: SurveyedReplica | None) -> list[str]:
@@ -174,45 +174,45 @@ def list_replicas_ahead_of(chosen: SurveyedReplica, survivors: Iterable[Surveyed
     return [s for s in survivors if s.has > chosen.has and (s.timeline, s.stray) == (chosen.timeline, chosen.stray)]
 
 
-def describe_split_brain_refusal(rivals: Sequence[str]) -> str:
-    """Return the refusal for `rivals`, the nodes with commits of a second primary.
+def describe_split_brain_refusal(split_brain_nodes: Sequence[str]) -> str:
+    """Return the reason to refuse a failover while some nodes hold the commits of a second primary.
 
-    No failover or rejoin has abandoned their history yet, so it may be the one that clients wrote to.
+    No failover or rejoin has discarded these commits yet, and clients may depend on them.
     """
-    reason = f"there was a second primary: its commits are only on {' and '.join(rivals)}"
+    reason = f"there was a second primary: its commits are only on {' and '.join(split_brain_nodes)}"
     return FailoverSafetyRule.NO_DATA_LOSS.cite(reason)
 
 
 def find_data_loss_refusals(
     chosen: SurveyedReplica,
     survivors: Sequence[SurveyedReplica],
-    promised: Sequence[Replication],
+    sync_settings: Sequence[Replication],
     primary_end: int | None,
     loss: UnreplicatedWal | None,
 ) -> list[str]:
     """Return the reasons why promoting `chosen` may lose acknowledged commits.
 
-    `promised` holds every synchronous replication setting that may have been in force. `primary_end` is the end of the
-    primary's WAL, if it was read. `loss` is the part of that WAL which the candidate lacks.
+    `sync_settings` holds every synchronous replication setting that may have been in force. `primary_end` is the end of
+    the primary's WAL, if it was read. `loss` is the part of that WAL which the candidate lacks.
     """
     if primary_end is not None and (chosen.has >= primary_end or (loss is not None and loss.commits == 0)):
         return []
     reasons = []
-    weakest_known = pick_weakest_sync_setting(promised)
+    weakest_known = pick_weakest_sync_setting(sync_settings)
     missing = [s.name for s in survivors if not s.answers]
-    if any(setting.guaranteed_replicas for setting in promised) and not is_quorum_proven(
+    if any(setting.guaranteed_replicas for setting in sync_settings) and not is_quorum_proven(
         survivors, weakest_known, chosen
     ):
         unresponsive = f"{', '.join(missing)} {'does' if len(missing) == 1 else 'do'} not respond"
-        where = f"{unresponsive} and may have a commit's only copy" if missing else "no replica may have them"
+        gap = f"{unresponsive} and may have a commit's only copy" if missing else "no replica may have them"
         if not missing and (unknown := list_replicas_with_unknown_wal(survivors, chosen)):
-            where = f"a commit's only copy may be on {' or '.join(unknown)}, whose WAL cannot be read after a restart"
-        waited = (
+            gap = f"a commit's only copy may be on {' or '.join(unknown)}, whose WAL cannot be read after a restart"
+        wait_description = (
             f"commits waited for {weakest_known}"
             if weakest_known.guaranteed_replicas
             else "some commits may have waited for no replica"
         )
-        reasons.append(f"the quorum cannot be proven: {waited}, and {where}")
+        reasons.append(f"the quorum cannot be proven: {wait_description}, and {gap}")
     ahead = list_replicas_ahead_of(chosen, survivors)
     if better := pick_best_candidate(ahead):
         reasons.append(
@@ -236,13 +236,13 @@ def find_data_loss_refusals(
 # --- 3. Fencing ---------------------------------------------------------------------------------------------------
 
 
-def could_be_primary(*, has_standby_signal: bool | None, was_told_to_promote: bool) -> bool:
+def could_be_primary(*, has_standby_signal: bool | None, promote_requested: bool) -> bool:
     """Return whether an unresponsive node may be a primary, or become one when it is started or resumed.
 
     `has_standby_signal` is None if the node's files cannot be read. A server deletes standby.signal before it accepts
     its first write. A hung server with a promote request, from a failover or a user, promotes as soon as it resumes.
     """
-    return was_told_to_promote or not has_standby_signal
+    return promote_requested or not has_standby_signal
 
 
 # --- 4. Synchronous replication afterwards ------------------------------------------------------------------------
@@ -254,11 +254,11 @@ def cap_sync_setting(strictest: Replication, followers: int) -> Replication:
     return replace(strictest, mode=strictest.mode if k else "off", k=k)
 
 
-def describe_weakened_sync(before: Replication, now: Replication) -> str:
+def describe_weakened_sync(before: Replication, after: Replication) -> str:
     """Return a warning if commits now wait for fewer replicas than before, otherwise ""."""
-    if now.guaranteed_replicas >= before.guaranteed_replicas:
+    if after.guaranteed_replicas >= before.guaranteed_replicas:
         return ""
-    return f"replication is now {now} instead of {before}, as too few replicas follow; a rejoin restores the setting"
+    return f"replication is now {after} instead of {before}, as too few replicas follow; a rejoin restores the setting"
 
 
 def order_followers_first(replicas: Iterable[str], followers: Sequence[str]) -> list[str]:

@@ -35,7 +35,7 @@ def find_competing_primaries(cluster: Cluster) -> list[CompetingPrimary]:
     if len(nodes) < 2:
         return []
     states = {node: _read_timeline_history_and_wal_end(node) for node in nodes}
-    described = []
+    primaries = []
     for node, (own_history, end) in states.items():
         forks = [
             own_history.find_divergence_lsn(other_history)
@@ -48,13 +48,13 @@ def find_competing_primaries(cluster: Cluster) -> list[CompetingPrimary]:
                 node, end, SurveyedReplica("", received=max(filter(None, forks)))
             )
             commits = loss.commits if loss else 0
-        described.append(CompetingPrimary(node.name, own_history.timeline, commits))
-    return described
+        primaries.append(CompetingPrimary(node.name, own_history.timeline, commits))
+    return primaries
 
 
 def build_split_brain_error(cluster: Cluster, competing: list[CompetingPrimary]) -> ClusterError:
     """Return, without raising it, an error that describes the split brain. The user must choose the primary to keep."""
-    facts = "; ".join(
+    details = "; ".join(
         f"{p.node} is on timeline {p.timeline} and has {format_commit_count(p.own_commits)} that no other has"
         for p in competing
     )
@@ -63,7 +63,7 @@ def build_split_brain_error(cluster: Cluster, competing: list[CompetingPrimary])
         for primary in competing
     ]
     return ClusterError(
-        f"cluster {cluster.name} has more than one primary: {facts}",
+        f"cluster {cluster.name} has more than one primary: {details}",
         remedy=rejoins
         if len(competing) == 2
         else make_text_remedy("stop all but the one to keep, and rejoin the others"),

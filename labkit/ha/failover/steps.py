@@ -116,15 +116,19 @@ class FailoverSteps:
         self._lock = contextlib.ExitStack()
         try:
             self._lock.enter_context(progress_journal.hold_failover_lock(cluster))
-            before = progress_journal.read_failover_progress(cluster)
-            self.old = old or (cluster.node(before.old) if before else old_primary.identify_failed_primary(cluster))
+            saved_progress = progress_journal.read_failover_progress(cluster)
+            self.old = old or (
+                cluster.node(saved_progress.old) if saved_progress else old_primary.identify_failed_primary(cluster)
+            )
         except ClusterError:
             self.close()
             raise
         self._old_primary = OldPrimary(self.old, primary_lsn, replication, timeline)
-        self._is_resumed = before is not None and before.old == self.old.name
+        self._is_resumed = saved_progress is not None and saved_progress.old == self.old.name
         self._progress = (
-            before if before and self._is_resumed else FailoverProgress(self.old.name, failover_steps.FAILOVER[0].name)
+            saved_progress
+            if saved_progress and self._is_resumed
+            else FailoverProgress(self.old.name, failover_steps.FAILOVER[0].name)
         )
 
     # --- the steps ------------------------------------------------------------------------------------------------
@@ -174,13 +178,13 @@ class FailoverSteps:
             if self._promoted is not None:
                 details["primary"] = new.name
                 return []
-            problems, suggested = self._run_preflight_checks(new)
+            problems, remedy_hints = self._run_preflight_checks(new)
             details["problems"] = problems
             if problems:
                 self._undo_and_refuse_failover(
                     [FailoverSafetyRule.ELIGIBILITY.cite(problem) for problem in problems],
                     overridable=False,
-                    remedies=suggested,
+                    remedies=remedy_hints,
                 )
         return problems
 
@@ -207,21 +211,20 @@ class FailoverSteps:
             else:
                 suspects = [self.old, *suspects]
             self._apply_to_nodes_or_refuse(suspects, old_primary.check_unresponsive)
-            divergence.record_diverged_nodes(
-                self.cluster, self._old_primary.diverged
-            )  # fencing hides which nodes were primaries
+            # Record the diverged nodes first: after fencing, their files no longer show that they were primaries.
+            divergence.record_diverged_nodes(self.cluster, self._old_primary.diverged)
             # If the failover is refused, standby.signal is removed again from these nodes only.
-            unmarked = [node for node in suspects if node not in replicas]
+            without_standby_signal = [node for node in suspects if node not in replicas]
             details["unfenced"] = unfenced = [
-                problem for node in unmarked if (problem := self._write_standby_signal(node))
+                problem for node in without_standby_signal if (problem := self._write_standby_signal(node))
             ]
             if unfenced and not self.policy.accept_data_loss:
                 self._undo_and_refuse_failover(
                     [FailoverSafetyRule.FENCING.cite(problem) for problem in unfenced], overridable=True
                 )
-            ended = any(self._apply_to_nodes_or_refuse(suspects, fencing.kill_server))
+            killed_any = any(self._apply_to_nodes_or_refuse(suspects, fencing.kill_server))
             self._apply_to_nodes_or_refuse(replicas, fencing.cancel_promotion)
-            if self._promoted is None and (ended or self._old_primary.has_restarted()):
+            if self._promoted is None and (killed_any or self._old_primary.has_restarted()):
                 details["loss"] = str(self._recheck_decision().loss or "")
 
     def promote(self) -> Node:
@@ -257,7 +260,7 @@ class FailoverSteps:
             if not self._has_old_primary_rejoined():
                 progress_journal.record_sync_setting(self.cluster, self.old.name, self._require_sync_setting())
             wanted = sync_replication.build_node_settings(
-                self._choose_sync_setting(held=self.policy.hold_writes), self._order_sync_standby_names()
+                self._choose_sync_setting(hold_writes=self.policy.hold_writes), self._order_sync_standby_names()
             )
             inherited = sql.read_settings_fast(self._get_session(new), wanted)
             changes = {name: value for name, value in wanted.items() if value != inherited[name]}
@@ -279,7 +282,7 @@ class FailoverSteps:
         """
         with self._track_step(failover_steps.REPOINT) as details:
             new = self._require_chosen_replica()
-            held = len(self._followers.available)
+            expected_followers = len(self._followers.available)
             self._followers.repoint(new, self.policy.deadline_s)
             followers = self._followers.available
             # Reset the standby settings: they would apply again after a demotion, and in base backups of this node.
@@ -287,8 +290,8 @@ class FailoverSteps:
                 self._get_session(new),
                 dict.fromkeys(("primary_conninfo", "primary_slot_name", surviving_replicas.APPLY_DELAY_SETTING)),
             )
-            quorum = self._choose_sync_setting(held=True)
-            if not self.policy.hold_writes or len(followers) < held:
+            quorum = self._choose_sync_setting(hold_writes=True)
+            if not self.policy.hold_writes or len(followers) < expected_followers:
                 sql.configure(
                     self._get_session(new),
                     sync_replication.build_node_settings(quorum, self._order_sync_standby_names()),
@@ -358,10 +361,10 @@ class FailoverSteps:
     @contextlib.contextmanager
     def _track_step(self, step: StepDefinition) -> Iterator[dict[str, object]]:
         if missing := step.missing(self.times_ns):
-            first = ", then ".join(f"{name}()" for name in missing)
-            raise ClusterError(f"{step}() cannot run yet: {first} must come first")
+            prerequisites = ", then ".join(f"{name}()" for name in missing)
+            raise ClusterError(f"{step}() cannot run yet: {prerequisites} must come first")
         self._save_progress(step=step.name, new=self.new.name if self.new else self._progress.new)
-        began = time.monotonic_ns()
+        start_ns = time.monotonic_ns()
         details: dict[str, object] = {}
         try:
             with enforce_timeout(self.policy.deadline_s + _STEP_GRACE_S, self._sessions):
@@ -369,15 +372,15 @@ class FailoverSteps:
         except BaseException as error:
             self._log_event(step.failed, problem=f"{type(error).__name__}: {error}", **details)
             raise
-        ended = self.times_ns[step.name] = time.monotonic_ns()
-        self._log_event(step.name, took_ms=(ended - began) / 1e6, **details)
+        end_ns = self.times_ns[step.name] = time.monotonic_ns()
+        self._log_event(step.name, took_ms=(end_ns - start_ns) / 1e6, **details)
 
     def _find_promoted_survivor(self, surveyed: Sequence[SurveyedReplica]) -> Node | None:
         """Return the survivor that is already a primary, if any, as after an interrupted failover."""
         primaries = [survivor.name for survivor in surveyed if survivor.role == "primary"]
         if len(primaries) > 1:
-            suggested = make_text_remedy("stop the outdated primary")
-            raise ClusterError(f"{' and '.join(primaries)} are both primaries", remedy=suggested)
+            remedy_hints = make_text_remedy("stop the outdated primary")
+            raise ClusterError(f"{' and '.join(primaries)} are both primaries", remedy=remedy_hints)
         return self.cluster.node(primaries[0]) if primaries else None
 
     @property
@@ -418,9 +421,9 @@ class FailoverSteps:
                 remedies=[make_text_remedy("run the failover again")],
             )
         if decision.refusals and not self.policy.accept_data_loss:
-            suggested = self.cluster.remedy("up", f"starts {self.old.name} again, which has all commits")
+            remedy_hints = self.cluster.remedy("up", f"starts {self.old.name} again, which has all commits")
             self._undo_and_refuse_failover(
-                list(decision.refusals), overridable=True, remedies=[suggested, *decision.remedies]
+                list(decision.refusals), overridable=True, remedies=[remedy_hints, *decision.remedies]
             )
         return decision
 
@@ -457,10 +460,10 @@ class FailoverSteps:
         if decision.refusals and not self.policy.accept_data_loss:
             self._undo_and_refuse_failover([reason, *decision.refusals], overridable=True, remedies=crash.remedies)
         self.new = self.cluster.node(decision.chosen.name)
-        problems, suggested = self._run_preflight_checks(self.new)
+        problems, remedy_hints = self._run_preflight_checks(self.new)
         if problems:
             self._undo_and_refuse_failover(
-                [reason, *problems], overridable=False, remedies=[*crash.remedies, *suggested]
+                [reason, *problems], overridable=False, remedies=[*crash.remedies, *remedy_hints]
             )
 
     def _order_sync_standby_names(self) -> list[str]:
@@ -469,11 +472,11 @@ class FailoverSteps:
             (n.name for n in self.cluster.nodes if n is not self._require_chosen_replica()), self._followers.available
         )
 
-    def _choose_sync_setting(self, *, held: bool) -> Replication:
-        """Choose the new primary's synchronous replication setting. With `held=False`, commits wait for no replica."""
+    def _choose_sync_setting(self, *, hold_writes: bool) -> Replication:
+        """Choose the new primary's synchronous replication setting, which is asynchronous without `hold_writes`."""
         followers = (
             len(self._followers.available) + (self.policy.old_returns or self._has_old_primary_rejoined())
-            if held
+            if hold_writes
             else 0
         )
         return rules.cap_sync_setting(self._require_sync_setting(), followers)
@@ -490,8 +493,8 @@ class FailoverSteps:
         """Undo the failover's changes and raise Refused. Nodes stay fenced if a promotion was already requested."""
         surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions)
         if self._progress.promoting is None:
-            marked = {*self._fenced_nodes, *([self.old] if self._progress.fenced else [])}
-            if self.old in {node for node in marked if fencing.remove_standby_signal(node)}:
+            fenced_nodes = {*self._fenced_nodes, *([self.old] if self._progress.fenced else [])}
+            if self.old in {node for node in fenced_nodes if fencing.remove_standby_signal(node)}:
                 self._save_progress(fenced=False)
         if not self._progress.fenced:
             progress_journal.remove_failover_progress(self.cluster)

@@ -68,10 +68,8 @@ def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, 
     for name, session in sessions.items():
         if name in diverged:
             continue
-        with (
-            contextlib.suppress(ClusterError),
-            enforce_timeout(STATEMENT_TIMEOUT_S, {name: session}),
-        ):  # the node may be down
+        # Ignore errors, because the node may be down.
+        with contextlib.suppress(ClusterError), enforce_timeout(STATEMENT_TIMEOUT_S, {name: session}):
             conninfo = sql.read_settings(session, ["primary_conninfo"])["primary_conninfo"]
             if (
                 sql.read_role(session) == "replica"
@@ -119,8 +117,8 @@ def read_node_states(
     def have_candidates_replayed_equally() -> bool:
         surveyed[:] = [survey_node(node, sessions.get(node.name), priorities) for node in nodes]
         eligible = [s for s in surveyed if rules.may_be_promoted(s) and not s.delayed and s.role == "replica"]
-        most = max((s.has for s in eligible), default=0)
-        return len({s.replayed for s in eligible if s.has == most}) < 2
+        highest_lsn = max((s.has for s in eligible), default=0)
+        return len({s.replayed for s in eligible if s.has == highest_lsn}) < 2
 
     with contextlib.suppress(WaitTimeout):
         wait_until(have_candidates_replayed_equally, _REPLAY_WAIT_S, "replay", interval_s=0.002)

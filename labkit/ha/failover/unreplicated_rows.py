@@ -47,24 +47,24 @@ def read_old_primary_rows(old: Node, deadline_s: float = 60.0) -> tuple[Int64Arr
             if sql.read_role(connection) == "primary":
                 raise ClusterError("the node restarted as a primary: it was not fenced", node=old.name)
             keys, xids = readback.read_rows(connection)
-            last = sql.read_wal_position(connection).replayed or 0
-            return keys, xids, last, sql.read_newest_timeline(connection)
+            last_lsn = sql.read_wal_position(connection).replayed or 0
+            return keys, xids, last_lsn, sql.read_newest_timeline(connection)
     finally:
         old.control.stop("fast")
 
 
 def find_unreplicated_rows(
-    old: Node, own: tuple[Int64Array, Int64Array, int, int], surviving: Int64Array, forked_at: int
+    old: Node, old_rows: tuple[Int64Array, Int64Array, int, int], surviving: Int64Array, forked_at: int
 ) -> UnreplicatedRows:
     """Return the rows of `old` that are not in `surviving`, with their commit records from pg_waldump.
 
-    `own` comes from `read_old_primary_rows`. `forked_at` is the LSN up to which the new primary had received WAL.
+    `old_rows` comes from `read_old_primary_rows`. `forked_at` is the LSN up to which the new primary had received WAL.
     Raises ClusterError.
     """
-    keys, xids, last, timeline = own
-    only_here = ~np.isin(keys, surviving)
-    keys, xids = keys[only_here], xids[only_here]
-    commits = _read_commit_records(old, forked_at, last, timeline) if len(keys) and last > forked_at else {}
+    keys, xids, last_lsn, timeline = old_rows
+    is_unreplicated = ~np.isin(keys, surviving)
+    keys, xids = keys[is_unreplicated], xids[is_unreplicated]
+    commits = _read_commit_records(old, forked_at, last_lsn, timeline) if len(keys) and last_lsn > forked_at else {}
     row_commits = [commits.get(xid, (-1, "")) for xid in xids.tolist()]
     return UnreplicatedRows(
         keys, xids, np.array([lsn for lsn, _ in row_commits], np.int64), [utc for _, utc in row_commits]

@@ -35,7 +35,7 @@ def save_node_state(node: Node, manager: str) -> None:
 
 
 def restore_cluster(name: str, manager: str) -> None:
-    """Restore a primary, the settings and the slots of a stopped cluster, and delete its manager record.
+    """Give a stopped cluster its saved settings, its slots and a primary again, and delete its manager record.
 
     The servers are left stopped. The saved files are deleted last, so that the next `up` repeats an interrupted
     restore.
@@ -43,9 +43,8 @@ def restore_cluster(name: str, manager: str) -> None:
     cluster = EmbeddedProvider().find(name)
     assert cluster is not None
     for node in cluster.nodes:
-        processes.kill_processes_in_folder(
-            get_embedded_server(node).state.data
-        )  # a server that was only just starting has no pid file yet
+        # Find the processes by folder: a server that was only just starting has no pid file yet.
+        processes.kill_processes_in_folder(get_embedded_server(node).state.data)
         if (saved := _get_saved_state_path(node, manager, "conf")).exists():
             get_embedded_server(node).put(_AUTO_CONF, saved.read_text(encoding="utf-8"))
     primary = max(
@@ -55,22 +54,19 @@ def restore_cluster(name: str, manager: str) -> None:
             _read_saved_node_state(node, manager).get("primary", False),
         ),
     )
-    get_embedded_server(primary).remove_file(
-        "standby.signal"
-    )  # Patroni starts even the primary as a standby, and then promotes it
+    # Patroni starts even the primary as a standby, and then promotes it.
+    get_embedded_server(primary).remove_file("standby.signal")
     primary.control.start()
     primary.wait_ready(READY_DEADLINE_S)
-    names, replaced = (
-        {node.name for node in cluster.nodes},
-        not _read_saved_node_state(primary, manager).get("primary", True),
-    )
+    names = {node.name for node in cluster.nodes}
+    primary_changed = not _read_saved_node_state(primary, manager).get("primary", True)
     for other in cluster.without(primary.name).nodes:
         with primary.session() as connection:
             sql.create_slot(connection, other.name)  # the adoption replaced labkit's slots with the manager's
         _drop_slots(
-            other, names if replaced else names - set(_read_saved_node_state(other, manager).get("slots", names))
+            other, names if primary_changed else names - set(_read_saved_node_state(other, manager).get("slots", names))
         )
-        if replaced and not get_embedded_server(other).starts_as_primary:
+        if primary_changed and not get_embedded_server(other).starts_as_primary:
             _repoint_stopped_replica(other, primary)
     primary.control.stop()
     for node in cluster.nodes:

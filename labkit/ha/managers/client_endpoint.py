@@ -33,13 +33,13 @@ def build_writer_conninfo(through: str) -> str:
 def check_reaches_primary(through: str, primary: Node, table: str) -> None:
     """Raise BadInput unless `through` reaches `primary` and can write to `table` there. Raises ClusterError."""
     with primary.session() as connection:
-        ((started, database, level, oid, _),) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table])
+        ((start_time, database, level, oid, _),) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table])
     try:
         with psycopg.connect(build_writer_conninfo(through), autocommit=True, connect_timeout=10) as connection:
             (reached,) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table], prepare=False)
     except psycopg.Error as error:
         raise BadInput(f"through: {' '.join(str(error).split())}") from None
-    if reached[0] != started:
+    if reached[0] != start_time:
         raise BadInput(
             f"through: the URI leads to another server than {primary.name}, the primary of {ATTACH_VARIABLE}"
         )

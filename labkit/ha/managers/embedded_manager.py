@@ -120,27 +120,27 @@ class EmbeddedManager(ABC, Generic[C]):
         managed without relays stays that way. Raises ProviderUnavailable if one of the manager's programs is missing.
         """
         self.check()
-        stored, cluster_state = (
-            manager_record.read(spec.name),
-            state.read_cluster_state(paths.clusters_folder(), spec.name),
-        )
+        stored = manager_record.read(spec.name)
+        cluster_state = state.read_cluster_state(paths.clusters_folder(), spec.name)
         major = int((cluster_state or binaries.find_binaries(self.extension)).version.split(".")[0])
-        needed = sys.platform == "linux" and major < _FIRST_MAJOR_WITH_REQUIRE_AUTH and (stored is None or stored.links)
-        return replace(spec, links=True) if needed else spec
+        needs_relays = (
+            sys.platform == "linux" and major < _FIRST_MAJOR_WITH_REQUIRE_AUTH and (stored is None or stored.links)
+        )
+        return replace(spec, links=True) if needs_relays else spec
 
     def _check_cluster_matches_spec(self, spec: ManagedSpec, stored: ManagerRecord, cluster: Cluster) -> None:
         """Raise ClusterError if the existing cluster is incompatible with the request."""
-        ours, replicas, fixed = self.declared, len(cluster.nodes) - 1, not self.declared.grows
+        declaration, replicas, is_fixed_size = self.declared, len(cluster.nodes) - 1, not self.declared.can_grow
         settings = {name: str(value) for name, value in spec.settings.items()}
-        size = f"it has {format_quantity(replicas, 'replica')}, but the request is for {spec.replicas}"
-        stores = f"its DCS has {format_quantity(stored.stores, 'member')}, but the request is for {spec.stores}"
+        size_mismatch = f"it has {format_quantity(replicas, 'replica')}, but the request is for {spec.replicas}"
+        dcs_mismatch = f"its DCS has {format_quantity(stored.stores, 'member')}, but the request is for {spec.stores}"
         differences = {
-            f"it is managed by {MANAGER_DECLARATIONS[stored.manager].title}, not by {ours.title}": stored.manager
-            != ours.name,
-            size: fixed and replicas != spec.replicas,
-            stores: stored.stores != spec.stores,
+            f"it is managed by {MANAGER_DECLARATIONS[stored.manager].title}, not by {declaration.title}": stored.manager
+            != declaration.name,
+            size_mismatch: is_fixed_size and replicas != spec.replicas,
+            dcs_mismatch: stored.stores != spec.stores,
             f"it has {'' if stored.links else 'no '}relays between its nodes": stored.links != spec.links,
-            "its servers have different settings": fixed
+            "its servers have different settings": is_fixed_size
             and manager_record.read_cluster_state(cluster.name).settings != settings,
         }
         if reasons := [reason for reason, differs in differences.items() if differs]:

@@ -140,9 +140,9 @@ def wait_healthy(cluster: Cluster, replication: Replication, deadline_s: float) 
 def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Node:
     """Return the primary if the cluster is healthy; otherwise raise ClusterError with the problem.
 
-    A replica counts as following once a new column comment, `mark`, has reached it. Its LSN would not prove that: an
-    old primary may be ahead, on its own timeline. Nor would pg_stat_replication, which needs a privilege and omits
-    cascading replicas.
+    To test replication, set `mark` as a column comment on the primary and look for it on each replica. LSNs would not
+    work: an old primary may be ahead, on its own timeline. Nor would pg_stat_replication, which needs a privilege and
+    omits cascading replicas.
     """
     roles = cluster.roles()
     primaries = [name for name, role in roles.items() if role == "primary"]
@@ -207,9 +207,9 @@ def check_can_create_scratch_table(primary: Node) -> None:
     query = "SELECT current_schema(), has_schema_privilege(current_schema(), 'CREATE')"
     with primary.session() as connection:
         row = connection.execute(query).fetchone()
-        is_own = table_ownership.is_created_by_labkit(connection, SCRATCH_TABLE)
+        is_labkit_table = table_ownership.is_created_by_labkit(connection, SCRATCH_TABLE)
     assert row is not None
-    if is_own is False:
+    if is_labkit_table is False:
         remedy = make_text_remedy("rename it, or attach another database")
         raise BadInput(f"there is a table {SCRATCH_TABLE} that labkit did not make: it is left alone", remedy=remedy)
     if not row[1]:

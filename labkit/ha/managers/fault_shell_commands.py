@@ -57,8 +57,8 @@ class UserShellCommand:
 
         Background processes that the command leaves behind, such as a server that it started, keep running.
         """
-        # Use a file, because a background process would keep a pipe open, and a new session, so that only labkit
-        # receives the terminal's Ctrl-C.
+        # Capture the output in a file, because a background process would keep a pipe open. Start a new session, so
+        # that only labkit receives the terminal's Ctrl-C.
         with tempfile.TemporaryFile() as output:
             process = subprocess.Popen(
                 [_SHELL, "-c", self.text],

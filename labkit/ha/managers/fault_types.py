@@ -21,7 +21,7 @@ class FaultType:
         server, agent, store, links: the action on each component; empty for none.
         to: the role of the node that the fault targets, or that is observed during the fault.
         unit: the unit of the fault's amount; empty if it has no amount.
-        usual, most: the default and the maximum amount.
+        usual, max_amount: the default and the maximum amount.
     """
 
     does: str
@@ -32,7 +32,7 @@ class FaultType:
     to: Literal["primary", "replica"] = "primary"
     unit: str = ""
     usual: float = 0
-    most: float = 0
+    max_amount: float = 0
 
     @property
     def keeps_serving(self) -> bool:
@@ -64,7 +64,7 @@ FAULT_TYPES: Mapping[str, FaultType] = {
         agent="pause",
         unit="s",
         usual=30,
-        most=3600,
+        max_amount=3600,
     ),
     "store-gone": FaultType("every member of the manager's DCS is killed", store="kill"),
     "primary-cut-off": FaultType(
@@ -78,14 +78,14 @@ FAULT_TYPES: Mapping[str, FaultType] = {
         links="slow",
         unit="ms",
         usual=200,
-        most=60_000,
+        max_amount=60_000,
     ),
     "lossy-link": FaultType(
         "the given share of the connections between the primary, the replicas and the DCS breaks every second",
         links="lossy",
         unit="%",
         usual=20,
-        most=100,
+        max_amount=100,
     ),
 }
 _FAULT_PATTERN = re.compile(r"([a-z-]+?)(?:-(\d+(?:\.\d+)?)(s|ms|%))?")
@@ -115,8 +115,8 @@ class ManagedFault:
         if match[3] and match[3] != kind.unit:
             hint = f"its amount is in {kind.unit}" if kind.unit else "it has no amount"
             raise BadInput(f"{text!r} is not possible: {hint}")
-        if match[2] and not 0 < amount <= kind.most:
-            raise BadInput(f"{text!r} is out of range, it must be above 0 and at most {kind.most:g}{kind.unit}")
+        if match[2] and not 0 < amount <= kind.max_amount:
+            raise BadInput(f"{text!r} is out of range, it must be above 0 and at most {kind.max_amount:g}{kind.unit}")
         return cls(name, amount or kind.usual)
 
     def why_unsupported(self, manager: names.Manager) -> str | None:

@@ -272,7 +272,7 @@ class ManagedCluster(Cluster):
         return signalled
 
     def heal(self, fault: ManagedFault | Node | str | None = None, node: Node | str | None = None) -> None:  # type: ignore[override]
-        """Undo a fault of `inject` on `node`: resume, heal the network, or restart the manager's programs.
+        """Undo an injected fault on `node`: resume processes, heal the network, or restart the manager's programs.
 
         Without a fault this is `Cluster.heal`. Raises ClusterError.
         """

@@ -57,26 +57,26 @@ class ManagerDeclaration:
     Attributes:
         title: the display name.
         presets: by name. `default` has the manager's default timings, `fastest` the shortest that it accepts.
-        least: timing -> its minimum value.
+        min_timings: timing -> its minimum value.
         majors: the PostgreSQL major versions that the manager is packaged for; empty for all that labkit supports.
         store: where the manager keeps its state: etcd, a monitor, or the database itself.
-        rule: returns why a combination of individually valid timings is invalid; empty if it is valid.
-        waits: returns why a synchronous replication setting is unsupported with that many replicas; empty if it is
-            supported.
+        why_timings_invalid: a function that checks the combination of timings, and returns the problem or "".
+        why_sync_unsupported: a function that checks a synchronous replication setting for a number of replicas, and
+            returns the problem or "".
         lacks: component -> why no fault can be injected into it.
-        grows: whether an existing cluster can be given more replicas and different settings.
+        can_grow: whether an existing cluster can be given more replicas and different settings.
     """
 
     name: names.Manager
     title: str
     store: str
     presets: Mapping[str, TimingPreset]
-    least: Mapping[str, int] = field(default_factory=dict)
+    min_timings: Mapping[str, int] = field(default_factory=dict)
     majors: tuple[int, ...] = ()
-    rule: Callable[[Mapping[str, int]], str] | None = None
-    waits: Callable[[Replication, int], str] = lambda _mode, _replicas: ""
+    why_timings_invalid: Callable[[Mapping[str, int]], str] | None = None
+    why_sync_unsupported: Callable[[Replication, int], str] = lambda _mode, _replicas: ""
     lacks: Mapping[Component, str] = field(default_factory=dict)
-    grows: bool = False
+    can_grow: bool = False
 
     def timings(self, preset: str = DEFAULT_PRESET, changed: Mapping[str, int] | None = None) -> dict[str, int]:
         """Return a preset's timings with `changed` applied. Raises BadInput, listing every invalid value."""
@@ -90,11 +90,13 @@ class ManagerDeclaration:
                 problems.append(f"timings: {name!r} is not a timing of {self.title}; there are: {valid_names}")
             elif isinstance(value, bool) or not isinstance(value, int):
                 problems.append(f"timings: {name} must be a whole number, not {value!r}")
-            elif value < self.least.get(name, 0):
-                problems.append(f"timings: {name} is {value}, {self.title} needs {self.least.get(name, 0)} or more")
+            elif value < self.min_timings.get(name, 0):
+                problems.append(
+                    f"timings: {name} is {value}, {self.title} needs {self.min_timings.get(name, 0)} or more"
+                )
             else:
                 values[name] = value
-        if not problems and self.rule and (problem := self.rule(values)):
+        if not problems and self.why_timings_invalid and (problem := self.why_timings_invalid(values)):
             problems.append(f"timings: {problem}")
         if problems:
             raise BadInput(problems, subject="cluster specification")
@@ -136,20 +138,20 @@ def _build_patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_
 def _build_pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> TimingPreset:
     """Build a Patroni preset from a mode of Pigsty's pg_rto_plan, with the best and worst case of its published phases.
 
-    PostgreSQL killed: detection 0 to loop_wait, restart 0 to primary_start_timeout, detection by a replica 0 to
-    loop_wait, lock and promotion 0.1 to 2 s. Node killed: the lease expires after ttl - loop_wait to ttl, then as
-    above. Pigsty's last phase, the load balancer's health checks, is omitted: labkit's writers find the primary
-    themselves.
+    If PostgreSQL is killed, detection takes up to loop_wait, and the restart attempt up to primary_start_timeout. If
+    the node is killed, its lease expires after ttl - loop_wait to ttl instead. In both cases a replica then notices
+    within loop_wait, and needs 0.1 to 2 s to take the lock and promote. Pigsty's last phase, the load balancer's health
+    checks, is omitted: labkit's writers find the primary themselves.
     """
-    server = 0.1, loop_wait + primary_start_timeout + loop_wait + 2
-    node = ttl - loop_wait + 0.1, ttl + loop_wait + 2
+    postgres_killed_s = 0.1, loop_wait + primary_start_timeout + loop_wait + 2
+    node_killed_s = ttl - loop_wait + 0.1, ttl + loop_wait + 2
     return TimingPreset(
         _build_patroni_preset(ttl, loop_wait, retry_timeout, primary_start_timeout).timings,
-        {"postgres-killed": server, "node-killed": node},
+        {"postgres-killed": postgres_killed_s, "node-killed": node_killed_s},
         "https://pigsty.io/docs/concept/ha/failure",
         {
-            "postgres-killed": {"detected": (0, loop_wait), "promoted": server},
-            "node-killed": {"detected": (ttl - loop_wait, ttl + loop_wait), "promoted": node},
+            "postgres-killed": {"detected": (0, loop_wait), "promoted": postgres_killed_s},
+            "node-killed": {"detected": (ttl - loop_wait, ttl + loop_wait), "promoted": node_killed_s},
         },
     )
 
@@ -188,8 +190,10 @@ def _validate_pg_auto_failover_sync(mode: Replication, replicas: int) -> str:
     if mode.mode == "FIRST":
         return "pg_auto_failover has no FIRST k; use ANY k"
     if mode.mode == "ANY" and mode.k >= replicas:
-        needs = f"pg_auto_failover takes ANY {mode.k} with {format_quantity(mode.k + 1, 'replica')} or more, there "
-        return f"{needs}{'is' if replicas == 1 else 'are'} {replicas}: writes must continue when one fails"
+        requirement = (
+            f"pg_auto_failover takes ANY {mode.k} with {format_quantity(mode.k + 1, 'replica')} or more, there "
+        )
+        return f"{requirement}{'is' if replicas == 1 else 'are'} {replicas}: writes must continue when one fails"
     return ""
 
 
@@ -245,7 +249,7 @@ BUILTIN = ManagerDeclaration(
         DEFAULT_PRESET: TimingPreset({"interval_ms": 20, "patience_ms": 1000}),
         FASTEST_PRESET: TimingPreset({"interval_ms": 5, "patience_ms": 100}),
     },
-    least={"interval_ms": 5, "patience_ms": 100},
+    min_timings={"interval_ms": 5, "patience_ms": 100},
     lacks={"agent": "the built-in manager has one watcher for all nodes"},
 )
 PATRONI = ManagerDeclaration(
@@ -260,8 +264,8 @@ PATRONI = ManagerDeclaration(
         "pigsty-safe": _build_pigsty_preset(60, 10, 20, 45),
         "pigsty-wide": _build_pigsty_preset(120, 20, 30, 95),
     },
-    least={"ttl": 20, "loop_wait": 1, "retry_timeout": 3},
-    rule=_validate_patroni_timings,
+    min_timings={"ttl": 20, "loop_wait": 1, "retry_timeout": 3},
+    why_timings_invalid=_validate_patroni_timings,
 )
 PG_AUTO_FAILOVER = ManagerDeclaration(
     "pg_auto_failover",
@@ -275,9 +279,9 @@ PG_AUTO_FAILOVER = ManagerDeclaration(
         # partitioned old primary may still accept writes when the new one starts to.
         FASTEST_PRESET: _build_pg_auto_failover_preset(1000, 1000, 1, 500, 3000, 2000, 1000, 2),
     },
-    least=dict.fromkeys(_build_pg_auto_failover_preset(1, 1, 1, 1, 1, 1, 1, 1).timings, 1),
+    min_timings=dict.fromkeys(_build_pg_auto_failover_preset(1, 1, 1, 1, 1, 1, 1, 1).timings, 1),
     majors=(15,),
-    waits=_validate_pg_auto_failover_sync,
+    why_sync_unsupported=_validate_pg_auto_failover_sync,
 )
 REPMGR = ManagerDeclaration(
     "repmgr",
@@ -289,10 +293,10 @@ REPMGR = ManagerDeclaration(
         DEFAULT_PRESET + FENCED_SUFFIX: _add_repmgr_fencing(_REPMGR_DEFAULT, check_s=5, timeout_s=30, sender_ms=10_000),
         FASTEST_PRESET + FENCED_SUFFIX: _add_repmgr_fencing(_REPMGR_FASTEST, check_s=1, timeout_s=1, sender_ms=2000),
     },
-    least={"monitor_interval_secs": 1, "child_nodes_check_interval": 1, "wal_sender_timeout": 1},
+    min_timings={"monitor_interval_secs": 1, "child_nodes_check_interval": 1, "wal_sender_timeout": 1},
     majors=(15,),
     lacks={"store": "repmgr keeps its state in the database itself"},
-    grows=True,
+    can_grow=True,
 )
 EXTERNAL = ManagerDeclaration(
     "external",

@@ -78,14 +78,19 @@ class TemporaryCluster(Cluster):
     `failover` and `rejoin`.
     """
 
-    def __init__(self, made: Cluster, folder: Path, port: int, trash: BackgroundDeletionFolder) -> None:
+    def __init__(self, cluster: Cluster, folder: Path, port: int, trash: BackgroundDeletionFolder) -> None:
         self._folder, self._port, self._trash, self._data = folder, port, trash, paths.data_folder()
-        self._ports = {node.name: node.port for node in made.nodes}
+        self._ports = {node.name: node.port for node in cluster.nodes}
         self._links = control.start_relays(folder, self._ports, primary=port)
         self._snapshots = SnapshotStore(folder / "snapshots", trash)
-        nodes: list[Node] = [TemporaryNode(node, self._links.peer_address(node.name)) for node in made.nodes]
+        nodes: list[Node] = [TemporaryNode(node, self._links.peer_address(node.name)) for node in cluster.nodes]
         super().__init__(
-            made.name, made.provider, nodes, binaries=made.binaries, version=made.version, network=self._links
+            cluster.name,
+            cluster.provider,
+            nodes,
+            binaries=cluster.binaries,
+            version=cluster.version,
+            network=self._links,
         )
 
     def __repr__(self) -> str:

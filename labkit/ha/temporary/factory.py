@@ -61,10 +61,10 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
         passwords.update(state.read_passwords(paths.clusters_folder(), name).values())
         folder = get_embedded_server(created.nodes[0]).state.folder.parent
         with contextlib.closing(BackgroundDeletionFolder(folder / "trash")) as trash:
-            ready = TemporaryCluster(created, folder, ports[0], trash)
-            _prepare_for_application(ready)
+            temporary = TemporaryCluster(created, folder, ports[0], trash)
+            _prepare_for_application(temporary)
             try:
-                yield ready
+                yield temporary
             finally:
                 frozen_time.use_real_time()
 
@@ -111,10 +111,10 @@ def _reserve_ports(count: int) -> Iterator[range]:
     raise ClusterError(reason, remedy=make_env_variable_remedy("LABKIT_PORTS", "a wider range, such as 20000-20999"))
 
 
-def _try_bind_port(holder: socket.socket, port: int) -> bool:
+def _try_bind_port(reserving_socket: socket.socket, port: int) -> bool:
     try:
-        holder.bind((local_ports.HOST, port))
+        reserving_socket.bind((local_ports.HOST, port))
     except OSError:
         return False
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserving_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return True

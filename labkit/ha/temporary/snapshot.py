@@ -47,17 +47,17 @@ class BackgroundDeletionFolder:
 
 
 class FolderSnapshot:
-    """A copy of `folders`, stored in the new folder `place`. Raises OSError.
+    """A copy of `folders`, stored in the new folder `location`. Raises OSError.
 
     No process may use the folders while they are copied or restored.
     """
 
-    def __init__(self, folders: Sequence[Path], place: Path, owner: ServerAccount) -> None:
-        self.place, self._owner = place, owner
-        self._copies = {folder: place / folder.name for folder in folders}
+    def __init__(self, folders: Sequence[Path], location: Path, owner: ServerAccount) -> None:
+        self.location, self._owner = location, owner
+        self._copies = {folder: location / folder.name for folder in folders}
         self._unchanged: dict[str, tuple[int, ...]] = {}
         """For each file path, the fingerprint that the file had when it last matched its saved copy."""
-        place.mkdir(mode=0o700)
+        location.mkdir(mode=0o700)
         for folder, copy in self._copies.items():
             shutil.copytree(folder, copy, symlinks=True, copy_function=self._copy_file)
 
@@ -82,18 +82,18 @@ class FolderSnapshot:
         with os.scandir(copy) as copies, os.scandir(folder) as entries:
             saved, current = {entry.name: entry for entry in copies}, list(entries)
         for entry in current:
-            status, wanted = entry.stat(follow_symlinks=False), saved.get(entry.name)
+            status, saved_entry = entry.stat(follow_symlinks=False), saved.get(entry.name)
             if self._unchanged.get(entry.path) == _make_stat_fingerprint(status):
                 del saved[entry.name]
-            elif not (stat.S_ISDIR(status.st_mode) and wanted and wanted.is_dir(follow_symlinks=False)):
+            elif not (stat.S_ISDIR(status.st_mode) and saved_entry and saved_entry.is_dir(follow_symlinks=False)):
                 Path(entry).rename(discarded / uuid.uuid4().hex)
-        for name, wanted in saved.items():
+        for name, saved_entry in saved.items():
             path = f"{folder}/{name}"
-            if wanted.is_dir(follow_symlinks=False):
-                self._restore_folder(wanted.path, path, discarded)
+            if saved_entry.is_dir(follow_symlinks=False):
+                self._restore_folder(saved_entry.path, path, discarded)
                 continue
-            shutil.copy(wanted, path, follow_symlinks=False)
-            if not wanted.is_symlink():
+            shutil.copy(saved_entry, path, follow_symlinks=False)
+            if not saved_entry.is_symlink():
                 self._owner.chown(Path(path))
                 self._record_file_fingerprint(path)
 
@@ -114,21 +114,21 @@ class SnapshotStore:
     def take(self, folders: Sequence[Path], owner: ServerAccount) -> None:
         """Take a snapshot for the current `scope`. Raises OSError, in which case the earlier snapshots are kept."""
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        place = self._folder / uuid.uuid4().hex
+        location = self._folder / uuid.uuid4().hex
         try:
-            taken = FolderSnapshot(folders, place, owner)
+            snapshot = FolderSnapshot(folders, location, owner)
         except OSError:
-            shutil.rmtree(place, ignore_errors=True)
+            shutil.rmtree(location, ignore_errors=True)
             raise
         self.keep_only(self._by_scope.keys() - {self.scope})
-        self._by_scope[self.scope] = taken
+        self._by_scope[self.scope] = snapshot
 
     def keep_only(self, scopes: Collection[object]) -> bool:
         """Delete the snapshots of all other scopes, and return whether there were any."""
         others = [scope for scope in self._by_scope if scope not in scopes]
         for scope in others:
             with self._trash.batch() as discarded:
-                self._by_scope.pop(scope).place.rename(discarded / "snapshot")
+                self._by_scope.pop(scope).location.rename(discarded / "snapshot")
         return bool(others)
 
 

@@ -44,7 +44,7 @@ class BuiltinCluster(ManagedCluster):
         """The same nodes as a plain Cluster, for the failover steps: a ManagedCluster refuses manual failovers."""
 
     def check_owned(self, verb: str) -> None:
-        """Allow manual role changes: the watcher runs the same steps, and only one process can run them at a time."""
+        """Allow manual role changes. They are safe, because they take the same failover lock as the watcher."""
 
     def start_watcher(self) -> None:
         """Start the watcher unless it is already running. Raises ClusterError."""
@@ -86,18 +86,20 @@ class BuiltinCluster(ManagedCluster):
     def _describe_health_problem(self) -> str:
         try:
             members = self.members()
-            if absent := [member.node for member in members if member.state == "not streaming"]:
-                return f"the watcher reports that {', '.join(absent)} does not stream"
+            if not_streaming := [member.node for member in members if member.state == "not streaming"]:
+                return f"the watcher reports that {', '.join(not_streaming)} does not stream"
             primary = self.primary()
             if primary.name != self.leader():
                 return f"the watcher reports {self.leader()} as primary, but {primary.name} is the primary"
             streaming = query_streaming_replicas(primary)
-            if absent := [n.name for n in self.nodes if n is not primary and n.application_name not in streaming]:
-                return f"{', '.join(absent)} does not stream from {primary.name}"
-            if returning := [
+            if not_streaming := [
+                n.name for n in self.nodes if n is not primary and n.application_name not in streaming
+            ]:
+                return f"{', '.join(not_streaming)} does not stream from {primary.name}"
+            if rejoining := [
                 node.name for node in self.nodes if progress_journal.read_rejoin_state(self, node.name).begun
             ]:
-                return f"the rejoin of {', '.join(returning)} has not finished"
+                return f"the rejoin of {', '.join(rejoining)} has not finished"
         except ClusterError as error:
             return error.reason
         return ""

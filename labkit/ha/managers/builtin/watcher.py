@@ -41,7 +41,7 @@ class FailoverWatcher:
     def __init__(self, cluster: Cluster, timings: Mapping[str, int], folder: Path) -> None:
         self.cluster, self._folder = cluster, folder
         self._interval_s, self._timeout_s = timings["interval_ms"] / 1000, timings["patience_ms"] / 1000
-        self._members = {node.name for node in cluster.nodes}
+        self._nodes_with_commits = {node.name for node in cluster.nodes}
         """Nodes that may hold committed data, because they have streamed from the primary since its promotion."""
         self._returning: threading.Thread | None = None
         self._retry_at: dict[str, float] = {}
@@ -61,40 +61,40 @@ class FailoverWatcher:
 
     def _watch(self, primary: Node) -> Node:
         """Watch the primary until it fails, fail over, and return the new one. Raises ClusterError if there is none."""
-        with FailureDetector(primary, (), self._interval_s, self._timeout_s) as watch:
-            self._log_event(primary.name, "watched", f"it is the primary, on timeline {watch.timeline}")
+        with FailureDetector(primary, (), self._interval_s, self._timeout_s) as detector:
+            self._log_event(primary.name, "watched", f"it is the primary, on timeline {detector.timeline}")
             next_check = 0.0
-            while not (problem := watch.detect_failure()):
-                if time.monotonic() >= next_check and (streaming := watch.streaming_replicas()) is not None:
-                    self._look(watch, streaming)
+            while not (problem := detector.detect_failure()):
+                if time.monotonic() >= next_check and (streaming := detector.streaming_replicas()) is not None:
+                    self._look(detector, streaming)
                     next_check = time.monotonic() + _CHECK_INTERVAL_S
                 time.sleep(self._interval_s)
             self._log_event(primary.name, "detected", problem)
-            cluster, sessions = self.cluster, watch.take_sessions()
-            for node in self._list_nodes_excluded_from_failover(watch.timeline):
+            cluster, sessions = self.cluster, detector.take_sessions()
+            for node in self._list_nodes_excluded_from_failover(detector.timeline):
                 cluster = cluster.without(node)
                 sessions.pop(node, None)
             return self._run_failover(
                 FailoverSteps(
                     cluster,
                     primary,
-                    primary_lsn=watch.primary_lsn,
-                    replication=watch.replication,
-                    timeline=watch.timeline,
+                    primary_lsn=detector.primary_lsn,
+                    replication=detector.replication,
+                    timeline=detector.timeline,
                     sessions=sessions,
                     log=self._log_step,
                 )
             )
 
-    def _look(self, watch: FailureDetector, streaming: set[str]) -> None:
+    def _look(self, detector: FailureDetector, streaming: set[str]) -> None:
         """Keep sessions to the streaming replicas ready for a promotion, and recover the other nodes one at a time."""
-        replicas = [node for node in self.cluster.nodes if node is not watch.node]
+        replicas = [node for node in self.cluster.nodes if node is not detector.node]
         streaming_nodes = [node for node in replicas if node.application_name in streaming]
-        watch.keep_replica_connections(streaming_nodes)
-        self._members |= {node.name for node in streaming_nodes}
+        detector.keep_replica_connections(streaming_nodes)
+        self._nodes_with_commits |= {node.name for node in streaming_nodes}
         files.write_atomically(
             self._folder / STATUS_FILE,
-            json.dumps({"primary": watch.node.name, "streaming": [node.name for node in streaming_nodes]}),
+            json.dumps({"primary": detector.node.name, "streaming": [node.name for node in streaming_nodes]}),
             durable=False,
         )
         if self._returning is not None and self._returning.is_alive():
@@ -103,11 +103,11 @@ class FailoverWatcher:
         healthy = [
             node for node in streaming_nodes if not progress_journal.read_rejoin_state(self.cluster, node.name).begun
         ]
-        absent = [node for node in replicas if node not in healthy and now >= self._retry_at.get(node.name, 0.0)]
-        if absent:
-            node = min(absent, key=lambda node: self._retry_at.get(node.name, 0.0))
+        to_recover = [node for node in replicas if node not in healthy and now >= self._retry_at.get(node.name, 0.0)]
+        if to_recover:
+            node = min(to_recover, key=lambda node: self._retry_at.get(node.name, 0.0))
             self._retry_at[node.name] = now + _RETRY_INTERVAL_S
-            self._returning = threading.Thread(target=self._bring_back, args=(node, watch.node), daemon=True)
+            self._returning = threading.Thread(target=self._bring_back, args=(node, detector.node), daemon=True)
             self._returning.start()
 
     def _bring_back(self, node: Node, primary: Node) -> None:
@@ -118,11 +118,11 @@ class FailoverWatcher:
             self._log_event(node.name, "failed", f"the node could not be recovered: {error.reason}")
 
     def _list_nodes_excluded_from_failover(self, timeline: int) -> list[str]:
-        """Return the nodes to exclude from a failover, because their data may never have been the cluster's.
+        """Return the nodes to exclude from a failover, because their data may have diverged from the primary's.
 
         These nodes have acknowledged no commit since the primary's promotion, and are on an older timeline.
         """
-        others = [node for node in self.cluster.nodes if node.name not in self._members]
+        others = [node for node in self.cluster.nodes if node.name not in self._nodes_with_commits]
         # Read the timeline from disk: since the last check, a node may have come back, acknowledged commits and
         # become unresponsive again.
         return [node.name for node in others if (offline_state.read_timeline(node) or 0) < timeline]
@@ -136,7 +136,7 @@ class FailoverWatcher:
             new = failover.run()
             assert failover.decision is not None
             responsive = {survivor.name for survivor in failover.decision.survivors if survivor.answers}
-            self._members = responsive - failover.left_behind.keys()
+            self._nodes_with_commits = responsive - failover.left_behind.keys()
             self._retry_at.clear()
             return new
         finally:

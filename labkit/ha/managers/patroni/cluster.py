@@ -59,7 +59,7 @@ def parse_patroni_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEn
     `detected` means that the node's primary server has exited, that it has lost the DCS, or that there is no leader.
     """
     stopped: tuple[float, str] | None = None
-    racing = False
+    in_leader_race = False
     for at_s, text in parse_timestamped_lines(lines):
         owner = _LOCK_OWNER.match(text)
         if text.startswith(_NOT_RUNNING):
@@ -68,15 +68,15 @@ def parse_patroni_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEn
             if owner[1] == owner[2]:  # this node holds the leader lock, so the stopped server was the primary
                 yield _make_failover_log_entry(*stopped, node, "detected")
             stopped = None
-        elif text.startswith(_LEADER_RACE) and not racing:
-            racing = True
+        elif text.startswith(_LEADER_RACE) and not in_leader_race:
+            in_leader_race = True
             yield _make_failover_log_entry(at_s, text, node, "detected")
         elif text.startswith(_DCS_LOST):
             yield _make_failover_log_entry(at_s, text, node, "detected")
         elif text.startswith(_ELECTION_WON):
             yield _make_failover_log_entry(at_s, text, node, "elected")
         if (owner and owner[1] != "None") or text.startswith("INFO: no action."):
-            racing = False
+            in_leader_race = False
 
 
 def parse_postgres_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEntry]:
@@ -250,10 +250,8 @@ class PatroniCluster(ManagedCluster):
                     row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)
                 }
                 current_level = sql.read_settings(connection, ["synchronous_commit"])["synchronous_commit"]
-            chosen, members = (
-                sorted(name for name, sync_state in sync_states.items() if sync_state in ("sync", "quorum")),
-                self._get_members(),
-            )
+            chosen = sorted(name for name, sync_state in sync_states.items() if sync_state in ("sync", "quorum"))
+            members = self._get_members()
             return (
                 current_level == level
                 and chosen == _list_sync_standbys(members)
@@ -280,10 +278,8 @@ class PatroniCluster(ManagedCluster):
         for node, port in list(self.rest.items()):
             try:
                 response = request_json(port, path)
-            except (
-                HttpStatusError,
-                NoHttpResponse,
-            ) as error:  # an error status means that this agent cannot reach etcd
+            except (HttpStatusError, NoHttpResponse) as error:
+                # An error status means that this agent cannot reach etcd.
                 failures.append(f"{node}: {error}")
                 continue
             if not isinstance(response, dict):  # the agent exited in the middle of its response
@@ -321,11 +317,11 @@ class PatroniCluster(ManagedCluster):
             request_json(
                 self.rest[target], path, content, method=method, headers=self._auth_header, timeout_s=timeout_s
             )
-        except HttpStatusError as refused:
+        except HttpStatusError as error:
             log_tail = self.agents[target].log_tail(12)  # the response may omit the reason
-            raise ClusterError(f"Patroni refuses: {refused.body}", node=target, log_tail=log_tail) from refused
-        except NoHttpResponse as silent:
-            raise ClusterError(f"Patroni does not respond: {silent}", node=target) from silent
+            raise ClusterError(f"Patroni refuses: {error.body}", node=target, log_tail=log_tail) from error
+        except NoHttpResponse as error:
+            raise ClusterError(f"Patroni does not respond: {error}", node=target) from error
 
 
 class PatroniServer(EmbeddedServer):

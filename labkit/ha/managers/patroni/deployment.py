@@ -25,10 +25,8 @@ from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.ha.managers.patroni.etcd import Etcd
 
 PASSWORD_NAMES = [configuration.REST_USER, "etcd"]
-_STARTUP_TIMINGS = {
-    **PATRONI.presets[FASTEST_PRESET].timings,
-    "primary_start_timeout": 300,
-}  # The long primary_start_timeout gives a slow leader time to start.
+# The long primary_start_timeout gives a slow leader time to start.
+_STARTUP_TIMINGS = {**PATRONI.presets[FASTEST_PRESET].timings, "primary_start_timeout": 300}
 _LEADER_KEY_TTL_S, _HEALTHY_TIMEOUT_S = 60, 180.0
 # Unless it has a separate ctl login, Patroni sends its REST API password with every request to another member, and so
 # to anyone who listens on a dead member's port. Those requests are read-only and need no password.
@@ -44,11 +42,14 @@ def allocate_ports(nodes: list[str], stores: int, taken: list[int]) -> dict[str,
 
 def start_etcd_and_relays(cluster: Cluster, stored: ManagerRecord) -> PatroniDeployment:
     """Start etcd and any relays if necessary, and return the deployment. Raises ClusterError, WaitTimeout."""
-    direct = PatroniDeployment(cluster, stored)
-    direct.check_ports()
+    without_relays = PatroniDeployment(cluster, stored)
+    without_relays.check_ports()
     if stored.links:
         control.start_relays(
-            direct.folder, {node.name: node.port for node in cluster.nodes}, direct.etcd.ports, direct.cluster.rest
+            without_relays.folder,
+            {node.name: node.port for node in cluster.nodes},
+            without_relays.etcd.ports,
+            without_relays.cluster.rest,
         )
     deployment = PatroniDeployment(cluster, stored)
     deployment.etcd.start(etcd.find_etcd()[0], server_account.choose_server_account())
@@ -136,18 +137,18 @@ class PatroniDeployment:
         speed up the start; `set_timings` applies the requested ones. Raises ClusterError, WaitTimeout.
         """
         self._check_system_identifier()
-        idle = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
-        primaries = [node for node in idle if get_embedded_server(node).starts_as_primary]
-        if len(idle) == len(self.cluster.nodes) and len(primaries) == 1:
+        without_agent = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
+        primaries = [node for node in without_agent if get_embedded_server(node).starts_as_primary]
+        if len(without_agent) == len(self.cluster.nodes) and len(primaries) == 1:
             self.configure(_STARTUP_TIMINGS)
             self.etcd.put(self._build_etcd_key("leader"), primaries[0].name, _LEADER_KEY_TTL_S)
-        for node in idle:
+        for node in without_agent:
             self._start_agent(node)
         try:
             self.cluster.wait_healthy(_HEALTHY_TIMEOUT_S)
         except ClusterError:
             exited = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
-            if not exited or any(node in idle for node in exited):
+            if not exited or any(node in without_agent for node in exited):
                 raise
             for node in exited:  # these agents were already exiting when they were checked above
                 self._start_agent(node)

@@ -61,14 +61,14 @@ def find_etcd() -> tuple[str, str]:
 class Etcd:
     """An etcd cluster: its folder, the members' client and peer ports, and the root password.
 
-    `told` lists the members' addresses (host:port) for Patroni, if it must reach them through relays.
+    `relay_addresses` lists the members' addresses (host:port) for Patroni, if it must reach them through relays.
     """
 
     folder: Path
     ports: Sequence[int]
     peers: Sequence[int]
     password: str
-    told: Sequence[str] = ()
+    relay_addresses: Sequence[str] = ()
 
     @property
     def agents(self) -> list[BackgroundAgent]:
@@ -76,7 +76,7 @@ class Etcd:
 
     @property
     def addresses(self) -> list[str]:
-        return list(self.told) or [f"{HOST}:{port}" for port in self.ports]
+        return list(self.relay_addresses) or [f"{HOST}:{port}" for port in self.ports]
 
     @property
     def tls(self) -> tuple[str, str] | None:

@@ -99,22 +99,22 @@ def find_interpreter(user: ServerAccount) -> PatroniInterpreter:
 
 @functools.cache
 def _find_cached(user: ServerAccount, requested: str) -> PatroniInterpreter:
-    tried, missing = [], _find_installation_error()
+    failures, installation_error = [], _find_installation_error()
     for program in _iter_candidate_interpreters(requested):
         probe = _probe_interpreter(program, user)
         if probe.version:
             return PatroniInterpreter(program, probe.version)
-        if probe.python == sys.version_info[:2] and missing is None:
+        if probe.python == sys.version_info[:2] and installation_error is None:
             packages = _copy_patroni_packages()
             probe = _probe_interpreter(program, user, packages)
             if probe.version:
                 return PatroniInterpreter(program, probe.version, packages)
-        tried.append(f"{program}: {probe.problem}")
-    if missing is not None and not requested:
-        raise missing
+        failures.append(f"{program}: {probe.problem}")
+    if installation_error is not None and not requested:
+        raise installation_error
     minor = ".".join(map(str, sys.version_info[:2]))
     raise ProviderUnavailable(
-        f"Patroni runs as user {user.name}, who has no Python {minor} for it ({'; '.join(tried)})",
+        f"Patroni runs as user {user.name}, who has no Python {minor} for it ({'; '.join(failures)})",
         remedy=[
             Remedy("install", system=f"python{minor}"),
             make_env_variable_remedy(PYTHON_VARIABLE, f"a Python {minor} that {user.name} may run"),
@@ -138,8 +138,8 @@ def _probe_interpreter(program: str, user: ServerAccount, packages: Path | None 
         completed = processes.run_as_server_account([program, "-P", "-c", _PROBE_SCRIPT], user, Path("/"), extra, 60)
     except (OSError, subprocess.SubprocessError) as error:
         return _ProbeResult(problem=getattr(error, "strerror", "") or str(error))
-    printed = str(completed.stdout).splitlines()
-    python, version = [*printed, "", ""][:2]
+    output_lines = str(completed.stdout).splitlines()
+    python, version = [*output_lines, "", ""][:2]
     problem = (completed.stderr.strip().splitlines() or [f"exit {completed.returncode}"])[-1]
     if version and _parse_major_minor_version(version) < MIN_VERSION:
         version, problem = "", f"its Patroni {version} is too old"
@@ -199,13 +199,13 @@ def _list_required_distributions() -> list[metadata.Distribution]:
             continue
         distributions[name] = distribution
         for requirement in distribution.requires or []:
-            only_for = re.findall(r"extra\s*==\s*[\"']([\w-]+)", requirement)
-            if only_for and not set(only_for) & set(extras):
+            extra_markers = re.findall(r"extra\s*==\s*[\"']([\w-]+)", requirement)
+            if extra_markers and not set(extra_markers) & set(extras):
                 continue
             parsed = re.match(r"([\w.-]+)(?:\[([^\]]*)\])?", requirement)
             assert parsed is not None
-            its_extras = tuple(parsed[2].split(",")) if parsed[2] else ()
-            todo.append((re.sub(r"[-_.]+", "-", parsed[1]).lower(), its_extras))
+            required_extras = tuple(parsed[2].split(",")) if parsed[2] else ()
+            todo.append((re.sub(r"[-_.]+", "-", parsed[1]).lower(), required_extras))
     return list(distributions.values())
 
 

@@ -45,9 +45,8 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
         return self.add_relays_if_needed(spec)
 
     def build_manager_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:
-        state.add_passwords(
-            paths.clusters_folder(), cluster.name, deployment.PASSWORD_NAMES
-        )  # they must exist before the record does
+        # The passwords must exist before the manager record is written.
+        state.add_passwords(paths.clusters_folder(), cluster.name, deployment.PASSWORD_NAMES)
         ports = deployment.allocate_ports(
             [node.name for node in cluster.nodes], spec.stores, [node.port for node in cluster.nodes]
         )

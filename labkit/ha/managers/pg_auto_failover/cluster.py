@@ -185,7 +185,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         others = [node.name for node in self.nodes if node is not primary]
         responding = [name for name in others if query_role_or_none(self.node(name)) is not None]
         wanted.check(len(responding), [name for name in others if name not in responding])
-        if problem := PG_AUTO_FAILOVER.waits(wanted, len(others)):
+        if problem := PG_AUTO_FAILOVER.why_sync_unsupported(wanted, len(others)):
             raise BadInput(f"mode: {problem}", subject="synchronous replication")
         deadline = time.monotonic() + deadline_s
         old_quorum = {row["name"]: row["quorum"] for row in self.monitor.nodes()}
@@ -208,8 +208,8 @@ class PgAutoFailoverCluster(ManagedCluster):
                     states = {node_names[row["application_name"]]: row["sync_state"] for row in rows}
                     return states == {name: expected[name] for name in responding}
 
-                what = f"replicas to stream with sync_state {expected}"
-                wait_until(is_applied, max(0.0, deadline - time.monotonic()), what, primary)
+                description = f"replicas to stream with sync_state {expected}"
+                wait_until(is_applied, max(0.0, deadline - time.monotonic()), description, primary)
         except WaitTimeout as error:
             with contextlib.suppress(ClusterError):
                 self._apply_sync_settings(old_quorum, old_number, old_level, time.monotonic() + deadline_s)
@@ -261,7 +261,7 @@ class PgAutoFailoverCluster(ManagedCluster):
 
         An old report does not count, because the node's server may have been killed since.
         """
-        if not all(row["runs"] and time.time() - row["heard_s"] < _MAX_REPORT_AGE_S for row in rows):
+        if not all(row["is_running"] and time.time() - row["last_report_s"] < _MAX_REPORT_AGE_S for row in rows):
             return False
         primaries = [row["name"] for row in rows if row["reported"] == row["goal"] in _STABLE_PRIMARY_STATES]
         replicas = [row["slot"] for row in rows if row["reported"] == row["goal"] == "secondary"]

@@ -80,10 +80,8 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
 
     def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
         cluster_state = manager_record.read_cluster_state(cluster.name)
-        user, relays = (
-            server_account.choose_server_account(),
-            control.find_relays(cluster_state.servers) if stored.links else None,
-        )
+        user = server_account.choose_server_account()
+        relays = control.find_relays(cluster_state.servers) if stored.links else None
         program = shutil.which(PROGRAM) or PROGRAM
         for node in cluster.nodes:
             keeper = PgAutoctlKeeper(program, get_embedded_server(node).state, cluster_state.binaries, user)
@@ -102,7 +100,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         replicas = [node for node in cluster.nodes if node is not primary]
         with primary.session() as connection:
             replication = sync_replication.read_sync_setting(connection)
-        if problem := PG_AUTO_FAILOVER.waits(replication, len(replicas)):
+        if problem := PG_AUTO_FAILOVER.why_sync_unsupported(replication, len(replicas)):
             raise BadInput(f"commits of cluster {cluster.name} wait for {replication}: {problem}", subject="cluster")
         relays = _start_relays(cluster, stored) if stored.links else None
         passwords = state.add_passwords(paths.clusters_folder(), cluster.name, [NODE_USER, REPLICATION_USER])
@@ -131,11 +129,11 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
             server.keeper.register(monitor_address, relays.peer_address(node.name)[0] if relays else HOST)
             if node is primary:
                 server.wait_started()
-                what = f"{node.name} to be the monitor's first node"
+                description = f"{node.name} to be the monitor's first node"
                 wait_until(
                     lambda: [row["reported"] for row in monitor.nodes()] == ["single"],
                     _FIRST_NODE_TIMEOUT_S,
-                    what,
+                    description,
                     node,
                 )
         managed.wait_healthy(_HEALTHY_TIMEOUT_S)
@@ -207,7 +205,9 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
             cluster.start_agent(name)
 
         def have_nodes_reported_running(group: list[str] = group) -> bool:
-            reported = {row["name"] for row in cluster.monitor.nodes() if row["runs"] and row["heard_s"] > began_s}
+            reported = {
+                row["name"] for row in cluster.monitor.nodes() if row["is_running"] and row["last_report_s"] > began_s
+            }
             return reported.issuperset(group)
 
         with contextlib.suppress(WaitTimeout):  # the monitor handles nodes that do not come up

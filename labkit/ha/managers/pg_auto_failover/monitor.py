@@ -38,7 +38,8 @@ _READY_TIMEOUT_S = 60.0
 _NODES_SQL = """
 SELECT nodename AS name, reportedstate::text AS reported, goalstate::text AS goal,
        'pgautofailover_standby_' || nodeid AS slot, reportedtli AS timeline, (reportedlsn - '0/0')::bigint AS lsn,
-       replicationquorum AS quorum, reportedpgisrunning AS runs, extract(epoch FROM reporttime)::float8 AS heard_s
+       replicationquorum AS quorum, reportedpgisrunning AS is_running,
+       extract(epoch FROM reporttime)::float8 AS last_report_s
 FROM pgautofailover.node ORDER BY nodename
 """
 

@@ -64,10 +64,10 @@ def parse_repmgr_failover_logs(
     elected = sorted(entry.at_s for entry in entries if entry.phase == "elected")
     for lines in repmgrd_logs:
         for second_s, text in parse_timestamped_lines(lines):
-            if lost := _GAVE_UP.search(text):
+            if gave_up := _GAVE_UP.search(text):
                 requests = (at_s for at_s in elected if second_s <= at_s < second_s + 1)
                 entries.append(
-                    FailoverLogEntry(next(requests, second_s + 1), lost[1], "detected", text.partition("] ")[2])
+                    FailoverLogEntry(next(requests, second_s + 1), gave_up[1], "detected", text.partition("] ")[2])
                 )
     return sorted(entries, key=lambda entry: (entry.at_s, _PHASE_ORDER.index(entry.phase)))
 
@@ -81,10 +81,10 @@ class RepmgrCluster(ManagedCluster):
     manager: names.Manager = "repmgr"
 
     def __init__(
-        self, cluster: Cluster, programs: Mapping[str, RepmgrNodeControl], links: Relays | None, interval_s: int
+        self, cluster: Cluster, controls: Mapping[str, RepmgrNodeControl], links: Relays | None, interval_s: int
     ) -> None:
-        super().__init__(cluster, {name: node_programs.agent for name, node_programs in programs.items()}, (), links)
-        self.programs, self._interval_s = programs, interval_s
+        super().__init__(cluster, {name: control.agent for name, control in controls.items()}, (), links)
+        self.controls, self._interval_s = controls, interval_s
 
     def members(self) -> list[ClusterMember]:
         """Return the nodes as `repmgr cluster show` reports them on the node with the newest timeline.
@@ -92,15 +92,15 @@ class RepmgrCluster(ManagedCluster):
         An old primary has the role `old primary`.
         """
         return parse_cluster_show(
-            self.programs[self._find_node_with_newest_timeline().name].run_repmgr(
+            self.controls[self._find_node_with_newest_timeline().name].run_repmgr(
                 "cluster", "show", accepted=(0, EXIT_NODE_STATUS)
             )
         )
 
     def _parse_failover_logs(self) -> list[FailoverLogEntry]:
         """Parse the logs of repmgrd and of the servers."""
-        repmgrd_logs = [read_log_lines(programs.agent.log) for programs in self.programs.values()]
-        server_logs = {name: read_log_lines(programs.server.state.log) for name, programs in self.programs.items()}
+        repmgrd_logs = [read_log_lines(control.agent.log) for control in self.controls.values()]
+        server_logs = {name: read_log_lines(control.server.state.log) for name, control in self.controls.items()}
         return parse_repmgr_failover_logs(repmgrd_logs, server_logs)
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
@@ -113,7 +113,7 @@ class RepmgrCluster(ManagedCluster):
             to = max(replicas, key=lambda node: node.lsn().furthest).name
         if self.node(to) is not old:
             try:
-                self.programs[to].run_repmgr("standby", "switchover", "--siblings-follow", deadline_s=deadline_s)
+                self.controls[to].run_repmgr("standby", "switchover", "--siblings-follow", deadline_s=deadline_s)
             except ClusterError as error:
                 error.log_tail += self._collect_rejoin_logs()
                 raise
@@ -137,41 +137,41 @@ class RepmgrCluster(ManagedCluster):
         with self.primary().session() as primary:
             for node in self.replicas():
                 with node.session() as connection:
-                    shared = timeline_history.find_common_wal_end(primary, connection)
-                    if shared is not None and sql.read_wal_position(connection).furthest > shared:
+                    fork_lsn = timeline_history.find_common_wal_end(primary, connection)
+                    if fork_lsn is not None and sql.read_wal_position(connection).furthest > fork_lsn:
                         diverged.append(node.name)
         return diverged
 
     def start_agent(self, node: str) -> None:
         """Restart a node's repmgrd. repmgrd never starts a server, and exits at once if its server is not running."""
-        self.programs[node].start_repmgrd()
+        self.controls[node].start_repmgrd()
 
     def _rejoin_single_node(self, node: str, deadline_s: float) -> None:
-        programs, source = self.programs[node], self.source_for(node)
-        programs.server.stop("fast")
-        programs.server.prepare()
+        control, source = self.controls[node], self.source_for(node)
+        control.server.stop("fast")
+        control.server.prepare()
         with source.session() as connection:
             # pg_rewind reads the timeline from the control file, which a promotion alone does not write at once.
             connection.execute("CHECKPOINT")
         arguments = [
             "node",
             "rejoin",
-            f"--dbname={self.programs[source.name].conninfo}",
+            f"--dbname={self.controls[source.name].conninfo}",
             "--force-rewind",
             # Keep the node's postgresql.auto.conf, or it would inherit the primary's synchronous_standby_names.
             "--config-files=postgresql.auto.conf",
-            f"--config-archive-dir={programs.folder}",
+            f"--config-archive-dir={control.folder}",
         ]
         try:
-            programs.run_repmgr(*arguments, deadline_s=deadline_s)
+            control.run_repmgr(*arguments, deadline_s=deadline_s)
         except WaitTimeout:
             raise
         except ClusterError:
             # The data directory may be half rewound, and a second attempt would treat it as consistent.
-            self._clone_standby(programs, source, deadline_s)
-        programs.start_repmgrd()
+            self._clone_standby(control, source, deadline_s)
+        control.start_repmgrd()
 
-    def _clone_standby(self, programs: RepmgrNodeControl, source: Node, deadline_s: float) -> None:
+    def _clone_standby(self, control: RepmgrNodeControl, source: Node, deadline_s: float) -> None:
         """Replace the node's data with a base backup of `source`, using `repmgr standby clone`."""
         host, port = source.peer
         source_options = [
@@ -180,16 +180,16 @@ class RepmgrCluster(ManagedCluster):
             f"--username={ROLE_NAMES['admin']}",
             f"--dbname={DATABASE}",
         ]
-        programs.server.stop("immediate")
-        programs.run_repmgr("standby", "clone", *source_options, "--force", "--fast-checkpoint", deadline_s=deadline_s)
-        programs.server.start()
-        self.node(programs.name).wait_ready(deadline_s)
-        programs.run_repmgr("standby", "register", "--force")
+        control.server.stop("immediate")
+        control.run_repmgr("standby", "clone", *source_options, "--force", "--fast-checkpoint", deadline_s=deadline_s)
+        control.server.start()
+        self.node(control.name).wait_ready(deadline_s)
+        control.run_repmgr("standby", "register", "--force")
 
     def _collect_rejoin_logs(self) -> str:
         """Delete and return the logs that `repmgr node rejoin` leaves in /tmp during a switchover."""
-        nodes = list(self.programs.values())
-        return collect_rejoin_logs(Path("/tmp"), nodes[0].server.account.uid, [programs.folder for programs in nodes])
+        nodes = list(self.controls.values())
+        return collect_rejoin_logs(Path("/tmp"), nodes[0].server.account.uid, [control.folder for control in nodes])
 
     def _find_node_with_newest_timeline(self) -> Node:
         """Return the responding node with the newest timeline, preferring a primary. Raises ClusterError."""
@@ -208,11 +208,11 @@ class RepmgrCluster(ManagedCluster):
         """
         process = self.agents[node].process()
         with self.node(node).session(dbname=DATABASE) as connection:
-            ((pid, upstream, seen_s),) = connection.execute(_REPMGRD_STATUS_SQL).fetchall()
+            ((pid, upstream, last_seen_s),) = connection.execute(_REPMGRD_STATUS_SQL).fetchall()
         if process is None or pid != process.pid:
             return False
         # repmgrd itself counts the primary as recently seen for twice monitor_interval_secs.
-        return node == primary.name or (upstream == primary.number and seen_s in range(2 * self._interval_s + 1))
+        return node == primary.name or (upstream == primary.number and last_seen_s in range(2 * self._interval_s + 1))
 
     def _describe_health_problem(self) -> str:
         """Return why the cluster is not healthy. An old primary counts as a problem until `rejoin` is called."""
@@ -220,10 +220,10 @@ class RepmgrCluster(ManagedCluster):
         primaries = [name for name, role in roles.items() if role == "primary"]
         if len(primaries) != 1 or None in roles.values():
             return ", ".join(f"{name} {role or 'does not respond'}" for name, role in roles.items())
-        primary = self.programs[primaries[0]]
+        primary = self.controls[primaries[0]]
         try:
-            if missing := [name for name in roles if not self._is_monitored_by_repmgrd(name, primary)]:
-                return f"repmgrd does not monitor {', '.join(missing)}"
+            if unmonitored := [name for name in roles if not self._is_monitored_by_repmgrd(name, primary)]:
+                return f"repmgrd does not monitor {', '.join(unmonitored)}"
             streaming = query_streaming_replicas(self.node(primary.name))
             with self.node(primary.name).session(dbname=DATABASE) as connection:
                 registered = {name: columns for name, *columns in connection.execute(_REGISTERED_NODES_SQL)}
@@ -232,8 +232,8 @@ class RepmgrCluster(ManagedCluster):
         if not_streaming := [name for name in roles if name != primary.name and name not in streaming]:
             return f"{', '.join(not_streaming)} does not stream from {primary.name}"
         expected = {name: ["standby", True, primary.number] for name in roles} | {primary.name: ["primary", True, None]}
-        if wrong := [f"{name} {registered.get(name)}" for name in roles if registered.get(name) != expected[name]]:
-            return f"repmgr records different roles: {', '.join(wrong)}"
+        if mismatches := [f"{name} {registered.get(name)}" for name in roles if registered.get(name) != expected[name]]:
+            return f"repmgr records different roles: {', '.join(mismatches)}"
         return ""
 
 

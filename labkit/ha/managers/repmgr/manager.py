@@ -69,20 +69,18 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         )
 
     def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
-        cluster_state, user, programs = (
-            manager_record.read_cluster_state(cluster.name),
-            server_account.choose_server_account(),
-            {},
-        )
+        cluster_state = manager_record.read_cluster_state(cluster.name)
+        user = server_account.choose_server_account()
+        controls = {}
         relays = control.find_relays(cluster_state.servers) if stored.links else None
         for number, node in enumerate(cluster.nodes, 1):
             node.control = RepmgrServer(
                 get_embedded_server(node).state, cluster_state.binaries, user, cluster_state.settings
             )
-            programs[node.name] = RepmgrNodeControl(
+            controls[node.name] = RepmgrNodeControl(
                 number, node.control, relays.peer_address(node.name) if relays else node.peer
             )
-        return RepmgrCluster(cluster, programs, relays, stored.all_timings["monitor_interval_secs"])
+        return RepmgrCluster(cluster, controls, relays, stored.all_timings["monitor_interval_secs"])
 
     def adopt(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
         managed = self._start_relays(cluster, stored)
@@ -144,14 +142,14 @@ def _list_preload_libraries(settings: Mapping[str, str]) -> list[str]:
 
 def _start_servers(cluster: RepmgrCluster) -> None:
     """Start the stopped servers, and rejoin old primaries, which repmgr would otherwise let run next to the new one."""
-    old = _find_old_primaries(cluster)
+    old_primaries = _find_old_primaries(cluster)
     for node in cluster.nodes:
-        if node.name not in old:
+        if node.name not in old_primaries:
             node.control.start()
     for node in cluster.nodes:
-        if node.name not in old:
+        if node.name not in old_primaries:
             node.wait_ready(READY_DEADLINE_S)
-    for name in [*old, *cluster.find_diverged_replicas()]:
+    for name in [*old_primaries, *cluster.find_diverged_replicas()]:
         cluster.rejoin(name)
     registered = _read_registered_nodes(cluster.primary())
     for node in cluster.replicas():
@@ -162,9 +160,9 @@ def _start_servers(cluster: RepmgrCluster) -> None:
 def _find_old_primaries(cluster: RepmgrCluster) -> list[str]:
     """Return the nodes whose data directory is a primary's, although another primary has a newer timeline."""
     timelines = {
-        name: read_newest_timeline(programs.server)
-        for name, programs in cluster.programs.items()
-        if programs.server.starts_as_primary
+        name: read_newest_timeline(node_control.server)
+        for name, node_control in cluster.controls.items()
+        if node_control.server.starts_as_primary
     }
     newest = max(timelines.values(), default=0)
     return [name for name, timeline in timelines.items() if timeline < newest]
@@ -174,21 +172,23 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
     """Configure and register every node with repmgr, and start its repmgrd."""
     passwords = state.read_passwords(paths.clusters_folder(), managed.name)
     logins = {name: passwords[name] for name in (ROLE_NAMES["admin"], ROLE_NAMES["replication"])}
-    for programs in managed.programs.values():
-        programs.configure(timings, logins)
+    for node_control in managed.controls.values():
+        node_control.configure(timings, logins)
     primary = managed.primary()
     if not _has_repmgr_database(primary):
         with primary.session(dbname="postgres") as connection:
             connection.execute(f"CREATE DATABASE {DATABASE}")
             connection.execute(f"REVOKE ALL ON DATABASE {DATABASE} FROM PUBLIC")
     registered = _read_registered_nodes(primary)
-    new = [name for name, programs in managed.programs.items() if registered.get(name) != programs.conninfo]
-    if primary.name in new:
-        managed.programs[primary.name].run_repmgr("primary", "register", "--force")
+    unregistered = [
+        name for name, node_control in managed.controls.items() if registered.get(name) != node_control.conninfo
+    ]
+    if primary.name in unregistered:
+        managed.controls[primary.name].run_repmgr("primary", "register", "--force")
 
     def register_and_repoint_replica(replica: Node) -> None:
-        if replica.name in new:
-            managed.programs[replica.name].run_repmgr("standby", "register", "--force", "--wait-sync=60")
+        if replica.name in unregistered:
+            managed.controls[replica.name].run_repmgr("standby", "register", "--force", "--wait-sync=60")
         _follow_primary(managed, replica)
 
     # Register the replicas in parallel, because repmgr polls for completion only once a second.
@@ -197,8 +197,8 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
     with primary.session() as connection:
         for node in managed.nodes:  # drop the slots that the replicas used before the adoption
             sql.drop_slot(connection, node.name)
-    for programs in managed.programs.values():
-        programs.start_repmgrd()
+    for node_control in managed.controls.values():
+        node_control.start_repmgrd()
 
 
 def _has_repmgr_database(primary: Node) -> bool:
@@ -218,8 +218,8 @@ def _read_registered_nodes(primary: Node) -> dict[str, str]:
 
 def _follow_primary(managed: RepmgrCluster, replica: Node) -> None:
     """Run `repmgr standby follow` unless the replica already follows the primary through repmgr's slot."""
-    programs, (host, port) = managed.programs[replica.name], managed.primary().peer
+    node_control, (host, port) = managed.controls[replica.name], managed.primary().peer
     settings = replica.settings(["primary_conninfo", "primary_slot_name"])
     source = conninfo_to_dict(settings["primary_conninfo"])
-    if (source.get("host"), source.get("port"), settings["primary_slot_name"]) != (host, str(port), programs.slot):
-        programs.run_repmgr("standby", "follow")
+    if (source.get("host"), source.get("port"), settings["primary_slot_name"]) != (host, str(port), node_control.slot):
+        node_control.run_repmgr("standby", "follow")

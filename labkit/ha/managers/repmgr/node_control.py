@@ -67,12 +67,12 @@ class RepmgrServer(EmbeddedServer):
 class RepmgrNodeControl:
     """The repmgr command and the repmgrd daemon of one node.
 
-    `number` is the node_id, and `reached_at` is the address at which other nodes reach the node's server.
+    `number` is the node_id, and `peer_address` is the address at which other nodes reach the node's server.
     """
 
     number: int
     server: RepmgrServer
-    reached_at: tuple[str, int]
+    peer_address: tuple[str, int]
 
     @property
     def name(self) -> str:
@@ -94,7 +94,7 @@ class RepmgrNodeControl:
     @property
     def conninfo(self) -> str:
         """The node's conninfo for repmgr. It is stored in repmgr.nodes, so the password is kept in a passfile."""
-        host, port = self.reached_at
+        host, port = self.peer_address
         return make_conninfo(
             host=host,
             port=port,
