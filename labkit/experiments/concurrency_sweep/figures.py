@@ -72,14 +72,20 @@ def plot_throughput_by_node_count(found: scalability_law.NodeExtrapolation) -> S
     few, many = found.measured
     with new_figure(3.2) as sheet:
         ax = sheet.subplots()
-        inside = found.nodes <= many
-        beyond = found.nodes >= many
-        ax.plot(found.nodes[inside], found.throughput[inside], color=BLUE)
-        ax.plot(found.nodes[beyond], found.throughput[beyond], color=BLUE, linestyle="--", label="extrapolation")
+        is_interpolated = found.nodes <= many
+        is_extrapolated = found.nodes >= many
+        ax.plot(found.nodes[is_interpolated], found.throughput[is_interpolated], color=BLUE)
+        ax.plot(
+            found.nodes[is_extrapolated],
+            found.throughput[is_extrapolated],
+            color=BLUE,
+            linestyle="--",
+            label="extrapolation",
+        )
         ax.fill_between(
-            found.nodes[beyond],
-            found.low[beyond],
-            found.high[beyond],
+            found.nodes[is_extrapolated],
+            found.low[is_extrapolated],
+            found.high[is_extrapolated],
             color=BLUE,
             alpha=0.15,
             linewidth=0,

@@ -88,7 +88,7 @@ def stats_by_user_count(run: Run) -> pd.DataFrame:
 def user_count_stats_with_intervals(run: Run) -> pd.DataFrame:
     """Return `stats_by_user_count` with a confidence interval for the throughput.
 
-    rounds: int. low, high: float, the 95 % confidence interval of requests_per_s; NaN for too few rounds.
+    The added columns are rounds, and low and high: the 95 % CI of requests_per_s, NaN with too few rounds.
     """
     rows = []
     for _, level_blocks in blocks(run).groupby(["arm", "vus"]):
@@ -110,7 +110,7 @@ def user_count_stats_with_intervals(run: Run) -> pd.DataFrame:
 def fit_usl_per_arm(run: Run) -> dict[str, scalability_law.UslFit]:
     """Fit the Universal Scalability Law to all blocks of each arm; see `labkit.analysis.statistics.scalability_law`.
 
-    An arm is left out if the run was interrupted before enough levels were measured on it.
+    An arm is left out if the run was interrupted before enough different numbers of users were measured on it.
     """
     return {
         str(arm): scalability_law.fit_usl(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())
@@ -122,12 +122,14 @@ def fit_usl_per_arm(run: Run) -> dict[str, scalability_law.UslFit]:
 def scalability(run: Run) -> pd.DataFrame:
     """Return one row per arm, with its peak throughput and the parameters of its fitted scalability law.
 
-    arm: str. highest_per_s: float, the highest throughput of any level, all its rounds pooled; highest_at: int, the
-    users of that level; most_users: int, the users of the largest level. determined, fits: bool, see `UslFit`. missed:
-    float, the largest relative error of the fit, at missed_at: int users; allowed: float, the tolerance for that error.
-    lam, sigma, kappa: float, each with a 95 % confidence interval in _low and _high. knee: float, users beyond which
-    throughput falls, infinite if no fall is significant. half: float, users at which throughput per user is half that
-    of a single user. peak_per_s: float, the highest throughput that the law predicts within the measured levels.
+    Columns:
+        arm: str. most_users: the largest number of users that was measured. determined, fits: bool, see `UslFit`.
+        highest_per_s, highest_at: the highest measured throughput (all rounds pooled), and its number of users.
+        missed, missed_at, allowed: the fit's largest relative error, its number of users, and the tolerated error.
+        lam, sigma, kappa: the law's parameters, each with a 95 % confidence interval in _low and _high.
+        knee: the number of users beyond which throughput falls; infinite if no fall is significant.
+        half: the number of users at which throughput per user is half that of a single user.
+        peak_per_s: the highest throughput that the law predicts within the measured numbers of users.
     """
     all_levels = stats_by_user_count(run)
     rows = []
@@ -139,8 +141,7 @@ def scalability(run: Run) -> pd.DataFrame:
             "highest_per_s": float(throughput.max()),
             "highest_at": int(users[throughput.argmax()]),
         }
-        row |= {"most_users": int(users.max()), "determined": law.determined, "fits": law.fits}
-        row |= {"allowed": law.allowed}
+        row |= {"most_users": int(users.max()), "determined": law.determined, "fits": law.fits, "allowed": law.allowed}
         row |= {"missed": law.missed[law.worst_point], "missed_at": round(law.worst_point)}
         for name in scalability_law.PARAMETERS:
             low, high = law.intervals[name]
@@ -155,27 +156,32 @@ def extrapolate_to_more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtra
 
     Returns the reason as a string if that is impossible: there are no such arms, or the scalability law does not fit.
     """
-    pairs = [pair for pair in compare.comparisons(run) if [what.thing for what in pair.differs] == [NODES]]
+    pairs = [pair for pair in compare.comparisons(run) if [difference.thing for difference in pair.differs] == [NODES]]
     if not pairs:
         return "no two arms differ only in their number of nodes"
-    fitted, best = fit_usl_per_arm(run), {}
+    laws, peak_rates = fit_usl_per_arm(run), {}
     node_counts = blocks(run).groupby("arm")["nodes"].first()
-    pair = next((each for each in pairs if node_counts.get(each.against) != node_counts.get(each.arm)), pairs[0])
+    pair = next(
+        (candidate for candidate in pairs if node_counts.get(candidate.against) != node_counts.get(candidate.arm)),
+        pairs[0],
+    )
     for arm in (pair.against, pair.arm):
-        if arm not in fitted:
+        if arm not in laws:
             return (
                 f"fewer than {scalability_law.MIN_USER_LEVELS} numbers of users "
                 f"were measured on {arm_with_article(arm)}"
             )
-        if not fitted[arm].fits:
+        if not laws[arm].fits:
             return f"the scalability law does not fit {arm_with_article(arm)}"
         nodes, rates = _collect_peak_rates_by_round(run, arm)
-        best[nodes] = rates
-    if len(best) < 2:
+        peak_rates[nodes] = rates
+    if len(peak_rates) < 2:
         return "all arms have the same number of nodes"
-    few, many = min(best), max(best)
-    both = best[few].index.intersection(best[many].index)
-    return scalability_law.extrapolate_nodes(few, best[few][both].tolist(), many, best[many][both].tolist(), up_to)
+    few, many = min(peak_rates), max(peak_rates)
+    common_rounds = peak_rates[few].index.intersection(peak_rates[many].index)
+    return scalability_law.extrapolate_nodes(
+        few, peak_rates[few][common_rounds].tolist(), many, peak_rates[many][common_rounds].tolist(), up_to
+    )
 
 
 def _collect_peak_rates_by_round(run: Run, arm: str) -> tuple[int, pd.Series[float]]:

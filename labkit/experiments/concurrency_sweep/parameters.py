@@ -35,14 +35,14 @@ class ConcurrencySweep(
 
     def fitting(self) -> Iterator[DefaultAdjustment]:
         yield from super().fitting()
-        if len(shared := CommaSeparatedTuple(level for level in self.levels if level >= self.processes)) >= 4:
-            yield "levels", shared, "because every load generator needs at least one user"
+        if len(usable_levels := CommaSeparatedTuple(level for level in self.levels if level >= self.processes)) >= 4:
+            yield "levels", usable_levels, "because every load generator needs at least one user"
 
     def conflicts(self) -> list[str]:
         problems = super().conflicts()
         if len(self.levels) < 4 or any(a >= b for a, b in itertools.pairwise(self.levels)):
             problems.append(
-                f"levels: {join_list(self.levels)!r} must be at least four numbers that ascend, for a model to fit"
+                f"levels: {join_list(self.levels)!r} must be at least four ascending numbers, to fit a model"
             )
         elif self.processes > min(self.levels):
             problems.append(

@@ -60,10 +60,10 @@ def summarize_run(run: Run) -> Answer:
     """Summarize the measured peaks. Report a knee (where throughput falls) only if the fit and the data agree."""
     curves = _build_throughput_curves(run)
     first = curves[0]
-    named = [f"{formatting.format_number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
-    says = f"Peak: {' and '.join(named)}."
-    if len(curves) > 2 or len(says) > _MAX_HEADING_CHARS:
-        says = (
+    peak_labels = [f"{formatting.format_number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
+    main_sentence = f"Peak: {' and '.join(peak_labels)}."
+    if len(curves) > 2 or len(main_sentence) > _MAX_HEADING_CHARS:
+        main_sentence = (
             f"The peak was {formatting.format_min_to_max(curve.peak_per_s for curve in curves)} "
             "requests/s, depending on the arm."
         )
@@ -72,9 +72,9 @@ def summarize_run(run: Run) -> Answer:
     workload = search_hit_ratio.workload_label(run, run.blocks_of(LoadBlock)[0].workload)
     return Answer(
         question="How does throughput change as users are added?",
-        says=says,
+        says=main_sentence,
         adds=_describe_trend(run, curves),
-        short="at best " + ", ".join(named),
+        short="at best " + ", ".join(peak_labels),
         setup=f"{workload}, {_format_users(first.levels.index.tolist())}",
         rows=tuple([*map(_build_peak_row, curves), *map(_build_p99_at_max_users_row, curves)][:6]),
         doubts=(
@@ -131,17 +131,17 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
         return "One arm served no requests." if any(curve.peak_per_s for curve in curves) else "No request was served."
     if any(len(curve.levels) < 2 for curve in curves):
         return "Too few levels of concurrency were measured to show a trend."
-    if dead := [curve for curve in curves if not curve.value_at(curve.max_users, "requests_per_s")]:
-        return f"With {format_quantity(dead[0].max_users, 'user')}, {arm_with_article(dead[0].arm)} served no requests."
+    if idle := [curve for curve in curves if not curve.value_at(curve.max_users, "requests_per_s")]:
+        return f"With {format_quantity(idle[0].max_users, 'user')}, {arm_with_article(idle[0].arm)} served no requests."
     laws = findings.fit_usl_per_arm(run)
-    fell = [curve for curve in curves if _has_throughput_fallen(run, curve)]
-    if fell:
-        subject = "Throughput" if len(fell) == len(curves) else f"On {arm_with_article(fell[0].arm)}, throughput"
-        fell = fell if len(fell) == len(curves) else fell[:1]
-        if all(curve.arm in laws and laws[curve.arm].knee <= curve.max_users for curve in fell):
-            knees = [max(1, round(laws[curve.arm].knee)) for curve in fell]
+    falling = [curve for curve in curves if _has_throughput_fallen(run, curve)]
+    if falling:
+        subject = "Throughput" if len(falling) == len(curves) else f"On {arm_with_article(falling[0].arm)}, throughput"
+        falling = falling if len(falling) == len(curves) else falling[:1]
+        if all(curve.arm in laws and laws[curve.arm].knee <= curve.max_users for curve in falling):
+            knees = [max(1, round(laws[curve.arm].knee)) for curve in falling]
             return f"{subject} falls beyond about {_format_users(knees)}."
-        return f"{subject} was lower with {_format_users([curve.max_users for curve in fell])}."
+        return f"{subject} was lower with {_format_users([curve.max_users for curve in falling])}."
     if rising := [curve for curve in curves if curve.plateau_users == curve.max_users]:
         where = "" if len(rising) == len(curves) else f" on {arm_with_article(rising[0].arm)}"
         return f"More than {format_quantity(rising[0].max_users, 'user')} may raise throughput{where}."
@@ -176,8 +176,8 @@ def _build_p99_at_max_users_row(curve: _ThroughputCurve) -> KeyFigure:
 
 
 def _build_latency_follow_ups(curve: _ThroughputCurve) -> list[FollowUp]:
-    fewer = curve.plateau_users if curve.plateau_users < curve.max_users else int(curve.levels.index.min())
-    p99 = {users: curve.value_at(users, "p99_ms") for users in (fewer, curve.max_users)}
+    fewer_users = curve.plateau_users if curve.plateau_users < curve.max_users else int(curve.levels.index.min())
+    p99 = {users: curve.value_at(users, "p99_ms") for users in (fewer_users, curve.max_users)}
     text = " and ".join(
         f"{formatting.format_duration(ms)} with {format_quantity(users, 'user')}" for users, ms in p99.items() if ms
     )

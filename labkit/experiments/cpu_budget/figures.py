@@ -18,8 +18,8 @@ from labkit.results.store import Run
 def draw_throughput_ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw each arm's throughput as a multiple of the primary alone, with its 95 % CI and its requests/s.
 
-    `frame` holds the rows of `speedup` for one workload. With fewer than three rounds there is no confidence interval,
-    and no bar is drawn.
+    `frame` holds the rows of `compute_speedups` for one workload. With fewer than three rounds there is no confidence
+    interval, and no bar is drawn.
     """
     for position, row in enumerate(iter_rows(frame)):
         ax.bar(position, row.ratio, width=0.62, color=GREY if row.arm == names.PRIMARY_ONLY else BLUE)
@@ -27,10 +27,12 @@ def draw_throughput_ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
         if not np.isnan(row.low):
             ax.errorbar(position, row.ratio, [[row.ratio - row.low], [row.high - row.ratio]], color=BLACK, capsize=5)
             top = max(top, row.high)
-        known = not np.isnan(row.ratio)
-        label = f"{format_measurement(row.ratio)} ×\n" * known + format_measurement(row.requests_per_s)
-        at = (position, max(top, 1.0) if known else 0.0)  # Keep the label above the line at 1.
-        ax.annotate(label, at, (0, 3), textcoords="offset points", ha="center", va="bottom", fontsize=SMALL_FONT_PT)
+        has_ratio = not np.isnan(row.ratio)
+        label = f"{format_measurement(row.ratio)} ×\n" * has_ratio + format_measurement(row.requests_per_s)
+        label_position = (position, max(top, 1.0) if has_ratio else 0.0)  # Keep the label above the line at 1.
+        ax.annotate(
+            label, label_position, (0, 3), textcoords="offset points", ha="center", va="bottom", fontsize=SMALL_FONT_PT
+        )
     ax.set_xticks(range(len(frame)), [wrap_arm_label(arm, 8) for arm in frame["arm"]], fontsize=SMALL_FONT_PT)
     ax.axhline(1, color=BLACK, linewidth=0.8)
     ax.grid(visible=False, axis="x")

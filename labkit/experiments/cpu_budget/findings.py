@@ -23,16 +23,17 @@ _COLUMNS = ["workload", "node_cpus", "arm", "nodes", "requests_per_s", "ratio", 
 def speedup(run: Run) -> pd.DataFrame:
     """Return one row per workload, budget and arm, ordered by the number of nodes within each budget.
 
-    workload, arm: str. node_cpus: float, CPUs that a node may use, NaN if shared. nodes: int, nodes that serve reads.
-    requests_per_s: float, all rounds pooled. ratio, low, high: float, requests/s as a multiple of the primary alone in
-    the same round or batch of turns: the mean and its 95 % confidence interval (see `compare.arms`). They are NaN for
-    fewer than three rounds; the primary itself has ratio 1 and no interval. rounds: int.
+    Columns:
+        workload, arm: str. rounds: int. requests_per_s: over all rounds.
+        node_cpus: each node's CPU quota, NaN on shared CPU. nodes: the number of nodes that serve reads.
+        ratio, low, high: requests/s as a multiple of the primary alone, with its 95 % CI (see `compare.arms`). They
+            are NaN with fewer than three rounds. The primary itself has ratio 1 and no interval.
     """
     blocks = {(block.workload, block.arm): block for block in list_result_blocks(run)}
-    compared = {(row.workload, row.arm): row for row in iter_rows(compare.arms(run, ["requests_per_s"]))}
+    comparisons = {(row.workload, row.arm): row for row in iter_rows(compare.arms(run, ["requests_per_s"]))}
     rows = []
     for row in iter_rows(frames.headline(run)):
-        block, difference = blocks[row.workload, row.arm], compared.get((row.workload, row.arm))
+        block, difference = blocks[row.workload, row.arm], comparisons.get((row.workload, row.arm))
         cpus = block.node_cpus
         rows.append(
             {
@@ -58,7 +59,7 @@ def speedup(run: Run) -> pd.DataFrame:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Format `speedup` for display, with a row for each budget and arm."""
+    """Format `compute_speedups` for display, with a row for each budget and arm."""
     rows = {
         (row.workload, arm_label(row.arm)): {
             "nodes": str(row.nodes),

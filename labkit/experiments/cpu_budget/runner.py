@@ -32,13 +32,13 @@ def cpu_budget(parameters: CpuBudget) -> Run:
     p = parameters
     if p.run_id:
         return open_recorded_run(p)
-    with run_on_cluster(p) as (run, cluster), cpu_quota.adjustable_cpu_limits(cluster) as limit:
-        limit(None)
+    with run_on_cluster(p) as (run, cluster), cpu_quota.adjustable_cpu_limits(cluster) as set_cpu_limit:
+        set_cpu_limit(None)
         with prepare_read_load(
             p, run, cluster, p.load_s, doing=f"measuring {format_quantity(p.rounds, 'round')}"
         ) as reads:
             quotas = [p.node_cpus if budget == "limited" else None for budget in p.budgets]
-            budgets = [functools.partial(_add_cpu_budget_to_block, reads, cpus, limit) for cpus in quotas]
+            budgets = [functools.partial(_add_cpu_budget_to_block, reads, cpus, set_cpu_limit) for cpus in quotas]
             plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s, budgets)
             measure_rounds(reads, plan, p.repeat_disturbed)
             compare_arms_per_workload(reads, plan, p)
@@ -47,7 +47,10 @@ def cpu_budget(parameters: CpuBudget) -> Run:
 
 
 def _add_cpu_budget_to_block(
-    reads: ReadLoad, cpus: float | None, limit: Callable[[float | None], None], planned: ScheduledBlock[ServingNodes]
+    reads: ReadLoad,
+    cpus: float | None,
+    set_cpu_limit: Callable[[float | None], None],
+    planned: ScheduledBlock[ServingNodes],
 ) -> ScheduledBlock[ServingNodes]:
     """Return a copy of the planned block that limits each node to `cpus`, or uses shared CPU if `cpus` is None."""
     per_node = cpu_quota.choose_connections_per_node(reads.serving, cpus, reads.generators.shards) if cpus else None
@@ -56,5 +59,5 @@ def _add_cpu_budget_to_block(
         planned,
         cell=planned.cell.changed(workload=format_workload_label(planned.cell.workload, cpus), **budget),
         serving=cpu_quota.set_connections_per_node(planned.serving, per_node),
-        before=functools.partial(limit, cpus),
+        before=functools.partial(set_cpu_limit, cpus),
     )

@@ -27,7 +27,7 @@ _TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
 class _BudgetComparison:
     """One arm compared with the primary alone, for one workload under one CPU budget."""
 
-    cell: str  # The workload with its CPU budget, such as "get-user, 0.25 CPU each".
+    workload_with_budget: str  # For example, "get-user, 0.25 CPU each".
     cpus: float | None
     arm: str
     nodes: int
@@ -35,7 +35,7 @@ class _BudgetComparison:
 
     @property
     def workload(self) -> str:
-        return self.cell.partition(",")[0]
+        return self.workload_with_budget.partition(",")[0]
 
     @property
     def budget(self) -> str:
@@ -44,7 +44,7 @@ class _BudgetComparison:
 
 @read_load_summary.inconclusive_on_failure
 def summarize_run(run: Run) -> Answer:
-    """Summarize the first workload on the arm with the most nodes, starting with the per-node CPU quota."""
+    """Summarize the first workload on the arm with the most nodes: first under a CPU quota, then on shared CPU."""
     cases = _list_budget_comparisons(run)
     if not cases:
         return Answer(
@@ -54,12 +54,12 @@ def summarize_run(run: Run) -> Answer:
             short="nothing compared",
             setup=read_load_summary.describe_load(run),
         )
-    largest_arms = list({case.cell: case for case in cases}.values())
+    largest_arms = list({case.workload_with_budget: case for case in cases}.values())
     first, *others = reported = sorted(
         (case for case in largest_arms if case.workload == cases[0].workload), key=lambda case: case.cpus is None
     )
-    several = len(reported) < len(largest_arms)
-    reads = f"{first.workload} reads" if several else "reads"
+    has_several_workloads = len(reported) < len(largest_arms)
+    reads = f"{first.workload} reads" if has_several_workloads else "reads"
     if all(case.row.low is None for case in reported):
         says, adds, short = "Inconclusive.", paired_changes.explain_no_interval(len(first.row.rounds)), "inconclusive"
     else:
@@ -77,7 +77,7 @@ def summarize_run(run: Run) -> Answer:
         short=short,
         setup=read_load_summary.describe_load(run),
         rows=tuple(
-            _build_labelled_row(case, several)
+            _build_labelled_row(case, has_several_workloads)
             for case in (cases if len(cases) <= MAX_SUMMARY_ROWS else largest_arms)[:MAX_SUMMARY_ROWS]
         ),
         sides=(arm_label(PRIMARY_ONLY), "this arm"),
@@ -96,16 +96,19 @@ def build_summary_chart(run: Run) -> Chart | None:
     cases = _list_budget_comparisons(run)
     if not cases:
         return None
-    most = 1 + max(max(0.0, case.row.change or 0.0, case.row.high or 0.0) for case in cases)
+    axis_max = 1 + max(max(0.0, case.row.change or 0.0, case.row.high or 0.0) for case in cases)
     loads = group_by(cases, lambda case: case.workload)
     rows = (group_by(group, lambda case: case.budget).values() for group in loads.values())
     return Stacked(
-        [SideBySide([_build_budget_bar_chart(group, most, named=len(loads) > 1) for group in row]) for row in rows]
+        [
+            SideBySide([_build_budget_bar_chart(group, axis_max, show_workload=len(loads) > 1) for group in row])
+            for row in rows
+        ]
     )
 
 
 def _list_budget_comparisons(run: Run) -> list[_BudgetComparison]:
-    """Return the comparisons in the order of `findings.speedup`: within a budget, the arm with most nodes is last."""
+    """Return the comparisons by CPU budget, and within each budget by ascending number of nodes."""
     speedups = findings.speedup(run)
     rows = {
         (arm, row.label): row
@@ -113,14 +116,16 @@ def _list_budget_comparisons(run: Run) -> list[_BudgetComparison]:
         for row in paired_changes.build_arm_comparison_rows(run, arm, PRIMARY_ONLY, "requests_per_s")
     }
     return [
-        _BudgetComparison(cell.workload, formatting.finite_or_none(cell.node_cpus), cell.arm, cell.nodes, row)
-        for cell in iter_rows(speedups)
-        if (row := rows.get((cell.arm, search_hit_ratio.workload_label(run, cell.workload))))
+        _BudgetComparison(
+            speedup.workload, formatting.finite_or_none(speedup.node_cpus), speedup.arm, speedup.nodes, row
+        )
+        for speedup in iter_rows(speedups)
+        if (row := rows.get((speedup.arm, search_hit_ratio.workload_label(run, speedup.workload))))
     ]
 
 
-def _build_labelled_row(case: _BudgetComparison, several: bool) -> KeyFigure:
-    label = ", ".join([case.workload] * several + [case.budget, arm_label(case.arm)])
+def _build_labelled_row(case: _BudgetComparison, has_several_workloads: bool) -> KeyFigure:
+    label = ", ".join([case.workload] * has_several_workloads + [case.budget, arm_label(case.arm)])
     return case.row.model_copy(update={"label": label})
 
 
@@ -161,7 +166,7 @@ def _describe_result_briefly(case: _BudgetComparison, first: _BudgetComparison) 
     )
 
 
-def _build_budget_bar_chart(cases: list[_BudgetComparison], most: float, *, named: bool) -> BarChart:
+def _build_budget_bar_chart(cases: list[_BudgetComparison], axis_max: float, *, show_workload: bool) -> BarChart:
     first = cases[0]
     bars = [Bar(arm_label(PRIMARY_ONLY), 1.0, "1 ×", f"{formatting.format_number(first.row.before)}/s", tone="grey")]
     for case in cases:
@@ -170,8 +175,8 @@ def _build_budget_bar_chart(cases: list[_BudgetComparison], most: float, *, name
         text = "no CI" if ratio is None else f"{_format_ratio(row)} ×"
         label = f"{arm_label(case.arm)} ({case.nodes})" if case.nodes > 1 else arm_label(case.arm)
         bars.append(Bar(label, ratio, text, paired_changes.format_rate(row), low, high, _TONES[row.shows]))
-    title = f"{first.workload}, {first.budget}" if named else capitalize_first(first.budget)
-    return BarChart(title, bars, hint="reads per second, with 95 % CI", most=most)
+    title = f"{first.workload}, {first.budget}" if show_workload else capitalize_first(first.budget)
+    return BarChart(title, bars, hint="reads per second, with 95 % CI", most=axis_max)
 
 
 def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
@@ -179,8 +184,12 @@ def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
     intervals = [
         f"{formatting.format_row_interval(case.row)} % with {case.budget}" for case in cases if case.row.low is not None
     ]
-    in_turns = all(case.row.interleaved for case in cases)
-    method = "The arms alternated in short turns" if in_turns else f"{format_quantity(n, 'round')} per arm, interleaved"
+    is_interleaved = all(case.row.interleaved for case in cases)
+    method = (
+        "The arms alternated in short turns"
+        if is_interleaved
+        else f"{format_quantity(n, 'round')} per arm, interleaved"
+    )
     text = f"{method}. 95 % CI: {'; '.join(intervals)}." if intervals else paired_changes.explain_no_interval(n)
     return FollowUp(question="How sure is this?", answer=text, section="How much throughput did more nodes add?")
 
@@ -188,8 +197,8 @@ def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
 def _build_bottleneck_follow_up(run: Run, cases: list[_BudgetComparison]) -> FollowUp:
     """Build the follow-up question about the primary's bottleneck, which is found separately for each budget."""
     limits = {row.workload: row.limit for row in iter_rows(bottleneck(run)) if row.arm == PRIMARY_ONLY}
-    text = " ".join(f"With {case.budget}: {LIMIT_DESCRIPTIONS[limits[case.cell]]}." for case in cases)
-    if all(limits[case.cell] == UNKNOWN for case in cases):
+    text = " ".join(f"With {case.budget}: {LIMIT_DESCRIPTIONS[limits[case.workload_with_budget]]}." for case in cases)
+    if all(limits[case.workload_with_budget] == UNKNOWN for case in cases):
         text = "The bottleneck is unknown. To find it, raise `interventions_s` on an idle machine."
     return FollowUp(question="What limited the primary alone?", answer=text, section="What was the limit?")
 

@@ -32,35 +32,40 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
         size = (_WIDTH_IN, (0.62 * len(modes) + 0.8) * len(faults) + 0.3)
         sheet = Sheet(figsize=size, layout="constrained")
         widths = [1.0 * max(2, len(levels)), 1.5, 1.5]
-        bands = sheet.subplots(len(faults), 3, sharex="col", sharey=True, squeeze=False, width_ratios=widths)
-        for (left, middle, right), fault in zip(bands, faults, strict=True):
+        panel_rows = sheet.subplots(len(faults), 3, sharex="col", sharey=True, squeeze=False, width_ratios=widths)
+        for (left, middle, right), fault in zip(panel_rows, faults, strict=True):
             _draw_loss_heat_map(left, cells[cells["fault"] == fault], modes, levels, max_lost)
             left.set_title(f"rows lost: median (min–max), fault: {fault}", loc="left")
-            of_fault = trials[(trials["fault"] == fault) & trials["rto_ms"].notna()]
+            fault_trials = trials[(trials["fault"] == fault) & trials["rto_ms"].notna()]
             for row in iter_rows(cells[cells["fault"] == fault]):
                 lane = _compute_level_y_position(modes.index(row.mode), levels.index(row.level), len(levels))
                 style = {"color": mode_colour(row.mode), "marker": level_marker(row.level)}
                 middle.plot(row.commit_p50_ms, lane, markersize=6, alpha=0.8, **style)
-                of_cell = of_fault[(of_fault["mode"] == row.mode) & (of_fault["level"] == row.level)]
-                outages = of_cell["rto_ms"].to_numpy(dtype=float)
+                cell_trials = fault_trials[(fault_trials["mode"] == row.mode) & (fault_trials["level"] == row.level)]
+                outages = cell_trials["rto_ms"].to_numpy(dtype=float)
                 lanes = np.full(len(outages), lane)
                 right.plot(outages, lanes, linestyle="", markersize=4, alpha=0.4, markeredgewidth=0, **style)
                 if len(outages):
                     right.plot(np.median(outages), lane, "|", color=BLACK, markersize=9)
             for ax in (middle, right):
                 ax.grid(visible=False, axis="y")
-        left, middle, right = bands[-1]
+        left, middle, right = panel_rows[-1]
         left.set_xlabel("synchronous_commit")
         middle.set_xlabel("commit p50, ms")
         right.set_xlabel("outage, ms")
         middle.set_xlim(0, 1.1 * float(cells["commit_p50_ms"].max()))
         right.set_xlim(0, None)
-        plain: dict[str, Any] = {"linestyle": "", "markersize": 6, "color": GREY}
-        marks = [
-            Line2D([], [], marker=level_marker(name), label=name, **plain) for name in dict.fromkeys(cells["level"])
+        marker_style: dict[str, Any] = {"linestyle": "", "markersize": 6, "color": GREY}
+        legend_markers = [
+            Line2D([], [], marker=level_marker(name), label=name, **marker_style)
+            for name in dict.fromkeys(cells["level"])
         ]
         sheet.legend(
-            handles=marks, loc="outside lower right", ncols=len(marks), fontsize=SMALL_FONT_PT, handletextpad=0.1
+            handles=legend_markers,
+            loc="outside lower right",
+            ncols=len(legend_markers),
+            fontsize=SMALL_FONT_PT,
+            handletextpad=0.1,
         )
     sheet.alt = (
         "Lost acknowledged rows by replication mode, synchronous_commit and fault, beside commit latency and outage"

@@ -34,22 +34,22 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
     if resumed is not None:
         p = DurabilityMatrix.build(resumed.parameters)
     schedule = [(number, *cell) for number, cell in enumerate(p.cells * p.kills)]
-    doing = f"{format_quantity(len(schedule), 'failover')}, each on new servers"
+    activity = f"{format_quantity(len(schedule), 'failover')}, each on new servers"
     with (
-        run_on_fresh_clusters(p, resumed) as (run, recreate),
+        run_on_fresh_clusters(p, resumed) as (run, recreate_cluster),
         GeneratorPool() as generators,
         Progress(
-            doing, len(schedule), "trials", about_s=len(schedule) * (p.before_s + p.after_s + _TRIAL_OVERHEAD_S)
+            activity, len(schedule), "trials", about_s=len(schedule) * (p.before_s + p.after_s + _TRIAL_OVERHEAD_S)
         ) as bar,
     ):
         run.drop_unfinished()
         run.update(planned=Counter(f"{replication}/{replication.level} {fault}" for _, replication, fault in schedule))
-        done = {block.block for block in run.blocks}
+        finished_blocks = {block.block for block in run.blocks}
         for number, replication, fault in schedule:
-            if number not in done:
+            if number not in finished_blocks:
                 trial = _build_trial_settings(p, number, replication, fault)
                 began = time.monotonic()
-                cluster = recreate(p.replicas)
+                cluster = recreate_cluster(p.replicas)
                 with sample_host_cpu(run, cluster, generators.pids) as sampler:
                     block = run_trial(trial, cluster, run, generators, sampler)
                     run.note_block(block.changed(took_s=time.monotonic() - began))

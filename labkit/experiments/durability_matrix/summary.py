@@ -37,19 +37,19 @@ _FAULT_TITLES = {
 def summarize_run(run: Run) -> Answer:
     """Compare the losses of commits that waited for a replica with the others. CPU noise does not affect the counts."""
     results = _load_results_with_sync_flag(run)
-    kinds = _split_sync_from_async(results)
-    (first, subset), *others = kinds.items()
+    groups = _split_sync_from_async(results)
+    (first_waited, subset), *others = groups.items()
     largest_loss = int(subset["lost_max"].max())
     adds = f"The largest loss was {format_quantity(largest_loss, 'row')}." if largest_loss else ""
-    if not first and not largest_loss and subset["judged"].any():
+    if not first_waited and not largest_loss and subset["judged"].any():
         adds = "That is no guarantee: another failover may lose some."
     return Answer(
         question=QUESTION,
-        says=f"Commits that {WAITING_LABELS[first]} {_describe_losses(subset)}.",
+        says=f"Commits that {WAITING_LABELS[first_waited]} {_describe_losses(subset)}.",
         adds=f"The others {_describe_losses(others[0][1])}." if others else adds,
         short="; ".join(
             f"{'waiting' if waited else 'not waiting'}: {_describe_losses_briefly(group)}"
-            for waited, group in kinds.items()
+            for waited, group in groups.items()
         ),
         setup=f"{format_quantity(int(results['trials'].sum()), 'failover')}: "
         f"{', '.join(dict.fromkeys(results['fault']))}",
@@ -133,13 +133,13 @@ def _find_kill_trials_with_loss(run: Run) -> pd.DataFrame:
 
 def _build_confidence_follow_up(results: pd.DataFrame) -> FollowUp:
     """State the upper confidence bound of the loss rate, which applies to each mode, level and fault separately."""
-    safe = results[(results["judged"] > 0) & (results["losing"] == 0)]
+    lossless = results[(results["judged"] > 0) & (results["losing"] == 0)]
     text = "Every acknowledged row was looked up by its key on the new primary."
-    if len(safe):
-        fewest = int(safe["judged"].min())
-        bound = formatting.format_percent(proportion_upper_bound(0, fewest), math.ceil)
+    if len(lossless):
+        min_trials = int(lossless["judged"].min())
+        bound = formatting.format_percent(proportion_upper_bound(0, min_trials), math.ceil)
         text = (
-            f"Rows were looked up by key. But no loss in {format_quantity(fewest, 'trial')} "
+            f"Rows were looked up by key. But no loss in {format_quantity(min_trials, 'trial')} "
             "of a setting only shows that at most "
             f"{bound} of its failovers lose rows (95 % confidence)."
         )
@@ -167,8 +167,10 @@ def _build_latency_follow_up(run: Run) -> FollowUp:
 
 def _build_machine_crash_follow_up(results: pd.DataFrame) -> FollowUp:
     losing, judged, _ = _count_trials(results[(results["level"] == "remote_write") & results["waited"]])
-    weaker = " `remote_write` lost nothing here, but may in a machine crash." if judged and not losing else ""
-    text = f"Killing processes cannot simulate a machine crash.{weaker}"
+    remote_write_remark = (
+        " `remote_write` lost nothing here, but may in a machine crash." if judged and not losing else ""
+    )
+    text = f"Killing processes cannot simulate a machine crash.{remote_write_remark}"
     return FollowUp(question="What if the machines crash too?", answer=text, section=_LOSS_SECTION)
 
 
@@ -217,11 +219,11 @@ def build_summary_chart(run: Run) -> Chart | None:
     )
 
 
-def _build_loss_grid(title: str, hint: str, subset: pd.DataFrame, down: str, across: str) -> GridChart:
-    columns = list(dict.fromkeys(subset[across]))
+def _build_loss_grid(title: str, hint: str, subset: pd.DataFrame, row_key: str, column_key: str) -> GridChart:
+    columns = list(dict.fromkeys(subset[column_key]))
     rows = {
-        str(name): [_build_loss_grid_cell(group[group[across] == column]) for column in columns]
-        for name, group in subset.groupby(down, sort=False)
+        str(name): [_build_loss_grid_cell(group[group[column_key] == column]) for column in columns]
+        for name, group in subset.groupby(row_key, sort=False)
     }
     return GridChart(title, columns, rows, hint)
 
@@ -231,8 +233,8 @@ def _build_loss_grid_cell(subset: pd.DataFrame) -> GridCell:
     if not judged:
         return GridCell("unknown" if unknown else "not tried")
     if losing:
-        most = format_quantity(int(subset["lost_max"].max()), "row")
-        return GridCell(f"{losing:,} of {judged:,}", f"≤ {most}" if losing > 1 else most, "red")
+        largest_loss = format_quantity(int(subset["lost_max"].max()), "row")
+        return GridCell(f"{losing:,} of {judged:,}", f"≤ {largest_loss}" if losing > 1 else largest_loss, "red")
     if unknown:
         return GridCell(f"0 of {judged:,}", f"{unknown:,} unknown")
     return GridCell(f"0 of {judged:,}", tone="green" if subset["waited"].all() else "grey")

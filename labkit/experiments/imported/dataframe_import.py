@@ -98,27 +98,27 @@ def from_requests(
     if frame.empty:
         raise BadInput("the table has no requests")
     recording.check_request_limit(len(frame), "the table")
-    table = _RequestColumnReader(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
-    table.problems += labels.validate_label_and_note(label, note)
+    reader = _RequestColumnReader(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
+    reader.problems += labels.validate_label_and_note(label, note)
     if time_is not in ("start", "end"):
-        table.problems.append(f"time_is: {time_is!r} is neither 'start' nor 'end'")
-    succeeded = table.read_success_flags()
-    time_ns, latency_ns = table.read_times_ns(time_unit, unit), table.read_latencies_ns(unit, succeeded)
-    sides, workloads, rounds = (
-        table.read_names("side", DEFAULT_VARIANT_NAME),
-        table.read_names("workload", DEFAULT_WORKLOAD),
-        table.read_round_numbers(),
-    )
+        reader.problems.append(f"time_is: {time_is!r} is neither 'start' nor 'end'")
+    succeeded = reader.read_success_flags()
+    time_ns, latency_ns = reader.read_times_ns(time_unit, unit), reader.read_latencies_ns(unit, succeeded)
+    sides = reader.read_names("side", DEFAULT_VARIANT_NAME)
+    workloads = reader.read_names("workload", DEFAULT_WORKLOAD)
+    rounds = reader.read_round_numbers()
     tick_ns = recording.detect_coarse_clock_resolution_ns(time_ns)
-    turns = _infer_rounds_from_interleaving(sides, time_ns, tick_ns)
-    order = table.list_variants_in_order(sides if turns is None else sides.take(np.argsort(time_ns, kind="stable")))
+    inferred_rounds = _infer_rounds_from_interleaving(sides, time_ns, tick_ns)
+    order = reader.list_variants_in_order(
+        sides if inferred_rounds is None else sides.take(np.argsort(time_ns, kind="stable"))
+    )
     if baseline is not None and sanitize_name(baseline) not in order:
-        table.problems.append(f"baseline: there is no side {baseline!r}; there are: {_abbreviate_list(order)}")
-    if table.problems:
-        raise BadInput(table.problems, subject="table")
+        reader.problems.append(f"baseline: there is no side {baseline!r}; there are: {_abbreviate_list(order)}")
+    if reader.problems:
+        raise BadInput(reader.problems, subject="table")
     run_writer.check_import_limits(len(order), len(workloads.categories), 1)
     if rounds is None:
-        rounds = np.zeros(len(frame), np.int64) if turns is None else turns
+        rounds = np.zeros(len(frame), np.int64) if inferred_rounds is None else inferred_rounds
     # With a coarse clock, assume that a request ended in the middle of its clock tick. Adding the latency to the start
     # time would give a less accurate rate.
     end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
@@ -132,7 +132,9 @@ def from_requests(
     }
     key: Any
     for key, rows in groups:
-        recordings[key[0]][int(key[1])] = RequestRecording(rows, tick_ns=tick_ns, errors_recorded="ok" in table.by_role)
+        recordings[key[0]][int(key[1])] = RequestRecording(
+            rows, tick_ns=tick_ns, errors_recorded="ok" in reader.by_role
+        )
     with labels.label_new_runs(label, note):
         return run_writer.store_run(recordings, "table", warmup_s)
 
@@ -141,19 +143,25 @@ def _infer_rounds_from_interleaving(
     sides: pd.Categorical[str], time_ns: Nanoseconds, tick_ns: int
 ) -> npt.NDArray[np.int64] | None:
     """Number each variant's consecutive stretches of requests as rounds. Return None if variants did not alternate."""
-    arrives = np.zeros(len(time_ns), bool)
+    is_new_in_tick = np.zeros(len(time_ns), bool)
     if tick_ns:  # Within a clock tick, the variant that also ran in the previous tick sorts first.
         now, before = (pd.MultiIndex.from_arrays([sides.codes, time_ns - ago]) for ago in (0, tick_ns))
-        arrives = ~before.isin(now.unique())
-    order = np.lexsort((arrives, time_ns))
+        is_new_in_tick = ~before.isin(now.unique())
+    order = np.lexsort((is_new_in_tick, time_ns))
     codes = sides.codes[order]
-    begins = np.flatnonzero(np.r_[True, codes[1:] != codes[:-1]])
-    lengths = np.diff(np.r_[begins, len(codes)])
-    at_once = time_ns[order[begins]] == time_ns[order[begins + lengths - 1]]
-    if lengths.min() < _MIN_REQUESTS_PER_TURN or at_once.any() or len(begins) > run_writer.MAX_BLOCKS // 10:
+    stretch_starts = np.flatnonzero(np.r_[True, codes[1:] != codes[:-1]])
+    lengths = np.diff(np.r_[stretch_starts, len(codes)])
+    has_zero_duration = time_ns[order[stretch_starts]] == time_ns[order[stretch_starts + lengths - 1]]
+    if (
+        lengths.min() < _MIN_REQUESTS_PER_TURN
+        or has_zero_duration.any()
+        or len(stretch_starts) > run_writer.MAX_BLOCKS // 10
+    ):
         return None
     rounds = np.zeros(len(codes), np.int64)
-    rounds[order] = np.repeat(pd.Series(codes[begins]).groupby(codes[begins]).cumcount().to_numpy(), lengths)
+    rounds[order] = np.repeat(
+        pd.Series(codes[stretch_starts]).groupby(codes[stretch_starts]).cumcount().to_numpy(), lengths
+    )
     return rounds
 
 
@@ -162,29 +170,35 @@ def _abbreviate_list(names: Sequence[object]) -> str:
 
 
 class _RequestColumnReader:
-    """A frame's columns by role (time, latency, …). Errors go to `problems`; a bad column reads as zeros."""
+    """Reads a DataFrame's request columns. An invalid column is reported in `problems` and reads as zeros."""
 
-    def __init__(self, frame: pd.DataFrame, **named: Hashable) -> None:
+    def __init__(self, frame: pd.DataFrame, **column_by_role: Hashable) -> None:
         self.problems: list[str] = []
         self.by_role: dict[str, pd.Series[Any]] = {}
         self._index, self._zeros = frame.index, np.zeros(len(frame), np.int64)
-        columns = [frame.iloc[:, place] for place in range(frame.shape[1])]
+        columns = [frame.iloc[:, position] for position in range(frame.shape[1])]
         for level in map(frame.index.get_level_values, range(frame.index.nlevels)):
             if level.name is not None or isinstance(level, pd.DatetimeIndex | pd.TimedeltaIndex):
                 index = level.to_series(name=level.name or "time")
                 columns += [index] * (index.name not in frame)
         available = _abbreviate_list([column.name for column in columns])
-        for role, name in named.items():
+        for role, name in column_by_role.items():
             if not isinstance(name, Hashable):
                 self.problems.append(f"{role}: pass the name of a column, not a {type(name).__name__}")
                 continue
             unclaimed = [
-                each for each in columns if not any(each.name == n for n in named.values() if isinstance(n, Hashable))
+                candidate
+                for candidate in columns
+                if not any(candidate.name == n for n in column_by_role.values() if isinstance(n, Hashable))
             ]
             by_default_name = [
-                each for each in unclaimed if str(each.name).strip().lower() in _DEFAULT_COLUMN_NAMES[role]
+                candidate
+                for candidate in unclaimed
+                if str(candidate.name).strip().lower() in _DEFAULT_COLUMN_NAMES[role]
             ]
-            matches = by_default_name if name is None else [each for each in columns if each.name == name]
+            matches = (
+                by_default_name if name is None else [candidate for candidate in columns if candidate.name == name]
+            )
             if len(matches) == 1:
                 self.by_role[role] = matches[0]
             elif matches:
@@ -196,22 +210,24 @@ class _RequestColumnReader:
             elif role in ("time", "latency"):
                 self.problems.append(f"{role}: pass the column's name as {role}=; there are: {available}")
 
-    def _reject_rows(self, role: str, wrong: Any, what: str) -> bool:
-        """Add a problem if any row is marked in the mask `wrong`, and return whether one was."""
-        if not (places := np.flatnonzero(wrong)).size:
+    def _reject_rows(self, role: str, is_invalid: Any, explanation: str) -> bool:
+        """Add a problem if any row is marked in the mask `is_invalid`, and return whether one was."""
+        if not (positions := np.flatnonzero(is_invalid)).size:
             return False
-        column, more = self.by_role[role], f" (and {len(places) - 1:,} more rows)" * (len(places) > 1)
-        value = sanitize_name(column.iloc[places[0]])[:40]
-        self.problems.append(f"{role}: {column.name!r} is {value!r} in row {self._index[places[0]]}{more}, {what}")
+        column, more = self.by_role[role], f" (and {len(positions) - 1:,} more rows)" * (len(positions) > 1)
+        value = sanitize_name(column.iloc[positions[0]])[:40]
+        self.problems.append(
+            f"{role}: {column.name!r} is {value!r} in row {self._index[positions[0]]}{more}, {explanation}"
+        )
         return True
 
     def read_success_flags(self) -> npt.NDArray[np.bool_]:
         if "ok" not in self.by_role:
             return np.ones(len(self._zeros), bool)
-        codes, words = pd.factorize(self.by_role["ok"], use_na_sentinel=False)
-        parsed = [_OUTCOMES.get(str(word).strip().lower()) for word in words]
-        self._reject_rows("ok", np.array([each is None for each in parsed])[codes], "which is neither true nor false")
-        return np.array([each is not False for each in parsed])[codes]
+        codes, values = pd.factorize(self.by_role["ok"], use_na_sentinel=False)
+        parsed = [_OUTCOMES.get(str(value).strip().lower()) for value in values]
+        self._reject_rows("ok", np.array([flag is None for flag in parsed])[codes], "which is neither true nor false")
+        return np.array([flag is not False for flag in parsed])[codes]
 
     def read_times_ns(self, unit: str | None, latency_unit: str | None) -> Nanoseconds:
         if (column := self.by_role.get("time")) is None:
@@ -242,8 +258,10 @@ class _RequestColumnReader:
         ):
             unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, guessed_ns)
         else:  # Assume seconds, unless the latency has another unit or the numbers are too large for seconds.
-            seconds = column.name == "second" or (latency_unit in (None, "s") and abs(typical) < _UNIX_TIME_RANGE_S[0])
-            unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, SECOND_NS if seconds else None)
+            is_seconds = column.name == "second" or (
+                latency_unit in (None, "s") and abs(typical) < _UNIX_TIME_RANGE_S[0]
+            )
+            unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, SECOND_NS if is_seconds else None)
         if self._reject_rows("time", ~(np.abs(values) * unit_ns < _MAX_TIME_NS), "which is not a time"):
             return self._zeros
         return column.to_numpy(np.int64) * unit_ns if types.is_integer_dtype(column) else to_ns(values, unit_ns)
@@ -251,7 +269,7 @@ class _RequestColumnReader:
     def read_latencies_ns(self, unit: str | None, succeeded: npt.NDArray[np.bool_]) -> Nanoseconds:
         if (column := self.by_role.get("latency")) is None:
             return self._zeros
-        given = column.notna().to_numpy()
+        is_present = column.notna().to_numpy()
         if _holds_timedelta_objects(column):
             column = pd.to_timedelta(column, errors="coerce")
         if column.dtype.kind == "m":
@@ -259,12 +277,12 @@ class _RequestColumnReader:
         else:
             numbers = pd.to_numeric(column if types.is_numeric_dtype(column) else column.astype(str), errors="coerce")
             values = numbers.to_numpy(np.float64, na_value=np.nan) * self._resolve_ns_per_unit("latency", "unit", unit)
-        known = (values >= 0) & (values < _MAX_LATENCY_NS)
-        self._reject_rows("latency", ~known & given, "which is not a latency")
+        is_valid = (values >= 0) & (values < _MAX_LATENCY_NS)
+        self._reject_rows("latency", ~is_valid & is_present, "which is not a latency")
         self._reject_rows(
-            "latency", succeeded & ~given, "which is allowed only for a failed request: pass ok=, or drop the rows"
+            "latency", succeeded & ~is_present, "which is allowed only for a failed request: pass ok=, or drop the rows"
         )
-        return np.where(known, values, UNKNOWN_NS).round().astype(np.int64)
+        return np.where(is_valid, values, UNKNOWN_NS).round().astype(np.int64)
 
     def _resolve_ns_per_unit(self, role: str, argument: str, unit: str | None, default: int | None = None) -> int:
         """Return the nanoseconds per unit of a numeric column: from `unit`, else the name's suffix, else `default`."""
@@ -290,13 +308,13 @@ class _RequestColumnReader:
     def read_names(self, role: str, default: str) -> pd.Categorical[str]:
         if role not in self.by_role or self._reject_rows(role, self.by_role[role].isna(), "which is not a name"):
             return pd.Categorical([default]).take(self._zeros)
-        codes, words = pd.factorize(self.by_role[role])
-        names = pd.Categorical([sanitize_name(word) for word in words]).take(codes)
+        codes, values = pd.factorize(self.by_role[role])
+        names = pd.Categorical([sanitize_name(value) for value in values]).take(codes)
         self._reject_rows(role, names == "", "which is not a name")
         return names
 
     def read_round_numbers(self) -> npt.NDArray[np.int64] | None:
-        """Return each row's round, numbered from 0. If the variants share no round name, pair rounds in order."""
+        """Return each row's round, from 0. If no round name occurs in two variants, number each variant's in order."""
         if "round" not in self.by_role or self._reject_rows(
             "round", self.by_role["round"].isna(), "which is not a round"
         ):
@@ -321,10 +339,12 @@ def _get_column_name_suffix(column: pd.Series[Any]) -> str:
 
 def guess_unix_time_unit_ns(typical: float) -> int:
     """Guess a Unix time's unit from its magnitude, and return the nanoseconds per unit."""
-    return next((each for each in _NS_PER_UNIT.values() if abs(typical) * each < 1e11 * SECOND_NS), 1)
+    return next((unit_ns for unit_ns in _NS_PER_UNIT.values() if abs(typical) * unit_ns < 1e11 * SECOND_NS), 1)
 
 
 def to_ns(values: npt.NDArray[np.float64], unit_ns: int) -> Nanoseconds:
     """Convert to nanoseconds. The integer and fractional parts are scaled separately, to keep a float's precision."""
-    whole = np.floor(values)
-    return np.asarray(whole.astype(np.int64) * unit_ns + ((values - whole) * unit_ns).round().astype(np.int64))
+    integer_part = np.floor(values)
+    return np.asarray(
+        integer_part.astype(np.int64) * unit_ns + ((values - integer_part) * unit_ns).round().astype(np.int64)
+    )

@@ -17,11 +17,11 @@ from labkit.experiments.imported.recording import DEFAULT_WORKLOAD, SECOND_NS, P
 from labkit.results.schema import UNEXPLAINED
 
 Int64Array = npt.NDArray[np.int64]
-_BETWEEN_TESTS_NS = 600 * SECOND_NS
-_PERHAPS_BETWEEN_TESTS_NS = 30 * SECOND_NS
+_CERTAIN_TEST_GAP_NS = 600 * SECOND_NS
+_LIKELY_TEST_GAP_NS = 30 * SECOND_NS
 _MIN_PAUSE_NS = 2 * SECOND_NS
 _MIN_PAUSE_GAPS = 50
-"""A pause of this many times the mean gap between requests does not occur by chance."""
+"""A gap between requests counts as a pause if it is this many times the mean gap, which chance cannot explain."""
 _MIN_PAUSE_SHARE = 0.1
 _MAX_TESTS = 500
 
@@ -38,7 +38,7 @@ def build_log(
     errors_recorded: bool = True,
     appends: bool = False,
 ) -> ParsedLog:
-    """Build a `Log` from parsed columns, with one recording per test in the file.
+    """Build a `ParsedLog` from parsed columns, with one recording per test in the file.
 
     `cause_columns` name the columns of the HTTP status, the error message and, optionally, an assertion's message.
     `appends` means that the tool appends a new test to an existing file without any marker.
@@ -46,12 +46,12 @@ def build_log(
     tick_ns = recording.detect_coarse_clock_resolution_ns(time_ns)
     end_ns = time_ns + (tick_ns // 2 if tick_ns else 0 if time_is_end else latency_ns)
     state, error = _build_error_columns(columns.rows[list(cause_columns)], succeeded)
-    workload = columns.names(by) if by else DEFAULT_WORKLOAD
+    workload = columns.parse_workload_names(by) if by else DEFAULT_WORKLOAD
     rows = recording.build_request_rows(end_ns, latency_ns, workload=workload, state=state, error=error)
     unsplit = RequestRecording(rows, (columns.name,), tick_ns=tick_ns, errors_recorded=errors_recorded)
     parts = (
-        _split_into_tests(unsplit, np.searchsorted(columns.restarts, columns.rows.index, "right"))
-        if columns.restarts
+        _split_into_tests(unsplit, np.searchsorted(columns.test_start_lines, columns.rows.index, "right"))
+        if columns.test_start_lines
         else [unsplit]
     )
     tests = [test for part in parts for test in _split_at_pauses(part, appends)]
@@ -102,7 +102,7 @@ def _split_at_pauses(unsplit: RequestRecording, appends: bool) -> list[RequestRe
         return [unsplit]
     is_pause = idle_ns >= max(_MIN_PAUSE_NS + unsplit.tick_ns, _MIN_PAUSE_GAPS * usual_gaps.mean())
     is_certain, is_likely = (
-        is_pause & (idle_ns >= min_ns + unsplit.tick_ns) for min_ns in (_BETWEEN_TESTS_NS, _PERHAPS_BETWEEN_TESTS_NS)
+        is_pause & (idle_ns >= min_ns + unsplit.tick_ns) for min_ns in (_CERTAIN_TEST_GAP_NS, _LIKELY_TEST_GAP_NS)
     )
     is_guessed = 0 < (is_likely & ~is_certain).sum() <= 2
     resumed_ns, tests = starts[1:][is_likely if is_guessed else is_certain], [unsplit]

@@ -1,4 +1,4 @@
-"""Read JMeter's JTL, as CSV or XML.
+"""The reader for JMeter's result logs (JTL files), in CSV or XML format.
 
 https://jmeter.apache.org/usermanual/listeners.html: "CSV Log format", "Sample Attributes".
 """
@@ -45,7 +45,7 @@ _COARSE_LATENCY_NS = 10_000_000
 
 
 def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
-    """Read a JTL file. Each sample is a request, timed at its start by default (jmeter.properties). Raises BadInput."""
+    """Read a JTL file, with one request per sample. By default `timeStamp` is a sample's start. Raises BadInput."""
     lines = log_parsing.read_lines(file, text)
     first = next((line for line in lines if line.strip()), "")
     if first.lstrip().startswith("<"):  # XML has no line length limit, because it may hold saved responses.
@@ -54,13 +54,16 @@ def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
         )
     else:
         lines = itertools.chain([first], lines)
-        needed, optional = ["timestamp", "elapsed", "success"], [*_COLUMNS, *[by] * bool(by)]
-        headless = functools.partial(_infer_headerless_columns, file)
-        columns = log_parsing.read_csv_columns(file, lines, needed, optional, what="a JTL of JMeter", headless=headless)
+        required, optional = ["timestamp", "elapsed", "success"], [*_COLUMNS, *[by] * bool(by)]
+        detect_headerless = functools.partial(_infer_headerless_columns, file)
+        columns = log_parsing.read_csv_columns(
+            file, lines, required, optional, file_kind="a JTL of JMeter", detect_headerless=detect_headerless
+        )
     columns.check_not_empty("a sample")
     _reject_aggregated_samples(columns)
-    succeeded = columns.booleans("success")
-    start_ns, latency_ns = columns.parse_times_ns("timestamp"), columns.parse_latencies_ns("elapsed", whole=True)
+    succeeded = columns.parse_booleans("success")
+    start_ns = columns.parse_times_ns("timestamp")
+    latency_ns = columns.parse_latencies_ns("elapsed", integers_only=True)
     columns = replace(
         columns, rows=columns.rows.drop(columns=[name for name in ("timestamp", "elapsed") if name != by])
     )
@@ -79,8 +82,8 @@ def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     log = http_log_recordings.build_log(columns, by, *times, succeeded[counted], causes, appends=True)
     if np.median(times[1]) < _COARSE_LATENCY_NS:
         log = log.with_warning("JMeter records whole milliseconds: too coarse for requests this short")
-    if duplicates.unclear:
-        log = log.with_warning(duplicates.unclear, undecided=("errors", "latency", "requests/s"))
+    if duplicates.warning:
+        log = log.with_warning(duplicates.warning, undecided=("errors", "latency", "requests/s"))
     return replace(log, remarks=(*log.remarks, *duplicates.remarks))
 
 
@@ -102,7 +105,7 @@ def _infer_headerless_columns(file: Path, line: str, separator: str) -> list[str
 
 
 def _reject_aggregated_samples(columns: LogColumns) -> None:
-    aggregated = columns.rows[columns.numbers("samplecount") > 1]
+    aggregated = columns.rows[columns.parse_numbers("samplecount") > 1]
     if len(aggregated):
         raise BadInput(
             f"{columns.file}, line {aggregated.index[0]}: SampleCount is {aggregated['samplecount'].iloc[0]!s:.20}, "
@@ -145,7 +148,7 @@ class _XmlJtlReader:
             self._is_closed = tag[0].startswith("</")
             is_first, has_root = not has_root, has_root or tag[0].startswith("<testResults")
             if not is_first and tag[0].startswith("<testResults"):
-                self._columns.restarts.append(self._parser.CurrentLineNumber)
+                self._columns.test_start_lines.append(self._parser.CurrentLineNumber)
             return tag[0] if is_first else ""
 
         for line in lines:
@@ -158,7 +161,7 @@ class _XmlJtlReader:
                 self._file, f"<{name}", f"is not a JMeter JTL file: its XML contains {name!r:.40}"
             )
         if len(self._open_tags) == 2:
-            self._sample = [attributes.get(each, "") for each in _ATTRIBUTES]
+            self._sample = [attributes.get(attribute, "") for attribute in _ATTRIBUTES]
             self._line, self._message = self._parser.CurrentLineNumber, []
         elif name in ("sample", "httpSample"):
             self._columns.left_out["nested in a sample that is counted"] += 1

@@ -27,10 +27,10 @@ _MS = 1_000_000
 
 @dataclass(frozen=True)
 class DuplicateRows:
-    """Duplicate rows. `left_out` maps each reason to a mask of rows to drop; `unclear` warns if some may remain."""
+    """Duplicate rows. `left_out` maps each reason to a mask of rows to drop. `warning` is set if some may remain."""
 
     left_out: dict[str, Mask]
-    unclear: str = ""
+    warning: str = ""
     remarks: list[str] = field(default_factory=list)
 
 
@@ -57,8 +57,11 @@ def has_end_timestamps(columns: LogColumns, time_ns: Int64Array, latency_ns: Int
         start, end = start_ns[order], (start_ns + latency_ns)[order]
         return int((same_thread & (start[:-1] < start[1:]) & (start[1:] < end[:-1]) & (end[:-1] < end[1:])).sum())
 
-    as_starts = count_partial_overlaps(time_ns)
-    return as_starts > max(2, len(order) // 100) and 10 * count_partial_overlaps(time_ns - latency_ns) < as_starts
+    overlaps_if_starts = count_partial_overlaps(time_ns)
+    return (
+        overlaps_if_starts > max(2, len(order) // 100)
+        and 10 * count_partial_overlaps(time_ns - latency_ns) < overlaps_if_starts
+    )
 
 
 def find_duplicates(
@@ -78,40 +81,41 @@ def find_duplicates(
         is_duplicate, is_unexplained = _classify_transactions(columns, timeline, is_transaction, is_sample, succeeded)
     is_empty = is_transaction & ~is_duplicate & columns.matches("responsemessage", rf"{_TRANSACTION_MESSAGE}\D*0\b")
     is_empty &= succeeded & is_sample.any()
-    unclear = ""
+    warning = ""
     if tick_ms or not _has_thread_names(columns):
         if is_transaction.any() and is_sample.any():
             missing = "times in milliseconds" if tick_ms else "threadName"
-            unclear = f"Without {missing}, the log does not show which samples belong to a transaction"
+            warning = f"Without {missing}, the log does not show which samples belong to a transaction"
     elif is_unexplained.any():
-        unclear = (
+        warning = (
             f"{format_quantity(is_unexplained.sum(), 'transaction')} failed without "
             "a failed sample, and count as extra requests"
         )
-    elif lone := (
+    elif unmatched := (
         is_transaction & ~is_duplicate & ~is_empty & labels.isin(labels[is_duplicate].unique()).to_numpy()
     ).sum():
-        unclear = (
-            f"The samples of {format_quantity(lone, 'transaction')} were not found, unlike for others of the same name"
+        warning = (
+            f"The samples of {format_quantity(unmatched, 'transaction')} were not found, "
+            "although those of others with the same name were"
         )
     elif nested := _count_nested_rows(
         columns, timeline, ~is_sub_result & ~is_duplicate, has_no_message | is_transaction.any()
     ):
-        unclear = (
-            f"{format_quantity(nested, 'row lies', 'rows lie')} within another of the same thread, and may count twice"
+        warning = (
+            f"{format_quantity(nested, 'row is', 'rows are')} nested in another of the same thread, and may count twice"
         )
     left_out = {
         "sub-results within a sample that is counted": is_sub_result,
         "transactions whose samples are counted": is_duplicate,
         "transactions without a sample": is_empty,
     }
-    remark = f"{columns.name}: transactions whose samples are not rows of their own count as one request each."
-    return DuplicateRows(left_out, unclear, [remark] * bool((is_transaction & ~is_duplicate & ~is_empty).any()))
+    remark = f"{columns.name}: a transaction counts as one request if the log has no rows for its samples."
+    return DuplicateRows(left_out, warning, [remark] * bool((is_transaction & ~is_duplicate & ~is_empty).any()))
 
 
 def read_idle_time_ms(columns: LogColumns) -> Int64Array:
     """Return the time that each row excludes from `elapsed`, such as a transaction's timers; 0 if it is unknown."""
-    return np.nan_to_num(columns.numbers("idletime")).clip(0, 2**31).astype(np.int64)
+    return np.nan_to_num(columns.parse_numbers("idletime")).clip(0, 2**31).astype(np.int64)
 
 
 def _has_thread_names(columns: LogColumns) -> bool:
@@ -121,7 +125,7 @@ def _has_thread_names(columns: LogColumns) -> bool:
 def _assign_thread_numbers(columns: LogColumns) -> Int64Array:
     """Return a thread number for each row. A thread name can recur on other hosts, and in concatenated files."""
     hosts, names = (columns.rows[column].cat for column in ("hostname", "threadname"))
-    part = np.searchsorted(columns.restarts, columns.rows.index, "right")
+    part = np.searchsorted(columns.test_start_lines, columns.rows.index, "right")
     source = part * len(hosts.categories) + hosts.codes.to_numpy(np.int64)
     return pd.factorize(source * len(names.categories) + names.codes.to_numpy())[0].astype(np.int64)
 
@@ -178,8 +182,10 @@ def _classify_transactions(
         order = np.flatnonzero(parts)[np.lexsort((timeline.end[parts], timeline.start[parts]))]
         sums = np.r_[0, np.cumsum(values[order])]
         # A row that begins just as the transaction ends belongs to it only if it takes no time.
-        places = 2 * timeline.start[order] + (timeline.end[order] > timeline.start[order])
-        return np.asarray(sums[np.searchsorted(places, 2 * end, "right")] - sums[np.searchsorted(places, 2 * start)])
+        sort_keys = 2 * timeline.start[order] + (timeline.end[order] > timeline.start[order])
+        return np.asarray(
+            sums[np.searchsorted(sort_keys, 2 * end, "right")] - sums[np.searchsorted(sort_keys, 2 * start)]
+        )
 
     duration = timeline.end - timeline.start
     is_empty = (sum_within_transactions(is_sample, duration) == 0) & (duration[rows] > 1)
@@ -189,10 +195,8 @@ def _classify_transactions(
     stands_alone = np.zeros(len(is_sample), bool)
     stands_alone[rows] = is_empty & ~is_outer
     parts = is_sample | stands_alone
-    has_parts, is_explained = (
-        sum_within_transactions(parts, parts) > 0,
-        succeeded[rows] | (sum_within_transactions(parts, ~succeeded) > 0),
-    )
+    has_parts = sum_within_transactions(parts, parts) > 0
+    is_explained = succeeded[rows] | (sum_within_transactions(parts, ~succeeded) > 0)
     is_duplicate, is_unexplained = np.zeros((2, len(is_sample)), bool)
     is_duplicate[rows], is_unexplained[rows] = has_parts & is_explained, has_parts & ~is_explained
     return is_duplicate & ~stands_alone, is_unexplained & ~stands_alone

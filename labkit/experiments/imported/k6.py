@@ -1,4 +1,4 @@
-"""Read what k6 writes with `--out csv` or `--out json`.
+"""The reader for the logs of `k6 run --out csv` and `--out json`.
 
 https://grafana.com/docs/k6/latest/results-output/real-time/: "CSV", "JSON".
 """
@@ -42,16 +42,16 @@ def read_k6_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     if is_json_log("".join(line[:4096] for line in head)):
         columns = _read_json_columns(file, lines, tags)
     else:
-        what, wanted = "what `k6 run --out csv=FILE` or `--out json=FILE` writes", {_REQUEST, _DROPPED}
+        file_kind, metrics = "what `k6 run --out csv=FILE` or `--out json=FILE` writes", {_REQUEST, _DROPPED}
         columns = log_parsing.read_csv_columns(
-            file, lines, _REQUIRED_COLUMNS, tags, what=what, wanted=(wanted, _OTHER_METRICS)
+            file, lines, _REQUIRED_COLUMNS, tags, file_kind=file_kind, row_filter=(metrics, _OTHER_METRICS)
         )
     is_dropped = columns.matches("metric_name", f"(?i){_DROPPED}")
-    dropped = int(np.nansum(columns.numbers("metric_value")[is_dropped]))
+    dropped = int(np.nansum(columns.parse_numbers("metric_value")[is_dropped]))
     columns = columns.drop_rows(is_dropped, _OTHER_METRICS)
     columns.check_not_empty(_REQUEST)
     errors_recorded = bool((columns.rows["expected_response"] != "").any())
-    succeeded = columns.booleans("expected_response") if errors_recorded else np.ones(len(columns.rows), bool)
+    succeeded = columns.parse_booleans("expected_response") if errors_recorded else np.ones(len(columns.rows), bool)
     outside_load = columns.matches("group", r"::(setup|teardown)(::|$)")
     columns = columns.drop_rows(outside_load, "requests of setup and teardown, which are not part of the load")
     columns.check_not_empty(f"{_REQUEST} outside setup and teardown")
@@ -96,7 +96,7 @@ def _read_json_columns(file: Path, lines: Iterable[str], tags: list[str]) -> Log
                 if entry["type"].strip().lower() == "metric" or not _WANTED_METRICS.fullmatch(entry["metric"].strip()):
                     columns.left_out[_OTHER_METRICS] += 1
                     if entry["metric"] == _REQUEST:  # Each test declares this metric once, at its start.
-                        columns.restarts.append(number)
+                        columns.test_start_lines.append(number)
                     continue
                 point = entry["data"]
                 point_tags = {name.lower(): str(value) for name, value in (point.get("tags") or {}).items()}

@@ -25,17 +25,17 @@ READERS: dict[str, Callable[[Path, TextIO, str], ParsedLog]] = {
 _MAX_PROBLEMS = 10
 
 
-def import_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: float = 0.0, encoding: str = "") -> Run:
+def import_logs(tool: str, arguments: Sequence[str], *, by: str = "", warmup_s: float = 0.0, encoding: str = "") -> Run:
     """Import log files as a run. Raises BadInput.
 
-    Each of `words` is `SIDE=FILES`, or further files for the preceding side. FILES may be a glob pattern.
+    Each of `arguments` is `SIDE=FILES`, or further files for the preceding side. FILES may be a glob pattern.
     """
     problems: list[str] = []
     sides: dict[str, dict[int, RequestRecording]] = {}
-    seen: dict[bytes, Path] = {}
+    file_by_digest: dict[bytes, Path] = {}
     left_out: Counter[str] = Counter()
-    requests = 0
-    for side, files in _group_files_by_variant(words, problems).items():
+    request_count = 0
+    for side, files in _group_files_by_variant(arguments, problems).items():
         tests, skipped, empty = [], {}, []
         for file, by_pattern in files.items():
             try:
@@ -51,12 +51,12 @@ def import_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: floa
                 continue
             left_out += log.left_out
             for test in log.tests:
-                recording.check_request_limit(requests := requests + len(test.rows), "all files together")
+                recording.check_request_limit(request_count := request_count + len(test.rows), "all files together")
                 digest = hashlib.sha256(test.rows["end_ns"].to_numpy().tobytes())
                 digest.update(test.rows["latency_ns"].to_numpy().tobytes())
-                if earlier := seen.get(digest.digest()):
+                if earlier := file_by_digest.get(digest.digest()):
                     problems.append(f"{file} contains the same requests as {earlier}; pass each log once")
-                seen[digest.digest()] = file
+                file_by_digest[digest.digest()] = file
                 tests.append(replace(test, remarks=(*test.remarks, *log.remarks)))
         if not tests:
             problems += skipped.values()
@@ -66,7 +66,7 @@ def import_logs(tool: str, words: Sequence[str], *, by: str = "", warmup_s: floa
             tests = [test.with_warning(warning, ("errors",)) for test in tests]
         if skipped:
             names = ", ".join(list(skipped)[:5]) + ", …" * (len(skipped) > 5)
-            remark = f"Left out of {side}, as empty or not a log of {tool}: {names}."
+            remark = f"Files of {side} that were skipped because they are empty or not {tool} logs: {names}."
             tests[0] = replace(tests[0], remarks=(remark, *tests[0].remarks))
         sides[side] = dict(enumerate(map(pgbench.warn_of_aborted_clients, _group_into_rounds(tests))))
     if problems := list(dict.fromkeys(problems)):
@@ -85,27 +85,29 @@ def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> ParsedL
     return replace(log, remarks=(*log.remarks, f"{guessed}; if names look wrong, pass --encoding."))
 
 
-def split_variant_name_and_files(word: str) -> tuple[str | None, str]:
+def split_variant_name_and_files(argument: str) -> tuple[str | None, str]:
     """Split `SIDE=FILES` into its two parts. The side is None if the argument is only a path or a pattern."""
-    side, equals, files = word.partition("=")
-    return (sanitize_name(side), files) if equals and "/" not in side and not _path_exists(word) else (None, word)
+    side, equals, files = argument.partition("=")
+    return (
+        (sanitize_name(side), files) if equals and "/" not in side and not _path_exists(argument) else (None, argument)
+    )
 
 
-def _path_exists(word: str) -> bool:
+def _path_exists(argument: str) -> bool:
     try:
-        return paths.resolve_in_project(Path(word)).exists()
+        return paths.resolve_in_project(Path(argument)).exists()
     except OSError:  # The argument is too long to be a file name.
         return False
 
 
-def _group_files_by_variant(words: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bool]]:
+def _group_files_by_variant(arguments: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bool]]:
     """Return each variant's files, each mapped to whether a glob pattern matched it. Append errors to `problems`."""
     sides: dict[str, dict[Path, bool]] = {}
     side = DEFAULT_VARIANT_NAME
-    for word in words:
-        name, pattern = split_variant_name_and_files(word)
+    for argument in arguments:
+        name, pattern = split_variant_name_and_files(argument)
         if name == "" or not pattern:
-            problems.append(f"{word!r} is not SIDE=FILES, such as before='a.*'")
+            problems.append(f"{argument!r} is not SIDE=FILES, such as before='a.*'")
             continue
         side = name or side
         path = paths.resolve_in_project(Path(pattern).expanduser() if pattern.startswith("~/") else Path(pattern))
@@ -128,13 +130,13 @@ def _group_into_rounds(recordings: Sequence[RequestRecording]) -> list[RequestRe
     """
     rounds: list[list[RequestRecording]] = []
     since_ns = until_ns = 0
-    for each in sorted(recordings, key=lambda each: each.span_ns):
-        from_ns, to_ns = each.span_ns
+    for test in sorted(recordings, key=lambda test: test.span_ns):
+        from_ns, to_ns = test.span_ns
         # Compare the overlap with the shorter span, because a thread's log may end early.
         if rounds and 2 * (min(to_ns, until_ns) - from_ns) > min(to_ns - from_ns, until_ns - since_ns):
-            rounds[-1].append(each)
+            rounds[-1].append(test)
         else:
-            rounds.append([each])
+            rounds.append([test])
             since_ns = from_ns
         until_ns = max(until_ns, to_ns)
     return [recording.merge_concurrent(group) for group in rounds]

@@ -57,9 +57,9 @@ class NotALog(BadInput):
     """The file is not a log of this tool at all, for example the script that is stored next to the logs."""
 
 
-def build_not_a_log_error(file: Path, head: str, otherwise: str) -> NotALog:
-    """Return the error for a file that begins with `head`. The message gives its known type, or `otherwise`."""
-    return identify_non_log_file(file, head) or NotALog(f"{file} {otherwise}")
+def build_not_a_log_error(file: Path, head: str, fallback_message: str) -> NotALog:
+    """Return the error for a file that begins with `head`. The message gives its type, if that is known."""
+    return identify_non_log_file(file, head) or NotALog(f"{file} {fallback_message}")
 
 
 def identify_non_log_file(file: Path, head: str) -> NotALog | None:
@@ -81,15 +81,15 @@ def read_lines(file: Path, text: TextIO) -> Iterator[str]:
 class LogColumns:
     """A log's columns as text, with lower-case names and indexed by line number. A missing optional column is empty.
 
-    `there` names the columns that the file has. `left_out` counts the skipped rows by reason. `restarts` holds the line
-    numbers of repeated headers, where a new test begins.
+    `present` names the columns that the file has. `left_out` counts the skipped rows by reason.
+    `test_start_lines` holds the line numbers of repeated headers, where a new test begins.
     """
 
     file: Path
     rows: pd.DataFrame
-    there: frozenset[str]
+    present: frozenset[str]
     left_out: Counter[str] = field(default_factory=Counter)
-    restarts: Sequence[int] = ()
+    test_start_lines: Sequence[int] = ()
     remarks: tuple[str, ...] = ()
 
     @property
@@ -102,10 +102,10 @@ class LogColumns:
             return self
         return replace(self, rows=self.rows[~rows], left_out=self.left_out + Counter({reason: int(rows.sum())}))
 
-    def check_not_empty(self, what: str) -> None:
-        """Raise BadInput if no row is left; `what` is the kind of row that was looked for."""
+    def check_not_empty(self, row_kind: str) -> None:
+        """Raise BadInput if no row is left; `row_kind` is the kind of row that was looked for."""
         if self.rows.empty:
-            raise BadInput(f"{self.file} contains no request: no row is {what}")
+            raise BadInput(f"{self.file} contains no request: no row is {row_kind}")
 
     def _convert_column(self, column: str, convert: Callable[[pd.Series[str]], Any]) -> Any:
         """Apply `convert` to a column's categories, or to its rows in batches.
@@ -122,26 +122,27 @@ class LogColumns:
         """Return a mask of the rows whose value in `column` begins with a match of the regular expression."""
         return np.asarray(self._convert_column(column, lambda texts: texts.str.match(pattern)), bool)
 
-    def _reject_rows(self, column: str, wrong: Any, what: str) -> None:
-        """Raise BadInput, quoting the first such row, if any row is marked in the mask `wrong`."""
-        if len(invalid := self.rows[column][np.asarray(wrong)]):
+    def _reject_rows(self, column: str, is_invalid: Any, explanation: str) -> None:
+        """Raise BadInput, quoting the first such row, if any row is marked in the mask `is_invalid`."""
+        if len(invalid := self.rows[column][np.asarray(is_invalid)]):
             more = f" (and in {len(invalid) - 1:,} more)" * (len(invalid) > 1)
-            raise BadInput(f"{self.file}, line {invalid.index[0]}{more}: {column} is {invalid.iloc[0]!r:.40}, {what}")
+            raise BadInput(
+                f"{self.file}, line {invalid.index[0]}{more}: {column} is {invalid.iloc[0]!r:.40}, {explanation}"
+            )
 
-    def numbers(self, column: str) -> npt.NDArray[np.float64]:
+    def parse_numbers(self, column: str) -> npt.NDArray[np.float64]:
         """Return a column as numbers; NaN where a row has none."""
         values = self._convert_column(column, lambda texts: pd.to_numeric(texts.str.replace(",", "."), errors="coerce"))
         return np.asarray(values, np.float64)
 
-    def parse_latencies_ns(self, column: str, *, whole: bool = False) -> npt.NDArray[np.int64]:
+    def parse_latencies_ns(self, column: str, *, integers_only: bool = False) -> npt.NDArray[np.int64]:
         """Convert a column of milliseconds to nanoseconds. Raises BadInput.
 
-        `whole` means that the tool writes only integers, so a value such as 1,234 is rejected instead of being read as
-        a fraction.
+        With `integers_only`, a value such as 1,234 is rejected instead of being read as a fraction.
         """
-        ms = self.numbers(column)
+        ms = self.parse_numbers(column)
         self._reject_rows(column, ~((ms >= 0) & (ms < 20 * _DAY_MS)), "which is not a number of milliseconds")
-        if whole:
+        if integers_only:
             self._reject_rows(column, self.matches(column, r"[1-9]\d*[.,]\d{3}$"), "but must be a plain whole number")
         return (ms * 1e6).round().astype(np.int64)
 
@@ -153,22 +154,22 @@ class LogColumns:
             return dates_ns
         rounded = self.rows[column].str.contains(r"\d[eE]")
         self._reject_rows(column, rounded, "probably rounded by a spreadsheet; import the file that the tool wrote")
-        numbers = self.numbers(column)
+        numbers = self.parse_numbers(column)
         self._reject_rows(column, np.isnan(numbers), "which is not a Unix time")
         unit_ns = guess_unix_time_unit_ns(float(np.median(numbers)))
         self._reject_rows(column, ~(np.abs(numbers * unit_ns / SECOND_NS - 2.3e9) < 2e9), "which is not a Unix time")
         return to_ns(numbers, unit_ns)
 
-    def booleans(self, column: str) -> npt.NDArray[np.bool_]:
+    def parse_booleans(self, column: str) -> npt.NDArray[np.bool_]:
         self._reject_rows(column, ~self.matches(column, "(?i)(true|false)$"), "which is neither true nor false")
         return self.matches(column, "(?i)true")
 
-    def names(self, column: str) -> pd.Categorical[str]:
-        """Return the column that `--by` names as workload names, without credentials or query strings in URLs."""
-        if column not in self.there:
-            raise BadInput(f"--by: {self.file} has no column {column!r}; it has: {', '.join(sorted(self.there))}")
-        codes, words = pd.factorize(self.rows[column])
-        return pd.Categorical([strip_url_secrets(word) or "(none)" for word in words]).take(codes)
+    def parse_workload_names(self, column: str) -> pd.Categorical[str]:
+        """Return the values of the `--by` column as workload names, without credentials or query strings in URLs."""
+        if column not in self.present:
+            raise BadInput(f"--by: {self.file} has no column {column!r}; it has: {', '.join(sorted(self.present))}")
+        codes, values = pd.factorize(self.rows[column])
+        return pd.Categorical([strip_url_secrets(value) or "(none)" for value in values]).take(codes)
 
 
 def _parse_dates_to_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
@@ -192,7 +193,7 @@ class ColumnBuilder:
         self._lines = array("q")
         self._chunks: list[list[pa.Array]] = [[] for _ in names]
         self.left_out: Counter[str] = Counter()
-        self.restarts: list[int] = []
+        self.test_start_lines: list[int] = []
 
     def add(self, row: Sequence[str], line: int) -> None:
         """Append a row. Raises BadInput if the file exceeds the size limit of an import."""
@@ -201,8 +202,8 @@ class ColumnBuilder:
         if len(self._batch) == _BATCH_ROWS:
             self._store_batch()
 
-    def finish(self, there: Iterable[str], missing: Iterable[str] = ()) -> LogColumns:
-        """Return the collected columns. `there` names all columns of the file; `missing` ones are added as empty."""
+    def finish(self, present: Iterable[str], missing: Iterable[str] = ()) -> LogColumns:
+        """Return the collected columns. `present` names all columns of the file; `missing` ones are added as empty."""
         self._store_batch()
         columns: dict[str, Any] = dict.fromkeys(missing, pd.Categorical([""]).take(np.zeros(len(self._lines), np.int8)))
         for name, chunks in zip(self._names, self._chunks, strict=True):
@@ -210,13 +211,13 @@ class ColumnBuilder:
             columns[name] = pd.arrays.ArrowStringArray(column) if name in _MOSTLY_DISTINCT else column.to_pandas().array
             chunks.clear()
         rows = pd.DataFrame(columns, index=np.frombuffer(self._lines, np.int64), copy=False)
-        return LogColumns(self._file, rows, frozenset(filter(None, there)), +self.left_out, self.restarts)
+        return LogColumns(self._file, rows, frozenset(filter(None, present)), +self.left_out, self.test_start_lines)
 
     def _store_batch(self) -> None:
         check_request_limit(len(self._lines), self._file)
-        for place, (name, chunks) in enumerate(zip(self._names, self._chunks, strict=True)):
+        for position, (name, chunks) in enumerate(zip(self._names, self._chunks, strict=True)):
             try:
-                texts = pc.utf8_trim_whitespace(pa.array([row[place] for row in self._batch], pa.large_string()))
+                texts = pc.utf8_trim_whitespace(pa.array([row[position] for row in self._batch], pa.large_string()))
             except UnicodeError as error:  # JSON can escape half of a surrogate pair, which is invalid in UTF-8.
                 raise BadInput(f"{self._file}: {name} contains a character that is not valid Unicode") from error
             chunks.append(texts if name in _MOSTLY_DISTINCT else texts.dictionary_encode())
@@ -234,27 +235,27 @@ def split_csv_line(line: str, separator: str) -> list[str]:
 def read_csv_columns(
     file: Path,
     text: Iterator[str],
-    needed: Sequence[str],
+    required: Sequence[str],
     optional: Sequence[str],
     *,
-    what: str,
-    wanted: tuple[Collection[str], str] | None = None,
-    headless: HeaderlessColumnDetector | None = None,
+    file_kind: str,
+    row_filter: tuple[Collection[str], str] | None = None,
+    detect_headerless: HeaderlessColumnDetector | None = None,
 ) -> LogColumns:
-    """Read the `needed` and `optional` columns of a CSV file. Raises BadInput.
+    """Read the `required` and `optional` columns of a CSV file. Raises BadInput.
 
-    `what` describes the expected kind of file, for error messages. `wanted` is a row filter: the values to keep in the
-    first needed column, and the reason to record for the other rows.
+    `file_kind` describes the expected file, for error messages. `row_filter` holds the values to keep in the first
+    required column, and the reason to record for the other rows.
     """
     head = list(itertools.islice(text, _HEAD_LINES))
-    skipped, separator, header = _find_header(file, head, needed, what, headless)
-    names = [name for name in dict.fromkeys([*needed, *optional]) if name in header]
-    if twice := [name for name in names if header.count(name) > 1]:
-        raise BadInput(f"{file} has two columns called {twice[0]}")
-    places = [header.index(name) for name in names]
-    pick, padding = operator.itemgetter(*places), [""] * len(header)
+    skipped, separator, header = _find_header(file, head, required, file_kind, detect_headerless)
+    names = [name for name in dict.fromkeys([*required, *optional]) if name in header]
+    if duplicated := [name for name in names if header.count(name) > 1]:
+        raise BadInput(f"{file} has two columns called {duplicated[0]}")
+    positions = [header.index(name) for name in names]
+    pick, padding = operator.itemgetter(*positions), [""] * len(header)
     # Editors drop trailing empty cells. A JMeter row must reach `success`, and a k6 row must include its tags.
-    width = max(places if wanted else places[: len(needed)]) + 1
+    width = max(positions if row_filter else positions[: len(required)]) + 1
     reader = csv.reader(itertools.chain(head[skipped:], text), delimiter=separator, skipinitialspace=True)
     columns, short_line = ColumnBuilder(file, names), 0
     try:
@@ -265,15 +266,18 @@ def read_csv_columns(
                 raise BadInput(f"{file}, line {short_line}: the row has fewer columns than the header")
             if len(row) < width:
                 short_line = skipped + reader.line_num
-            elif (first := row[places[0]].strip().lower().lstrip("\ufeff")) == needed[0]:
-                if any((row + padding)[place].strip().lower().lstrip("\ufeff") != header[place] for place in places):
+            elif (first := row[positions[0]].strip().lower().lstrip("\ufeff")) == required[0]:
+                if any(
+                    (row + padding)[position].strip().lower().lstrip("\ufeff") != header[position]
+                    for position in positions
+                ):
                     line = skipped + reader.line_num
                     raise BadInput(f"{file}, line {line}: a test with different columns begins; split the file there")
-                columns.restarts.append(skipped + reader.line_num)
-            elif wanted is None or first in wanted[0]:
+                columns.test_start_lines.append(skipped + reader.line_num)
+            elif row_filter is None or first in row_filter[0]:
                 columns.add(pick(row + padding), skipped + reader.line_num)
             else:
-                columns.left_out[wanted[1]] += 1
+                columns.left_out[row_filter[1]] += 1
     except csv.Error as error:
         raise BadInput(f"{file}, line {skipped + reader.line_num}: {error}") from error
     columns.left_out[TRUNCATED_ROW] += bool(short_line)
@@ -281,19 +285,25 @@ def read_csv_columns(
 
 
 def _find_header(
-    file: Path, head: Sequence[str], needed: Sequence[str], what: str, headless: HeaderlessColumnDetector | None
+    file: Path,
+    head: Sequence[str],
+    required: Sequence[str],
+    file_kind: str,
+    detect_headerless: HeaderlessColumnDetector | None,
 ) -> tuple[int, str, list[str]]:
     """Find the header, and return the number of lines before the data, the separator and the column names."""
-    best: list[str] = []
+    best_match: list[str] = []
     for (number, line), separator in itertools.product(enumerate(head), ",;\t|"):
         names = [name.strip().strip("\"'").strip().lower() for name in line.split(separator)]
-        if set(needed) <= set(names):
+        if set(required) <= set(names):
             return number + 1, separator, names
-        if headless and (known := headless(line, separator)):
+        if detect_headerless and (known := detect_headerless(line, separator)):
             return number, separator, known
-        best = max(best, [name for name in needed if name in names], key=len)
-    if best:
-        lacking = BadInput(f"{file} lacks the column {', '.join(name for name in needed if name not in best)}")
-        other = identify_non_log_file(file, "".join(head)) if len(best) < 2 else None
-        raise other or lacking
-    raise build_not_a_log_error(file, "".join(head), f"is not {what}: it has no header with {', '.join(needed)}")
+        best_match = max(best_match, [name for name in required if name in names], key=len)
+    if best_match:
+        missing_column_error = BadInput(
+            f"{file} lacks the column {', '.join(name for name in required if name not in best_match)}"
+        )
+        wrong_file_error = identify_non_log_file(file, "".join(head)) if len(best_match) < 2 else None
+        raise wrong_file_error or missing_column_error
+    raise build_not_a_log_error(file, "".join(head), f"is not {file_kind}: it has no header with {', '.join(required)}")

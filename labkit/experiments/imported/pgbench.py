@@ -1,4 +1,4 @@
-"""Read the log of `pgbench -l` (see "Per-Transaction Logging" in the pgbench manual).
+"""The reader for the log of `pgbench -l` (see "Per-Transaction Logging" in the pgbench manual).
 
 A line holds the client, the transaction number, the latency in µs, the script, and the end time in seconds and µs. The
 schedule lag follows with -R, and the number of retries with --max-tries; the latency includes both. A failed
@@ -75,7 +75,7 @@ def read_pgbench_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
         return ParsedLog([_build_recording(file, lines, by)], left_out)
     run_of_line = _assign_lines_to_runs(client, number, lines[:, 4] * 1_000_000 + lines[:, 5])
     if not 0 < run_of_line.max() < _MAX_RUNS:
-        raise BadInput(f"{file} has a client's transaction twice; give each run as a file of its own")
+        raise BadInput(f"{file} has a client's transaction twice; put each pgbench run in a separate file")
     runs = [_build_recording(file, lines[run_of_line == run], by) for run in range(run_of_line.max() + 1)]
     return ParsedLog(
         runs, left_out, (f"{sanitize_name(file.name)} has {len(runs)} runs; the time between them is not counted.",)
@@ -200,7 +200,7 @@ def _estimate_sampling_factor(
     """Return N if one in N transactions was logged (--sampling-rate), judging by gaps in the transaction numbers."""
     lines = pd.DataFrame({"client": client, "number": number})
     if lines[~skipped].duplicated().any():
-        raise BadInput(f"{file} has a client's transaction twice; give each run as a file of its own")
-    of_client = lines.groupby("client")["number"]
-    steps = len(lines) - of_client.ngroups
-    return max(1.0, float((of_client.max() - of_client.min()).sum()) / steps) if steps else 1.0
+        raise BadInput(f"{file} has a client's transaction twice; put each pgbench run in a separate file")
+    numbers_by_client = lines.groupby("client")["number"]
+    steps = len(lines) - numbers_by_client.ngroups
+    return max(1.0, float((numbers_by_client.max() - numbers_by_client.min()).sum()) / steps) if steps else 1.0

@@ -38,9 +38,9 @@ class RequestRecording:
     errors_recorded: bool = True
     doubts: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
-    from_ns: int | None = None  # This is the end of the warm-up, if there was one.
+    from_ns: int | None = None  # The end of the warm-up, if there was one.
     undecided: Mapping[str, str] = field(default_factory=dict)
-    clients: pd.DataFrame | None = None  # For pgbench, this holds each client's last transaction.
+    clients: pd.DataFrame | None = None  # For pgbench: each client's last transaction.
 
     def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> RequestRecording:
         """Return a copy with a warning.
@@ -98,15 +98,17 @@ def build_request_rows(
     """Build the `rows` of a `RequestRecording`. An optional argument may be a column, or one value for all rows."""
     numbers = {"end_ns": end_ns, "latency_ns": latency_ns, "wait_ns": wait_ns}
     rows = pd.DataFrame({name: np.asarray(column, dtype=np.int64) for name, column in numbers.items()})
-    for name, given in {"workload": workload, "state": state, "error": error}.items():
-        codes, words = (np.zeros(len(rows), int), [given]) if isinstance(given, str) else pd.factorize(pd.Series(given))
-        rows[name] = pd.Categorical([sanitize_name(word) for word in words]).take(codes)
+    for name, values in {"workload": workload, "state": state, "error": error}.items():
+        codes, names = (
+            (np.zeros(len(rows), int), [values]) if isinstance(values, str) else pd.factorize(pd.Series(values))
+        )
+        rows[name] = pd.Categorical([sanitize_name(text) for text in names]).take(codes)
     return rows
 
 
-def sanitize_name(word: object) -> str:
+def sanitize_name(value: object) -> str:
     """Reduce untrusted text to one line of printable characters, which is safe to store in a run."""
-    return escape_controls(" ".join(str(word).split()), keep="")
+    return escape_controls(" ".join(str(value).split()), keep="")
 
 
 def find_overlong_names(names: Sequence[str]) -> list[str]:
@@ -122,27 +124,27 @@ def detect_coarse_clock_resolution_ns(time_ns: np.typing.NDArray[np.int64]) -> i
     return int(np.gcd.reduce(np.diff(times))) or SECOND_NS
 
 
-def check_request_limit(count: int, what: object) -> None:
+def check_request_limit(count: int, source: object) -> None:
     """Raise BadInput if `count` exceeds the maximum number of requests in an import."""
     if count > MAX_REQUESTS:
-        raise BadInput(f"{what}: more than {MAX_REQUESTS:,} requests, the limit for an import; import a subset")
+        raise BadInput(f"{source}: more than {MAX_REQUESTS:,} requests, the limit for an import; import a subset")
 
 
 def merge_concurrent(recordings: Sequence[RequestRecording]) -> RequestRecording:
     """Merge recordings that several threads or machines made at the same time."""
     if len(recordings) == 1:
         return recordings[0]
-    rows = pd.concat([each.rows for each in recordings], ignore_index=True)
-    clients = [each.clients for each in recordings if each.clients is not None]
+    rows = pd.concat([recording.rows for recording in recordings], ignore_index=True)
+    clients = [recording.clients for recording in recordings if recording.clients is not None]
     return RequestRecording(
         rows.astype(dict.fromkeys(("workload", "state", "error"), "category")),
-        files=tuple(name for each in recordings for name in each.files),
-        tick_ns=max(each.tick_ns for each in recordings),
-        one_in=sum(each.one_in * len(each.rows) for each in recordings) / len(rows),
-        paced=any(each.paced for each in recordings),
-        errors_recorded=all(each.errors_recorded for each in recordings),
-        doubts=tuple(dict.fromkeys(text for each in recordings for text in each.doubts)),
-        remarks=tuple(dict.fromkeys(text for each in recordings for text in each.remarks)),
-        undecided={figure: why for each in recordings for figure, why in each.undecided.items()},
+        files=tuple(name for recording in recordings for name in recording.files),
+        tick_ns=max(recording.tick_ns for recording in recordings),
+        one_in=sum(recording.one_in * len(recording.rows) for recording in recordings) / len(rows),
+        paced=any(recording.paced for recording in recordings),
+        errors_recorded=all(recording.errors_recorded for recording in recordings),
+        doubts=tuple(dict.fromkeys(text for recording in recordings for text in recording.doubts)),
+        remarks=tuple(dict.fromkeys(text for recording in recordings for text in recording.remarks)),
+        undecided={metric: reason for recording in recordings for metric, reason in recording.undecided.items()},
         clients=pd.concat(clients) if clients else None,
     )

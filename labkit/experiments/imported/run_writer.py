@@ -42,7 +42,7 @@ _MAX_DURATION_S = 400 * 86_400
 _MIN_PAUSE_SHARE = 0.1
 """A pause causes a warning only if it exceeds this fraction of the recording's duration."""
 _MIN_PAUSE_GAPS = 50
-"""A pause of this many times the mean gap between requests does not occur by chance."""
+"""A gap between requests counts as a pause if it is this many times the mean gap, which chance cannot explain."""
 
 RecordingsByRound = Mapping[int, RequestRecording]
 """One variant's recordings by round number. Rounds with the same number are paired across variants."""
@@ -57,7 +57,7 @@ class RecordingSegment:
     side: str
     workload: str
     round: int
-    of: RequestRecording
+    recording: RequestRecording
     rows: pd.DataFrame
     from_ns: int
     to_ns: int
@@ -67,9 +67,9 @@ class RecordingSegment:
 
 def split_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[RecordingSegment]:
     """Return the segments of all variants, ordered by variant, workload and round."""
-    uncut = [sorted(rounds) for rounds in sides.values() if len(rounds) >= MIN_ROUNDS]
+    unsplit_rounds = [sorted(rounds) for rounds in sides.values() if len(rounds) >= MIN_ROUNDS]
     # Number the time windows like the rounds of an unsplit variant, so that windows and rounds can be paired.
-    numbers = max(uncut, key=len, default=list(range(SEGMENTS)))
+    numbers = max(unsplit_rounds, key=len, default=list(range(SEGMENTS)))
     return [
         segment for side, rounds in sides.items() for segment in _split_variant_into_segments(side, rounds, numbers)
     ]
@@ -81,13 +81,13 @@ def _split_variant_into_segments(
     recordings = [rounds[number] for number in sorted(rounds)]
     shares = [len(part) for part in np.array_split(numbers, len(recordings))]
     edges = [
-        _compute_interval_edges(each, max(1, min(share, len(each.rows) // MIN_REQUESTS_PER_WINDOW)))
-        for each, share in zip(recordings, shares, strict=True)
+        _compute_interval_edges(recording, max(1, min(share, len(recording.rows) // MIN_REQUESTS_PER_WINDOW)))
+        for recording, share in zip(recordings, shares, strict=True)
     ]
-    cut = len(rounds) < MIN_ROUNDS <= sum(len(each) - 1 for each in edges)
+    cut = len(rounds) < MIN_ROUNDS <= sum(len(limits) - 1 for limits in edges)
     if not cut:
-        edges, numbers = [_compute_interval_edges(each, 1) for each in recordings], sorted(rounds)
-    parts = [dict(list(each.rows.groupby("workload", observed=True, sort=False))) for each in recordings]
+        edges, numbers = [_compute_interval_edges(recording, 1) for recording in recordings], sorted(rounds)
+    parts = [dict(list(test.rows.groupby("workload", observed=True, sort=False))) for test in recordings]
     for workload in dict.fromkeys(name for part in parts for name in part):
         segments, slices, number = [], [], iter(numbers)
         for recording, part, limits in zip(recordings, parts, edges, strict=True):
@@ -105,7 +105,7 @@ def _split_variant_into_segments(
                     )
                 )
         factor = max(widening_factor(figure, len(segments)) for figure in np.hstack(slices)) if cut else 1.0
-        yield from (replace(each, widened_by=min(20.0, math.ceil(100 * factor) / 100)) for each in segments)
+        yield from (replace(segment, widened_by=min(20.0, math.ceil(100 * factor) / 100)) for segment in segments)
 
 
 def _compute_interval_edges(recording: RequestRecording, parts: int) -> IntervalEdgesNs:
@@ -136,26 +136,29 @@ def store_run(
 
     `left_out` counts the log rows that were skipped, by reason. Raises BadInput, in which case no run is left behind.
     """
-    given = _count_requests(sides)
+    original_count = _count_requests(sides)
     sides = _trim_and_validate(sides, warmup_s)
-    left_out = (left_out or Counter[str]()) + Counter({"in the warm-up": given - _count_requests(sides)})
-    stretches = split_into_segments(sides)
-    zero_ns = min(each.from_ns for each in stretches)
+    left_out = (left_out or Counter[str]()) + Counter({"in the warm-up": original_count - _count_requests(sides)})
+    segments = split_into_segments(sides)
+    zero_ns = min(segment.from_ns for segment in segments)
     first, *others = sides
-    compared = [
+    comparisons = [
         Comparison(arm=side, against=first, differs=[SettingDifference(thing="side", before=first, after=side)])
         for side in others
     ]
-    pauses = {id(each): _warn_of_long_pause(side, each) for side, rounds in sides.items() for each in rounds.values()}
+    pauses = {id(test): _warn_of_long_pause(side, test) for side, rounds in sides.items() for test in rounds.values()}
     parameters = {"tool": tool, "warmup_s": float(warmup_s)}
     run = RunStore(paths.runs_folder()).create(
-        IMPORTED, parameters, comparisons=compared, versions={"labkit": __version__}
+        IMPORTED, parameters, comparisons=comparisons, versions={"labkit": __version__}
     )
     try:
         with run.driven() if files.HAS_LOCKS else contextlib.nullcontext():  # An import needs no file locks.
-            blocks = [_build_block(number, each, zero_ns, pauses[id(each.of)]) for number, each in enumerate(stretches)]
-            for block, each in zip(blocks, stretches, strict=True):
-                _write_requests(run, block.block, each.rows, zero_ns)
+            blocks = [
+                _build_block(number, segment, zero_ns, pauses[id(segment.recording)])
+                for number, segment in enumerate(segments)
+            ]
+            for block, segment in zip(blocks, segments, strict=True):
+                _write_requests(run, block.block, segment.rows, zero_ns)
             blocks[0].remarks.insert(0, _describe_row_counts(_count_requests(sides), left_out))
             run.update(blocks=blocks)
             run.mark("complete")
@@ -166,7 +169,7 @@ def store_run(
 
 
 def _count_requests(sides: Mapping[str, RecordingsByRound]) -> int:
-    return sum(len(each.rows) for rounds in sides.values() for each in rounds.values())
+    return sum(len(recording.rows) for rounds in sides.values() for recording in rounds.values())
 
 
 def _describe_row_counts(counted: int, left_out: Counter[str]) -> str:
@@ -189,7 +192,7 @@ def discard_run(run: Run) -> None:
 def check_import_limits(sides: int, workloads: int, rounds: int) -> None:
     """Raise BadInput if there are too many variants, workloads or blocks. `rounds` is the total of all variants."""
     counts = {"sides": (sides, MAX_VARIANTS), "workloads": (workloads, MAX_WORKLOADS)}
-    problems = [f"there are {n:,} {what}; the limit is {limit}" for what, (n, limit) in counts.items() if n > limit]
+    problems = [f"there are {n:,} {noun}; the limit is {limit}" for noun, (n, limit) in counts.items() if n > limit]
     if not problems and (n := rounds * workloads) > MAX_BLOCKS:
         problems.append(f"there are {n:,} rounds of all sides and workloads together; the limit is {MAX_BLOCKS:,}")
     if problems:
@@ -200,17 +203,17 @@ def _trim_and_validate(sides: Mapping[str, RecordingsByRound], warmup_s: float) 
     """Return the recordings without their warm-up. Raises BadInput listing those that are unusable."""
     if isinstance(warmup_s, bool) or not isinstance(warmup_s, int | float) or not 0 <= warmup_s < _MAX_DURATION_S:
         raise BadInput(f"the warm-up is {warmup_s!r}; specify 0 or more seconds")
-    recordings = [each for rounds in sides.values() for each in rounds.values()]
-    workloads = list({str(name): None for each in recordings for name in each.rows["workload"].unique()})
+    recordings = [recording for rounds in sides.values() for recording in rounds.values()]
+    workloads = list({str(name): None for recording in recordings for name in recording.rows["workload"].unique()})
     check_request_limit(_count_requests(sides), "all sides together")
     check_import_limits(len(sides), len(workloads), len(recordings))
     problems, trimmed = find_overlong_names([*sides, *workloads]), {}
     for side, rounds in sides.items():
-        trimmed[side] = {number: each.without_warmup(warmup_s) for number, each in rounds.items()}
-        for number, each in trimmed[side].items():
-            where = each.files[0] if each.files else f"side {side}, round {number + 1}"
-            if why := _explain_if_unusable(each, warmup_s):
-                problems.append(f"{where}: {why}")
+        trimmed[side] = {number: recording.without_warmup(warmup_s) for number, recording in rounds.items()}
+        for number, recording in trimmed[side].items():
+            source = recording.files[0] if recording.files else f"side {side}, round {number + 1}"
+            if reason := _explain_if_unusable(recording, warmup_s):
+                problems.append(f"{source}: {reason}")
     if problems:
         raise BadInput(problems[:20], subject="requests")
     return dict(trimmed)
@@ -253,33 +256,33 @@ def _warn_of_long_pause(side: str, recording: RequestRecording) -> list[str]:
     return [f"No request{of_side} ended for {math.floor(gaps.max() / SECOND_NS):,} s: that counts as measured time"]
 
 
-def _build_block(number: int, stretch: RecordingSegment, zero_ns: int, pause: list[str]) -> ImportedBlock:
-    rows, recording = stretch.rows, stretch.of
+def _build_block(number: int, segment: RecordingSegment, zero_ns: int, pause_warnings: list[str]) -> ImportedBlock:
+    rows, recording = segment.rows, segment.recording
     failed = rows[rows["state"] != ""].groupby("state", observed=True)["error"]
     states = {str(state): int(n) for state, n in failed.size().items()}
-    where = recording.files[0] if len(recording.files) == 1 else stretch.side
+    source = recording.files[0] if len(recording.files) == 1 else segment.side
     return ImportedBlock(
         block=number,
-        workload=stretch.workload,
-        arm=stretch.side,
-        round=stretch.round,
-        from_ns=stretch.from_ns - zero_ns,
-        warm_until_ns=stretch.from_ns - zero_ns,
-        to_ns=stretch.to_ns - zero_ns,
+        workload=segment.workload,
+        arm=segment.side,
+        round=segment.round,
+        from_ns=segment.from_ns - zero_ns,
+        warm_until_ns=segment.from_ns - zero_ns,
+        to_ns=segment.to_ns - zero_ns,
         requests=len(rows),
         measured=len(rows) - states.get(DROPPED, 0),
         dropped=states.get(DROPPED, 0),
         sqlstates=states,
-        problems={str(state): f"{where}: {message:.200}" for state, message in failed.first().items() if message},
+        problems={str(state): f"{source}: {message:.200}" for state, message in failed.first().items() if message},
         files=list(recording.files),
-        cut=stretch.cut,
-        widened_by=stretch.widened_by,
+        cut=segment.cut,
+        widened_by=segment.widened_by,
         one_in=recording.one_in,
         paced=recording.paced,
         waits_recorded=bool(len(rows) and rows["wait_ns"].max() != UNKNOWN_NS),
         errors_recorded=recording.errors_recorded,
         undecided=dict(recording.undecided),
-        doubts=[*recording.doubts, *pause],
+        doubts=[*recording.doubts, *pause_warnings],
         remarks=[*recording.remarks, *_build_coarse_clock_remarks(recording)],
     )
 

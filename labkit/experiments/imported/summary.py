@@ -28,30 +28,32 @@ _MEASURES: dict[str, tuple[str, BetterDirection]] = {
     "p99_ms": (_P99, "less"),
 }
 _NOUNS = {_RATE: "throughput", _MEAN: "mean latency", _P50: "median latency", _P99: "p99 latency"}
-_AnswerTexts = tuple[str, str, str]
+_SummaryTexts = tuple[str, str, str]
 """The fields `says`, `adds` and `short` of an `Answer`."""
 
 
 def summarize_run(run: Run) -> Answer:
     """Summarize the run. If several variants are compared, the first is the baseline."""
     return (
-        read_load_summary.inconclusive_on_failure(_build_answer)(run)
+        read_load_summary.inconclusive_on_failure(_build_summary)(run)
         if compare.comparisons(run)
-        else _build_answer(run)
+        else _build_summary(run)
     )
 
 
-def _build_answer(run: Run) -> Answer:
+def _build_summary(run: Run) -> Answer:
     all_blocks = list_imported_blocks(run)
-    first, *others = dict.fromkeys(block.arm for block in all_blocks)
-    changed = list(_build_change_rows(run)) if others else []
-    rows = [row for _, row in changed] if others else list(_build_single_variant_rows(run))
-    sides = group_by(changed, lambda pair: pair[0]).values()
+    baseline, *others = dict.fromkeys(block.arm for block in all_blocks)
+    changes = list(_build_change_rows(run)) if others else []
+    rows = [row for _, row in changes] if others else list(_build_single_variant_rows(run))
+    sides = group_by(changes, lambda pair: pair[0]).values()
     offered = [offered_rates.find_offered_load_rows([row for _, row in side], all_blocks) for side in sides]
-    undeciding = [row for side in offered for row in side.undeciding]
-    other_loads = [row for side in offered for row in side.other_loads]
+    offered_rate_rows = [row for side in offered for row in side.undeciding]
+    different_load_rows = [row for side in offered for row in side.other_loads]
     says, adds, short = (
-        _describe_differences(rows, first, undeciding, other_loads) if others else _describe_single_variant(run)
+        _describe_differences(rows, baseline, offered_rate_rows, different_load_rows)
+        if others
+        else _describe_single_variant(run)
     )
     rounds = len({block.round for block in all_blocks})
     # If there are too many rows, prefer significant changes, then the median. The mean is dropped first.
@@ -59,7 +61,7 @@ def _build_answer(run: Run) -> Answer:
         : paired_changes.MAX_SUMMARY_ROWS
     ]
     return Answer(
-        question=f"Does {others[0] if len(others) == 1 else 'a side'} differ from {first}?"
+        question=f"Does {others[0] if len(others) == 1 else 'a side'} differ from {baseline}?"
         if others
         else "How fast were these requests?",
         says=says,
@@ -68,8 +70,8 @@ def _build_answer(run: Run) -> Answer:
         setup=f"{run.parameter('tool', str)}, "
         f"{format_quantity(rounds, 'piece' if all(b.cut for b in all_blocks) else 'round')}",
         rows=tuple(row for row in rows if row in kept),
-        sides=(first, others[0] if len(others) == 1 else "other") if others else ("", ""),
-        doubts=tuple(_build_summary_warnings(run, other_loads)),
+        sides=(baseline, others[0] if len(others) == 1 else "other") if others else ("", ""),
+        doubts=tuple(_build_summary_warnings(run, different_load_rows)),
         next=(_build_precision_follow_up(all_blocks),),
         notes=tuple(_build_summary_notes(all_blocks)),
     )
@@ -77,12 +79,10 @@ def _build_answer(run: Run) -> Answer:
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Plot the changes with their confidence intervals, or the latency percentiles if nothing is compared."""
-    run_answer = summarize_run(run)
-    if any(row.change is not None for row in run_answer.rows):
+    summary = summarize_run(run)
+    if any(row.change is not None for row in summary.rows):
         return ChangeChart(
-            run_answer.rows,
-            run_answer.sides,
-            "piece" if all(block.cut for block in list_imported_blocks(run)) else "round",
+            summary.rows, summary.sides, "piece" if all(block.cut for block in list_imported_blocks(run)) else "round"
         )
     loads = list(iter_rows(frames.headline(run)))[: paired_changes.MAX_SUMMARY_ROWS]
     bars = [
@@ -96,10 +96,10 @@ def build_summary_chart(run: Run) -> Chart | None:
     return BarChart("Latency, ms", bars)
 
 
-def _build_load_label(run: Run, workload: str, side: str, *, sides_from: int = 2) -> str:
+def _build_load_label(run: Run, workload: str, side: str, *, min_sides: int = 2) -> str:
     """Return the shortest label that distinguishes this workload and variant (`side`) from the others in the run."""
-    several = len({block.arm for block in list_imported_blocks(run)}) >= sides_from
-    return ", ".join([side] * several + [workload] * (workload != DEFAULT_WORKLOAD or not several))
+    show_side = len({block.arm for block in list_imported_blocks(run)}) >= min_sides
+    return ", ".join([side] * show_side + [workload] * (workload != DEFAULT_WORKLOAD or not show_side))
 
 
 def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
@@ -111,7 +111,7 @@ def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
                 filter_rows(rounds, workload=comparison.workload), comparison.arm, comparison.against, metric
             )
             row = paired_changes.build_paired_row(
-                _build_load_label(run, comparison.workload, comparison.arm, sides_from=3), measure, better, *pairs
+                _build_load_label(run, comparison.workload, comparison.arm, min_sides=3), measure, better, *pairs
             )
             low, high = comparison.relative_low, comparison.relative_high
             if low < -0.9 and high > 9:  # A CI from 0.1 to 10 times the baseline is too wide to be useful.
@@ -135,7 +135,7 @@ def _build_single_variant_rows(run: Run) -> Iterator[KeyFigure]:
             )
 
 
-def _describe_single_variant(run: Run) -> _AnswerTexts:
+def _describe_single_variant(run: Run) -> _SummaryTexts:
     loads = frames.headline(run)
     rate = f"{formatting.format_number(float(loads['requests_per_s'].sum()))} requests a second"
     if loads["p99_ms"].isna().all():
@@ -146,72 +146,75 @@ def _describe_single_variant(run: Run) -> _AnswerTexts:
 
 
 def _describe_differences(
-    rows: Sequence[KeyFigure], first: str, undeciding: Sequence[KeyFigure], other_loads: Sequence[KeyFigure]
-) -> _AnswerTexts:
+    rows: Sequence[KeyFigure],
+    baseline: str,
+    offered_rate_rows: Sequence[KeyFigure],
+    different_load_rows: Sequence[KeyFigure],
+) -> _SummaryTexts:
     """Describe how the variants differ, judged by throughput or median latency, whichever changed more.
 
     Only these two metrics are tested, because testing all four would give too many false positives.
     """
     if not rows:
         return "Inconclusive.", "The inputs have no workload and round in common.", "nothing compared"
-    with_interval = [row for row in rows if row.low is not None and row not in undeciding]
+    with_interval = [row for row in rows if row.low is not None and row not in offered_rate_rows]
     latency_measure = _P50 if any(row.measure == _P50 for row in with_interval) else _MEAN
-    deciding = [row for row in with_interval if row.measure in (_RATE, latency_measure)]
-    if not deciding:
+    tested_rows = [row for row in with_interval if row.measure in (_RATE, latency_measure)]
+    if not tested_rows:
         rounds = min(len(row.rounds) for row in rows if row.measure == _RATE)
-        unequal = "The rounds vary too much, or not at all: there is no useful confidence interval."
+        no_interval_reason = "The rounds vary too much, or not at all: there is no useful confidence interval."
         return (
             "Inconclusive.",
-            paired_changes.explain_no_interval(rounds) if rounds < intervals.MIN_ROUNDS else unequal,
+            paired_changes.explain_no_interval(rounds) if rounds < intervals.MIN_ROUNDS else no_interval_reason,
             "inconclusive",
         )
     significant = sorted(
-        (row for row in deciding if row.shows != "nothing"), key=lambda row: -abs(math.log1p(row.change or 0))
+        (row for row in tested_rows if row.shows != "nothing"), key=lambda row: -abs(math.log1p(row.change or 0))
     )
     if not significant:
-        reported = [row for row in deciding if row.measure == latency_measure] or deciding
-        max_change, where = (
-            max(max(abs(row.low or 0), abs(row.high or 0)) for row in reported),
-            f"in {_NOUNS[reported[0].measure]}",
-        )
+        reported = [row for row in tested_rows if row.measure == latency_measure] or tested_rows
+        max_change = max(max(abs(row.low or 0), abs(row.high or 0)) for row in reported)
+        where = f"in {_NOUNS[reported[0].measure]}"
         says, adds, short = paired_changes.describe_no_effect("difference", reported, max_change, where, f" {where}")
-        tails = [row for row in with_interval if row.measure == _P99 and row.shows != "nothing"]
-        if other := next(iter([*tails, *other_loads]), None):
-            short = f"only {_describe_change(other)}" if tails else f"no significant difference {where}"
+        p99_rows = [row for row in with_interval if row.measure == _P99 and row.shows != "nothing"]
+        if other := next(iter([*p99_rows, *different_load_rows]), None):
+            short = f"only {_describe_change(other)}" if p99_rows else f"no significant difference {where}"
             return f"No significant difference {where}.", f"But it has {_describe_change(other)}.", short
         return says, adds, short
-    best = next((row for row in significant if _is_significant_after_correction(row, among=len(deciding))), None)
+    best = next(
+        (row for row in significant if _is_significant_after_correction(row, comparisons=len(tested_rows))), None
+    )
     if best is None:
-        chance = f"That may be chance, as {len(deciding)} figures were compared."
+        chance = f"That may be chance, as {len(tested_rows)} figures were compared."
         return f"Perhaps: {_describe_change(significant[0])}.", chance, f"perhaps {_describe_change(significant[0])}"
-    tails = [row for row in with_interval if row.measure == _P99]
-    related = [row for row in (*significant, *other_loads, *tails) if row.label == best.label]
+    p99_rows = [row for row in with_interval if row.measure == _P99]
+    related = [row for row in (*significant, *different_load_rows, *p99_rows) if row.label == best.label]
     second = next((row for row in related if row.shows != "nothing" and row is not best), None)
     return (
         f"Yes: {_describe_change(best)}.",
-        f"It also has {_describe_change(second, named=False)}." if second else "",
-        f"{_describe_change(best)} against {first}",
+        f"It also has {_describe_change(second, with_label=False)}." if second else "",
+        f"{_describe_change(best)} against {baseline}",
     )
 
 
-def _is_significant_after_correction(row: KeyFigure, among: int) -> bool:
-    """Return whether the change stays significant after a Bonferroni correction for `among` comparisons."""
-    middle, high = math.log1p(row.change or 0), math.log1p(row.high or 0)
-    return abs(middle) > (high - middle) * intervals.bonferroni_factor(among, len(row.rounds))
+def _is_significant_after_correction(row: KeyFigure, comparisons: int) -> bool:
+    """Return whether the change stays significant after a Bonferroni correction for that many comparisons."""
+    estimate, high = math.log1p(row.change or 0), math.log1p(row.high or 0)
+    return abs(estimate) > (high - estimate) * intervals.bonferroni_factor(comparisons, len(row.rounds))
 
 
-def _describe_change(row: KeyFigure, *, named: bool = True) -> str:
+def _describe_change(row: KeyFigure, *, with_label: bool = True) -> str:
     """Describe a change, such as `12 % lower throughput` or `6.3 times the median latency for login`."""
     change, noun = row.change or 0.0, _NOUNS[row.measure]
     text = f"{formatting.format_abs_percent(change)} % {'higher' if change > 0 else 'lower'} {noun}"
     if change >= 1:
         text = f"{formatting.format_two_significant_digits(1 + change)} times the {noun}"
-    return f"{text} for {row.label}" if named and row.label != DEFAULT_WORKLOAD else text
+    return f"{text} for {row.label}" if with_label and row.label != DEFAULT_WORKLOAD else text
 
 
-def _build_summary_warnings(run: Run, other_loads: Sequence[KeyFigure]) -> Iterator[Caveat]:
+def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) -> Iterator[Caveat]:
     all_blocks = list_imported_blocks(run)
-    if other_loads and not frames.validity(run):  # Failed requests would also lower the throughput.
+    if different_load_rows and not frames.validity(run):  # Failed requests would also lower the throughput.
         yield offered_rates.DIFFERENT_LOADS_WARNING
     for phrase in dict.fromkeys(phrase for block in all_blocks for phrase in block.doubts):
         yield Caveat(phrase=phrase, tag="see the log")

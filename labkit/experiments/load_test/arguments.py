@@ -128,7 +128,7 @@ class ValidatedLoadTest:
 
 @dataclass(frozen=True)
 class PrimaryWithFailover(ServingNodes):
-    """A target that follows the primary: a broken connection also tries the `standbys`, as libpq does."""
+    """A target that finds the new primary after a failover: reconnects also try the `standbys`, as in libpq."""
 
     standbys: Sequence[Node] = ()
 
@@ -216,7 +216,7 @@ def _resolve_targets(
     targets = {}
     if isinstance(on, Mapping) and not on:
         problems.append("on: the dict names no target")
-    for name, chosen in on.items() if isinstance(on, Mapping) else [(None, on)]:
+    for name, selection in on.items() if isinstance(on, Mapping) else [(None, on)]:
         is_name = (
             isinstance(name, str) and 0 < len(name.strip()) <= _MAX_NAME_LENGTH and escape_controls(name, "") == name
         )
@@ -225,37 +225,37 @@ def _resolve_targets(
                 f"on: {name!r:.60} is not a target name; use a string of 1 to {_MAX_NAME_LENGTH} characters"
             )
         try:
-            nodes = _resolve_nodes(cluster, roles, chosen)
+            nodes = _resolve_nodes(cluster, roles, selection)
         except BadInput as error:
             problems += [f"on: {problem}" for problem in error.problems]
         else:
-            group = _NODE_GROUPS.get(chosen) if isinstance(chosen, str) else None
+            group = _NODE_GROUPS.get(selection) if isinstance(selection, str) else None
             targets[str(name) if is_name else group or "+".join(node.name for node in nodes)] = nodes
     return targets
 
 
-def _resolve_nodes(cluster: Cluster, roles: Mapping[str, Role | None], chosen: object) -> list[Node]:
+def _resolve_nodes(cluster: Cluster, roles: Mapping[str, Role | None], selection: object) -> list[Node]:
     """Resolve one target to its running nodes. Raises BadInput."""
-    state = ", ".join(
+    role_summary = ", ".join(
         f"{name} is {'the primary' if role == 'primary' else 'a replica' if role else 'down'}"
         for name, role in roles.items()
     )
-    if isinstance(chosen, str) and chosen in _NODE_GROUPS:
-        wanted = {"primary": ["primary"], "replicas": ["replica"], "all": ["primary", "replica"]}[chosen]
-        nodes = [node for node in cluster.nodes if roles[node.name] in wanted]
-        if not nodes or (chosen == "primary" and len(nodes) > 1):
-            raise BadInput(f"{chosen!r} matches {len(nodes) or 'no'} running nodes: {state}")
+    if isinstance(selection, str) and selection in _NODE_GROUPS:
+        wanted_roles = {"primary": ["primary"], "replicas": ["replica"], "all": ["primary", "replica"]}[selection]
+        nodes = [node for node in cluster.nodes if roles[node.name] in wanted_roles]
+        if not nodes or (selection == "primary" and len(nodes) > 1):
+            raise BadInput(f"{selection!r} matches {len(nodes) or 'no'} running nodes: {role_summary}")
         return nodes
     nodes = []
-    for each in chosen if isinstance(chosen, list | tuple) and chosen else [chosen]:
+    for item in selection if isinstance(selection, list | tuple) and selection else [selection]:
         node = None
         with contextlib.suppress(ClusterError, BadInput):
-            node = cluster.node(each) if isinstance(each, str | Node) else None
+            node = cluster.node(item) if isinstance(item, str | Node) else None
         if node is None:
-            choices = ", ".join([*map(repr, _NODE_GROUPS), *(each.name for each in cluster.nodes)])
-            raise BadInput(f"{each!r:.60} is not a target; use {choices}, a list of nodes, or a dict of these")
+            choices = ", ".join([*map(repr, _NODE_GROUPS), *(member.name for member in cluster.nodes)])
+            raise BadInput(f"{item!r:.60} is not a target; use {choices}, a list of nodes, or a dict of these")
         if roles[node.name] is None:
-            raise BadInput(f"{node.name} does not respond: {state}")
+            raise BadInput(f"{node.name} does not respond: {role_summary}")
         nodes.append(node)
     return list(dict.fromkeys(nodes))
 

@@ -29,7 +29,7 @@ from labkit.experiments.read_load import ReadLoad, start_measurement
 from labkit.experiments.run_setup import run_on_existing_cluster, save_logs
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
-from labkit.loadgen.workloads import create_workload as read_workload
+from labkit.loadgen.workloads import create_workload
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
 from labkit.results import labels, layout
@@ -80,8 +80,10 @@ def load_test(
     request = validate_load_test(cluster, workload, on, arguments, in_background=False)
     p, targets = request.options, len(request.serving)
     interleaved_s = (p.warmup_s + p.interleaved_duration_s) * (p.interleaves and targets > 1)
-    where = on if isinstance(on, str) else p.on
-    bar = Progress(f"{p.asked[0]} on {where}", targets * (p.duration_s + p.rounds * p.warmup_s + interleaved_s), "s")
+    target_names = on if isinstance(on, str) else p.on
+    bar = Progress(
+        f"{p.asked[0]} on {target_names}", targets * (p.duration_s + p.rounds * p.warmup_s + interleaved_s), "s"
+    )
     with _open_load_session(request, bar) as load, bar:
         _run_load_rounds(load, request)
     return load.run
@@ -143,9 +145,8 @@ class BackgroundLoad:
         if self._run is not None:
             raise LoadError("this background load has already run: call labkit.background_load again")
         with contextlib.ExitStack() as stack:
-            load = stack.enter_context(
-                _open_load_session(self._request, Progress("", 0, "s"))
-            )  # Hide the progress bar.
+            hidden_bar = Progress("", 0, "s")
+            load = stack.enter_context(_open_load_session(self._request, hidden_bar))
             stack.enter_context(_run_load_in_thread(load, self._request))
             self._run, self._exit_stack = load.run, stack.pop_all()
         # `atexit` would be too late: its functions run only after Python has waited for the load generator's pool.
@@ -244,11 +245,11 @@ def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: Datas
         run.update(dataset=request.seeded)
         if request.executor is None:
             precompute_user_keys(data, "ids" if p.workload == names.GET_USER else "names")
-        return read_workload(p.workload, data, hit_ratio=p.hit_ratio)
+        return create_workload(p.workload, data, hit_ratio=p.hit_ratio)
     inserts = InsertWorkload(p.rows_per_tx, p.payload_bytes, load=run.path.name)
-    (primary, *_), *_ = (each.nodes for each in request.serving.values())
+    (primary, *_), *_ = (target.nodes for target in request.serving.values())
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
-        print_notice(f"writes on {primary.name}, to the table {inserts.table}, which is not dropped afterwards")
+        print_notice(f"writing on {primary.name} to the table {inserts.table}, which is not dropped afterwards")
     run.note(
         InsertTarget(
             table=inserts.table, load=inserts.load, system_identifier=write_load.ensure_insert_table(primary, inserts)

@@ -21,7 +21,7 @@ from labkit.results.run_selection import RunReference, open_run
 from labkit.results.schema.events import InsertTarget
 
 _REPLAY_TIMEOUT_S, _TORN_RECORD_WAIT_S = 10.0, 1.0
-_WAITS_FOR_WAL = """
+_REPLAY_WAITS_FOR_WAL_SQL = """
 SELECT FROM pg_stat_activity
 WHERE backend_type = 'startup' AND wait_event IN ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval')"""
 
@@ -75,23 +75,23 @@ def audit(run: RunReference, on: Node | Cluster) -> RowAudit:
     """
     run = open_run(run)
     node = on.primary() if isinstance(on, Cluster) else on
-    inserting = next(iter(run.events_of(InsertTarget)), None)
+    insert_target = next(iter(run.events_of(InsertTarget)), None)
     problems = (
         [] if isinstance(node, Node) else [f"on: {on!r:.60} is not a node; use one such as `cluster.node('pg2')`"]
     )
-    if inserting is None:
+    if insert_target is None:
         problems.append(f"run: {run.id} is not a load test with the workload 'insert', which records its keys")
     elif run.state == "running":
         problems.append("run: the load is still running; audit it after its with-block")
-    if problems or inserting is None:
+    if problems or insert_target is None:
         raise BadInput(problems, subject="arguments")
     with node.session() as connection:
-        if sql.read_system_identifier(connection) != inserting.system_identifier:
+        if sql.read_system_identifier(connection) != insert_target.system_identifier:
             raise BadInput(f"on: {node.name} does not belong to the cluster that {run.id} has written to")
         _wait_for_replay(node, connection)
         present: Keys = np.empty(0, np.int64)
-        if connection.execute("SELECT to_regclass(%s)", [inserting.table]).fetchone() != (None,):
-            present, _ = readback.read_rows(connection, inserting.table, inserting.load)
+        if connection.execute("SELECT to_regclass(%s)", [insert_target.table]).fetchone() != (None,):
+            present, _ = readback.read_rows(connection, insert_target.table, insert_target.load)
     result = audit_writes(client_write_log.read_writes(run), present)
     acknowledged, unknown = np.union1d(result.kept, result.lost), np.union1d(result.recovered, result.gone)
     keys = (acknowledged, result.lost, unknown, result.recovered)
@@ -108,19 +108,20 @@ def audit(run: RunReference, on: Node | Cluster) -> RowAudit:
 
 
 def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
-    """Wait until a replica has replayed all received WAL. Its rows would survive a promotion, so they are not lost."""
+    """Wait until a replica has replayed all received WAL: rows in that WAL survive a promotion, so are not lost."""
     if sql.read_role(connection) != "replica":
         return
-    received, torn_record_deadline = (
-        sql.read_wal_position(connection).received or 0,
-        time.monotonic() + _TORN_RECORD_WAIT_S,
-    )
+    received = sql.read_wal_position(connection).received or 0
+    torn_record_deadline = time.monotonic() + _TORN_RECORD_WAIT_S
 
     def has_replay_finished() -> bool:
         if (sql.read_wal_position(connection).replayed or 0) >= received:
             return True
         # The WAL of a killed primary may end in the middle of a record, which replay never reaches.
-        return time.monotonic() > torn_record_deadline and connection.execute(_WAITS_FOR_WAL).fetchone() is not None
+        return (
+            time.monotonic() > torn_record_deadline
+            and connection.execute(_REPLAY_WAITS_FOR_WAL_SQL).fetchone() is not None
+        )
 
     try:
         wait_until(has_replay_finished, _REPLAY_TIMEOUT_S, "replay", node)

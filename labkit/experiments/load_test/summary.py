@@ -25,28 +25,24 @@ def summarize_run(run: Run) -> Answer:
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Plot the changes with their confidence intervals. Return None for a single target, which is plotted over time."""
-    run_answer = summarize_run(run)
-    return (
-        ChangeChart(paired_changes.select_rows_to_plot(run_answer.rows), run_answer.sides)
-        if run_answer.sides[0]
-        else None
-    )
+    summary = summarize_run(run)
+    return ChangeChart(paired_changes.select_rows_to_plot(summary.rows), summary.sides) if summary.sides[0] else None
 
 
 def _summarize_single_target(run: Run) -> Answer:
     load = next(iter(iter_rows(frames.headline(run))))
     rate, p99 = f"{formatting.format_number(load.requests_per_s)} requests/s", formatting.format_duration(load.p99_ms)
     says = f"{rate}, with a median latency of {formatting.format_duration(load.p50_ms)} and a p99 of {p99}."
-    failed = f"{format_quantity(int(load.errors), 'request')} of {load.requests:,} failed." if load.errors else ""
+    errors_text = f"{format_quantity(int(load.errors), 'request')} of {load.requests:,} failed." if load.errors else ""
     if load.dropped:
-        failed += f" {load.dropped:,} of these were dropped unsent, because `max_in_flight` were already waiting."
+        errors_text += f" {load.dropped:,} of these were dropped unsent, because `max_in_flight` were already waiting."
     operations = [f"{row.what} at {row.second:.1f} s" for row in iter_rows(frames.faults(run))]
     more = [f"{len(operations) - _MAX_OPERATIONS} more"] * (len(operations) > _MAX_OPERATIONS)
-    during = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""
+    operations_text = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""
     return Answer(
         question=f"How does {load.workload} perform on {arm_with_article(load.arm)}?",
         says=says if load.requests > load.errors else "No request succeeded.",
-        adds=f"{during} {failed}".strip(),
+        adds=f"{operations_text} {errors_text}".strip(),
         short=f"{load.workload} on {arm_label(load.arm)}: {rate}, p99 {p99}",
         setup=read_load_summary.describe_load(run),
         rows=tuple(

@@ -25,8 +25,8 @@ def plot_rate_search(trials: pd.DataFrame, limit_ms: float, found_per_s: float |
     """Plot each trial's p99 latency against its offered rate, and the offered rates in the order of the trials."""
     with new_figure(5.2) as sheet:
         above, below = sheet.subplots(2, 1, height_ratios=[3, 2])
-        for holds, colour, marker, label in ((True, GREEN, "o", "passed"), (False, VERMILLION, "x", "failed")):
-            subset = trials[trials["holds"] == holds]
+        for passed, colour, marker, label in ((True, GREEN, "o", "passed"), (False, VERMILLION, "x", "failed")):
+            subset = trials[trials["holds"] == passed]
             above.plot(subset["offered_per_s"], subset["p99_ms"], marker, color=colour, label=label)
             below.plot(subset.index + 1, subset["offered_per_s"], marker, color=colour)
         above.axhline(limit_ms, color=BLACK, linestyle="--", linewidth=1, label=f"limit, {limit_ms:g} ms")

@@ -38,9 +38,9 @@ def headline(run: Run) -> pd.DataFrame:
     rate = run.record.found_per_s
     rows = []
     for workload, arm, measured in group_blocks_by_workload_and_arm(run):
-        held = [b for b in measured if rate is not None and is_at_rate(b.facts.offered_per_s, rate)]
-        if held:
-            rows.append({"workload": workload, "arm": arm, **compute_request_stats(held)})
+        final_blocks = [block for block in measured if rate is not None and is_at_rate(block.facts.offered_per_s, rate)]
+        if final_blocks:
+            rows.append({"workload": workload, "arm": arm, **compute_request_stats(final_blocks)})
     return pd.DataFrame(rows)
 
 

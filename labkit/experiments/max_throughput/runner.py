@@ -34,15 +34,15 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
     # The warm-up lasts until the first responses arrive. At a sustainable rate they arrive within the limit.
     warmup_s = max(p.warmup_s, p.p99_limit_ms / 1e3)
     seconds = trials * (warmup_s + p.trial_s)
-    doing = "raising the rate until trials fail"
+    activity = "raising the rate until trials fail"
     with (
         run_on_cluster(p) as (run, cluster),
-        prepare_read_load(p, run, cluster, seconds, executor, doing=doing) as reads,
+        prepare_read_load(p, run, cluster, seconds, executor, doing=activity) as reads,
     ):
         ((name, load),) = reads.loads.items()
         blocks = replace(reads, warmup_s=warmup_s)
 
-        def holds(rate: float, phase: str) -> bool:
+        def trial_passes(rate: float, phase: str) -> bool:
             cell = BlockSchedulePosition(workload=name, arm=str(p.arm), round=len(run.blocks), phase=phase)
             arrivals = OpenLoop(rate, p.arrival, p.max_in_flight)
             block = blocks.run_block(ScheduledBlock(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
@@ -50,7 +50,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
             run.note_block(block.changed(holds=not reasons, reasons=reasons))
             return not reasons
 
-        run.update(found_per_s=_search_highest_rate(holds, p))
+        run.update(found_per_s=_search_highest_rate(trial_passes, p))
     return run
 
 
@@ -73,30 +73,30 @@ def _list_failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[s
     return reasons
 
 
-def _search_highest_rate(holds: Callable[[float, str], bool], p: MaxThroughput) -> float | None:
+def _search_highest_rate(trial_passes: Callable[[float, str], bool], p: MaxThroughput) -> float | None:
     """Return the highest rate at which trials pass, or None.
 
     Doubles the rate until a trial fails, bisects on a logarithmic scale down to `precision`, then repeats the best rate
     to confirm it.
     """
-    if not holds(p.rate_low, "doubling"):
+    if not trial_passes(p.rate_low, "doubling"):
         return None
-    good, bad = p.rate_low, math.inf
-    while good < p.rate_high and bad == math.inf:
-        rate = min(2 * good, p.rate_high)
-        if holds(rate, "doubling"):
-            good = rate
+    passing_rate, failing_rate = p.rate_low, math.inf
+    while passing_rate < p.rate_high and failing_rate == math.inf:
+        rate = min(2 * passing_rate, p.rate_high)
+        if trial_passes(rate, "doubling"):
+            passing_rate = rate
         else:
-            bad = rate
-    while bad < math.inf and bad / good > 1 + p.precision:
-        rate = math.sqrt(good * bad)
-        if holds(rate, "bisection"):
-            good = rate
+            failing_rate = rate
+    while failing_rate < math.inf and failing_rate / passing_rate > 1 + p.precision:
+        rate = math.sqrt(passing_rate * failing_rate)
+        if trial_passes(rate, "bisection"):
+            passing_rate = rate
         else:
-            bad = rate
+            failing_rate = rate
     # One trial may pass by chance, so most repeats must pass too. Otherwise try the next lower rate.
-    while sum(holds(good, "confirmation") for _ in range(p.confirm)) * 2 <= p.confirm:
-        good /= 1 + p.precision
-        if good < p.rate_low:
+    while sum(trial_passes(passing_rate, "confirmation") for _ in range(p.confirm)) * 2 <= p.confirm:
+        passing_rate /= 1 + p.precision
+        if passing_rate < p.rate_low:
             return None
-    return good
+    return passing_rate

@@ -24,10 +24,7 @@ _HIGHER_RATE_QUESTION = FollowUp(
 )
 _DOMINANT_SHARE = 0.6
 """Service time or queueing counts as the main cause of the latency if it exceeds this share of it."""
-_TRIAL_SERIES: tuple[tuple[bool, str, Tone], ...] = (
-    (True, "trial passed", "blue"),
-    (False, "trial failed", "red"),
-)
+_TRIAL_SERIES: tuple[tuple[bool, str, Tone], ...] = ((True, "trial passed", "blue"), (False, "trial failed", "red"))
 
 
 def summarize_run(run: Run) -> Answer:
@@ -85,8 +82,8 @@ def build_summary_chart(run: Run) -> Chart | None:
         return None
     series = [
         Series(name, subset["offered_per_s"].tolist(), subset["p99_ms"].tolist(), tone, "dots")
-        for holds, name, tone in _TRIAL_SERIES
-        if len(subset := trials[trials["holds"] == holds])
+        for passed, name, tone in _TRIAL_SERIES
+        if len(subset := trials[trials["holds"] == passed])
     ]
     marks = [Annotation(f"limit: {_format_p99_limit(run)}", y=run.parameter("p99_limit_ms", float), tone="red")]
     if rate is not None:
@@ -137,34 +134,38 @@ def _build_rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[Ke
 
 def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, failed: Any) -> tuple[str, str, str]:
     """Return the summary's `says`, `adds` and `short` for a search that confirmed a rate."""
-    rate_text, held = formatting.format_number(rate), _describe_pass_count(_select_trials_at_rate(trials, rate))
+    rate_text, pass_count = formatting.format_number(rate), _describe_pass_count(_select_trials_at_rate(trials, rate))
     short = f"{rate_text}/s with a p99 within {_format_p99_limit(run)}"
     if failed is None:
-        return f"At least {rate_text} requests/s.", f"That rate {held}; no higher rate failed.", f"at least {short}"
-    how = "sometimes failed" if _select_trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
+        return (
+            f"At least {rate_text} requests/s.",
+            f"That rate {pass_count}; no higher rate failed.",
+            f"at least {short}",
+        )
+    outcome = "sometimes failed" if _select_trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
     return (
         f"Up to {rate_text} requests/s.",
-        f"That rate {held}; {formatting.format_number(failed.offered_per_s)}/s {how}.",
+        f"That rate {pass_count}; {formatting.format_number(failed.offered_per_s)}/s {outcome}.",
         short,
     )
 
 
 def _describe_unsuccessful_search(run: Run, trials: pd.DataFrame) -> tuple[str, str, str]:
     """Return the summary's `says`, `adds` and `short` for a search that confirmed no rate."""
-    held = trials.loc[trials["holds"], "offered_per_s"]
+    passed_rates = trials.loc[trials["holds"], "offered_per_s"]
     if run.status not in ("measured", "complete"):
-        so_far = (
-            f"{formatting.format_number(held.max())} requests/s passed, not yet confirmed"
-            if len(held)
+        progress = (
+            f"{formatting.format_number(passed_rates.max())} requests/s passed, not yet confirmed"
+            if len(passed_rates)
             else "no rate passed"
         )
         return (
             "Unknown: the search was interrupted.",
-            f"In {format_quantity(len(trials), 'trial')}, {so_far}.",
+            f"In {format_quantity(len(trials), 'trial')}, {progress}.",
             "interrupted: no result",
         )
     lowest = formatting.format_number(run.parameter("rate_low", float))
-    if not len(held):
+    if not len(passed_rates):
         return f"Not even {lowest} requests/s passed.", "No lower rate was tried.", f"not even {lowest}/s passed"
     return "No rate passed reliably.", f"From {lowest} requests/s up, all failed on repetition.", "no rate confirmed"
 

@@ -6,8 +6,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.percentiles import percentile
-from labkit._internal.percentiles import percentiles as of_values
+from labkit._internal.percentiles import percentile, percentiles
 from labkit.analysis import frames
 from labkit.analysis.formatting import format_measurement
 from labkit.analysis.frames.measured_blocks import (
@@ -41,7 +40,7 @@ def table(run: Run) -> pd.DataFrame:
 
 
 WARM_AFTER_S = 1.0
-"""The first seconds after a restart, which `cold_start_table` shows separately."""
+"""The length of the cold period after a restart, which `cold_start_table` shows separately."""
 
 
 def cold_start_table(run: Run) -> pd.DataFrame:
@@ -54,7 +53,7 @@ def cold_start_table(run: Run) -> pd.DataFrame:
         (f"first {WARM_AFTER_S:g} s", latency[due_s < WARM_AFTER_S]),
         ("after it", latency[due_s >= WARM_AFTER_S]),
     ):
-        p50, p99, slowest = map(format_measurement, of_values(latencies, 50, 99, 100).tolist())
+        p50, p99, slowest = map(format_measurement, percentiles(latencies, 50, 99, 100).tolist())
         rows[name] = {
             "requests": format_measurement(len(latencies)),
             "p50, ms": p50,
@@ -89,8 +88,8 @@ def _find_block_of_arm(run: Run, arm: str) -> MeasuredBlock:
 def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFrame:
     """Return the latencies of an arm's block in short time spans, grouped by the time at which requests were due.
 
-    second: float, the middle of the span. requests: int. p50_ms, max_ms: float, latency; service_max_ms: float, the
-    maximum without the wait for a connection. The latencies are NaN for spans without requests.
+    The columns are second (the middle of the span), requests, p50_ms, max_ms, and service_max_ms (the maximum without
+    the wait for a connection). The latencies are NaN for spans without requests.
     """
     records = []
     for span, rows in _find_block_of_arm(run, arm).spans(width_s, asked=True):
@@ -113,8 +112,8 @@ def count_slower_than(run: Run, arm: str, than_ms: float) -> int:
 def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
     """Compare the mean of the p99s of short time spans with the p99 of all requests.
 
-    One row per span length: span_s: float. averaged_ms: float, the mean of the spans' p99. pooled_ms: float, the p99 of
-    all requests, the same in every row.
+    Returns one row per span length, with span_s, averaged_ms (the mean of the spans' p99s) and pooled_ms (the p99 of
+    all requests, the same in every row).
     """
     block, rows = _find_block_of_arm(run, arm), []
     (pooled_ms,) = pooled_percentiles([block], {"latency": [99]})["latency"]
@@ -138,16 +137,17 @@ def stall(run: Run, arm: str = OPEN) -> tuple[float, float] | None:
 def self_comparisons(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
     """Return one row per comparison of the server with itself, computed by `compare.paired`.
 
-    comparison: int. relative: float, the geometric mean of the pairs' ratios minus one; relative_low, relative_high:
-    float, its 95 % confidence interval. n: int, pairs. differs: bool, whether the interval excludes zero, which is a
-    false positive because the arms are identical.
+    Columns:
+        comparison: its number. n: the number of paired rounds.
+        relative, relative_low, relative_high: the geometric mean of the pairs' ratios minus one, with its 95 % CI.
+        differs: whether the CI excludes zero. That is a false positive, because the arms are identical.
     """
-    sides = {arm: blocks for _, arm, blocks in group_blocks_by_workload_and_arm(run) if arm in SELF_COMPARISON}
-    size = run.parameter("pairs", int)
-    comparisons = min(len(blocks) for blocks in sides.values()) // size if len(sides) == 2 else 0
+    blocks_by_arm = {arm: blocks for _, arm, blocks in group_blocks_by_workload_and_arm(run) if arm in SELF_COMPARISON}
+    pairs = run.parameter("pairs", int)
+    comparisons = min(len(blocks) for blocks in blocks_by_arm.values()) // pairs if len(blocks_by_arm) == 2 else 0
     rows = []
     for i in range(comparisons):
-        before, after = (blocks[i * size : (i + 1) * size] for blocks in sides.values())
+        before, after = (blocks[i * pairs : (i + 1) * pairs] for blocks in blocks_by_arm.values())
         (row,) = compare.paired(before, after, [metric])
         rows.append({"comparison": i, **row, "differs": row["relative_low"] > 0 or row["relative_high"] < 0})
     return pd.DataFrame(rows, columns=["comparison", "metric", *compare.COMPARISON_COLUMNS, "differs"])

@@ -37,15 +37,16 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
     if p.run_id:
         return open_recorded_run(p)
     seconds = (3 + len(p.little_levels) / 2) * p.block_s + p.comparisons * p.pairs * 2 * (p.pair_block_s + 0.1)
-    doing = "stalling the server in two load tests, then comparing it with itself"
-    with run_on_cluster(p) as (run, cluster), prepare_read_load(p, run, cluster, seconds, doing=doing) as reads:
+    activity = "stalling the server in two load tests, then comparing it with itself"
+    with run_on_cluster(p) as (run, cluster), prepare_read_load(p, run, cluster, seconds, doing=activity) as reads:
         ((name, load),) = reads.loads.items()
 
         def run_block(
-            arm: str, arrivals: Arrivals, duration_s: float, r: int = 0, warmup_s: float = p.warmup_s
+            arm: str, arrivals: Arrivals, duration_s: float, round_number: int = 0, warmup_s: float = p.warmup_s
         ) -> None:
-            cell, alone = BlockSchedulePosition(workload=name, arm=arm, round=r), reads.serving[PRIMARY_ONLY]
-            replace(reads, warmup_s=warmup_s).run_block(ScheduledBlock(cell, load, alone, arrivals, duration_s))
+            cell = BlockSchedulePosition(workload=name, arm=arm, round=round_number)
+            primary_only = reads.serving[PRIMARY_ONLY]
+            replace(reads, warmup_s=warmup_s).run_block(ScheduledBlock(cell, load, primary_only, arrivals, duration_s))
 
         single_block_arms = ("cold start", CLOSED, OPEN, *(format_quantity(users, "user") for users in p.little_levels))
         block_counts = dict.fromkeys(single_block_arms, 1) | dict.fromkeys(SELF_COMPARISON, p.comparisons * p.pairs)
@@ -55,21 +56,21 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
                 for arm, blocks in block_counts.items()
             }
         )
-        primary, paced = cluster.primary(), OpenLoop(p.rate, "constant")
+        primary, open_loop = cluster.primary(), OpenLoop(p.rate, "constant")
         primary.control.stop()
         primary.control.start()
         primary.wait_ready(_READY_TIMEOUT_S)
-        run_block("cold start", paced, p.block_s, warmup_s=0.0)
+        run_block("cold start", open_loop, p.block_s, warmup_s=0.0)
         # Match the open workload's rate, so that the only difference is that users wait for their responses.
-        loop = ClosedLoop(p.vus, think_s=p.vus / p.rate)
-        for arm, arrivals in ((CLOSED, loop), (OPEN, paced)):
+        closed_loop = ClosedLoop(p.vus, think_s=p.vus / p.rate)
+        for arm, arrivals in ((CLOSED, closed_loop), (OPEN, open_loop)):
             with _schedule_server_stall(primary, p.warmup_s + p.block_s / 2, p.stall_s, run):
                 run_block(arm, arrivals, p.block_s)
         for users in p.little_levels:
             run_block(format_quantity(users, "user"), ClosedLoop(users, think_s=0.01), p.block_s / 2)
-        for r in range(p.comparisons * p.pairs):
-            for arm in order_in_round(r, SELF_COMPARISON):
-                run_block(arm, ClosedLoop(p.vus), p.pair_block_s, r, min(p.warmup_s, 0.1))
+        for round_number in range(p.comparisons * p.pairs):
+            for arm in order_in_round(round_number, SELF_COMPARISON):
+                run_block(arm, ClosedLoop(p.vus), p.pair_block_s, round_number, min(p.warmup_s, 0.1))
     return run
 
 

@@ -29,9 +29,9 @@ _CHART_COLUMNS = 100
 def summarize_run(run: Run) -> Answer:
     """Summarize the two blocks in which the server stalled. The other pitfalls become follow-up questions."""
     loads = _index_results_by_arm(run)
-    stalls = {arm: when for arm in loads if (when := findings.stall(run, arm))}
+    stalls = {arm: stall for arm in loads if (stall := findings.stall(run, arm))}
     noise_question, notes = _build_false_positive_follow_up(run)
-    others = (*_build_averaged_p99_follow_ups(run, loads), noise_question)
+    follow_ups = (*_build_averaged_p99_follow_ups(run, loads), noise_question)
     if reason := _explain_incomparable_loads(loads, stalls):
         return Answer(
             question="Does a load test show that the server stalled?",
@@ -39,7 +39,7 @@ def summarize_run(run: Run) -> Answer:
             adds=reason,
             short="inconclusive: no stall measured",
             doubts=_warn_of_littles_law_deviation(run),
-            next=others,
+            next=follow_ups,
             notes=notes,
         )
     stall_ms = [1e3 * (end - begin) for begin, end in stalls.values()]
@@ -73,7 +73,7 @@ def summarize_run(run: Run) -> Answer:
         doubts=_warn_of_littles_law_deviation(run),
         next=(
             FollowUp(question="How many requests hit the stall?", answer=slow_counts, section="Coordinated omission"),
-            *others,
+            *follow_ups,
         ),
         notes=notes,
     )
@@ -89,8 +89,8 @@ def build_summary_chart(run: Run) -> Chart | None:
         spans = findings.latency_by_time_bin(run, arm, load.measured_s / _CHART_COLUMNS)
         series = Series("slowest request", spans["second"].tolist(), spans["max_ms"].tolist(), tone, "columns")
         marks = [Annotation(f"p99: {formatting.format_duration(load.p99_ms)}", y=load.p99_ms, tone=tone)]
-        if when := findings.stall(run, arm):
-            marks.append(Annotation("stall", x=when[0], until=when[1]))
+        if stall := findings.stall(run, arm):
+            marks.append(Annotation("stall", x=stall[0], until=stall[1]))
         x = Axis("when the request was due", "s", high=load.measured_s)
         plots.append(Plot(title, [series], x, y, marks, hint="slowest request, ms", height=12))
     return SideBySide(plots) if plots else None
@@ -112,19 +112,25 @@ def _explain_incomparable_loads(loads: dict[str, Any], stalls: dict[str, tuple[f
 
 
 def _describe_stall_in_p99(closed_ms: float, open_ms: float, slow_ms: float) -> tuple[str, str]:
-    closed, opened = formatting.format_duration(closed_ms), formatting.format_duration(open_ms)
+    closed, open_value = formatting.format_duration(closed_ms), formatting.format_duration(open_ms)
     if max(closed_ms, open_ms) <= slow_ms:
-        return "Neither p99 shows the stall.", f"The p99 was {closed} in a closed loop and {opened} at a constant rate."
+        return (
+            "Neither p99 shows the stall.",
+            f"The p99 was {closed} in a closed loop and {open_value} at a constant rate.",
+        )
     if closed_ms <= slow_ms:
-        return f"A closed loop hides the stall: its p99 was {closed}.", f"At a constant rate the p99 was {opened}."
+        return f"A closed loop hides the stall: its p99 was {closed}.", f"At a constant rate the p99 was {open_value}."
     if closed_ms < open_ms / 2:  # If the stall is short, even a normal p99 exceeds `slow_ms`.
-        return f"A closed loop hides most of the stall: its p99 was {closed}.", f"At a constant rate: {opened}."
-    return f"The closed loop did not hide the stall: its p99 was {closed}.", f"At a constant rate: {opened}."
+        return f"A closed loop hides most of the stall: its p99 was {closed}.", f"At a constant rate: {open_value}."
+    return f"The closed loop did not hide the stall: its p99 was {closed}.", f"At a constant rate: {open_value}."
 
 
-def _build_comparison_row(label: str, measure: str, closed: float, opened: float) -> KeyFigure:
+def _build_comparison_row(label: str, measure: str, closed: float, open_value: float) -> KeyFigure:
     return KeyFigure(
-        label=label, measure=measure, before=formatting.finite_or_none(closed), value=formatting.finite_or_none(opened)
+        label=label,
+        measure=measure,
+        before=formatting.finite_or_none(closed),
+        value=formatting.finite_or_none(open_value),
     )
 
 
@@ -169,10 +175,10 @@ def _build_false_positive_follow_up(run: Run) -> tuple[FollowUp, tuple[str, ...]
     else:
         text += f"Chance explains only {max_by_chance}: the confidence intervals are too narrow here."
     if len(widths := (comparisons["relative_high"] - comparisons["relative_low"]).dropna()):
-        pairs, half = (
-            format_quantity(int(comparisons["n"].iloc[0]), "pair"),
-            formatting.format_abs_percent(float(widths.median()) / 2),
+        pairs = format_quantity(int(comparisons["n"].iloc[0]), "pair")
+        half_width = formatting.format_abs_percent(float(widths.median()) / 2)
+        notes.append(
+            f"With {pairs} of rounds, a real difference of {half_width} % would be missed about half of the time."
         )
-        notes.append(f"With {pairs} of rounds, a real difference of {half} % would be missed about half of the time.")
     question = FollowUp(question="Can noise look like a result?", answer=text, section="Noise: a server against itself")
     return question, tuple(notes)

@@ -53,12 +53,12 @@ def promotion_crash(parameters: PromotionCrash) -> Run:
     p = parameters
     if p.run_id:
         return open_recorded_run(p)
-    doing = f"promoting in {format_quantity(len(p.causes), 'set-up')}, each on new servers"
-    bar = Progress(doing, len(p.causes), "set-ups", about_s=3 * len(p.causes))
-    with run_on_fresh_clusters(p) as (run, recreate), bar:
+    activity = f"promoting in {format_quantity(len(p.causes), 'set-up')}, each on new servers"
+    bar = Progress(activity, len(p.causes), "set-ups", about_s=3 * len(p.causes))
+    with run_on_fresh_clusters(p) as (run, recreate_cluster), bar:
         run.update(planned=dict.fromkeys(p.causes, 1))
         for number, cause in enumerate(p.causes):
-            run.note_block(_test_crash_cause(number, cause, recreate(1)))
+            run.note_block(_test_crash_cause(number, cause, recreate_cluster(1)))
             bar.update(number + 1)
     return run
 

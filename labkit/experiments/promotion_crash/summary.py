@@ -29,17 +29,17 @@ _AVOIDANCE_FOLLOW_UP = FollowUp(
 def summarize_run(run: Run) -> Answer:
     """Summarize the crashes. Blame standby.signal only if the server log names it for every crash."""
     attempts, tried = run.blocks_of(PromotionAttemptBlock), findings.list_tried_setups(run)
-    crashed, left_out = [block for block in tried if block.crashed], [block for block in attempts if not block.tried]
-    how_often = f"crashed in {len(crashed) or 'none'} of {format_quantity(len(tried), 'set-up')}"
-    says, adds, short = f"pg_promote() {how_often}.", "", how_often
+    crashed, untried = [block for block in tried if block.crashed], [block for block in attempts if not block.tried]
+    crash_count_text = f"crashed in {len(crashed) or 'none'} of {format_quantity(len(tried), 'set-up')}"
+    says, adds, short = f"pg_promote() {crash_count_text}.", "", crash_count_text
     if not tried:
         says, adds, short = "Unknown.", "No set-up could be tried with this machine and user.", "no set-up was tried"
     elif crashed and all("standby.signal" in "".join(block.log) for block in crashed):
-        says, adds = "The server cannot delete standby.signal.", f"The promotion {how_often}."
-        short = f"cannot delete standby.signal: {how_often}"
+        says, adds = "The server cannot delete standby.signal.", f"The promotion {crash_count_text}."
+        short = f"cannot delete standby.signal: {crash_count_text}"
     elif crashed:
         adds = "The log does not always name the cause."
-    skipped = f"{len(left_out)} of {format_quantity(len(attempts), 'set-up')} could not be tried here"
+    skipped = f"{len(untried)} of {format_quantity(len(attempts), 'set-up')} could not be tried here"
     return Answer(
         question=QUESTION,
         says=says,
@@ -47,11 +47,11 @@ def summarize_run(run: Run) -> Answer:
         short=short,
         setup=format_quantity(len(attempts), "state of standby.signal", "states of standby.signal"),
         rows=tuple(_build_attempt_row(block) for block in attempts),
-        doubts=(Caveat(phrase=skipped, tag=f"{len(left_out)} not tried"),) if left_out else (),
+        doubts=(Caveat(phrase=skipped, tag=f"{len(untried)} not tried"),) if untried else (),
         next=(_build_client_message_follow_up(crashed), _build_preflight_follow_up(tried), _AVOIDANCE_FOLLOW_UP)
         if tried
         else (_AVOIDANCE_FOLLOW_UP,),
-        notes=tuple(f"Not tried, {_CAUSE_LABELS[block.cause]}: {block.reason}." for block in left_out),
+        notes=tuple(f"Not tried, {_CAUSE_LABELS[block.cause]}: {block.reason}." for block in untried),
     )
 
 
@@ -61,11 +61,11 @@ def _build_attempt_row(block: PromotionAttemptBlock) -> KeyFigure:
 
 
 def _build_client_message_follow_up(crashed: list[PromotionAttemptBlock]) -> FollowUp:
-    same = sum(findings.REFERENCE_REPORT_ERROR in block.client for block in crashed)
-    text = f"In {same} of {format_quantity(len(crashed), 'crash', 'crashes')}: “{findings.REFERENCE_REPORT_ERROR}”."
+    matching = sum(findings.REFERENCE_REPORT_ERROR in block.client for block in crashed)
+    text = f"In {matching} of {format_quantity(len(crashed), 'crash', 'crashes')}: “{findings.REFERENCE_REPORT_ERROR}”."
     return FollowUp(
         question="What does the client see?",
-        answer=text if same else "The error from the reference report did not appear.",
+        answer=text if matching else "The error from the reference report did not appear.",
         section="What the client sees, and what the log says",
     )
 

@@ -47,8 +47,8 @@ def load_round_results(run: Run) -> pd.DataFrame:
     names = ("mode", "level", "round", "commit_p50_ms", "commit_p99_ms", "rate_per_s")
     return pd.DataFrame(
         [
-            {"label": f"{b.mode}/{b.level}"} | {name: getattr(b, name) for name in names}
-            for b in run.blocks_of(QuorumCommitBlock)
+            {"label": f"{block.mode}/{block.level}"} | {name: getattr(block, name) for name in names}
+            for block in run.blocks_of(QuorumCommitBlock)
         ]
     )
 
@@ -79,10 +79,10 @@ def latency_cost_per_level(run: Run) -> pd.DataFrame:
     (see `labkit.analysis.statistics.intervals`). All three are NaN with fewer than three rounds. For an interrupted
     run, return the steps that were measured.
     """
-    wide, rows = latency_by_round(run), []
+    latencies, rows = latency_by_round(run), []
     for step in compare.comparisons(run):
-        if step.against in wide and step.arm in wide:
-            ratio, low, high = map(float, intervals.paired_ratio(wide[step.against], wide[step.arm]))
+        if step.against in latencies and step.arm in latencies:
+            ratio, low, high = map(float, intervals.paired_ratio(latencies[step.against], latencies[step.arm]))
             rows.append((step.against, step.arm, ratio if low > 0 else np.nan, low, high))
     return pd.DataFrame(rows, columns=["before", "after", "ratio", "low", "high"])
 
@@ -182,15 +182,17 @@ def compute_slowdown_confidence_limits(run: Run) -> tuple[float, float] | None:
 
     Return None if there are too few rounds.
     """
-    first = [row for row in iter_rows(latency_cost_per_level(run)) if row.before == BASELINE_SETTING and row.low > 0]
-    return (min(row.low for row in first), max(row.high for row in first)) if first else None
+    first_steps = [
+        row for row in iter_rows(latency_cost_per_level(run)) if row.before == BASELINE_SETTING and row.low > 0
+    ]
+    return (min(row.low for row in first_steps), max(row.high for row in first_steps)) if first_steps else None
 
 
 def validity(run: Run) -> list[str]:
     """Return a problem for each block in which a transaction had an outcome other than `ok`."""
     return [
-        f"block {b.block} ({b.mode}/{b.level}): {format_quantity(n, 'transaction')} ended as {how}"
-        for b in run.blocks_of(QuorumCommitBlock)
-        for how, n in b.transactions.items()
-        if how != "ok" and n
+        f"block {block.block} ({block.mode}/{block.level}): {format_quantity(count, 'transaction')} ended as {outcome}"
+        for block in run.blocks_of(QuorumCommitBlock)
+        for outcome, count in block.transactions.items()
+        if outcome != "ok" and count
     ]

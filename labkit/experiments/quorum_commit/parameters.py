@@ -30,10 +30,7 @@ class QuorumCommit(ClusterParameters):
     deadline_s: float = param(1.0, "seconds to wait for a commit that no replica acknowledges", low=0.1, high=60)
     seed: int = param(20230604, "seed of the payload", low=0, high=2**31 - 1)
     expect_times: float = param(
-        0.0,
-        "your prediction: by what factor waiting for a replica slows a commit; 0: none",
-        low=0,
-        high=1000,
+        0.0, "your prediction: by what factor waiting for a replica slows a commit; 0: none", low=0, high=1000
     )
 
     def conflicts(self) -> list[str]:

@@ -45,9 +45,9 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
             (round_number, arm) for round_number in range(p.rounds) for arm in order_in_round(round_number, p.arms)
         ]
         run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in schedule))
-        doing = f"measuring {format_quantity(p.rounds, 'round')} of {format_quantity(len(p.arms), 'setting')}"
+        activity = f"measuring {format_quantity(p.rounds, 'round')} of {format_quantity(len(p.arms), 'setting')}"
         bar = Progress(
-            doing, len(schedule), "blocks", about_s=len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
+            activity, len(schedule), "blocks", about_s=len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
         )
         with sample_host_cpu(run, cluster, generators.pids), bar:
             for number, (round_number, replication) in enumerate(schedule):
@@ -86,7 +86,7 @@ def _measure_block(
     assert load.result is not None
     writes = run.table("writes", block=number)
     warm_until_ns = load.result.from_ns + int(p.warmup_s * 1e9)
-    figures = outages.compute_outage(writes[writes["intent_ns"] >= warm_until_ns], load.result.to_ns)
+    write_stats = outages.compute_outage(writes[writes["intent_ns"] >= warm_until_ns], load.result.to_ns)
     return QuorumCommitBlock(
         block=number,
         round=round_number,
@@ -96,7 +96,7 @@ def _measure_block(
         from_ns=load.result.from_ns,
         warm_until_ns=warm_until_ns,
         to_ns=load.result.to_ns,
-        **figures.model_dump(include=set(WriteStats.model_fields)),
+        **write_stats.model_dump(include=set(WriteStats.model_fields)),
     )
 
 

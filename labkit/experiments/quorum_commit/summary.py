@@ -49,7 +49,7 @@ def summarize_run(run: Run) -> Answer:
         adds=adds,
         short=short,
         setup=f"{format_quantity(len(latencies.columns), 'setting')}, {format_quantity(len(latencies), 'round')}",
-        rows=_limit_rows(rows),
+        rows=_select_summary_rows(rows),
         sides=("no waiting", "waiting") if waiting else ("", ""),
         doubts=(*few_rounds, *warn_about_unflushed_commits(run)),
         next=(_build_costliest_level_follow_up(run), *(_build_stopped_replica_follow_ups(run) or [_BENEFIT_FOLLOW_UP])),
@@ -71,24 +71,23 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
 
     A cost is quantified only if its confidence interval excludes zero.
     """
-    if open_ended := [row for row in rows if row.low is None]:
+    if without_interval := [row for row in rows if row.low is None]:
         return (
             "Inconclusive.",
-            paired_changes.explain_no_interval(len(open_ended[0].rounds)),
+            paired_changes.explain_no_interval(len(without_interval[0].rounds)),
             "waiting for a replica: inconclusive",
         )
     if slower := [row for row in rows if row.shows == "worse"]:
-        by = formatting.format_min_to_max((row.change or 0.0 for row in slower), formatting.format_abs_percent)
-        adds, where = (
-            f"That is {_format_latencies(slower)} instead of {formatting.format_number(slower[0].before, 2)} ms.",
-            "",
-        )
-        if rest := len(rows) - len(slower):
-            adds, where = f"The other {rest} show no significant cost.", f" in {len(slower)} of {len(rows)} settings"
-        return f"A commit takes {by} % longer{where}.", adds, f"commits that wait take {by} % longer{where}"
-    most = max(row.high or 0.0 for row in rows)
-    says, adds, short = paired_changes.describe_no_effect("cost", rows, most, "here")
-    return says, adds if most >= 0 else "Commits that waited were faster.", short
+        percent = formatting.format_min_to_max((row.change or 0.0 for row in slower), formatting.format_abs_percent)
+        adds = f"That is {_format_latencies(slower)} instead of {formatting.format_number(slower[0].before, 2)} ms."
+        scope = ""
+        if insignificant_count := len(rows) - len(slower):
+            adds = f"The other {insignificant_count} show no significant cost."
+            scope = f" in {len(slower)} of {len(rows)} settings"
+        return f"A commit takes {percent} % longer{scope}.", adds, f"commits that wait take {percent} % longer{scope}"
+    max_cost = max(row.high or 0.0 for row in rows)
+    says, adds, short = paired_changes.describe_no_effect("cost", rows, max_cost, "here")
+    return says, adds if max_cost >= 0 else "Commits that waited were faster.", short
 
 
 def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
@@ -96,10 +95,10 @@ def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
 
     Return the main sentence, a second one, and a short form.
     """
-    needs = f"The cost of waiting is unknown: measure {BASELINE_SETTING} and a setting that waits."
+    advice = f"The cost of waiting is unknown: measure {BASELINE_SETTING} and a setting that waits."
     if not (known := [row for row in rows if row.value is not None]):
         return "Inconclusive.", "No round measured a commit in every setting.", "inconclusive"
-    return f"A commit took {_format_latencies(known)}.", needs, f"a commit took {_format_latencies(known)}"
+    return f"A commit took {_format_latencies(known)}.", advice, f"a commit took {_format_latencies(known)}"
 
 
 def _format_latencies(rows: Sequence[KeyFigure]) -> str:
@@ -107,8 +106,8 @@ def _format_latencies(rows: Sequence[KeyFigure]) -> str:
     return f"{formatting.format_min_to_max(values, formatting.format_two_significant_digits)} ms"
 
 
-def _limit_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
-    """Limit the rows: if there are too many, keep the fastest, the slowest, and those at the default level `on`."""
+def _select_summary_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
+    """Return all rows or, if there are too many, the fastest, the slowest, and those at the default level `on`."""
     if len(rows) <= MAX_SUMMARY_ROWS:
         return tuple(rows)
     return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MAX_SUMMARY_ROWS - 2], rows[-1]
@@ -158,9 +157,9 @@ def _build_stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
 def _build_prediction_note(run: Run) -> tuple[str, ...]:
     """Return a note that compares the user's prediction, `expect_times`, with the measurement."""
     expected = float(run.parameters.get("expect_times") or 0)
-    if not expected or frames.disturbed_blocks(run) or not (times := findings.compute_slowdown_confidence_limits(run)):
+    if not expected or frames.disturbed_blocks(run) or not (limits := findings.compute_slowdown_confidence_limits(run)):
         return ()
-    guess, measured = formatting.format_number(expected), formatting.format_value_interval(*times)
+    guess, measured = formatting.format_number(expected), formatting.format_value_interval(*limits)
     return (
         f"You expected waiting for a replica to take {guess} times as long; at its first level it took {measured}.",
     )
@@ -168,19 +167,25 @@ def _build_prediction_note(run: Run) -> tuple[str, ...]:
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Chart each setting's commit latency in a typical round, with its confidence interval."""
-    latencies, change = (
-        findings.latency_by_round(run),
-        {row.label: row for row in _compare_sync_settings_with_async(run)},
-    )
+    latencies = findings.latency_by_round(run)
+    change_by_setting = {row.label: row for row in _compare_sync_settings_with_async(run)}
     bars = []
     for name in latencies.columns if len(latencies) else ():
         _, low, high = map(float, intervals.paired_ratio(np.ones(len(latencies)), latencies[name]))
-        ms, row = paired_changes.geometric_mean(latencies[name]), change.get(name)
-        small = formatting.format_relative_change(row.change) if row and row.shows != "nothing" else ""
+        ms, row = paired_changes.geometric_mean(latencies[name]), change_by_setting.get(name)
+        change_text = formatting.format_relative_change(row.change) if row and row.shows != "nothing" else ""
         bars.append(
             Bar(
-                name, ms, formatting.format_duration(ms), small, low, high, "grey" if name.startswith(ASYNC) else "blue"
+                name,
+                ms,
+                formatting.format_duration(ms),
+                change_text,
+                low,
+                high,
+                "grey" if name.startswith(ASYNC) else "blue",
             )
         )
-    hint = "median, with its 95 % CI; grey: waits for no replica" + f"; % against {BASELINE_SETTING}" * bool(change)
+    hint = "median, with its 95 % CI; grey: waits for no replica" + f"; % against {BASELINE_SETTING}" * bool(
+        change_by_setting
+    )
     return BarChart("How long a commit takes", bars, hint) if bars else None

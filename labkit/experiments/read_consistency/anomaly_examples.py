@@ -25,26 +25,26 @@ class AnomalyExample:
     policy: ReadPolicy
     roles: Mapping[str, str]
     """Each node's role at the time, such as "primary"."""
-    moments: tuple[ExampleOperation, ...]
+    operations: tuple[ExampleOperation, ...]
 
     @property
     def overlaps(self) -> bool:
         """Whether any operation began before an earlier one had ended."""
-        return any(later.start_ns < one.end_ns for one, later in itertools.combinations(self.moments, 2))
+        return any(later.start_ns < earlier.end_ns for earlier, later in itertools.combinations(self.operations, 2))
 
     @property
     def commits(self) -> dict[int, tuple[str, int]]:
         """For each register (row), the label of its commit (A or B) and the newest version that any operation saw."""
         newest: dict[int, int] = {}
-        for moment in self.moments:
-            for register, version in moment.versions.items():
+        for operation in self.operations:
+            for register, version in operation.versions.items():
                 newest[register] = max(version, newest.get(register, 0))
         return {register: (chr(ord("A") + place), newest[register]) for place, register in enumerate(newest)}
 
-    def seen(self, moment: ExampleOperation) -> dict[str, bool]:
+    def commit_visibility(self, operation: ExampleOperation) -> dict[str, bool]:
         """Return whether an operation saw each commit, by label, for the registers that it accessed."""
         commits = self.commits
-        return dict(sorted((commits[r][0], version >= commits[r][1]) for r, version in moment.versions.items()))
+        return dict(sorted((commits[r][0], version >= commits[r][1]) for r, version in operation.versions.items()))
 
 
 def find_worst_example(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = None) -> AnomalyExample | None:
@@ -53,29 +53,31 @@ def find_worst_example(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = N
     The worst example is the read that missed the oldest commit. Examples from the steady scenario are preferred.
     """
     examples = [
-        (block, found)
+        (block, summary)
         for block in list_completed_blocks(run)
         if policy in (None, block.policy)
-        for found in block.found
-        if found.anomaly == anomaly and found.witness
+        for summary in block.found
+        if summary.anomaly == anomaly and summary.witness
     ]
     if not examples:
         return None
     block, worst = max(examples, key=lambda example: (example[0].scenario == "steady", example[1].worst_ms or 0))
-    moments = sorted(worst.witness, key=lambda moment: moment.start_ns if moment.did == "wrote" else moment.end_ns)
-    return AnomalyExample(anomaly, block.policy, _determine_node_roles(block, moments), tuple(moments))
+    operations = sorted(
+        worst.witness, key=lambda operation: operation.start_ns if operation.did == "wrote" else operation.end_ns
+    )
+    return AnomalyExample(anomaly, block.policy, _determine_node_roles(block, operations), tuple(operations))
 
 
-def _determine_node_roles(block: ConsistencyBlock, moments: Sequence[ExampleOperation]) -> dict[str, str]:
+def _determine_node_roles(block: ConsistencyBlock, operations: Sequence[ExampleOperation]) -> dict[str, str]:
     """Return each node's role when its operations ended; "replica, then primary" if it was promoted between them."""
     promoted_ns = math.inf if block.promoted_ns is None else block.promoted_ns
-    after_promotion = any(moment.end_ns >= promoted_ns for moment in moments)
+    after_promotion = any(operation.end_ns >= promoted_ns for operation in operations)
     roles: dict[str, dict[str, None]] = {}
-    for moment in sorted(moments, key=lambda moment: moment.end_ns):
+    for operation in sorted(operations, key=lambda operation: operation.end_ns):
         role = "replica"
-        if moment.node == block.primary:
+        if operation.node == block.primary:
             role = "old primary" if after_promotion else "primary"
-        elif moment.node == block.promoted and moment.end_ns >= promoted_ns:
+        elif operation.node == block.promoted and operation.end_ns >= promoted_ns:
             role = "primary"
-        roles.setdefault(moment.node, {})[role] = None
+        roles.setdefault(operation.node, {})[role] = None
     return {node: ", then ".join(node_roles) for node, node_roles in roles.items()}

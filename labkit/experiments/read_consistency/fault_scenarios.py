@@ -43,7 +43,7 @@ class FaultScenario:
     _failed_primary: Node | None = None
     _replication: Replication | None = None
 
-    def play(self, duration_s: float) -> None:
+    def run(self, duration_s: float) -> None:
         """Run for `duration_s` seconds, with the fault active in the middle half. Raises ClusterError, WaitTimeout."""
         if self.kind == "steady":
             time.sleep(duration_s)  # No fault is injected: just let the sessions run for the block's duration.
@@ -82,18 +82,18 @@ class FaultScenario:
         yield
         self.disturbances.append(Disturbance(cause=cause, node=node.name, from_ns=from_ns, to_ns=self.now_ns()))
 
-    def _pause_wal_receiver(self, replica: Node, primary: Node, held_s: float) -> None:
-        """Stop the replica from receiving WAL for `held_s` seconds, while it keeps serving reads."""
+    def _pause_wal_receiver(self, replica: Node, primary: Node, duration_s: float) -> None:
+        """Stop the replica from receiving WAL for `duration_s` seconds, while it keeps serving reads."""
         with self._record_disturbance("no WAL received", replica):
             try:
                 faults.stop_wal_receiver(replica, DEADLINE_S)
-                time.sleep(held_s)
+                time.sleep(duration_s)
             finally:
                 with replica.session() as connection:
                     replica.follow(primary, connection)
                     replica.wait_following(primary, connection, DEADLINE_S)
 
-    def _block_replay(self, replica: Node, primary: Node, held_s: float) -> None:
+    def _block_replay(self, replica: Node, primary: Node, duration_s: float) -> None:
         """Block WAL replay on the replica with a lock conflict.
 
         A query on the replica reads a table that the primary then locks. Replay waits for that query until
@@ -102,7 +102,7 @@ class FaultScenario:
         with primary.session() as writer:
             writer.execute("SET synchronous_commit = local")
             writer.execute(f"CREATE TABLE IF NOT EXISTS {_CONFLICT_TABLE} ()")
-        replica.configure({_STANDBY_DELAY_SETTING: f"{round(held_s * 1000)}ms"})
+        replica.configure({_STANDBY_DELAY_SETTING: f"{round(duration_s * 1000)}ms"})
         try:
             with replica.connect(autocommit=False) as reader, primary.session() as writer:
                 wait_until(lambda: _has_conflict_table(replica), DEADLINE_S, f"the table {_CONFLICT_TABLE}", replica)
@@ -111,7 +111,9 @@ class FaultScenario:
                     writer.execute("SET synchronous_commit = local")
                     with writer.transaction():
                         writer.execute(f"LOCK TABLE {_CONFLICT_TABLE} IN ACCESS EXCLUSIVE MODE")
-                    wait_until(lambda: _is_cancelled(reader), held_s + DEADLINE_S, "the query to be cancelled", replica)
+                    wait_until(
+                        lambda: _is_cancelled(reader), duration_s + DEADLINE_S, "the query to be cancelled", replica
+                    )
         finally:
             replica.configure({_STANDBY_DELAY_SETTING: None})
             with primary.session() as writer:
@@ -127,21 +129,24 @@ class FaultScenario:
                 replica.control.start()
                 replica.wait_ready(DEADLINE_S)
 
-    def _fail_over(self, old: Node) -> None:
+    def _fail_over(self, old_primary: Node) -> None:
         """Kill the primary, and promote a replica with the built-in failover."""
-        self._failed_primary = old
-        with self._record_disturbance("primary killed", old), FailureDetector(old, self.cluster.replicas()) as watch:
-            self._replication = watch.replication
-            faults.inject(old, "kill")
-            watch.wait_for_failure(DEADLINE_S)
+        self._failed_primary = old_primary
+        with (
+            self._record_disturbance("primary killed", old_primary),
+            FailureDetector(old_primary, self.cluster.replicas()) as detector,
+        ):
+            self._replication = detector.replication
+            faults.inject(old_primary, "kill")
+            detector.wait_for_failure(DEADLINE_S)
             steps = FailoverSteps(
                 self.cluster,
-                old,
+                old_primary,
                 Policy(accept_data_loss=True),
-                primary_lsn=watch.primary_lsn,
-                replication=watch.replication,
-                timeline=watch.timeline,
-                sessions=watch.take_sessions(),
+                primary_lsn=detector.primary_lsn,
+                replication=detector.replication,
+                timeline=detector.timeline,
+                sessions=detector.take_sessions(),
             )
             with contextlib.closing(steps):
                 self.promoted = steps.run(self._redirect_sessions)

@@ -80,22 +80,22 @@ def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) ->
         shown = anomalies[anomalies["anomaly"].isin(kinds) & (anomalies["chances"] > 0)]
         for row in iter_rows(shown):
             colour, mark = _MARKERS[row.anomaly]
-            at = policies.index(row.policy) + 0.14 * (kinds.index(row.anomaly) - (len(kinds) - 1) / 2)
+            lane = policies.index(row.policy) + 0.14 * (kinds.index(row.anomaly) - (len(kinds) - 1) / 2)
             if row.count:
-                axes[2].plot([row.low, row.high], [at, at], color=colour, linewidth=2, solid_capstyle="butt")
+                axes[2].plot([row.low, row.high], [lane, lane], color=colour, linewidth=2, solid_capstyle="butt")
             face = colour if row.count else "white"
             axes[2].plot(
-                row.share if row.count else row.high, at, mark, color=colour, markerfacecolor=face, markersize=5
+                row.share if row.count else row.high, lane, mark, color=colour, markerfacecolor=face, markersize=5
             )
-        places = shown["share"].where(shown["count"] > 0, shown["high"])
-        steps = (1,) if len(places) and places.max() > 30 * places.min() else (1, 2, 5)
+        x_values = shown["share"].where(shown["count"] > 0, shown["high"])
+        steps = (1,) if len(x_values) and x_values.max() > 30 * x_values.min() else (1, 2, 5)
         set_log_axis(axes[2], "x", FuncFormatter(lambda value, _: f"{100 * value:g}"), steps)
-        if len(places):
-            axes[2].set_xlim(places.min() / 5, None)  # Ignore lower CI limits, which may be close to zero.
+        if len(x_values):
+            axes[2].set_xlim(x_values.min() / 5, None)  # Ignore lower CI limits, which may be close to zero.
         axes[2].set_xlabel("% of operations with the anomaly")
         axes[0].set_yticks(range(len(policies)), policies)
         axes[0].set_ylim(len(policies) - 0.5, -0.5)
-        marks: list[Any] = [
+        legend_markers: list[Any] = [
             Line2D(
                 [],
                 [],
@@ -107,13 +107,13 @@ def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) ->
             )
             for kind in kinds
         ]
-        marks.append(
+        legend_markers.append(
             Line2D([], [], linestyle="", marker="o", color=GREY, markerfacecolor="white", label="not seen: upper bound")
         )
-        sheet.legend(handles=marks, loc="outside upper right", ncols=2, columnspacing=1.0, handletextpad=0.2)
-        also = "" if workload == REGISTERS else f" Sessions also ran {workload}."
+        sheet.legend(handles=legend_markers, loc="outside upper right", ncols=2, columnspacing=1.0, handletextpad=0.2)
+        workload_note = "" if workload == REGISTERS else f" Sessions also ran {workload}."
         sheet.supxlabel(
-            wrap_text(_describe_commit_levels(anomalies) + also, 80), x=0.01, ha="left", fontsize=SMALL_FONT_PT
+            wrap_text(_describe_commit_levels(anomalies) + workload_note, 80), x=0.01, ha="left", fontsize=SMALL_FONT_PT
         )
     sheet.alt = "Reads per second, commit latency and the rate of each anomaly, by read policy"
     return sheet
@@ -134,15 +134,15 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
     if found is None:
         return make_message_figure("This anomaly was not seen.")
     nodes = sorted(found.roles, key=lambda node: (found.roles[node] == "replica", node))
-    max_registers = max(len(operation.versions) for operation in found.moments)
+    max_registers = max(len(operation.versions) for operation in found.operations)
     with new_figure((0.75 + 0.25 * max_registers) * len(nodes) + 0.6) as sheet:
         ax = sheet.subplots()
-        begins = min(operation.start_ns for operation in found.moments)
+        origin_ns = min(operation.start_ns for operation in found.operations)
         for lane, node in enumerate(nodes):
             colour = GREY if found.roles[node] == "replica" else SKY
             ax.axhspan(lane - 0.44, lane + 0.44, color=colour, alpha=0.13, linewidth=0)
-        for place, operation in enumerate(found.moments):
-            from_ms, to_ms = ((at_ns - begins) / 1e6 for at_ns in (operation.start_ns, operation.end_ns))
+        for place, operation in enumerate(found.operations):
+            from_ms, to_ms = ((at_ns - origin_ns) / 1e6 for at_ns in (operation.start_ns, operation.end_ns))
             label = f"{operation.who}\n{from_ms:,.1f}–{to_ms:,.1f} ms"
             _draw_operation(
                 ax,
@@ -152,7 +152,7 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
                 _build_commit_labels(found, operation),
                 0.36 if max_registers == 1 else 0.25,
             )
-        ax.set_xlim(-0.55, max(len(found.moments), 2) - 0.45)
+        ax.set_xlim(-0.55, max(len(found.operations), 2) - 0.45)
         ax.set_ylim(len(nodes) - 0.5, -0.5)
         ax.set_yticks(range(len(nodes)), [f"{node}, {found.roles[node]}".replace(", ", "\n") for node in nodes])
         ax.set_xticks([])
@@ -161,49 +161,43 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
         ax.spines["left"].set_visible(False)
         ax.tick_params(axis="y", length=0)
         sheet.suptitle(_TITLES[found.anomaly], x=0.01, ha="left", fontsize=11, fontweight="bold")
-    sheet.alt = (
-        f"{_TITLES[found.anomaly]}: {'; '.join(_describe_operation(found, operation) for operation in found.moments)}"
-    )
+    steps = "; ".join(_describe_operation(found, operation) for operation in found.operations)
+    sheet.alt = f"{_TITLES[found.anomaly]}: {steps}"
     return sheet
 
 
 def _draw_operation(
-    ax: Axes, place: float, lane: float, label: str, seen: Sequence[tuple[str, str]], spacing: float
+    ax: Axes, place: float, lane: float, label: str, commit_labels: Sequence[tuple[str, str]], spacing: float
 ) -> None:
     """Draw one operation: its label, and a coloured box for each commit that it wrote or looked for."""
     ax.text(place, lane, label, ha="center", va="center", fontsize=SMALL_FONT_PT)
-    for line, (text, colour) in enumerate(seen):
+    for line, (text, colour) in enumerate(commit_labels):
         box = {"boxstyle": "round,pad=0.25", "facecolor": colour, "linewidth": 0}
         below = lane + 0.1 + spacing * (line + 1)
         ax.text(
-            place,
-            below,
-            text,
-            ha="center",
-            va="center",
-            fontsize=SMALL_FONT_PT,
-            weight="bold",
-            color="white",
-            bbox=box,
+            place, below, text, ha="center", va="center", fontsize=SMALL_FONT_PT, weight="bold", color="white", bbox=box
         )
 
 
-def _build_commit_labels(found: AnomalyExample, operation: ExampleOperation) -> list[tuple[str, str]]:
+def _build_commit_labels(example: AnomalyExample, operation: ExampleOperation) -> list[tuple[str, str]]:
     if operation.did == "wrote":
-        is_reply = found.anomaly == "reply-before-original" and "B" in found.seen(operation)
-        return [("B replies to A" if is_reply else f"commits {commit}", BLUE) for commit in found.seen(operation)]
+        is_reply = example.anomaly == "reply-before-original" and "B" in example.commit_visibility(operation)
+        return [
+            ("B replies to A" if is_reply else f"commits {commit}", BLUE)
+            for commit in example.commit_visibility(operation)
+        ]
     return [
         (f"{commit}: {'there' if is_visible else 'MISSING'}", GREEN if is_visible else VERMILLION)
-        for commit, is_visible in found.seen(operation).items()
+        for commit, is_visible in example.commit_visibility(operation).items()
     ]
 
 
-def _describe_operation(found: AnomalyExample, operation: ExampleOperation) -> str:
-    seen = found.seen(operation)
+def _describe_operation(example: AnomalyExample, operation: ExampleOperation) -> str:
+    visibility = example.commit_visibility(operation)
     if operation.did == "wrote":
-        return f"{operation.who} commits {', '.join(seen)} on {operation.node}"
+        return f"{operation.who} commits {', '.join(visibility)} on {operation.node}"
     return f"{operation.who} on {operation.node} " + " and ".join(
-        f"{'sees' if is_visible else 'does not see'} {commit}" for commit, is_visible in seen.items()
+        f"{'sees' if is_visible else 'does not see'} {commit}" for commit, is_visible in visibility.items()
     )
 
 
@@ -235,7 +229,9 @@ def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
     nodes: dict[str, set[str]] = {}
     for disturbance in itertools.chain.from_iterable(block.disturbances for block in blocks):
         nodes.setdefault(disturbance.cause, set()).add(disturbance.node)
-    causes = [f"{cause} ({', '.join(of)})" if len(of) == 1 else cause for cause, of in nodes.items()]
+    causes = [
+        f"{cause} ({', '.join(node_names)})" if len(node_names) == 1 else cause for cause, node_names in nodes.items()
+    ]
     kinds: tuple[tuple[Literal["reads", "commits"], str, float], ...] = (
         ("reads", BLUE, -0.19),
         ("commits", ORANGE, 0.19),
@@ -244,16 +240,16 @@ def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
         for disturbance in block.disturbances:
             begins, width = (disturbance.from_ns - block.from_ns) / 1e9, (disturbance.to_ns - disturbance.from_ns) / 1e9
             ax.barh(lane, width, 1.0, left=begins, color=BLACK, alpha=0.14, linewidth=0)
-        for what, colour, above in kinds:
-            reached = block.from_ns
-            for begin, end in [*find_stall_intervals(block, what), (block.to_ns, block.to_ns)]:
-                left, width = (reached - block.from_ns) / 1e9, (begin - reached) / 1e9
-                ax.barh(lane + above, width, 0.3, left=left, color=colour, linewidth=0)
+        for kind, colour, offset in kinds:
+            resumed_ns = block.from_ns
+            for begin, end in [*find_stall_intervals(block, kind), (block.to_ns, block.to_ns)]:
+                left, width = (resumed_ns - block.from_ns) / 1e9, (begin - resumed_ns) / 1e9
+                ax.barh(lane + offset, width, 0.3, left=left, color=colour, linewidth=0)
                 if end - begin > 0:
                     middle = ((begin + end) / 2 - block.from_ns) / 1e9
                     text = f"{format_measurement((end - begin) / 1e9)} s"
-                    ax.text(middle, lane + above, text, ha="center", va="center", fontsize=SMALL_FONT_PT)
-                reached = end
+                    ax.text(middle, lane + offset, text, ha="center", va="center", fontsize=SMALL_FONT_PT)
+                resumed_ns = end
     ax.set_yticks(range(len(blocks)), [block.policy for block in blocks])
     ax.set_ylim(len(blocks) - 0.5, -0.5)
     ax.set_xlim(0, max(block.to_ns - block.from_ns for block in blocks) / 1e9)

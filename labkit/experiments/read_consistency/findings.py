@@ -36,10 +36,8 @@ __all__ = [
 
 def headline(run: Run) -> pd.DataFrame:
     """Return each policy's throughput, latency and anomaly rates in the first scenario, with the standard columns."""
-    frame, rates = (
-        filter_first_scenario(compute_policy_costs(run)).reset_index(drop=True),
-        filter_first_scenario(compute_anomaly_rates(run)),
-    )
+    frame = filter_first_scenario(compute_policy_costs(run)).reset_index(drop=True)
+    rates = filter_first_scenario(compute_anomaly_rates(run))
     shares = rates.pivot_table(index="policy", columns="anomaly", values="share", dropna=False)
     for anomaly in ANOMALIES:
         frame[anomaly.replace("-", "_")] = frame["policy"].map(shares[anomaly]) if anomaly in shares else np.nan
@@ -55,22 +53,22 @@ def validity(run: Run) -> list[str]:
     rates = compute_anomaly_rates(run)
     in_control = rates[(rates["policy"] == PRIMARY_ONLY) & (rates["scenario"] != "failover") & (rates["count"] > 0)]
     return [
-        f"{row.anomaly} was found in {row.count:,} of {row.chances:,} operations of the control, where the primary "
-        "alone was read"
+        f"{row.anomaly} was found in {row.count:,} of {row.chances:,} operations under the control policy, "
+        "which reads only from the primary"
         for row in iter_rows(in_control)
     ] + _list_unexpected_failures(run)
 
 
 def _list_unexpected_failures(run: Run) -> list[str]:
     """Describe the failures that no scenario caused. For each unavailable server, only the first block is named."""
-    first = {
+    first_block_by_node = {
         name: block for block in reversed(list_completed_blocks(run)) for name in list_unavailable_nodes(run, block)
     }
-    lost = [
+    unavailable = [
         f"{name} was available at the start, but not throughout round {block.round + 1} of {block.policy}"
-        for name, block in sorted(first.items())
+        for name, block in sorted(first_block_by_node.items())
     ]
-    return [*lost, *filter(None, map(describe_failures, list_completed_blocks(run)))]
+    return [*unavailable, *filter(None, map(describe_failures, list_completed_blocks(run)))]
 
 
 deprecation.support_legacy_names(__name__)

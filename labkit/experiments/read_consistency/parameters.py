@@ -54,10 +54,7 @@ class ReadConsistency(ScriptParameters):
         0.02, "primary-after-write: seconds that a session reads from the primary after a write", low=0, high=3600
     )
     wait_s: float = param(
-        0.1,
-        "token-wait, wait-for-lsn: seconds to wait for a replica before reading from the primary",
-        low=0,
-        high=60,
+        0.1, "token-wait, wait-for-lsn: seconds to wait for a replica before reading from the primary", low=0, high=60
     )
     poll_s: float = param(0.001, "token-wait: seconds between two polls; 0 polls continuously", low=0, high=1)
     apply_reads: Literal["all-nodes", "own-replica"] = param(
@@ -157,16 +154,17 @@ class ReadConsistency(ScriptParameters):
     def to_each_node(self) -> int:
         """The maximum number of connections per node.
 
-        Each session has one for the registers, and a second one if it runs scripts. The observers add their own.
+        Each session has one for the registers (the rows that it writes and reads), and a second one if it runs
+        scripts. The observers add their own.
         """
         return self.sessions * (2 if self.own else 1) + OBSERVER_CONNECTIONS
 
     def needs(self) -> Mapping[type, str]:
         delayed: dict[type, str] = {SupportsServerControl: f"delay_s: {self.delay_s:g}"} if self.delay_s else {}
         return delayed | {
-            _REQUIRED_CAPABILITY[each]: f"scenarios: {each}"
-            for each in reversed(self.scenarios)
-            if each in _REQUIRED_CAPABILITY
+            _REQUIRED_CAPABILITY[scenario]: f"scenarios: {scenario}"
+            for scenario in reversed(self.scenarios)
+            if scenario in _REQUIRED_CAPABILITY
         }
 
 

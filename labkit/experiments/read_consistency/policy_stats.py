@@ -95,18 +95,18 @@ def compute_anomaly_rates(run: Run) -> pd.DataFrame:
         spoiled = _has_failures(run, group)
         counted = [] if spoiled else group
         for anomaly in ANOMALIES:
-            found = pool_anomaly_counts(counted, anomaly)
+            summary = pool_anomaly_counts(counted, anomaly)
             rounds = _collect_anomaly_counts_per_block(counted, anomaly)
             low, high = intervals.clustered_proportion_interval([r.count for r in rounds], [r.chances for r in rounds])
-            more = max(0, intervals.count_trials_needed(ABSENT_BELOW_RATE) - found.chances)
-            verdict = "seen" if found.count else "unknown" if more else "absent"
+            operations_needed = max(0, intervals.count_trials_needed(ABSENT_BELOW_RATE) - summary.chances)
+            verdict = "seen" if summary.count else "unknown" if operations_needed else "absent"
             rows.append(
                 {"scenario": scenario, "policy": policy, "anomaly": anomaly, "levels": _describe_commit_levels(group)}
-                | {"chances": found.chances, "count": found.count}
-                | {"share": found.count / found.chances if found.chances else np.nan, "low": low, "high": high}
+                | {"chances": summary.chances, "count": summary.count}
+                | {"share": summary.count / summary.chances if summary.chances else np.nan, "low": low, "high": high}
                 | {"ruled_out": all(anomaly in list_ruled_out_anomalies(block) for block in group), "verdict": verdict}
-                | {"more": 0 if found.count or spoiled else more, "spoiled": spoiled}
-                | {"worst_ms": np.nan if found.worst_ms is None else found.worst_ms}
+                | {"more": 0 if summary.count or spoiled else operations_needed, "spoiled": spoiled}
+                | {"worst_ms": np.nan if summary.worst_ms is None else summary.worst_ms}
             )
     return pd.DataFrame(rows)
 
@@ -133,11 +133,12 @@ def stale_first_read_rates(run: Run) -> pd.DataFrame:
     """
     rows = []
     for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
-        counts = [first for block in group for first in block.first_reads if not _has_failures(run, group)]
-        for level, at_level in group_by(counts, lambda first: first.level).items():
-            reads, missed = [first.reads for first in at_level], [first.missed for first in at_level]
+        counts = [count for block in group for count in block.first_reads if not _has_failures(run, group)]
+        for level, at_level in group_by(counts, lambda count: count.level).items():
+            reads = [count.reads for count in at_level]
+            missed = [count.missed for count in at_level]
             share = (sum(missed) / sum(reads), *intervals.clustered_proportion_interval(missed, reads))
-            pause_ms = float(np.median([first.pause_p50_ms for first in at_level]))
+            pause_ms = float(np.median([count.pause_p50_ms for count in at_level]))
             rows.append((scenario, policy, level, sum(reads), sum(missed), *share, pause_ms))
     columns = ["scenario", "policy", "level", "reads", "missed", "share", "low", "high", "pause_ms"]
     return pd.DataFrame(rows, columns=columns)
@@ -151,27 +152,27 @@ def compute_anomaly_rate_ratio(
     Adds 0.5 to each count, so that a round without the anomaly also has a ratio.
     """
     groups = (_collect_anomaly_counts_per_block(group, anomaly) for group in zip(*pairs, strict=True))
-    before, after = ([(found.count + 0.5) / (found.chances + 1) for found in group] for group in groups)
+    before, after = ([(summary.count + 0.5) / (summary.chances + 1) for summary in group] for group in groups)
     return tuple(map(float, intervals.paired_ratio(before, after)))
 
 
 def pool_anomaly_counts(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> AnomalySummary:
     """Sum an anomaly's counts over several blocks, and keep the example from the first block that has one."""
     per_block = _collect_anomaly_counts_per_block(group, anomaly)
-    worst = [found.worst_ms for found in per_block if found.worst_ms is not None]
+    worst = [summary.worst_ms for summary in per_block if summary.worst_ms is not None]
     return AnomalySummary(
         anomaly=anomaly,
-        chances=sum(found.chances for found in per_block),
-        count=sum(found.count for found in per_block),
-        versions=dict(sum((Counter(found.versions) for found in per_block), Counter())),
-        ms=dict(sum((Counter(found.ms) for found in per_block), Counter())),
+        chances=sum(summary.chances for summary in per_block),
+        count=sum(summary.count for summary in per_block),
+        versions=dict(sum((Counter(summary.versions) for summary in per_block), Counter())),
+        ms=dict(sum((Counter(summary.ms) for summary in per_block), Counter())),
         worst_ms=max(worst) if worst else None,
-        witness=next((found.witness for found in per_block if found.witness), []),
+        witness=next((summary.witness for summary in per_block if summary.witness), []),
     )
 
 
 def _collect_anomaly_counts_per_block(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> list[AnomalySummary]:
-    return [found for block in group for found in block.found if found.anomaly == anomaly]
+    return [summary for block in group for summary in block.found if summary.anomaly == anomaly]
 
 
 def staleness_per_policy(run: Run) -> pd.DataFrame:
@@ -186,14 +187,14 @@ def staleness_per_policy(run: Run) -> pd.DataFrame:
     rows = []
     for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
         # The histograms of `unseen-write` cover every stale read, regardless of bound_ms.
-        found = pool_anomaly_counts(group, "unseen-write")
+        summary = pool_anomaly_counts(group, "unseen-write")
         reads = sum(span.operations for block in group for span in block.served if span.what == "reads")
-        worst = np.nan if found.worst_ms is None else found.worst_ms
+        worst = np.nan if summary.worst_ms is None else summary.worst_ms
         row = {"scenario": scenario, "policy": policy, "ms_worst": worst}
-        row["share"] = sum(found.versions.values()) / reads if reads else np.nan
+        row["share"] = sum(summary.versions.values()) / reads if reads else np.nan
         for percent in (50, 99):
-            row[f"versions_p{percent}"] = _compute_histogram_percentile(found.versions, percent)
-            row[f"ms_p{percent}"] = min(_compute_histogram_percentile(found.ms, percent), worst)
+            row[f"versions_p{percent}"] = _compute_histogram_percentile(summary.versions, percent)
+            row[f"ms_p{percent}"] = min(_compute_histogram_percentile(summary.ms, percent), worst)
         rows.append(row)
     return pd.DataFrame(rows)
 
@@ -203,8 +204,8 @@ def _compute_histogram_percentile(counts: Mapping[Any, int], percent: int) -> fl
     if not counts:
         return np.nan
     bounds = sorted(counts)
-    up_to = np.cumsum([counts[bound] for bound in bounds])
-    return float(bounds[int(np.searchsorted(up_to, up_to[-1] * percent / 100))])
+    cumulative = np.cumsum([counts[bound] for bound in bounds])
+    return float(bounds[int(np.searchsorted(cumulative, cumulative[-1] * percent / 100))])
 
 
 def compute_policy_costs(run: Run) -> pd.DataFrame:
@@ -226,8 +227,8 @@ def compute_policy_costs(run: Run) -> pd.DataFrame:
             estimate = intervals.median if name.endswith("p99_ms") else intervals.mean
             middle, low, high = map(float, estimate(values)) if values else (np.nan,) * 3
             row |= {name: middle, f"{name}_low": low, f"{name}_high": high}
-        alone = {block.round: block.reads_per_s for block in blocks_by_policy.get((scenario, PRIMARY_ONLY), [])}
-        pairs = [(alone[block.round], block.reads_per_s) for block in group if block.round in alone]
+        baseline = {block.round: block.reads_per_s for block in blocks_by_policy.get((scenario, PRIMARY_ONLY), [])}
+        pairs = [(baseline[block.round], block.reads_per_s) for block in group if block.round in baseline]
         ratio, low, high = np.nan, np.nan, np.nan
         if pairs and policy != PRIMARY_ONLY:
             ratio, low, high = map(float, intervals.paired_ratio(*zip(*pairs, strict=True)))
@@ -249,13 +250,13 @@ def longest_stalls_per_block(run: Run) -> pd.DataFrame:
         if not block.disturbances:
             continue
         longest = [
-            max((end - begin for begin, end in find_stall_intervals(block, what)), default=0) / 1e9
-            for what in _OPERATION_KINDS
+            max((end - begin for begin, end in find_stall_intervals(block, kind)), default=0) / 1e9
+            for kind in _OPERATION_KINDS
         ]
         begins, ends = min(d.from_ns for d in block.disturbances), max(d.to_ns for d in block.disturbances)
-        cause = "; ".join(dict.fromkeys(f"{each.cause} ({each.node})" for each in block.disturbances))
-        place = (block.block, block.round, block.scenario, block.policy)
-        rows.append((*place, cause, (ends - begins) / 1e9, *longest))
+        cause = "; ".join(dict.fromkeys(f"{fault.cause} ({fault.node})" for fault in block.disturbances))
+        key = (block.block, block.round, block.scenario, block.policy)
+        rows.append((*key, cause, (ends - begins) / 1e9, *longest))
     columns = ["block", "round", "scenario", "policy", "cause", "disturbed_s", "reads_s", "commits_s"]
     return pd.DataFrame(rows, columns=columns)
 
@@ -265,12 +266,12 @@ _OPERATION_KINDS: Sequence[Literal["reads", "commits"]] = ("reads", "commits")
 
 def find_stall_intervals(block: ConsistencyBlock, what: Literal["reads", "commits"]) -> list[TimeSpanNs]:
     """Return the time spans longer than `PAUSE_NS` in which no node completed a session's read, or a commit."""
-    gaps, reached = [], block.from_ns
+    gaps, served_until_ns = [], block.from_ns
     for span in sorted((span for span in block.served if span.what == what), key=lambda span: span.from_ns):
-        if span.from_ns - reached > PAUSE_NS:
-            gaps.append((reached, span.from_ns))
-        reached = max(reached, span.to_ns)
-    return [*gaps, (reached, block.to_ns)] if block.to_ns - reached > PAUSE_NS else gaps
+        if span.from_ns - served_until_ns > PAUSE_NS:
+            gaps.append((served_until_ns, span.from_ns))
+        served_until_ns = max(served_until_ns, span.to_ns)
+    return [*gaps, (served_until_ns, block.to_ns)] if block.to_ns - served_until_ns > PAUSE_NS else gaps
 
 
 def _group_by_scenario_and_policy(run: Run) -> dict[tuple[str, str], list[ConsistencyBlock]]:

@@ -58,10 +58,10 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         return open_recorded_run(p)
     _check_servers(p)
     schedule = [
-        (r, scenario, policy)
-        for r in range(p.rounds)
+        (round_number, scenario, policy)
+        for round_number in range(p.rounds)
         for scenario in p.scenarios
-        for policy in order_in_round(r, p.policies)
+        for policy in order_in_round(round_number, p.policies)
     ]
     with (
         run_on_cluster(p) as (run, cluster),
@@ -72,16 +72,16 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         check_session_connection_limit(p, cluster)
         scripts = user_scripts.prepare_session_scripts(p, run, cluster) if p.own else None
         run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in schedule))
-        doing = (
+        activity = (
             f"measuring {format_quantity(p.rounds, 'round')} of "
             f"{format_quantity(len(p.policies), 'policy', 'policies')}"
         )
         bar = Progress(
-            doing, len(schedule), "blocks", about_s=len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
+            activity, len(schedule), "blocks", about_s=len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
         )
         with sample_host_cpu(run, cluster, generators.pids), bar:
-            for number, (r, scenario, policy) in enumerate(schedule):
-                run.note_block(_run_block(p, run, cluster, generators, scripts, number, r, scenario, policy))
+            for number, (round_number, scenario, policy) in enumerate(schedule):
+                run.note_block(_run_block(p, run, cluster, generators, scripts, number, round_number, scenario, policy))
                 bar.update(number + 1)
         run.mark("measured")
     return run
@@ -94,7 +94,7 @@ def _run_block(
     generators: GeneratorPool,
     scripts: ScriptWorkload | None,
     number: int,
-    r: int,
+    round_number: int,
     scenario: ReadScenario,
     policy: ReadPolicy,
 ) -> ConsistencyBlock:
@@ -104,18 +104,20 @@ def _run_block(
     primary, replicas = cluster.primary().name, [node.name for node in cluster.replicas()]
     levels: list[SyncCommitLevel] = ["remote_apply"] if policy == "remote-apply" else list(p.levels)
     route: ReadPolicy = "sticky-replica" if (policy, p.apply_reads) == ("remote-apply", "own-replica") else policy
-    observed = {CONTROL_POLICY: [primary, primary], "sticky-replica": replicas}.get(route, [primary, *replicas])
-    observed = observed if p.observers else []
+    observed_nodes = {CONTROL_POLICY: [primary, primary], "sticky-replica": replicas}.get(route, [primary, *replicas])
+    observed_nodes = observed_nodes if p.observers else []
     # All policies of a round use the same seed, and so get the same requests.
-    work = replace(SessionWorkload.from_parameters(p, p.seed + r, scripts), levels=tuple(levels))
-    started = _read_postmaster_start_times(cluster) if scenario == "steady" else {}
+    workload = replace(SessionWorkload.from_parameters(p, p.seed + round_number, scripts), levels=tuple(levels))
+    start_times = _read_postmaster_start_times(cluster) if scenario == "steady" else {}
     positions = WalPositionRecorder(cluster.nodes, run, number) if scenario == "failover" else contextlib.nullcontext()
-    with positions, run_background_sessions(cluster, run, generators, route, work, number, observed) as load:
+    with positions, run_background_sessions(cluster, run, generators, route, workload, number, observed_nodes) as load:
         injector = FaultScenario(scenario, cluster, run.now_ns, load.follow)
-        injector.play(p.warmup_s + p.block_s)
+        injector.run(p.warmup_s + p.block_s)
     injector.repair()
-    gone = (
-        sorted(name for name, _ in started.items() - _read_postmaster_start_times(cluster).items()) if started else []
+    restarted_or_down = (
+        sorted(name for name, _ in start_times.items() - _read_postmaster_start_times(cluster).items())
+        if start_times
+        else []
     )
     result = load.result
     assert result is not None
@@ -123,7 +125,7 @@ def _run_block(
     if injector.promoted is not None and injector.promoted_ns is not None:
         primary_since[injector.promoted.name] = injector.promoted_ns
     measured = result.warm_until_ns, result.to_ns
-    judged = consistency.check_block_consistency(
+    check_result = consistency.check_block_consistency(
         run, number, measured_ns=measured, bound_ms=p.bound_ms, primary_since=primary_since, levels=levels
     )
     return ConsistencyBlock(
@@ -131,20 +133,20 @@ def _run_block(
         policy=policy,
         scenario=scenario,
         workload=scripts.read_write_label if scripts else REGISTERS,
-        round=r,
+        round=round_number,
         mode=str(replication),
         levels=levels,
         nodes=[primary, *replicas],
         promoted=injector.promoted.name if injector.promoted else None,
         promoted_ns=injector.promoted_ns,
         sessions=p.sessions,
-        observers=len(observed),
+        observers=len(observed_nodes),
         registers=p.registers,
         bound_ms=p.bound_ms,
         disturbances=injector.disturbances,
-        gone=gone,
+        gone=restarted_or_down,
         **{name: result[name] for name in _LOAD_RESULT_FIELDS},
-        **judged.as_json(),
+        **check_result.as_json(),
     )
 
 

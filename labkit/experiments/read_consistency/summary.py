@@ -54,12 +54,12 @@ def summarize_run(run: Run) -> Answer:
     The main sentence reports round-robin if that policy had any violations, and otherwise the worst policy.
     """
     all_anomalies = compute_anomaly_rates(run)
-    first = filter_first_scenario(all_anomalies)
-    own = _rank_rows_by_anomaly_rate(first, _STALE_OWN_WRITE)
-    says, adds, short = _describe_read_your_writes_result(run, own)
+    rates = filter_first_scenario(all_anomalies)
+    own_write_rows = _rank_rows_by_anomaly_rate(rates, _STALE_OWN_WRITE)
+    says, adds, short = _describe_read_your_writes_result(run, own_write_rows)
     block, think_s = list_completed_blocks(run)[0], float(run.parameters.get("think_s") or 0)
     when = f"after a pause of {formatting.format_duration(1e3 * think_s)}" if think_s else "at once"
-    setup = [block.scenario, block.mode, f"synchronous_commit = {own[0].levels}", f"sessions read {when}"]
+    setup = [block.scenario, block.mode, f"synchronous_commit = {own_write_rows[0].levels}", f"sessions read {when}"]
     if delay_s := float(run.parameters.get("delay_s") or 0):
         setup.append(f"replicas replay {formatting.format_duration(1e3 * delay_s)} late")
     return Answer(
@@ -68,40 +68,40 @@ def summarize_run(run: Run) -> Answer:
         adds=adds,
         short=short,
         setup=", ".join([*setup, *([] if block.workload == REGISTERS else [f"with {block.workload}"])]),
-        rows=tuple(map(_build_summary_row, own[:MAX_SUMMARY_ROWS])),
+        rows=tuple(map(_build_summary_row, own_write_rows[:MAX_SUMMARY_ROWS])),
         doubts=(
             *_warn_of_violated_guarantees(all_anomalies),
-            *_warn_of_small_samples(first if block.observers else first[first["anomaly"] != _LONG_FORK]),
+            *_warn_of_small_samples(rates if block.observers else rates[rates["anomaly"] != _LONG_FORK]),
             *_warn_of_busy_generator(run),
             *warn_about_unflushed_commits(run),
         ),
         next=(
-            _build_best_policy_follow_up(run, own),
-            _build_long_fork_follow_up(_rank_rows_by_anomaly_rate(first, _LONG_FORK), block.observers),
+            _build_best_policy_follow_up(run, own_write_rows),
+            _build_long_fork_follow_up(_rank_rows_by_anomaly_rate(rates, _LONG_FORK), block.observers),
             _build_fault_follow_up(run, all_anomalies),
         ),
-        notes=(*_build_remote_apply_notes(run), *_build_sticky_replica_notes(first)) if block.observers else (),
+        notes=(*_build_remote_apply_notes(run), *_build_sticky_replica_notes(rates)) if block.observers else (),
     )
 
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Chart the rate of each anomaly under each policy. Anomalies shown to be absent are only counted, in the hint."""
-    first = filter_first_scenario(compute_anomaly_rates(run))
+    rates = filter_first_scenario(compute_anomaly_rates(run))
     shown = [
         name
         for name in ANOMALIES
-        if name == _STALE_OWN_WRITE or (_filter_anomaly(first, name)["verdict"] != "absent").any()
+        if name == _STALE_OWN_WRITE or (_filter_anomaly(rates, name)["verdict"] != "absent").any()
     ]
-    levels = _rank_rows_by_anomaly_rate(first, _STALE_OWN_WRITE)[0].levels
+    levels = _rank_rows_by_anomaly_rate(rates, _STALE_OWN_WRITE)[0].levels
     rows = {
         str(policy)
         + ("" if (policy_levels := policy_rows["levels"].iloc[0]) == levels else f" (level {policy_levels})"): [
             _build_anomaly_grid_cell(row) for row in iter_rows(policy_rows) if row.anomaly in shown
         ]
-        for policy, policy_rows in first.groupby("policy", sort=False)
+        for policy, policy_rows in rates.groupby("policy", sort=False)
     }
-    never = len(ANOMALIES) - len(shown)
-    hint = f"{format_quantity(never, 'other kind was', 'other kinds were')} checked and not seen" if never else ""
+    absent = len(ANOMALIES) - len(shown)
+    hint = f"{format_quantity(absent, 'other kind was', 'other kinds were')} checked and not seen" if absent else ""
     title = f"Share of reads with an anomaly, at synchronous_commit = {levels}"
     return GridChart(title, [ANOMALY_LABELS[name] for name in shown], rows, hint=hint)
 
@@ -137,31 +137,41 @@ def _build_summary_row(row: Any) -> KeyFigure:
     )
 
 
-def _describe_read_your_writes_result(run: Run, own: Sequence[Any]) -> tuple[str, str, str]:
+def _describe_read_your_writes_result(run: Run, own_write_rows: Sequence[Any]) -> tuple[str, str, str]:
     """Describe how often reads missed their own write: return the main sentence, a second one, and a short form."""
-    tried = [row for row in own if row.policy != PRIMARY_ONLY]
-    seen, clean = ([row for row in tried if row.verdict == verdict] for verdict in ("seen", "absent"))
-    if not tried:
+    rows = [row for row in own_write_rows if row.policy != PRIMARY_ONLY]
+    violating, clean = ([row for row in rows if row.verdict == verdict] for verdict in ("seen", "absent"))
+    if not rows:
         return "Unknown: no read went to a replica.", "", "no read went to a replica"
-    scenario = "" if tried[0].scenario == "steady" else f"The scenario was {tried[0].scenario}."
-    if not seen and not clean:
-        if any(row.spoiled for row in tried):
+    scenario = "" if rows[0].scenario == "steady" else f"The scenario was {rows[0].scenario}."
+    if not violating and not clean:
+        if any(row.spoiled for row in rows):
             return "Inconclusive.", "The servers were not always available.", "inconclusive: servers failed"
         return "Inconclusive.", "There were too few reads after a write.", "inconclusive: too few reads"
-    if not seen:
-        alike = [row for row in clean if row.levels == clean[0].levels]
+    if not violating:
+        same_level = [row for row in clean if row.levels == clean[0].levels]
         # Name the policies, or the sentence would suggest that replicas never serve stale reads.
-        policies = join_with_and(row.policy for row in alike) if len(alike) < 3 else f"these {len(alike)} policies"
-        none = f"With {policies}, none of {sum(row.chances for row in alike):,} reads missed them"
-        at = f"synchronous_commit = {clean[0].levels}"
-        few = "" if clean == tried else f"Unknown for {format_quantity(len(tried) - len(clean), 'policy', 'policies')}."
-        return f"{none}, at {at}.", few or scenario, f"{policies}: no own write missed (level {clean[0].levels})"
-    main = next((row for row in seen if row.policy == ROUND_ROBIN), seen[0])
-    share, at = formatting.format_percent(main.share), f"synchronous_commit = {main.levels}"
+        policies = (
+            join_with_and(row.policy for row in same_level)
+            if len(same_level) < 3
+            else f"these {len(same_level)} policies"
+        )
+        sentence = f"With {policies}, none of {sum(row.chances for row in same_level):,} reads missed them"
+        setting = f"synchronous_commit = {clean[0].levels}"
+        unknown = (
+            "" if clean == rows else f"Unknown for {format_quantity(len(rows) - len(clean), 'policy', 'policies')}."
+        )
+        return (
+            f"{sentence}, at {setting}.",
+            unknown or scenario,
+            f"{policies}: no own write missed (level {clean[0].levels})",
+        )
+    main = next((row for row in violating if row.policy == ROUND_ROBIN), violating[0])
+    share, setting = formatting.format_percent(main.share), f"synchronous_commit = {main.levels}"
     policies = format_quantity(len(clean), "other policy that uses", "other policies that use")
     others = f"{policies} replicas missed none." if clean else ""
     return (
-        f"With {main.policy}, {share} of reads missed the user's own write, at {at}.",
+        f"With {main.policy}, {share} of reads missed the user's own write, at {setting}.",
         _describe_rates_by_level(run, main) or scenario or others,
         f"{main.policy}: {share} missed own writes (level {main.levels})",
     )
@@ -178,9 +188,9 @@ def _describe_rates_by_level(run: Run, main: Any) -> str:
     return f"First reads missed: {', '.join(shares)}." if len(shares) > 1 else ""
 
 
-def _build_best_policy_follow_up(run: Run, own: Sequence[Any]) -> FollowUp:
+def _build_best_policy_follow_up(run: Run, own_write_rows: Sequence[Any]) -> FollowUp:
     """Build the follow-up question that names the fastest policy without a read-your-writes violation."""
-    clean = [row.policy for row in own if row.verdict == "absent" and row.policy != PRIMARY_ONLY]
+    clean = [row.policy for row in own_write_rows if row.verdict == "absent" and row.policy != PRIMARY_ONLY]
     candidates = filter_first_scenario(compute_policy_costs(run))
     candidates = candidates[candidates["policy"].isin(clean)]
     if not clean:
@@ -231,25 +241,25 @@ def _build_long_fork_follow_up(forks: Sequence[Any], observers: int) -> FollowUp
 def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
     """Build the follow-up question on the highest rate of missed writes and the longest stall during a fault."""
     question = "What if a replica lags or fails?"
-    own = _rank_rows_by_anomaly_rate(all_anomalies[all_anomalies["scenario"] != "steady"], _STALE_OWN_WRITE)
-    if not own:
+    own_write_rows = _rank_rows_by_anomaly_rate(all_anomalies[all_anomalies["scenario"] != "steady"], _STALE_OWN_WRITE)
+    if not own_write_rows:
         command = "labkit run read-consistency -p scenarios=steady,replay-held"
         return FollowUp(question=question, answer="This run injected no faults.", command=command)
-    if (worst := own[0]).count:
+    if (worst := own_write_rows[0]).count:
         missed = f"{formatting.format_percent(worst.share)} of reads missed the user's write"
         during = _SCENARIO_PHRASES.get(worst.scenario, worst.scenario)
         text = f"{during}, {missed} with {worst.policy} (level `{worst.levels}`)."
-    elif few := [row.policy for row in own if row.verdict == "unknown"]:
-        text = f"Unknown: too few reads with {join_with_and(dict.fromkeys(few))}."
+    elif undecided := [row.policy for row in own_write_rows if row.verdict == "unknown"]:
+        text = f"Unknown: too few reads with {join_with_and(dict.fromkeys(undecided))}."
     else:
         text = "No session missed its write."
     stall_times = [
-        (seconds, what, row.policy)
+        (seconds, operation, row.policy)
         for row in iter_rows(longest_stalls_per_block(run))
-        for seconds, what in ((row.reads_s, "Reads"), (row.commits_s, "Commits"))
+        for seconds, operation in ((row.reads_s, "Reads"), (row.commits_s, "Commits"))
     ]
-    seconds, what, policy = max(stall_times, key=lambda stall: stall[0], default=(0, "", ""))
-    text += f" {what} stopped for {formatting.format_duration(1e3 * seconds)} with {policy}." if seconds else ""
+    seconds, operation, policy = max(stall_times, key=lambda stall: stall[0], default=(0, "", ""))
+    text += f" {operation} stopped for {formatting.format_duration(1e3 * seconds)} with {policy}." if seconds else ""
     return FollowUp(question=question, answer=text, section="What happens when a replica lags or fails?")
 
 
@@ -273,11 +283,11 @@ def _warn_of_violated_guarantees(all_anomalies: pd.DataFrame) -> list[Caveat]:
     ]
 
 
-def _warn_of_small_samples(first: pd.DataFrame) -> list[Caveat]:
-    few = first[first["more"] > 0]
-    if few.empty:
+def _warn_of_small_samples(rates: pd.DataFrame) -> list[Caveat]:
+    undersampled = rates[rates["more"] > 0]
+    if undersampled.empty:
         return []
-    phrase = f"Some rates are unknown: each needs up to {int(few['more'].max()):,} more reads; raise `block_s`"
+    phrase = f"Some rates are unknown: each needs up to {int(undersampled['more'].max()):,} more reads; raise `block_s`"
     return [Caveat(phrase=phrase, tag="few reads")]
 
 
@@ -292,11 +302,15 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     """Return a note on whether remote-apply has fewer long forks than round-robin, which reads from the same nodes."""
     if run.parameters.get("apply_reads") == "own-replica":
         return []
-    first = [block for block in list_completed_blocks(run) if block.scenario == list_completed_blocks(run)[0].scenario]
-    plain, applied = ({b.round: b for b in first if b.policy == policy} for policy in (ROUND_ROBIN, _REMOTE_APPLY))
-    if applied and any(len(set(block.levels)) > 1 for block in first):
+    scenario_blocks = [
+        block for block in list_completed_blocks(run) if block.scenario == list_completed_blocks(run)[0].scenario
+    ]
+    round_robin, remote_apply = (
+        {b.round: b for b in scenario_blocks if b.policy == policy} for policy in (ROUND_ROBIN, _REMOTE_APPLY)
+    )
+    if remote_apply and any(len(set(block.levels)) > 1 for block in scenario_blocks):
         return [f"{_REMOTE_APPLY} cannot be compared with the other policies: they mix commit levels, and it does not."]
-    pairs = [(plain[r], applied[r]) for r in applied if r in plain]
+    pairs = [(round_robin[r], remote_apply[r]) for r in remote_apply if r in round_robin]
     if not any(pool_anomaly_counts(pair, _LONG_FORK).count for pair in pairs):
         return []
     _, low, high = compute_anomaly_rate_ratio(pairs, _LONG_FORK)
@@ -304,17 +318,17 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
         return [f"{_REMOTE_APPLY} against {ROUND_ROBIN}: {paired_changes.explain_no_interval(len(pairs))}"]
     verdict = "were rarer" if high < 1 else "were more frequent" if low > 1 else "were not significantly rarer"
     before, after = pairs[0]
-    differs = f"{before.levels[0]} → {after.levels[0]}"
+    difference = f"{before.levels[0]} → {after.levels[0]}"
     # Compare only k, because FIRST k and ANY k are equivalent when k includes all replicas.
     if Replication.parse(before.mode).k != Replication.parse(after.mode).k:
-        differs = f"two things differ, {differs} and {before.mode} → {after.mode}"
+        difference = f"two things differ, {difference} and {before.mode} → {after.mode}"
     times = (
         f"{formatting.format_number(low, 2, math.floor)} to "
         f"{formatting.format_number(high, 2, math.ceil)} times as many"
     )
-    return [f"With {_REMOTE_APPLY}, long forks {verdict} than with {ROUND_ROBIN} ({times}; {differs})."]
+    return [f"With {_REMOTE_APPLY}, long forks {verdict} than with {ROUND_ROBIN} ({times}; {difference})."]
 
 
-def _build_sticky_replica_notes(first: pd.DataFrame) -> list[str]:
-    has_sticky_replica = (first["policy"] == "sticky-replica").any()
+def _build_sticky_replica_notes(rates: pd.DataFrame) -> list[str]:
+    has_sticky_replica = (rates["policy"] == "sticky-replica").any()
     return ["With sticky-replica no snapshot is taken on the primary."] if has_sticky_replica else []

@@ -20,8 +20,7 @@ from labkit.analysis.formatting import (
 )
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import formatting
-from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample
-from labkit.experiments.read_consistency.anomaly_examples import find_worst_example as worst_example
+from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample, find_worst_example
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS, is_allowed_after_fallback
 from labkit.experiments.read_consistency.policy_stats import (
     compute_anomaly_rates,
@@ -41,16 +40,16 @@ def table(run: Run) -> pd.DataFrame:
     """Tabulate each policy's cost and anomaly rates in the first scenario."""
     return _build_table_by_policy(
         run,
-        lambda row, seen: (
+        lambda row, rate_by_anomaly: (
             {
                 "reads/s": format_measurement(row.reads_per_s),
                 "read p99, ms": format_measurement(row.read_p99_ms),
                 "commit p50, ms": format_measurement(row.commit_p50_ms),
                 "reads on the primary": formatting.format_percent(row.on_primary),
             }
-            | {ANOMALY_LABELS[anomaly]: _format_verdict(seen[anomaly]) for anomaly in ANOMALIES}
+            | {ANOMALY_LABELS[anomaly]: _format_verdict(rate_by_anomaly[anomaly]) for anomaly in ANOMALIES}
         ),
-        only=str(compute_policy_costs(run)["scenario"].iloc[0]),
+        only_scenario=str(compute_policy_costs(run)["scenario"].iloc[0]),
     )
 
 
@@ -77,8 +76,8 @@ def anomaly_rates(run: Run) -> pd.DataFrame:
     """Tabulate each anomaly's rate with its 95 % confidence interval, or an upper bound if it never occurred."""
     return _build_table_by_policy(
         run,
-        lambda _, seen: {
-            ANOMALY_LABELS[anomaly]: _format_verdict_with_interval(seen[anomaly]) for anomaly in ANOMALIES
+        lambda _, rate_by_anomaly: {
+            ANOMALY_LABELS[anomaly]: _format_verdict_with_interval(rate_by_anomaly[anomaly]) for anomaly in ANOMALIES
         },
     )
 
@@ -119,14 +118,14 @@ def tabulate_staleness(run: Run) -> pd.DataFrame:
 def guarantees_and_anomalies(run: Run) -> pd.DataFrame:
     """Tabulate the anomalies that each policy should rule out, beside those that occurred."""
 
-    def format_policy(_: Any, seen: dict[str, Any]) -> dict[str, str]:
-        ruled_out = [row for row in seen.values() if row.ruled_out]
+    def format_policy(_: Any, rate_by_anomaly: dict[str, Any]) -> dict[str, str]:
+        ruled_out = [row for row in rate_by_anomaly.values() if row.ruled_out]
         return {
             "rules out": _format_list(row.anomaly for row in ruled_out),
             "seen anyway": _format_list(row.anomaly for row in ruled_out if row.verdict == "seen"),
             "too few operations to tell": _format_list(row.anomaly for row in ruled_out if row.verdict == "unknown"),
             "seen, and not ruled out": _format_list(
-                row.anomaly for row in seen.values() if row.verdict == "seen" and not row.ruled_out
+                row.anomaly for row in rate_by_anomaly.values() if row.verdict == "seen" and not row.ruled_out
             ),
         }
 
@@ -190,17 +189,17 @@ def list_anomaly_predictions(run: Run) -> list[AnomalyPrediction]:
 def tabulate_predictions(run: Run) -> pd.DataFrame:
     """Tabulate the user's predictions beside the anomalies that occurred."""
     rows = {}
-    for guess in list_anomaly_predictions(run):
+    for prediction in list_anomaly_predictions(run):
         columns = {
-            "you expected it with": guess.expected,
-            "it was seen with": guess.found,
-            "unknown for": guess.unknown,
-            "you left out": guess.missed,
-            "you named, but it rules that out": guess.false,
+            "you expected it with": prediction.expected,
+            "it was seen with": prediction.found,
+            "unknown for": prediction.unknown,
+            "you left out": prediction.missed,
+            "you named, but it rules that out": prediction.false,
         }
-        rows[guess.what] = {
-            title: _format_list(policy for policy in guess.policies if policy in some)
-            for title, some in columns.items()
+        rows[prediction.what] = {
+            title: _format_list(policy for policy in prediction.policies if policy in policies)
+            for title, policies in columns.items()
         }
     if not rows:
         rows = {"no guess": {"you expected it with": "no expect_… parameter was set for this run"}}
@@ -222,57 +221,64 @@ def longest_stalls(run: Run) -> pd.DataFrame:
         }
         for (scenario, policy), group in longest_stalls_per_block(run).groupby(["scenario", "policy"], sort=False)
     }
-    nothing = {"steady": {"cause": "no fault was injected"}}
-    return TextTable(pd.DataFrame.from_dict(rows or nothing, orient="index"))
+    placeholder = {"steady": {"cause": "no fault was injected"}}
+    return TextTable(pd.DataFrame.from_dict(rows or placeholder, orient="index"))
 
 
 def tabulate_anomaly_examples(run: Run) -> pd.DataFrame:
     """Tabulate the operations of the worst example of each anomaly that occurred."""
     tables = {
-        ANOMALY_LABELS[anomaly]: anomaly_example_operations(found)
+        ANOMALY_LABELS[anomaly]: anomaly_example_operations(example)
         for anomaly in ANOMALIES
-        if (found := worst_example(run, anomaly))
+        if (example := find_worst_example(run, anomaly))
     }
     return TextTable(pd.concat(tables).droplevel(1)) if tables else anomaly_example_operations(None)
 
 
-def anomaly_example_operations(found: AnomalyExample | None) -> pd.DataFrame:
+def anomaly_example_operations(example: AnomalyExample | None) -> pd.DataFrame:
     """Tabulate an example's operations in time order, with their session, their node and the commits that they saw."""
-    if found is None:
+    if example is None:
         return TextTable(pd.DataFrame({"who": ["this anomaly was not seen"]}))
-    begins = min(moment.start_ns for moment in found.moments)
+    origin_ns = min(operation.start_ns for operation in example.operations)
     rows = [
         {
-            "who": moment.who,
-            "did": moment.did,
-            "node": moment.node,
-            "register: version": ", ".join(f"{register}: {version}" for register, version in moment.versions.items()),
-            "saw": ", ".join(f"{commit} {'yes' if there else 'no'}" for commit, there in found.seen(moment).items())
-            if moment.did == "read"
-            else f"commit {', '.join(found.seen(moment))}",
-            "from, ms": f"{(moment.start_ns - begins) / 1e6:.2f}",
-            "to, ms": f"{(moment.end_ns - begins) / 1e6:.2f}",
+            "who": operation.who,
+            "did": operation.did,
+            "node": operation.node,
+            "register: version": ", ".join(
+                f"{register}: {version}" for register, version in operation.versions.items()
+            ),
+            "saw": ", ".join(
+                f"{commit} {'yes' if is_visible else 'no'}"
+                for commit, is_visible in example.commit_visibility(operation).items()
+            )
+            if operation.did == "read"
+            else f"commit {', '.join(example.commit_visibility(operation))}",
+            "from, ms": f"{(operation.start_ns - origin_ns) / 1e6:.2f}",
+            "to, ms": f"{(operation.end_ns - origin_ns) / 1e6:.2f}",
         }
-        for moment in found.moments
+        for operation in example.operations
     ]
     return TextTable(pd.DataFrame(rows))
 
 
 def _build_table_by_policy(
-    run: Run, format_row: Callable[[Any, dict[str, Any]], dict[str, str]], only: str | None = None
+    run: Run, format_row: Callable[[Any, dict[str, Any]], dict[str, str]], only_scenario: str | None = None
 ) -> pd.DataFrame:
-    """Build a table with one row per policy, or per scenario and policy if there are several and `only` is None.
+    """Build a table with one row per policy, or per scenario and policy if it covers several scenarios.
 
     `format_row` receives the policy's throughput and latency row, and its anomaly rate rows keyed by anomaly.
     """
     rates, rows = compute_anomaly_rates(run), {}
-    several = only is None and rates["scenario"].nunique() > 1
+    has_several_scenarios = only_scenario is None and rates["scenario"].nunique() > 1
     for row in iter_rows(compute_policy_costs(run)):
-        if only in (None, row.scenario):
+        if only_scenario in (None, row.scenario):
             policy_rates = rates[(rates["scenario"] == row.scenario) & (rates["policy"] == row.policy)]
-            seen = {found.anomaly: found for found in iter_rows(policy_rates)}
+            rate_by_anomaly = {rate.anomaly: rate for rate in iter_rows(policy_rates)}
             level = {_LEVEL_COLUMN: policy_rates["levels"].iloc[0]}
-            rows[(row.scenario, row.policy) if several else row.policy] = level | format_row(row, seen)
+            rows[(row.scenario, row.policy) if has_several_scenarios else row.policy] = level | format_row(
+                row, rate_by_anomaly
+            )
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 

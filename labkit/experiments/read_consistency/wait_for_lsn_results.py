@@ -72,8 +72,10 @@ def _build_policy_bars(blocks: pd.DataFrame, measure: str) -> list[Bar]:
     for policy, name in POLICY_LABELS.items():
         middle, low, high = estimate_with_interval(blocks, policy, measure)
         missed, reads = filter_rows(blocks, policy=policy)[["first_missed", "first_reads"]].sum()
-        small = f"misses {formatting.format_percent(missed / reads)}" if missed else ""
-        bars.append(Bar(name, middle, formatting.format_number(middle), small, low, high, "red" if missed else "blue"))
+        miss_text = f"misses {formatting.format_percent(missed / reads)}" if missed else ""
+        bars.append(
+            Bar(name, middle, formatting.format_number(middle), miss_text, low, high, "red" if missed else "blue")
+        )
     return bars
 
 

@@ -27,10 +27,10 @@ def explain_results_table(run: Run) -> pd.DataFrame:
     """Tabulate why a replica is slower or faster: a row for each statement and for each server-wide cause."""
     rows = []
     for explanation in diagnose_explained_statements(run):
-        sides = {"primary": explanation.measured.primary, "replica": explanation.measured.replica}
+        stats_by_role = {"primary": explanation.measured.primary, "replica": explanation.measured.replica}
         plans = (
-            f"On the {role}: {list_scan_types(side)}, {side.hit:,} pages hit, {side.read:,} read."
-            for role, side in sides.items()
+            f"On the {role}: {list_scan_types(stats)}, {stats.hit:,} pages hit, {stats.read:,} read."
+            for role, stats in stats_by_role.items()
         )
         rows.append(
             (
@@ -43,7 +43,7 @@ def explain_results_table(run: Run) -> pd.DataFrame:
         cause = "replay conflicts" if item.is_conflict else "cannot tell"
         rows.append((item.statement or "statements", cause, slowdown_causes.describe_missing_explain(item)))
     rows += [
-        ("servers", item.cause, item.says)
+        ("servers", item.cause, item.evidence)
         for item in (*slowdown_causes.find_replay_conflicts(run), *slowdown_causes.find_server_causes(run))
     ]
     if not rows:

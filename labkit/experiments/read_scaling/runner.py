@@ -95,9 +95,9 @@ def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> N
         )
         for arm, nodes in serving.items()
     ]
-    with cpu_quota.adjustable_cpu_limits(cluster) as limit:
+    with cpu_quota.adjustable_cpu_limits(cluster) as set_cpu_limit:
         try:
-            limit(cpus)
+            set_cpu_limit(cpus)
         except ClusterError as error:  # For example, the Docker host's kernel may lack CFS quotas.
             _record_skipped_quota_comparison(reads.run, workload, cpus, error.reason)
             return
@@ -120,27 +120,25 @@ def _run_explain(
 
     On attached servers, EXPLAIN respects the given `rate`, and `interventions_s=0` disables it.
     """
-    run, owns = reads.run, PROVIDER_DECLARATIONS[p.provider].owns_servers
+    run, owns_servers = reads.run, PROVIDER_DECLARATIONS[p.provider].owns_servers
     primary, *_ = (cluster.node(node.name) for node in run.record.nodes if node.role == "primary")
     replicas = {
         node.name: node for serving in reads.serving.values() for node in serving.nodes if node.name != primary.name
     }
     if not isinstance(reads.own, ScriptWorkload) or not replicas:
         return
-    replica, is_disabled = (
-        explain_statements.find_slowest_replica(run, list(replicas.values())),
-        not (owns or p.interventions_s),
-    )
-    per_s = math.inf if owns else p.rate or math.inf
+    replica = explain_statements.find_slowest_replica(run, list(replicas.values()))
+    is_disabled = not (owns_servers or p.interventions_s)
+    max_rate = math.inf if owns_servers else p.rate or math.inf
     if is_disabled:
         run.note(ExplainSkipped(why="it is not run on attached servers with `interventions_s=0`"))
         explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=False)
         return
     with show_waiting("running EXPLAIN on the primary and on a replica", about_s=explain_statements.EXPLAIN_BUDGET_S):
-        explain_statements.record_explain_results(run, reads.own, primary, replica, p.timeout_s, per_s)
+        explain_statements.record_explain_results(run, reads.own, primary, replica, p.timeout_s, max_rate)
         # Run the concurrent CPU test on attached servers only if the load was not limited by `rate` or `think_s`.
-        crowds = owns or not (p.rate or p.think_s)
-        explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=crowds)
+        run_cpu_test = owns_servers or not (p.rate or p.think_s)
+        explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=run_cpu_test)
 
 
 def _yield_rounds_until_early_stop(
@@ -154,25 +152,25 @@ def _yield_rounds_until_early_stop(
     """
     run, began_s = reads.run, _get_elapsed_s(reads.run)
     rates: dict[str, _PairedRates] = {name: ([], []) for name in reads.loads}
-    for done in range(1, p.rounds + 1):
-        yield [planned for planned in plan if planned.cell.round == done - 1]
-        pair = _add_round_rates(run, done - 1, rates)
-        next_ends_s = _get_elapsed_s(run) + (_get_elapsed_s(run) - began_s) / done
-        why = _find_reason_to_stop(p, done, rates, next_ends_s)
+    for rounds_done in range(1, p.rounds + 1):
+        yield [planned for planned in plan if planned.cell.round == rounds_done - 1]
+        pair = _add_round_rates(run, rounds_done - 1, rates)
+        next_ends_s = _get_elapsed_s(run) + (_get_elapsed_s(run) - began_s) / rounds_done
+        stop_reason = _find_reason_to_stop(p, rounds_done, rates, next_ends_s)
         rows = [
-            paired_changes.build_paired_row(name, "requests/s", "more", *both, _get_ci_widening_factor(p))
-            for name, both in rates.items()
+            paired_changes.build_paired_row(name, "requests/s", "more", *paired_rates, _get_ci_widening_factor(p))
+            for name, paired_rates in rates.items()
         ]
         widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
-        elapsed = f"{format_quantity(done, 'round')} after {_get_elapsed_s(run):.0f} s"
+        elapsed = f"{format_quantity(rounds_done, 'round')} after {_get_elapsed_s(run):.0f} s"
         if pair is None or len(widths) < len(rows) or p.rate:
             print_outside_report(f"{elapsed}.")
         else:
             print_outside_report(
                 f"{elapsed}: the change has a CI of about ± {formatting.format_abs_percent(max(widths))} %."
             )
-        if why:
-            run.note(RoundsEnded(why=why, rounds=done))
+        if stop_reason:
+            run.note(RoundsEnded(why=stop_reason, rounds=rounds_done))
             reads.bar.add_to_total(reads.bar.done + p.interventions_s - reads.bar.total)
             return
         if p.time_limit_s:  # Convert the remaining wall-clock time to seconds of load, which the bar counts.
@@ -181,20 +179,22 @@ def _yield_rounds_until_early_stop(
 
 
 def _find_reason_to_stop(
-    p: ReadScaling, done: int, rates: dict[str, _PairedRates], next_ends_s: float
+    p: ReadScaling, rounds_done: int, rates: dict[str, _PairedRates], next_ends_s: float
 ) -> StopReason | None:
-    if p.within_percent and all(intervals.can_stop_early(*both, p.within_percent / 100) for both in rates.values()):
+    if p.within_percent and all(
+        intervals.can_stop_early(*paired_rates, p.within_percent / 100) for paired_rates in rates.values()
+    ):
         return "within_percent"
-    if done == p.rounds:
+    if rounds_done == p.rounds:
         return "rounds"
     is_late = 0 < p.time_limit_s < next_ends_s + p.interventions_s
-    return "time_limit_s" if is_late and done >= intervals.MIN_ROUNDS else None
+    return "time_limit_s" if is_late and rounds_done >= intervals.MIN_ROUNDS else None
 
 
 def _add_round_rates(run: Run, number: int, rates: dict[str, _PairedRates]) -> Comparison | None:
     """Append one round's throughput to `rates`, and return the comparison that the summary reports, if there is one."""
     pairs = list_comparisons(run.experiment, run.blocks)
-    pair = min(pairs, key=lambda pair: NODES not in [what.thing for what in pair.differs], default=None)
+    pair = min(pairs, key=lambda pair: NODES not in [difference.thing for difference in pair.differs], default=None)
     for block in run.blocks_of(LoadBlock):
         if pair and block.round == number and block.arm in (pair.against, pair.arm):
             rates[block.workload][block.arm == pair.arm].append(_compute_block_throughput(run, block))

@@ -36,8 +36,8 @@ class SlowdownCause:
     """A cause that makes one server slower, with its evidence in one sentence."""
 
     cause: str
-    is_replica: bool  # This is True if the slower server is the replica.
-    says: str
+    is_replica_slower: bool
+    evidence: str
 
 
 def diagnose_explained_statements(run: Run) -> list[Explanation]:
@@ -45,18 +45,18 @@ def diagnose_explained_statements(run: Run) -> list[Explanation]:
 
     The list is empty unless the workload consisted of scripts.
     """
-    return [diagnose_replica_slowdown(each) for each in run.events_of(StatementExplained)]
+    return [diagnose_replica_slowdown(event) for event in run.events_of(StatementExplained)]
 
 
 def build_speed_difference_follow_up(run: Run, *, replicas_lost: bool) -> FollowUp:
     """Build the follow-up question on why the replicas were slower or faster, or on why no cause was found."""
     evidence: dict[str, str] = {}
     for item in _find_all_causes(run):
-        if item.is_replica == replicas_lost:
-            evidence.setdefault(item.cause, item.says)
+        if item.is_replica_slower == replicas_lost:
+            evidence.setdefault(item.cause, item.evidence)
     ranked = sorted(evidence.items(), key=lambda item: item[0] != "replay conflicts")
     more = f" Also: {', '.join(cause for cause, _ in ranked[_MAX_CAUSES:])}." if ranked[_MAX_CAUSES:] else ""
-    answer = " ".join(says for _, says in ranked[:_MAX_CAUSES]) + more or _describe_inconclusive(
+    answer = " ".join(sentence for _, sentence in ranked[:_MAX_CAUSES]) + more or _describe_inconclusive(
         run, replicas_lost=replicas_lost
     )
     question = "Why is a replica slower?" if replicas_lost else "Why are the replicas faster?"
@@ -65,7 +65,7 @@ def build_speed_difference_follow_up(run: Run, *, replicas_lost: bool) -> Follow
 
 def has_slower_replica(run: Run) -> bool:
     """Return whether any cause was found that slows a replica, even if the arms do not differ significantly."""
-    return any(cause.is_replica for cause in _find_all_causes(run))
+    return any(cause.is_replica_slower for cause in _find_all_causes(run))
 
 
 def _find_all_causes(run: Run) -> list[SlowdownCause]:
@@ -99,11 +99,11 @@ def find_replay_conflicts(run: Run) -> list[SlowdownCause]:
 
 def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
     """Yield the causes that EXPLAIN found, starting with the statement whose execution times differ most."""
-    for each in run.events_of(ExplainSkipped):
-        if each.is_conflict:
-            yield SlowdownCause("replay conflicts", True, f"EXPLAIN of {each.statement}: {each.why}.")
+    for event in run.events_of(ExplainSkipped):
+        if event.is_conflict:
+            yield SlowdownCause("replay conflicts", True, f"EXPLAIN of {event.statement}: {event.why}.")
     for explained in sorted(
-        diagnose_explained_statements(run), key=lambda each: -abs(each.ratio - 1) * min(each.measured.primary.took_ms)
+        diagnose_explained_statements(run), key=lambda item: -abs(item.ratio - 1) * min(item.measured.primary.took_ms)
     ):
         name, replica = explained.measured.statement, explained.measured.replica
         differs = explained.is_ratio_known and not explained.low <= 1 <= explained.high
@@ -112,21 +112,20 @@ def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
             causes.remove("replay conflicts")
             cancelled = f"{format_quantity(replica.cancelled, 'execution')} of {name} on {replica.node}"
             yield SlowdownCause("replay conflicts", True, f"Replay conflicts cancelled {cancelled}.")
-        if explained.is_held_up and not (
-            differs and explained.ratio > 1
-        ):  # The replica is slower on average, but its fastest executions may beat the primary's.
+        # The replica can be slower on average even if its fastest executions beat the primary's.
+        if explained.is_held_up and not (differs and explained.ratio > 1):
             causes.remove("less CPU")
             yield SlowdownCause(
                 "less CPU", True, f"{replica.node} gets less CPU: on average {name} takes longer there."
             )
         if causes:
-            side = replica if explained.ratio > 1 else explained.measured.primary
+            slower = replica if explained.ratio > 1 else explained.measured.primary
             takes = (
                 f"{name} takes {formatting.format_two_significant_digits(max(explained.ratio, 1 / explained.ratio))} "
-                f"times as long on {side.node}"
+                f"times as long on {slower.node}"
             )
             yield SlowdownCause(
-                causes[0], side is replica, f"{takes}: {'; '.join(_CAUSE_PHRASES[each] for each in causes)}."
+                causes[0], slower is replica, f"{takes}: {'; '.join(_CAUSE_PHRASES[cause] for cause in causes)}."
             )
 
 
@@ -149,15 +148,16 @@ def _find_cache_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
 
     EXPLAIN cannot show this: it reads the same pages repeatedly, while the load varies its parameter values.
     """
-    sides = compared.primary, compared.replica
-    if min(side.hit + side.read for side in sides) < _MIN_PAGES:
+    servers = compared.primary, compared.replica
+    if min(server.hit + server.read for server in servers) < _MIN_PAGES:
         return
-    (less, fast), (more, slow) = sorted(
-        ((side.read / (side.hit + side.read), side) for side in sides), key=lambda each: each[0]
+    (fast_miss, fast), (slow_miss, slow) = sorted(
+        ((server.read / (server.hit + server.read), server) for server in servers), key=lambda pair: pair[0]
     )
-    if more - less > _MIN_MISS_RATIO_GAP:
+    if slow_miss - fast_miss > _MIN_MISS_RATIO_GAP:
         fetched = (
-            f"it fetched {100 * more:.0f} % of its pages from outside shared_buffers, {fast.node} {100 * less:.0f} %"
+            f"it fetched {100 * slow_miss:.0f} % of its pages from outside shared_buffers, "
+            f"{fast.node} {100 * fast_miss:.0f} %"
         )
         yield SlowdownCause(
             "colder cache",
@@ -172,7 +172,7 @@ def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
     if not explained or explained[0].primary.round_trip_ms is None:
         return
     first = explained[0]  # The first statement belongs to the most frequent script.
-    near, far = sorted((first.primary, first.replica), key=lambda side: side.round_trip_ms or 0.0)
+    near, far = sorted((first.primary, first.replica), key=lambda server: server.round_trip_ms or 0.0)
     near_ms, far_ms = near.round_trip_ms or 0.0, far.round_trip_ms or 0.0
     if far_ms - near_ms > max(_MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE * (near_ms + min(near.took_ms))):
         takes = (
@@ -183,15 +183,15 @@ def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
 
 
 def _describe_inconclusive(run: Run, *, replicas_lost: bool) -> str:
-    explained, left_out = diagnose_explained_statements(run), run.events_of(ExplainSkipped)
+    explained, skipped = diagnose_explained_statements(run), run.events_of(ExplainSkipped)
     for result in explained:
         if result.cause == "cannot tell":
             return f"Inconclusive. EXPLAIN of {result.measured.statement}: {str(result).removeprefix('Inconclusive. ')}"
-    if left_out:
-        return f"Inconclusive. {describe_missing_explain(left_out[0])}"
-    where = "slower" if replicas_lost else "faster"
+    if skipped:
+        return f"Inconclusive. {describe_missing_explain(skipped[0])}"
+    direction = "slower" if replicas_lost else "faster"
     sentence = (
-        f"Inconclusive. Run alone under EXPLAIN, no statement is {where} on {explained[0].measured.replica.node}."
+        f"Inconclusive. Run alone under EXPLAIN, no statement is {direction} on {explained[0].measured.replica.node}."
     )
     return sentence if replicas_lost else f"{sentence} More servers may have shared the work."
 

@@ -21,9 +21,9 @@ from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
-_MAX_UNCHANGED = 0.15
+_LARGE_CHANGE = 0.15
 """A result is inconclusive if its confidence interval includes both zero and a relative change larger than this."""
-_UNCHANGED = "did not change significantly"
+_NO_CHANGE_PHRASE = "did not change significantly"
 _MIN_BUSY_PERCENT = 5.0
 _WHEN_REPLICAS_HELP = FollowUp(
     question="When do replicas help?",
@@ -50,28 +50,28 @@ def _build_summary(run: Run) -> Answer:
         return _summarize_without_comparison(run)
     # The throughput of an open workload is fixed by the offered rate.
     metrics = ["p99_ms"] if frames.is_open(run) else ["requests_per_s", "p99_ms"]
-    first, *others = (
+    main_rows, *others = (
         paired_changes.build_arm_comparison_rows(run, pair.arm, pair.against, metric) for metric in metrics
     )
     where = "on these servers" if run.parameters.get("provider") == "attach" else "on this machine"
-    gain = paired_changes.assess_gain(first, "p99 latency" if frames.is_open(run) else "reads", where)
+    gain = paired_changes.assess_gain(main_rows, "p99 latency" if frames.is_open(run) else "reads", where)
     arm, against = arm_label(pair.arm), arm_with_article(pair.against)
-    does = "Do" if arm.startswith(("replicas", "all")) or arm.endswith("replicas") else "Does"
-    what = "serve reads faster" if frames.is_open(run) else "serve more reads"
+    verb = "Do" if arm.startswith(("replicas", "all")) or arm.endswith("replicas") else "Does"
+    predicate = "serve reads faster" if frames.is_open(run) else "serve more reads"
     # The bottleneck limits throughput; it does not explain the latency of an open workload.
     limit_explains_result = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [
-        read_load_summary.build_margin_of_error_question(first, "Did the replicas serve more requests?"),
+        read_load_summary.build_margin_of_error_question(main_rows, "Did the replicas serve more requests?"),
         read_load_summary.build_bottleneck_question(run, pair.against, limit_question),
     ]
     summary = Answer(
-        question=f"{does} {arm_with_article(pair.arm).replace('the replicas', 'replicas')} {what} than {against}?",
+        question=f"{verb} {arm_with_article(pair.arm).replace('the replicas', 'replicas')} {predicate} than {against}?",
         says=gain.says,
         adds=gain.adds,
         short=f"{arm}: {gain.short}",
         setup=read_load_summary.describe_load(run),
-        rows=(*first, *(row for rows in others for row in rows)),
+        rows=(*main_rows, *(row for rows in others for row in rows)),
         sides=(arm_label(pair.against), arm),
         doubts=(
             *caveats.warn_about_confounded_arms(run),
@@ -79,7 +79,7 @@ def _build_summary(run: Run) -> Answer:
             *caveats.collect_load_warnings(run),
         ),
         next=_add_speed_difference_follow_up(
-            run, pair, [*first, *(row for rows in others for row in rows)], follow_ups
+            run, pair, [*main_rows, *(row for rows in others for row in rows)], follow_ups
         ),
         notes=(
             *read_load_summary.explain_early_stopping(run),
@@ -87,17 +87,17 @@ def _build_summary(run: Run) -> Answer:
             *_build_more_connections_notes(run, pair, metrics[0]),
             *_build_script_latency_notes(run),
             *(
-                f"EXPLAIN of {each.measured.statement}: {each}"
-                for each in slowdown_causes.diagnose_explained_statements(run)
+                f"EXPLAIN of {explanation.measured.statement}: {explanation}"
+                for explanation in slowdown_causes.diagnose_explained_statements(run)
             ),
             *map(slowdown_causes.describe_missing_explain, run.events_of(ExplainSkipped)),
             *_build_original_report_notes(run, pair),
         ),
     )
     if run.record.interleaved and (pair.against, pair.arm) == (PRIMARY_ONLY, REPLICAS) and not frames.is_open(run):
-        summary = _rewrite_heading_for_interleaved_run(run, summary, first)
-    if left_out := _describe_skipped_quota(run):  # Show the reason in place of the CPU quota result.
-        summary = summary.model_copy(update={"adds": f"{summary.adds} {left_out}".strip()})
+        summary = _rewrite_heading_for_interleaved_run(run, summary, main_rows)
+    if skip_reason := _describe_skipped_quota(run):  # Show the reason in place of the CPU quota result.
+        summary = summary.model_copy(update={"adds": f"{summary.adds} {skip_reason}".strip()})
     return summary
 
 
@@ -152,21 +152,21 @@ def _add_speed_difference_follow_up(
         replicas_lost = (direction == "worse") == is_primary_only[pair.against]
         if replicas_lost or slowdown_causes.was_explain_attempted(run):
             return slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=replicas_lost), *follow_ups
-    return *follow_ups, slowdown_causes.build_speed_difference_follow_up(
-        run, replicas_lost=True
-    ) if slowdown_causes.has_slower_replica(run) else _WHEN_REPLICAS_HELP
+    if slowdown_causes.has_slower_replica(run):
+        return *follow_ups, slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=True)
+    return *follow_ups, _WHEN_REPLICAS_HELP
 
 
 def _select_main_comparison(run: Run) -> Comparison | None:
     """Return the first measured comparison whose arms use different nodes, or else the first measured one."""
     measured = set(compare.arms(run)[["arm", "against"]].itertuples(index=False, name=None))
     pairs = [pair for pair in compare.comparisons(run) if (pair.arm, pair.against) in measured]
-    return min(pairs, key=lambda pair: NODES not in [what.thing for what in pair.differs], default=None)
+    return min(pairs, key=lambda pair: NODES not in [difference.thing for difference in pair.differs], default=None)
 
 
 def _summarize_without_comparison(run: Run) -> Answer:
     figures = frames.headline(run)
-    alone = figures["arm"].nunique() == 1
+    has_one_arm = figures["arm"].nunique() == 1
     rows = [
         KeyFigure(
             label=f"{row.workload}, {arm_label(row.arm)}",
@@ -180,8 +180,8 @@ def _summarize_without_comparison(run: Run) -> Answer:
     return Answer(
         question="Do replicas serve more reads than the primary alone?",
         says="Nothing was compared.",
-        adds="Only one arm was measured: list two in `arms`." if alone else "No round was measured on two arms.",
-        short="one arm: nothing compared" if alone else "nothing compared",
+        adds="Only one arm was measured: list two in `arms`." if has_one_arm else "No round was measured on two arms.",
+        short="one arm: nothing compared" if has_one_arm else "nothing compared",
         setup=read_load_summary.describe_load(run),
         rows=tuple(rows),
         doubts=tuple(caveats.collect_load_warnings(run)),
@@ -258,7 +258,7 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
         label = "95 % CI" if not number else "CI"
         size = f"({formatting.format_relative_change(row.change)}, {label} {formatting.format_row_interval(row)})"
         parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
-    joined = " or " if {_choose_verb_for_change(row) for row in rows} == {_UNCHANGED} else " and "
+    joined = " or " if {_choose_verb_for_change(row) for row in rows} == {_NO_CHANGE_PHRASE} else " and "
     return f"{_describe_cpu_conditions(run)} throughput {joined.join(parts)}."
 
 
@@ -292,8 +292,8 @@ def _describe_cpu_quota_result(run: Run) -> str:
 
 
 def _is_large_change(row: KeyFigure) -> bool:
-    """Return whether the entire confidence interval of a change lies beyond ± `_MAX_UNCHANGED`."""
-    return (row.low or 0.0) > _MAX_UNCHANGED or (row.high or 0.0) < -_MAX_UNCHANGED
+    """Return whether the entire confidence interval of a change lies beyond ± `_LARGE_CHANGE`."""
+    return (row.low or 0.0) > _LARGE_CHANGE or (row.high or 0.0) < -_LARGE_CHANGE
 
 
 def _warn_of_cpu_limit(run: Run) -> list[Caveat]:
@@ -314,13 +314,15 @@ def _describe_skipped_quota(run: Run) -> str:
 def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
     """Return the extra comparison that `quota_cpus` requests. It is the only one whose workload has no blocks."""
     workloads = {block.workload for block in list_result_blocks(run)}
-    return next((each for each in run.record.interleaved if each.node_cpus and each.workload not in workloads), None)
+    return next(
+        (result for result in run.record.interleaved if result.node_cpus and result.workload not in workloads), None
+    )
 
 
 def _get_main_comparison_cpu_limit(run: Run) -> float | None:
     """Return the CPU limit that the nodes had in the main comparison."""
     workloads = {block.workload for block in list_result_blocks(run)}
-    return next((each.node_cpus for each in run.record.interleaved if each.workload in workloads), None)
+    return next((result.node_cpus for result in run.record.interleaved if result.workload in workloads), None)
 
 
 def _describe_cpu_conditions(run: Run) -> str:
@@ -333,7 +335,9 @@ def _describe_cpu_conditions(run: Run) -> str:
 def _choose_verb_for_change(row: KeyFigure) -> str:
     if row.shows != "nothing":
         return "rose" if row.shows == "better" else "fell"
-    return _UNCHANGED if max(-(row.low or 0.0), row.high or 0.0) <= _MAX_UNCHANGED else "gave an inconclusive result"
+    return (
+        _NO_CHANGE_PHRASE if max(-(row.low or 0.0), row.high or 0.0) <= _LARGE_CHANGE else "gave an inconclusive result"
+    )
 
 
 def _format_percent(value: float) -> str:

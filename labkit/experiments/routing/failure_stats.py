@@ -61,13 +61,16 @@ def summarize_failure_trials(run: Run) -> pd.DataFrame:
     """
     rows = []
     for (fault, route), group in trials(run).groupby(["trouble", "route"], sort=False):
-        even = group["even_s"].dropna()
+        rebalance_s = group["even_s"].dropna()
         rows.append(
             {"trouble": fault, "route": route, "trials": len(group)}
             | {name: float(group[name].mean()) for name in ("errors", "hanging", "bad_s", "misled")}
             | {"longest_s": float(group["longest_s"].max())}
-            | {"even_s": float(np.median(even)) if len(even) else np.nan, "never": int(np.isinf(even).sum())}
-            | {"watched": len(even)}
+            | {
+                "even_s": float(np.median(rebalance_s)) if len(rebalance_s) else np.nan,
+                "never": int(np.isinf(rebalance_s).sum()),
+            }
+            | {"watched": len(rebalance_s)}
         )
     columns = ["trouble", "route", "trials", "errors", "hanging", "bad_s", "misled", "longest_s"]
     return pd.DataFrame(rows, columns=[*columns, "even_s", "never", "watched"])
@@ -117,8 +120,10 @@ def route_tradeoffs(run: Run) -> pd.DataFrame:
         bad_s: the seconds with failed or hanging reads, as in `sum_disrupted_seconds_per_route`.
             NaN without trials.
     """
-    normal = cost_per_route(run)
-    alike = normal[(normal["condition"] == "alike") & (normal["workload"] == normal["workload"].iloc[0])]
+    route_costs = cost_per_route(run)
+    alike = route_costs[
+        (route_costs["condition"] == "alike") & (route_costs["workload"] == route_costs["workload"].iloc[0])
+    ]
     return pd.DataFrame(
         {
             "route": alike["route"],
@@ -130,19 +135,19 @@ def route_tradeoffs(run: Run) -> pd.DataFrame:
 
 @dataclass(frozen=True)
 class RouteRecommendation:
-    """A recommendation: a goal (`want`), the routes that meet it best (`take`), and the evidence (`because`)."""
+    """A goal, the routes that meet it best, and the evidence."""
 
-    want: str
-    take: str
-    because: str
+    goal: str
+    routes: str
+    evidence: str
 
 
 def recommend_routes(run: Run) -> list[RouteRecommendation]:
     """Recommend a route for each goal from this run's results. Tied routes are named together."""
-    summary, normal = summarize_failure_trials(run), cost_per_route(run)
+    summary, route_costs = summarize_failure_trials(run), cost_per_route(run)
     candidates = [
-        _recommend_fastest(normal, "alike", "Highest throughput in normal operation"),
-        _recommend_fastest(normal, "slowed", "Highest throughput while one replica is slow"),
+        _recommend_fastest(route_costs, "alike", "Highest throughput in normal operation"),
+        _recommend_fastest(route_costs, "slowed", "Highest throughput while one replica is slow"),
     ]
     candidates += [
         _recommend_route_with_lowest_value(
@@ -159,33 +164,33 @@ def recommend_routes(run: Run) -> list[RouteRecommendation]:
     return [choice for choice in candidates if choice is not None]
 
 
-def _recommend_fastest(normal: pd.DataFrame, condition: str, want: str) -> RouteRecommendation | None:
+def _recommend_fastest(route_costs: pd.DataFrame, condition: str, goal: str) -> RouteRecommendation | None:
     """Recommend the route with the most requests/s on the first workload, if it significantly beats round-robin."""
-    rows = normal[normal["condition"] == condition]
+    rows = route_costs[route_costs["condition"] == condition]
     rows = rows[rows["workload"] == rows["workload"].iloc[0]] if len(rows) else rows
     if not rows["relative_low"].notna().any():
         return None
     better = rows[rows["relative_low"] > 0]
     if better.empty:
-        return RouteRecommendation(want, ROUND_ROBIN, "no significant gain on any other route")
+        return RouteRecommendation(goal, ROUND_ROBIN, "no significant gain on any other route")
     best = next(iter_rows(better.sort_values("relative", ascending=False)))
     return RouteRecommendation(
-        want, best.route, f"{formatting.format_relative_change(best.relative)} requests/s against {ROUND_ROBIN}"
+        goal, best.route, f"{formatting.format_relative_change(best.relative)} requests/s against {ROUND_ROBIN}"
     )
 
 
 def _recommend_route_with_lowest_value(
-    summary: pd.DataFrame, fault: RouteFault, column: str, want: str, format_value: Callable[[float], str]
+    summary: pd.DataFrame, fault: RouteFault, column: str, goal: str, format_value: Callable[[float], str]
 ) -> RouteRecommendation | None:
     rows = summary[(summary["trouble"] == fault) & summary[column].notna()]
     if rows.empty or np.isinf(lowest := float(rows[column].min())):
         return None
     best = rows[rows[column] == lowest]
-    tried = format_quantity(int(best["trials"].min()), "trial")
+    trial_count = format_quantity(int(best["trials"].min()), "trial")
     return RouteRecommendation(
-        want,
+        goal,
         ", ".join(best["route"]),
-        f"{format_value(lowest)}, {tried}; the worst: {format_value(float(rows[column].max()))}",
+        f"{format_value(lowest)}, {trial_count}; the worst: {format_value(float(rows[column].max()))}",
     )
 
 

@@ -57,13 +57,13 @@ _READ_ONLY_SQLSTATE = "25006"
 class InjectedFault:
     """The node and timing of an injected fault, in ns since the run's epoch.
 
-    `wrong_ns` is the period in which the node was ineligible for reads, because it lagged or had been promoted.
+    `ineligible_ns` is the period in which the node was ineligible for reads, because it lagged or had been promoted.
     """
 
     node: str = ""
     from_ns: int = 0
-    back_ns: int | None = None
-    wrong_ns: tuple[int, int] | None = None
+    recovered_ns: int | None = None
+    ineligible_ns: tuple[int, int] | None = None
 
 
 def run_trial(
@@ -94,7 +94,7 @@ class _LoadStartFailed(Exception):
 def _attempt_trial(
     reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRoutes, failure: RouteFault, number: int, p: Routing
 ) -> None:
-    run, first = reads.run, len(reads.run.blocks)
+    run, first_block = reads.run, len(reads.run.blocks)
     stop_file = layout.make_stop_file_path(run.path)
     read_workload = reads.loads[p.asked[0]]
     streams: list[tuple[ReadRoute, TargetProvider, Workload]] = [
@@ -108,7 +108,8 @@ def _attempt_trial(
             if (target := active.build_write_target(route, p.pool)) is not None
         ]
     specs = [
-        _build_load_spec(reads.run, target, load, first + i, failure, p) for i, (_, target, load) in enumerate(streams)
+        _build_load_spec(reads.run, target, load, first_block + i, failure, p)
+        for i, (_, target, load) in enumerate(streams)
     ]
     loads = ConcurrentLoads(specs, stop_file.with_suffix(".begun"), stop_file)
     with contextlib.ExitStack() as stack:
@@ -123,16 +124,16 @@ def _attempt_trial(
                     part.unlink(missing_ok=True)
             raise _LoadStartFailed(cause)
         if failure in PRIMARY_FAULTS:
-            stack.enter_context(WalPositionRecorder(active.cluster.nodes, run, first))
+            stack.enter_context(WalPositionRecorder(active.cluster.nodes, run, first_block))
         began_s = time.monotonic()
         _sleep_until(began_s + p.before_s)
         with _FAULT_INJECTORS[failure](active.cluster, active.replicas[-1], run, p) as fault:
             _sleep_until(began_s + p.trial_s(failure))
             results = future.result(p.timeout_s + _START_TIMEOUT_S)
-    facts = {"trouble": failure, "node": fault.node, "trouble_ns": fault.from_ns, "back_ns": fault.back_ns}
+    fault_fields = {"trouble": failure, "node": fault.node, "trouble_ns": fault.from_ns, "back_ns": fault.recovered_ns}
     load_blocks = [
         block_runner.build_block_record(
-            run, spec, BlockSchedulePosition(workload=load.name, arm=str(route), round=number), [result], **facts
+            run, spec, BlockSchedulePosition(workload=load.name, arm=str(route), round=number), [result], **fault_fields
         )
         for (route, _, load), spec, result in zip(streams, specs, results, strict=True)
     ]
@@ -169,7 +170,9 @@ def _measure_fault_impact(run: Run, block: LoadBlock, fault: InjectedFault, repl
         np.concatenate([(part["node"] == fault.node).to_numpy() for part in parts]),
     )
     if block.workload != AppendRows.name:
-        return checker.measure_impact(reads, fault.from_ns, fault.back_ns, block.to_ns, replicas, fault.wrong_ns)
+        return checker.measure_impact(
+            reads, fault.from_ns, fault.recovered_ns, block.to_ns, replicas, fault.ineligible_ns
+        )
     refused = np.concatenate([(part["sqlstate"] == _READ_ONLY_SQLSTATE).to_numpy() for part in parts])
     outcome = checker.measure_impact(reads, fault.from_ns, None, block.to_ns, replicas)
     return outcome.model_copy(update={"misled": float(refused[reads.asked_ns >= fault.from_ns].mean())})
@@ -193,7 +196,7 @@ def _inject_kill_or_pause(
         restore()
     if not paused:
         node.wait_ready(_RECOVERY_TIMEOUT_S)
-    fault.back_ns = run.now_ns()
+    fault.recovered_ns = run.now_ns()
     yield fault
     cluster.wait_streaming(_RECOVERY_TIMEOUT_S)
 
@@ -205,8 +208,8 @@ def _inject_lag(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[
     with lag_replica(cluster, node, 2 * p.max_lag_bytes):
         since_ns = run.now_ns()
         time.sleep(p.behind_s)
-        fault.wrong_ns = since_ns, run.now_ns()
-    fault.back_ns = run.now_ns()
+        fault.ineligible_ns = since_ns, run.now_ns()
+    fault.recovered_ns = run.now_ns()
     yield fault
 
 
@@ -223,7 +226,7 @@ def _inject_failover(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iter
     new = _await_new_primary(cluster, old)
     promoted_ns = run.now_ns()
     fault.node = new.name
-    fault.wrong_ns = promoted_ns, promoted_ns + int((p.trouble_s + p.after_s) * 1e9)
+    fault.ineligible_ns = promoted_ns, promoted_ns + int((p.trouble_s + p.after_s) * 1e9)
     yield fault
     if isinstance(cluster, ManagedCluster):
         cluster.wait_healthy()

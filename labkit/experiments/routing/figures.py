@@ -65,16 +65,16 @@ def _label_points(ax: Axes, frame: pd.DataFrame) -> None:
     ax.set_xlim(left - 0.08 * width, right + 0.95 * width)
     ax.set_xticks([tick for tick in ax.get_xticks() if left - 0.08 * width <= tick <= right + 0.1 * width])
     ax.set_ylim(-0.06 * top, top)
-    step, places = top / 11.5, list[float]()
+    step, label_ys = top / 11.5, list[float]()
     for row in iter_rows(frame):
-        places.append(max(row.bad_s, places[-1] + step) if places else row.bad_s)
-    over = max(0.0, places[-1] - (top - step / 2))
-    for i in range(len(places) - 1, -1, -1):  # Push labels down from the top until all fit.
-        places[i] = min(places[i], places[i + 1] - step if i + 1 < len(places) else places[i] - over)
-    for place, row in zip(places, iter_rows(frame), strict=True):
-        at = right + 0.2 * width
-        ax.plot([row.cpu_us, at], [row.bad_s, place], "-", color=GREY, linewidth=0.6, zorder=0)
-        ax.text(at, place, f" {row.route}", va="center", fontsize=SMALL_FONT_PT)
+        label_ys.append(max(row.bad_s, label_ys[-1] + step) if label_ys else row.bad_s)
+    overflow = max(0.0, label_ys[-1] - (top - step / 2))
+    for i in range(len(label_ys) - 1, -1, -1):  # Push labels down from the top until all fit.
+        label_ys[i] = min(label_ys[i], label_ys[i + 1] - step if i + 1 < len(label_ys) else label_ys[i] - overflow)
+    for label_y, row in zip(label_ys, iter_rows(frame), strict=True):
+        label_x = right + 0.2 * width
+        ax.plot([row.cpu_us, label_x], [row.bad_s, label_y], "-", color=GREY, linewidth=0.6, zorder=0)
+        ax.text(label_x, label_y, f" {row.route}", va="center", fontsize=SMALL_FONT_PT)
 
 
 def plot_failure_timeline(run: Run) -> Sheet:

@@ -74,7 +74,7 @@ def _format_rebalance_time(row: Any) -> str:
 
 def recommended_routes(run: Run) -> pd.DataFrame:
     """Return the recommended route for each goal, with the reason."""
-    rows = {choice.want: {"take": choice.take, "because": choice.because} for choice in recommend_routes(run)}
+    rows = {choice.goal: {"take": choice.routes, "because": choice.evidence} for choice in recommend_routes(run)}
     return TextTable(pd.DataFrame.from_dict(rows or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))
 
 

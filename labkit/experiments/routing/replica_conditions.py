@@ -59,14 +59,14 @@ def throttle_replica(node: Node) -> Iterator[None]:
         thread.join()
 
 
-def _signal_server(pid: int, number: signal.Signals, also: list[int] | None = None) -> list[int]:
-    """Signal the postmaster, its children and the PIDs in `also`. Return the postmaster's and children's PIDs."""
+def _signal_server(pid: int, signal_number: signal.Signals, extra_pids: list[int] | None = None) -> list[int]:
+    """Signal the postmaster, its children and the PIDs in `extra_pids`. Return the postmaster's and children's PIDs."""
     pids = [pid]
     with contextlib.suppress(OSError):
         pids += procfs.list_children(pid)
-    for target in dict.fromkeys([*pids, *(also or ())]):
+    for target in dict.fromkeys([*pids, *(extra_pids or ())]):
         with contextlib.suppress(ProcessLookupError):
-            os.kill(target, number)
+            os.kill(target, signal_number)
     return pids
 
 

@@ -46,15 +46,17 @@ def cost_per_route(run: Run) -> pd.DataFrame:
             Jain, D. Chiu, W. Hawe, "A Quantitative Measure of Fairness", 1984).
         held: the mean number of open connections on the replicas, NaN if they were not sampled.
     """
-    compared = {(row.workload, row.arm): row for row in iter_rows(compare.arms(run, ["requests_per_s"]))}
+    comparisons = {(row.workload, row.arm): row for row in iter_rows(compare.arms(run, ["requests_per_s"]))}
     usage, rows = frames.resources(run), []
     connections = usage[usage["metric"].str.startswith("connections_")]
     for workload, route, blocks in group_blocks_by_workload_and_arm(run):
-        facts, comparison = blocks[0].facts, compared.get((workload, route))
+        facts, comparison = blocks[0].facts, comparisons.get((workload, route))
         p50, p99, p999 = pooled_percentiles(blocks, {"latency": (50, 99, 99.9)})["latency"]
         samples = connections[(connections["workload"] == workload) & (connections["arm"] == route)]
         nodes = _list_replica_names(run)
-        held = samples[samples["node"].isin(nodes)].groupby(["node", "second"])["value"].sum().groupby("node").mean()
+        mean_connections = (
+            samples[samples["node"].isin(nodes)].groupby(["node", "second"])["value"].sum().groupby("node").mean()
+        )
         responses = _count_responses_by_node(run, blocks)
         counts = np.array([responses[node] for node in nodes], dtype=float)
         rows.append(
@@ -68,7 +70,7 @@ def cost_per_route(run: Run) -> pd.DataFrame:
             | _compute_cpu_per_response(run, blocks)
             | {"unfit": counts[-1] / counts.sum() if counts.sum() else np.nan}
             | {"fairness": counts.sum() ** 2 / (len(counts) * (counts**2).sum()) if counts.sum() else np.nan}
-            | {"held": float(held.sum()) if len(held) else np.nan}
+            | {"held": float(mean_connections.sum()) if len(mean_connections) else np.nan}
         )
     return pd.DataFrame(rows)
 
@@ -94,16 +96,14 @@ def _count_responses_by_node(run: Run, blocks: Sequence[MeasuredBlock]) -> Count
 
 def _compute_cpu_per_response(run: Run, blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     """Return the CPU microseconds per correct response of client, balancer and servers. An unused balancer counts 0."""
-    account, responses = (
-        pooled_cpu_usage(run, [block.facts for block in blocks]),
-        sum(block.answers for block in blocks),
-    )
-    if account is None or not responses:
+    cpu_usage = pooled_cpu_usage(run, [block.facts for block in blocks])
+    responses = sum(block.answers for block in blocks)
+    if cpu_usage is None or not responses:
         return dict.fromkeys(("client_us", "balancer_us", "servers_us", "cpu_us"), np.nan)
     us_per_core = 1e6 * sum(block.measured_s for block in blocks) / responses
     parts = {
-        "client_us": account.generator * us_per_core,
-        "balancer_us": (account.service or 0.0) * us_per_core if is_balancer(blocks[0].facts.arm) else 0.0,
-        "servers_us": sum(account.servers.values()) * us_per_core if account.servers else np.nan,
+        "client_us": cpu_usage.generator * us_per_core,
+        "balancer_us": (cpu_usage.service or 0.0) * us_per_core if is_balancer(blocks[0].facts.arm) else 0.0,
+        "servers_us": sum(cpu_usage.servers.values()) * us_per_core if cpu_usage.servers else np.nan,
     }
     return parts | {"cpu_us": sum(parts.values())}

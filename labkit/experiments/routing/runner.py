@@ -102,18 +102,18 @@ def routing(parameters: Routing) -> Run:
     if p.run_id:
         return open_recorded_run(p)
     versions, missing = find_usable_routes(p.routes)
-    no_patroni = check_patroni_requirements(p) if "patroni-failover" in p.troubles else []
+    skipped_patroni = check_patroni_requirements(p) if "patroni-failover" in p.troubles else []
     routes, pids = list(versions), list[int]()
     replica_trials = [
         (number, failure) for number in range(p.trials) for failure in p.troubles if failure not in PRIMARY_FAULTS
     ]
     with run_on_cluster(p) as (run, cluster):
         balancers = {str(route.balancer): version for route, version in versions.items() if route.balancer}
-        run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *no_patroni])
-        beside = ExtraSampling(pids={SERVICE: pids})
-        doing = f"measuring {format_quantity(len(routes), 'route')}"
+        run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *skipped_patroni])
+        extra_sampling = ExtraSampling(pids={SERVICE: pids})
+        activity = f"measuring {format_quantity(len(routes), 'route')}"
         with prepare_read_load(
-            p, run, cluster, _estimate_run_duration_s(p, len(routes)), beside=beside, doing=doing
+            p, run, cluster, _estimate_run_duration_s(p, len(routes)), beside=extra_sampling, doing=activity
         ) as reads:
             _check_reads_only(reads)
             with open_routes(run, cluster, routes, p, max(p.connections, p.pool), pids) as active:
@@ -122,7 +122,7 @@ def routing(parameters: Routing) -> Run:
                     run_trial(reads, routes, active, failure, number, p)
             if "failover" in p.troubles:
                 _run_failover_trials(reads, cluster, routes, "failover", pids, p)
-            if p.trials and "patroni-failover" in p.troubles and not no_patroni:
+            if p.trials and "patroni-failover" in p.troubles and not skipped_patroni:
                 with start_patroni_cluster(p, reads, pids) as (managed_cluster, managed_reads):
                     _run_failover_trials(managed_reads, managed_cluster, routes, "patroni-failover", pids, p)
         for cost in measure_node_selection_costs():

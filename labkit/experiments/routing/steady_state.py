@@ -46,8 +46,8 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRou
     """
     targets = {route: active.build_read_target(route, p.connections) for route in routes}
     pending = {(state, load): targets for state in p.conditions for load in reads.loads.values()}
-    repeats = p.repeat_disturbed
-    for r in itertools.count():
+    repeats_left = p.repeat_disturbed
+    for round_index in itertools.count():
         for state in p.conditions:
             pending_loads = {
                 load: pending_routes for (load_state, load), pending_routes in pending.items() if load_state == state
@@ -58,10 +58,10 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRou
                 if state == "behind":
                     time.sleep(LAG_DETECTION_S)
                 for load, pending_routes in pending_loads.items():
-                    before = len(reads.run.blocks)
-                    schedule = _schedule_round(reads, load, state, pending_routes, r, p)
-                    measure_rounds(reads, schedule, repeats)
-                    repeats -= (len(reads.run.blocks) - before) // len(schedule) - 1
+                    blocks_before = len(reads.run.blocks)
+                    schedule = _schedule_round(reads, load, state, pending_routes, round_index, p)
+                    measure_rounds(reads, schedule, repeats_left)
+                    repeats_left -= (len(reads.run.blocks) - blocks_before) // len(schedule) - 1
         pending = {
             (state, load): imprecise
             for (state, load), pending_routes in pending.items()
@@ -71,7 +71,7 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRou
                 )
             )
         }
-        if not pending or r + 1 >= p.rounds:
+        if not pending or round_index + 1 >= p.rounds:
             return
 
 
@@ -80,7 +80,7 @@ def _schedule_round(
     load: Workload,
     state: ReplicaCondition,
     targets: Mapping[ReadRoute, TargetProvider],
-    r: int,
+    round_index: int,
     p: Routing,
 ) -> list[ScheduledBlock[TargetProvider]]:
     """Schedule one round of a workload, with the routes in alternating order.
@@ -97,7 +97,7 @@ def _schedule_round(
             ClosedLoop(p.vus),
             p.block_s,
         )
-        for route, target in order_in_round(r, targets.items())
+        for route, target in order_in_round(round_index, targets.items())
     ]
 
 
@@ -120,7 +120,10 @@ def _find_routes_needing_more_rounds(
     finished = {
         route
         for route, rounds in rates.items()
-        if is_precise_enough([(reference[r], rounds[r]) for r in rounds if r in reference], precision)
+        if is_precise_enough(
+            [(reference[round_index], rounds[round_index]) for round_index in rounds if round_index in reference],
+            precision,
+        )
     }
     pending = {route: target for route, target in targets.items() if str(route) not in finished}
     return pending if len(pending) > 1 else {}

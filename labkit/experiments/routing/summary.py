@@ -24,15 +24,9 @@ from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 _MAX_ROWS = 6
-_STEADY_STATE_SECTION, _FAILURE_SECTION = (
-    "What does each route cost in normal operation?",
-    "How does each route handle failures?",
-)
-_CONDITION_PHRASES = {
-    "alike": "Without faults",
-    "slowed": "With one slow replica",
-    "behind": "With one replica behind",
-}
+_STEADY_STATE_SECTION = "What does each route cost in normal operation?"
+_FAILURE_SECTION = "How does each route handle failures?"
+_CONDITION_PHRASES = {"alike": "Without faults", "slowed": "With one slow replica", "behind": "With one replica behind"}
 
 
 def summarize_run(run: Run) -> Answer:
@@ -42,21 +36,25 @@ def summarize_run(run: Run) -> Answer:
     workloads = route_stats.loc[route_stats["condition"] == condition, "workload"].unique()
     rows = sorted(_compare_routes_with_round_robin(run, condition), key=lambda row: not is_balancer(row.label))
     balancers = [row for row in rows if is_balancer(row.label)]
-    compared, bad_s = balancers or rows, sum_disrupted_seconds_per_route(run)
+    compared, disrupted_s = balancers or rows, sum_disrupted_seconds_per_route(run)
     load = f" ({workloads[0].rpartition(', ')[0]})" if len(workloads) > 1 else ""
     subject = compared[0].label if len(compared) == 1 else "balancers" if balancers else "other routes"
-    reads = _describe_throughput(compared)
-    # If the routes' results differ, `reads` already names the routes.
+    throughput_text = _describe_throughput(compared)
+    # If the routes' results differ, `throughput_text` already names the routes.
     route_suffix = (
-        "" if " with " in reads else f" with {format_names_or_count([row.label for row in compared], 'route')}"
+        ""
+        if " with " in throughput_text
+        else f" with {format_names_or_count([row.label for row in compared], 'route')}"
     )
     return Answer(
         question=f"Does {'a balancer' if balancers else 'another route'} do better than client-side {ROUND_ROBIN}?",
-        says=f"{_CONDITION_PHRASES[condition]}{load}: {reads}{route_suffix}." if rows else "Nothing was compared.",
+        says=f"{_CONDITION_PHRASES[condition]}{load}: {throughput_text}{route_suffix}."
+        if rows
+        else "Nothing was compared.",
         adds=_describe_disruption(run, compared) if rows else f"List {ROUND_ROBIN} and another route in `routes`.",
-        short=f"{subject} against {ROUND_ROBIN}: {reads}" if rows else "nothing compared",
+        short=f"{subject} against {ROUND_ROBIN}: {throughput_text}" if rows else "nothing compared",
         setup=read_load_summary.describe_load(run),
-        rows=tuple(_add_disruption_remark(row, bad_s) for row in rows[:_MAX_ROWS]),
+        rows=tuple(_add_disruption_remark(row, disrupted_s) for row in rows[:_MAX_ROWS]),
         sides=(ROUND_ROBIN, "this route"),
         doubts=(*_warn_of_missing_ci(compared), *caveats.warn_about_busy_generator(run), *_warn_of_few_trials(run)),
         next=(
@@ -105,9 +103,9 @@ def _compare_routes_with_round_robin(run: Run, condition: str) -> list[KeyFigure
     if (before := rates.pop(ROUND_ROBIN, None)) is None:
         return []
     return [
-        paired_changes.build_paired_row(route, "requests/s", "more", before[both], after[both])
+        paired_changes.build_paired_row(route, "requests/s", "more", before[common_rounds], after[common_rounds])
         for route, after in rates.items()
-        if len(both := before.index.intersection(after.index))
+        if len(common_rounds := before.index.intersection(after.index))
     ]
 
 
@@ -123,14 +121,13 @@ def _describe_throughput(rows: Sequence[KeyFigure]) -> str:
 
 
 def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
-    bad_s = sum_disrupted_seconds_per_route(run)
-    durations = [bad_s[row.label] for row in rows if row.label in bad_s]
-    if not durations or ROUND_ROBIN not in bad_s:
+    disrupted_s = sum_disrupted_seconds_per_route(run)
+    durations = [disrupted_s[row.label] for row in rows if row.label in disrupted_s]
+    if not durations or ROUND_ROBIN not in disrupted_s:
         return "No failure was injected."
     span = formatting.format_min_to_max(durations, formatting.format_two_significant_digits)
-    return (
-        f"{_describe_trials(run)}, reads failed or hung for {span} s instead of {_format_seconds(bad_s[ROUND_ROBIN])}."
-    )
+    baseline = _format_seconds(disrupted_s[ROUND_ROBIN])
+    return f"{_describe_trials(run)}, reads failed or hung for {span} s instead of {baseline}."
 
 
 def _describe_trials(run: Run) -> str:
@@ -145,10 +142,10 @@ def _describe_trials(run: Run) -> str:
     return f"On average over {min_trials}{' or more' * int(max_trials > min_trials)} failures"
 
 
-def _add_disruption_remark(row: KeyFigure, bad_s: dict[str, float]) -> KeyFigure:
+def _add_disruption_remark(row: KeyFigure, disrupted_s: dict[str, float]) -> KeyFigure:
     return (
-        row.model_copy(update={"remark": f"{_format_seconds(bad_s[row.label])} disrupted"})
-        if row.label in bad_s
+        row.model_copy(update={"remark": f"{_format_seconds(disrupted_s[row.label])} disrupted"})
+        if row.label in disrupted_s
         else row
     )
 
@@ -182,10 +179,12 @@ def _build_slow_replica_follow_up(run: Run) -> list[FollowUp]:
 
 
 def _build_disruption_follow_up(run: Run) -> list[FollowUp]:
-    if len(bad_s := sum_disrupted_seconds_per_route(run)) < 2:
+    if len(disrupted_s := sum_disrupted_seconds_per_route(run)) < 2:
         return []
-    ends = _describe_best_and_worst_routes({route: (value, _format_seconds(value)) for route, value in bad_s.items()})
-    text = f"{_describe_trials(run)}, reads failed or hung for {ends}."
+    extremes = _describe_best_and_worst_routes(
+        {route: (value, _format_seconds(value)) for route, value in disrupted_s.items()}
+    )
+    text = f"{_describe_trials(run)}, reads failed or hung for {extremes}."
     return [FollowUp(question="Which route was disrupted least?", answer=text, section=_FAILURE_SECTION)]
 
 
@@ -206,10 +205,10 @@ def _describe_best_and_worst_routes(figures: dict[str, tuple[float, str]]) -> st
 
     Routes with the same formatted value are named together.
     """
-    ends = dict.fromkeys(pick(figures.values())[1] for pick in (min, max))
+    extremes = dict.fromkeys(pick(figures.values())[1] for pick in (min, max))
     return ", ".join(
-        f"{end} with {format_names_or_count([r for r, (_, text) in figures.items() if text == end], 'route')}"
-        for end in ends
+        f"{extreme} with {format_names_or_count([r for r, (_, text) in figures.items() if text == extreme], 'route')}"
+        for extreme in extremes
     )
 
 

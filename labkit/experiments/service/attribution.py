@@ -127,9 +127,9 @@ def cpu_table(run: Run) -> pd.DataFrame:
     """Return the CPU per request formatted for display, with a row per workload and path (service or direct)."""
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for row in iter_rows(compute_cpu_breakdown(run)):
-        way = "through the service" if row.through else "direct"
+        path = "through the service" if row.through else "direct"
         limits = "" if np.isnan(row.low) else f" ({format_interval(row.low, row.high)})"
-        rows.setdefault((row.workload, way), {})[f"{row.process}, µs"] = f"{format_measurement(row.us)}{limits}"
+        rows.setdefault((row.workload, path), {})[f"{row.process}, µs"] = f"{format_measurement(row.us)}{limits}"
     if not rows:
         return build_placeholder_table("CPU per request", "not known")
     if len(idle := http_service.cpu_per_request(run)["idle_service_cores"].dropna()):

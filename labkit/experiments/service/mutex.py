@@ -39,7 +39,7 @@ class ReferenceReportRates:
     after_per_s: float
 
     @property
-    def lost(self) -> float:
+    def lost_share(self) -> float:
         """The share of throughput that was lost."""
         return 1 - self.after_per_s / self.before_per_s
 
@@ -61,12 +61,12 @@ def table(run: Run) -> pd.DataFrame:
     needed_ns = read_reference_report_rates().needed_ns
     rows: dict[str, dict[str, str]] = {}
     for cost in run.events_of(NodeSelectionTiming):
-        middle, low, high = intervals.median(cost.pick_ns)
+        median, low, high = intervals.median(cost.pick_ns)
         by = _describe_threads(cost)
         rows.setdefault(cost.policy, {}).update(
             {
-                f"a pick {by}, ns": f"{format_measurement(float(middle))} ({format_interval(float(low), float(high))})",
-                f"needed, times a pick {by}": format_measurement(needed_ns / float(middle)),
+                f"a pick {by}, ns": f"{format_measurement(float(median))} ({format_interval(float(low), float(high))})",
+                f"needed, times a pick {by}": format_measurement(needed_ns / float(median)),
             }
         )
     if not rows:
@@ -93,7 +93,7 @@ def build_mutex_cost_notes(run: Run) -> list[str]:
     verb = f"explains at most {formatting.format_percent(explained, math.ceil)} of" if explained < 1 else "may explain"
     return [
         f"A mutex {verb} the original report's loss of "
-        f"{formatting.format_percent(original.lost)}: that loss would need "
+        f"{formatting.format_percent(original.lost_share)}: that loss would need "
         f"{formatting.format_number(original.needed_ns / 1e3, 2)} µs per request, and picking a replica takes up to "
         f"{formatting.format_number(slowest_ns / 1e3, 2, math.ceil)} µs."
     ]

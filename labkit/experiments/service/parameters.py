@@ -41,10 +41,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         join_list((GET_USER, SEARCH_USERS)), "workloads to run; the first is also run with each pool size and policy"
     )
     vus: int = param(
-        1000,
-        "number of virtual users, each with its own HTTP connection and one request in flight",
-        low=1,
-        high=10_000,
+        1000, "number of virtual users, each with its own HTTP connection and one request in flight", low=1, high=10_000
     )
     generator: Literal["labkit", "k6"] = param(
         "labkit", "load generator that sends the HTTP requests; k6 must be on PATH, and records less about each request"
@@ -53,16 +50,10 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         2, "number of service processes to compare with one process, at the same total connections", low=1, high=64
     )
     checked_share: float = param(
-        0.1,
-        "share of the responses that are checked in full and whose latency breakdown is recorded",
-        low=0,
-        high=1,
+        0.1, "share of the responses that are checked in full and whose latency breakdown is recorded", low=0, high=1
     )
     duration_s: float = param(
-        7.5,
-        "measured seconds of each workload on each arm, through the service and again directly",
-        low=1,
-        high=86_400,
+        7.5, "measured seconds of each workload on each arm, through the service and again directly", low=1, high=86_400
     )
     rounds: int = param(5, "number of rounds; each measures every arm once, in alternating order", low=1, high=1000)
     pool_sizes: OneOrMore[PoolSize] = param(
@@ -103,10 +94,10 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         """Return why a multi-process service cannot be measured, or "" if it can."""
         if self.generator == "k6":
             return "k6 sends to a single address"
-        if self.connections < (least := self.service_processes * self.replicas):
-            return f"each process needs a connection to each replica, {least} connections in all"
-        if self.vus < (least := self.service_processes * self.processes):
-            return f"each process needs a user from each load generator, {least} vus in all"
+        if self.connections < (minimum := self.service_processes * self.replicas):
+            return f"each process needs a connection to each replica, {minimum} connections in all"
+        if self.vus < (minimum := self.service_processes * self.processes):
+            return f"each process needs a user from each load generator, {minimum} vus in all"
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             return "the extra processes would keep more connections open on attached servers"
         if 3 * self.connections + SPARE_CONNECTIONS > read_configured_max_connections():
@@ -115,8 +106,8 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
 
     def adapted(self) -> list[str]:
         notes = super().adapted()
-        if self.service_processes > 1 and (why := self._explain_multi_process_unavailable()):
-            notes.append(f"service_processes: {self.service_processes} are not tried, as {why}")
+        if self.service_processes > 1 and (reason := self._explain_multi_process_unavailable()):
+            notes.append(f"service_processes: skipping the multi-process service, because {reason}")
         return notes
 
     def connections_at_once(self) -> int:

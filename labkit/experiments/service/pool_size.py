@@ -78,15 +78,15 @@ def find_sufficient_size(per_s: pd.DataFrame) -> SufficientPoolSize:
     testing and acceptance sampling", Technometrics 24 (1982).
     """
     tried = [int(connections) for connections in per_s.columns]
-    shown, possible = [], []
+    sufficient, possibly_sufficient = [], []
     for connections in tried:
         others = [other for other in tried if other != connections]
         rounds = per_s[[connections, *others]].to_numpy()
         if connections < tried[-1] and (intervals.ratios_to_baseline(rounds, at_once=False)[2] <= 1 + MIN_GAIN).all():
-            shown.append(connections)
+            sufficient.append(connections)
         if not (intervals.ratios_to_baseline(rounds)[1] > 1 + MIN_GAIN).any():
-            possible.append(connections)
-    return SufficientPoolSize(min(shown, default=None), min(possible, default=tried[-1]), tuple(tried))
+            possibly_sufficient.append(connections)
+    return SufficientPoolSize(min(sufficient, default=None), min(possibly_sufficient, default=tried[-1]), tuple(tried))
 
 
 def compute_stats_by_pool_size(run: Run) -> pd.DataFrame:
@@ -157,10 +157,10 @@ def table(run: Run) -> pd.DataFrame:
         **tables.figures(stats, "p50_ms", "p99_ms", "errors"),
     }
     if model is not None and model.fits_data:
-        normal = NORMAL_LOAD_SHARE * stats["requests_per_s"].max()
+        normal_rate = NORMAL_LOAD_SHARE * stats["requests_per_s"].max()
         columns["theory: requests/s"] = stats["connections"].map(lambda size: format_measurement(model.per_s(size)))
         columns["theory: wait at half the load, ms"] = [
-            _format_wait(model.wait_ms(size, normal)) for size in stats["connections"]
+            _format_wait(model.wait_ms(size, normal_rate)) for size in stats["connections"]
         ]
     return pd.DataFrame(columns).set_index("connections per node")
 
@@ -200,8 +200,8 @@ def tabulate_queueing_model_fit(run: Run) -> pd.DataFrame:
     return _build_model_fit_table("yes", errors | estimates)
 
 
-def _build_model_fit_table(fits: str, more: dict[str, str] | None = None) -> pd.DataFrame:
-    return TextTable({"queueing theory": {"describes the measurements": fits} | (more or {})})
+def _build_model_fit_table(fits: str, details: dict[str, str] | None = None) -> pd.DataFrame:
+    return TextTable({"queueing theory": {"describes the measurements": fits} | (details or {})})
 
 
 def _format_estimate(pool: queueing.PoolModel, name: str) -> str:

@@ -60,19 +60,21 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
             cluster,
             _estimate_run_duration_s(p),
             executor,
-            services.also_sampled,
+            services.extra_sampling,
             make_generators,
             doing=_PROGRESS_LABEL,
         ) as reads:
             run.update(planned=_count_planned_blocks(p))
             with contextlib.ExitStack() as stack:
-                served = {
+                running_services = {
                     str(arm): stack.enter_context(services.start(reads.serving[arm], p.policies[0])) for arm in ARMS
                 }
                 for arm in ARMS if p.tries_several else ():
                     multi_process = services.start(reads.serving[arm], p.policies[0], p.service_processes)
-                    served[multiprocess_arm_name(str(arm))] = stack.enter_context(multi_process)
-                targets = served | {direct_arm_name(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past}
+                    running_services[multiprocess_arm_name(str(arm))] = stack.enter_context(multi_process)
+                targets = running_services | {
+                    direct_arm_name(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past
+                }
                 plans = [[*services.plan_blocks(load, targets, p.rounds, p.block_s)] for load in reads.loads.values()]
                 measure_rounds(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
                 compare_arms_per_workload(
@@ -118,10 +120,10 @@ def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
 
 def _estimate_run_duration_s(p: ThroughAService) -> float:
     """Return the total duration of all blocks, including warm-ups."""
-    arms = len(p.workloads) * (1 + p.goes_past + p.tries_several) * len(ARMS) * (p.warmup_s * p.rounds + p.duration_s)
-    steps = (len(p.pool_sizes) + len(p.policies)) * p.step_rounds * (min(p.warmup_s, _STEP_WARMUP_S) + p.step_s)
-    turns = len(p.workloads) * len(ARMS) * p.interleaved_duration_s * p.interleaves
-    return arms + turns + (steps if p.step_s else 0)
+    arms_s = len(p.workloads) * (1 + p.goes_past + p.tries_several) * len(ARMS) * (p.warmup_s * p.rounds + p.duration_s)
+    sweeps_s = (len(p.pool_sizes) + len(p.policies)) * p.step_rounds * (min(p.warmup_s, _STEP_WARMUP_S) + p.step_s)
+    interleaved_s = len(p.workloads) * len(ARMS) * p.interleaved_duration_s * p.interleaves
+    return arms_s + interleaved_s + (sweeps_s if p.step_s else 0)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -150,7 +152,9 @@ class _ServiceLauncher:
         self._sampled_url = ""
         self._numbers = itertools.count(1)
         self._pids: list[int] = []
-        self.also_sampled = ExtraSampling(pids={SERVICE: self._pids}, probes=[ServiceProbe(lambda: self._sampled_url)])
+        self.extra_sampling = ExtraSampling(
+            pids={SERVICE: self._pids}, probes=[ServiceProbe(lambda: self._sampled_url)]
+        )
 
     @contextlib.contextmanager
     def start(self, nodes: ServingNodes, policy: Policy, processes: int = 1) -> Iterator[_RunningService]:

@@ -66,12 +66,10 @@ def summarize_run(run: Run) -> Answer:
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Chart the effect of replicas on throughput, and the latency breakdown if it is known."""
-    rates, breakdown = (
-        paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, _RATE),
-        build_latency_bar_chart(run),
-    )
-    changed: list[Chart] = [ChangeChart(rates, _ARM_LABELS)] if rates else []
-    return Stacked([*changed, breakdown]) if breakdown else next(iter(changed), None)
+    rates = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, _RATE)
+    breakdown = build_latency_bar_chart(run)
+    change_charts: list[Chart] = [ChangeChart(rates, _ARM_LABELS)] if rates else []
+    return Stacked([*change_charts, breakdown]) if breakdown else next(iter(change_charts), None)
 
 
 def build_latency_bar_chart(run: Run) -> BarChart | None:
@@ -150,10 +148,8 @@ def _describe_direct_speedup(run: Run) -> str:
 
 def _build_pool_wait_follow_up(run: Run) -> list[FollowUp]:
     """Explain why requests wait while connections are idle, so that the reader does not enlarge the pool."""
-    parts, pools = (
-        attribution.compute_latency_breakdown(run),
-        filter_service_arms(http_service.tabulate_pool_stats(run)).dropna(subset=["busy", "size"]),
-    )
+    parts = attribution.compute_latency_breakdown(run)
+    pools = filter_service_arms(http_service.tabulate_pool_stats(run)).dropna(subset=["busy", "size"])
     if parts.empty or pools.empty or _warn_of_inconsistent_breakdown(run):
         return []
     longest = parts.loc[parts.groupby(["workload", "arm"])["share"].idxmax(), "part"]
@@ -184,10 +180,10 @@ def build_pool_size_follow_up(run: Run) -> FollowUp:
     else:
         min_gain = formatting.format_percent(pool_size.MIN_GAIN)
         text = f"{sizes.shown} per node: no pool size up to {largest} adds over {min_gain} throughput."
-        more = paired_changes.build_paired_row("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
+        largest_pool_row = paired_changes.build_paired_row("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
         text += (
-            f" With {largest} there are {paired_changes.assess_gain([more], 'requests').short}."
-            if more.shows == "worse"
+            f" With {largest} there are {paired_changes.assess_gain([largest_pool_row], 'requests').short}."
+            if largest_pool_row.shows == "worse"
             else ""
         )
         text += f" {sizes.possible} may be enough." if sizes.possible < sizes.shown else ""

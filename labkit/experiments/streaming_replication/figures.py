@@ -50,10 +50,10 @@ def plot_wal_positions(run: Run) -> Sheet:
 def plot_replication_lag(run: Run) -> Sheet:
     """Plot write_lag, flush_lag and replay_lag from pg_stat_replication, one panel per replica."""
 
-    def draw_replica_panel(of_node: pd.DataFrame, ax: Axes) -> Axes:
+    def draw_replica_panel(node_data: pd.DataFrame, ax: Axes) -> Axes:
         for name in ("write", "flush", "replay"):
             colour, dashes = _LINE_STYLES[name]
-            ax.plot(of_node["second"], 1e3 * of_node[f"{name}_lag_s"], dashes, label=name, color=colour)
+            ax.plot(node_data["second"], 1e3 * node_data[f"{name}_lag_s"], dashes, label=name, color=colour)
         ax.set_ylabel("lag, ms")
         ax.set_ylim(bottom=0)
         return ax
@@ -73,7 +73,7 @@ def _load_wal_positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
     """Return each replica's name and WAL positions over time. Values that the primary did not report are NaN."""
     frame = pd.DataFrame([position.model_dump() for position in require_events(run, LagSample)])
     numbers = [name for name in frame if str(name).endswith(("_behind_bytes", "_lag_s"))]
-    return [(str(node), of_node) for node, of_node in frame.astype(dict.fromkeys(numbers, float)).groupby("node")]
+    return [(str(node), node_data) for node, node_data in frame.astype(dict.fromkeys(numbers, float)).groupby("node")]
 
 
 def plot_row_visibility(run: Run) -> Sheet:
@@ -86,12 +86,12 @@ def plot_row_visibility(run: Run) -> Sheet:
         1.0, *(invisible_duration_ms(visibility).max() for visibility in require_events(run, CommitVisibilityDelays))
     )
 
-    def draw_replica_panel(of_node: Sequence[CommitVisibilityDelays], ax: Axes) -> Axes:
-        for visibility in of_node:
+    def draw_replica_panel(node_data: Sequence[CommitVisibilityDelays], ax: Axes) -> Axes:
+        for visibility in node_data:
             missed = np.sort(invisible_duration_ms(visibility))
-            at_once = int((missed == 0).sum())
-            share = np.arange(at_once, len(missed) + 1) / len(missed)
-            x, y = [0.0, *missed[at_once:], longest_ms], [*share, 1.0]
+            never_missed = int((missed == 0).sum())
+            share = np.arange(never_missed, len(missed) + 1) / len(missed)
+            x, y = [0.0, *missed[never_missed:], longest_ms], [*share, 1.0]
             ax.step(x, y, where="post", label=visibility.level, **level_style(visibility.level))
         ax.axvline(0, color=BLACK, linewidth=0.8)
         ax.set_xscale("symlog", linthresh=1)
@@ -103,7 +103,9 @@ def plot_row_visibility(run: Run) -> Sheet:
 
     synchronous = {commits.synchronous for commits in require_events(run, CommitLatencies)}
     nodes = group_by(require_events(run, CommitVisibilityDelays), lambda visibility: visibility.node)
-    panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", of_node) for node, of_node in nodes.items()]
+    panels = [
+        (f"{node} ({'' if node in synchronous else 'a'}synchronous)", node_data) for node, node_data in nodes.items()
+    ]
     xlabel = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
     alt = "Share of rows that reads found on each replica, by the time between commit and read"
     return _stack_panels(panels, draw_replica_panel, xlabel, alt)

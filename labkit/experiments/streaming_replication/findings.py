@@ -83,13 +83,13 @@ def differences(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def invisible_duration_ms(seen: CommitVisibilityDelays) -> npt.NDArray[np.float64]:
+def invisible_duration_ms(visibility: CommitVisibilityDelays) -> npt.NDArray[np.float64]:
     """Return how long after its commit each row was still missed by a read, or 0 if no later read missed it.
 
     This differs from `stale_ms`, the time of the first response that contained the row. Reads take time and run one
     after another, so `stale_ms` is positive even where no read can miss the row.
     """
-    return np.asarray(seen.missed_ms, dtype=np.float64).clip(0)
+    return np.asarray(visibility.missed_ms, dtype=np.float64).clip(0)
 
 
 def headline(run: Run) -> pd.DataFrame:
@@ -129,9 +129,9 @@ def tabulate_node_states(run: Run, when: str = "before") -> pd.DataFrame:
     for node in require_events(run, NodeSnapshot):
         if node.when == when:
             rows[node.node] = {"role": node.role, "position": node.position}
-    for follower in require_events(run, ReplicationSnapshot):
-        if follower.when == when and follower.application_name in rows:
-            rows[follower.application_name] |= {"state": follower.state, "sync_state": follower.sync_state}
+    for replica in require_events(run, ReplicationSnapshot):
+        if replica.when == when and replica.application_name in rows:
+            rows[replica.application_name] |= {"state": replica.state, "sync_state": replica.sync_state}
     for slot in require_events(run, SlotSnapshot):
         if slot.when == when and slot.slot in rows:
             rows[slot.slot] |= {"slot active": slot.active, "slot wal_status": slot.wal_status}

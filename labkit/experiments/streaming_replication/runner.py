@@ -112,10 +112,10 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
             if elapsed >= load_s:
                 stop.set()
             position = sql.read_wal_position(connection)
-            now = position.written or 0
+            primary_lsn = position.written or 0
             for row in sql.read_pg_stat_replication(connection):
                 behind: dict[str, Any] = {
-                    f"{name}_behind_bytes": now - parse_lsn(row[f"{name}_lsn"])
+                    f"{name}_behind_bytes": primary_lsn - parse_lsn(row[f"{name}_lsn"])
                     for name in ("sent", "write", "flush", "replay")
                     if row[f"{name}_lsn"]
                 }
@@ -124,7 +124,7 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
                     LagSample(
                         second=elapsed,
                         node=row["application_name"],
-                        wal_bytes=now,
+                        wal_bytes=primary_lsn,
                         loaded=not stop.is_set(),
                         **behind,
                         **lags,
@@ -160,7 +160,7 @@ def _measure_row_visibility_delay(
         _wait_until_replica_is_synchronous(cluster, replicas[0])
         connection.execute("TRUNCATE replication_lesson")
         cluster.wait_for_catchup(DEADLINE_S)
-        watchers = [_VisibilityPoller(node, p.commits) for node in replicas]
+        pollers = [_VisibilityPoller(node, p.commits) for node in replicas]
         connection.execute(SQL("SET synchronous_commit = {}").format(Literal(level)))
         sent_ns, acknowledged_ns = [], []
         from_ns = run.now_ns()
@@ -170,19 +170,19 @@ def _measure_row_visibility_delay(
             acknowledged_ns.append(time.monotonic_ns())
             time.sleep(p.interval_ms / 1000)
         to_ns = run.now_ns()
-        for watcher in watchers:
-            watcher.join()
+        for poller in pollers:
+            poller.join()
     latency_ms = [(done - begun) / 1e6 for begun, done in zip(sent_ns, acknowledged_ns, strict=True)]
     seconds = (to_ns - from_ns) / 1e9
     run.note(CommitLatencies(level=level, synchronous=replicas[0].name, latency_ms=latency_ms, seconds=seconds))
-    for watcher in watchers:
+    for poller in pollers:
         run.note(
             CommitVisibilityDelays(
                 level=level,
-                node=watcher.node.name,
-                stale_ms=[(watcher.seen[i] - done) / 1e6 for i, done in enumerate(acknowledged_ns, start=1)],
-                missed_ms=[(watcher.missed[i] - done) / 1e6 for i, done in enumerate(acknowledged_ns, start=1)],
-                resolution_ms=watcher.resolution_ms,
+                node=poller.node.name,
+                stale_ms=[(poller.first_seen_ns[i] - done) / 1e6 for i, done in enumerate(acknowledged_ns, start=1)],
+                missed_ms=[(poller.last_missed_ns[i] - done) / 1e6 for i, done in enumerate(acknowledged_ns, start=1)],
+                resolution_ms=poller.resolution_ms,
             )
         )
     run.note_block(
@@ -202,14 +202,14 @@ def _measure_row_visibility_delay(
 class _VisibilityPoller:
     """A thread that polls one replica as fast as possible, to bound the time at which each row became visible.
 
-    `seen` maps a row to the arrival of the first response that contained it. `missed` maps a row to the start of the
-    last query that did not return it, when the row was not visible yet.
+    `first_seen_ns` maps a row to the arrival of the first response that contained it. `last_missed_ns` maps a row to
+    the start of the last query that did not return it.
     """
 
-    def __init__(self, node: Node, last: int) -> None:
-        self.node, self.seen, self.missed = node, dict[int, int](), dict[int, int]()
+    def __init__(self, node: Node, row_count: int) -> None:
+        self.node, self.first_seen_ns, self.last_missed_ns = node, dict[int, int](), dict[int, int]()
         self.resolution_ms = 0.0
-        self._last = last
+        self._row_count = row_count
         self._error: Exception | None = None
         self._ready = threading.Event()
         self._thread = threading.Thread(target=self._poll, daemon=True)
@@ -221,15 +221,15 @@ class _VisibilityPoller:
             with self.node.connect() as connection, connection.cursor() as cursor:
                 queries, began = 0, time.monotonic()
                 before_ns = time.monotonic_ns()
-                deadline = began + DEADLINE_S + self._last
-                while len(self.seen) < self._last and time.monotonic() < deadline:
+                deadline = began + DEADLINE_S + self._row_count
+                while len(self.first_seen_ns) < self._row_count and time.monotonic() < deadline:
                     sent_ns = time.monotonic_ns()
                     row = cursor.execute("SELECT coalesce(max(id), 0) FROM replication_lesson", prepare=True).fetchone()
                     received_ns = time.monotonic_ns()
                     self._ready.set()
                     queries += 1
-                    for i in range(len(self.seen) + 1, (row[0] if row else 0) + 1):
-                        self.seen[i], self.missed[i] = received_ns, before_ns
+                    for i in range(len(self.first_seen_ns) + 1, (row[0] if row else 0) + 1):
+                        self.first_seen_ns[i], self.last_missed_ns[i] = received_ns, before_ns
                     before_ns = sent_ns
                 self.resolution_ms = (time.monotonic() - began) / queries * 1e3
         except (ClusterError, psycopg.Error) as error:
@@ -239,9 +239,9 @@ class _VisibilityPoller:
     def join(self) -> None:
         """Wait until every row has been seen. Raises ClusterError if a row never appears."""
         self._thread.join(2 * DEADLINE_S)
-        if self._error is not None or len(self.seen) < self._last:
+        if self._error is not None or len(self.first_seen_ns) < self._row_count:
             raise ClusterError(
-                f"only {len(self.seen)} of {format_quantity(self._last, 'commit')} became visible: "
+                f"only {len(self.first_seen_ns)} of {format_quantity(self._row_count, 'commit')} became visible: "
                 f"{self._error or 'the replica is lagging'}",
                 node=self.node.name,
                 log_tail=self.node.control.log_tail(),
@@ -252,14 +252,14 @@ def _provoke_recovery_conflict(run: Run, cluster: Cluster) -> None:
     """Cause a recovery conflict: VACUUM on the primary during a long replica read, with hot_standby_feedback off."""
     primary = cluster.primary()
     replica = next(node for node in cluster.nodes if node is not primary)
-    unprotected = {"hot_standby_feedback": "off", "max_standby_streaming_delay": "200ms"}
+    conflict_settings = {"hot_standby_feedback": "off", "max_standby_streaming_delay": "200ms"}
     with (
-        _apply_temporary_settings(replica, unprotected),
+        _apply_temporary_settings(replica, conflict_settings),
         contextlib.closing(replica.connect()) as reader,
         primary.session() as writer,
     ):
         wait_until(
-            lambda: replica.settings(list(unprotected)) == unprotected,
+            lambda: replica.settings(list(conflict_settings)) == conflict_settings,
             DEADLINE_S,
             "the settings to take effect",
             replica,
@@ -289,8 +289,8 @@ def _provoke_recovery_conflict(run: Run, cluster: Cluster) -> None:
                 sqlstate=error.sqlstate,
                 message=error.message_primary,
                 detail=error.message_detail or "",
-                hot_standby_feedback=unprotected["hot_standby_feedback"],
-                max_standby_streaming_delay=unprotected["max_standby_streaming_delay"],
+                hot_standby_feedback=conflict_settings["hot_standby_feedback"],
+                max_standby_streaming_delay=conflict_settings["max_standby_streaming_delay"],
             )
         )
 

@@ -74,20 +74,20 @@ def summarize_run(run: Run) -> Answer:
             question=_QUESTION, says="Unknown: the run ended before any read.", short="unknown", next=follow_ups
         )
     main = next((level for level in levels if level.name == _DEFAULT_LEVEL), levels[0])
-    at = f"synchronous_commit = {main.name}"
-    no = "No" if main.missed_count == len(main.missed_ms) else "Not always"
-    says, adds = (
-        f"{no}: {main.missed_of_total_text} reads missed the row, at {at}.",
-        f"The longest lag was {main.longest_lag_text}.",
-    )
+    setting = f"synchronous_commit = {main.name}"
+    verdict = "No" if main.missed_count == len(main.missed_ms) else "Not always"
+    says = f"{verdict}: {main.missed_of_total_text} reads missed the row, at {setting}."
+    adds = f"The longest lag was {main.longest_lag_text}."
     if not main.missed_count:
-        says, adds = f"All {len(main.missed_ms):,} reads found the row, at {at}.", "Other reads may still miss it."
+        says, adds = f"All {len(main.missed_ms):,} reads found the row, at {setting}.", "Other reads may still miss it."
     return Answer(
         question=_QUESTION,
         says=says,
         adds=adds,
-        short=f"{main.missed_of_total_text} reads missed the new row ({at})",
-        setup=format_quantity(len({seen.node for seen in run.events_of(CommitVisibilityDelays)}), "replica"),
+        short=f"{main.missed_of_total_text} reads missed the new row ({setting})",
+        setup=format_quantity(
+            len({visibility.node for visibility in run.events_of(CommitVisibilityDelays)}), "replica"
+        ),
         rows=tuple(map(_build_commit_level_row, levels)),
         doubts=tuple(warn_about_unflushed_commits(run)),
         next=follow_ups,
@@ -109,16 +109,18 @@ def build_summary_chart(run: Run) -> Chart | None:
         for level in levels
     ]
     until_ms = 2 * max(1.0, *(level.missed_ms.max() for level in levels))
-    after = np.geomspace(_AXIS_START_MS, until_ms, 80).tolist()
+    delays_ms = np.geomspace(_AXIS_START_MS, until_ms, 80).tolist()
     lines = [
-        Series(level.name, after, [100 * float((level.missed_ms > ms).mean()) for ms in after], _TONES[level.name])
+        Series(
+            level.name, delays_ms, [100 * float((level.missed_ms > ms).mean()) for ms in delays_ms], _TONES[level.name]
+        )
         for level in levels
     ]
-    time = Axis("time since the commit", "ms", log=True, low=_AXIS_START_MS, high=until_ms)
+    time_axis = Axis("time since the commit", "ms", log=True, low=_AXIS_START_MS, high=until_ms)
     return SideBySide(
         [
             BarChart("Reads that missed the new row", bars, hint="by synchronous_commit", most=1.0),
-            Plot("Rows still missing, %", lines, time, Axis(unit="%", high=105), height=10),
+            Plot("Rows still missing, %", lines, time_axis, Axis(unit="%", high=105), height=10),
         ]
     )
 
