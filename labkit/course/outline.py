@@ -64,7 +64,7 @@ def extra_sections_template(notebook: str) -> Path:
     from labkit.analysis.report.template import COMPARISON_TEMPLATE
     from labkit.experiments.catalogue import EXPERIMENTS
 
-    templates = {lesson_name(each.notebook): each.report_template for each in EXPERIMENTS.values()}
+    templates = {lesson_name(experiment.notebook): experiment.report_template for experiment in EXPERIMENTS.values()}
     templates["compare_runs"] = COMPARISON_TEMPLATE
     return templates.get(lesson_name(notebook)) or Path(__file__).with_name("lessons") / f"{lesson_name(notebook)}.md"
 

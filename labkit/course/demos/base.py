@@ -1,4 +1,4 @@
-"""The base class of all demos, and the thread that runs one. Both work without widgets, as in tests."""
+"""The base class of all demos, and the thread that runs one. Neither needs a widget, so tests can use them."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ _SHUTDOWN_TIMEOUT_S = 30.0
 
 @dataclass(frozen=True)
 class Button:
-    """A demo button: its label (`words`), its callback (`does`) and the status text shown meanwhile (`doing`)."""
+    """A demo button. `words` is its label, and `busy_text` is the status shown while its `action` runs."""
 
     words: str
-    does: Callable[[], object]
-    doing: str = ""
+    action: Callable[[], object]
+    busy_text: str = ""
 
 
 @dataclass(frozen=True)
@@ -44,20 +44,20 @@ class DemoView:
     chart: Chart | None = None
     verbs: Sequence[Button] = ()
 
-    def press(self, words: str) -> None:
+    def press(self, label: str) -> None:
         """Run the action of the button with this label. Raises BadInput if there is no such button."""
-        offered = {button.words: button for button in self.verbs}
-        if words not in offered:
-            raise BadInput(f"{words!r} is not available now; the buttons are: {', '.join(offered) or 'none'}")
-        offered[words].does()
+        buttons = {button.words: button for button in self.verbs}
+        if label not in buttons:
+            raise BadInput(f"{label!r} is not available now; the buttons are: {', '.join(buttons) or 'none'}")
+        buttons[label].action()
 
 
 class Demo(ABC):
     """A demo on temporary servers. As the last line of a cell it displays a widget, whose Start button runs it."""
 
     title: ClassVar[str]
-    invitation: ClassVar[str]
-    starting: ClassVar[str] = "creating three servers (5 s)"
+    introduction: ClassVar[str]
+    startup_status: ClassVar[str] = "creating three servers (5 s)"
     typed: str | None = None
     """Text that the student can edit, such as a query. None if the demo has no text box."""
 
@@ -86,9 +86,9 @@ class Demo(ABC):
 class DemoListener(Protocol):
     """The receiver of a running demo's updates. All methods are called from the demo's thread."""
 
-    def on_busy(self, doing: str) -> None: ...
+    def on_busy(self, busy_text: str) -> None: ...
 
-    def on_view(self, view: DemoView, refusal: str) -> None: ...
+    def on_view(self, view: DemoView, error_message: str) -> None: ...
 
     def on_stopped(self, reason: str) -> None: ...
 
@@ -129,7 +129,7 @@ class DemoRunner:
     def _run_demo(self) -> None:
         message = "The demo ended with an error."
         try:
-            self._listener.on_busy(self._demo.starting)
+            self._listener.on_busy(self._demo.startup_status)
             with self._demo.running():
                 self._refresh_until_stopped()
                 self._listener.on_busy("deleting the servers")
@@ -140,27 +140,27 @@ class DemoRunner:
             self._listener.on_stopped(message)
 
     def _refresh_until_stopped(self) -> None:
-        began = pressed = time.monotonic()
-        refusal = ""
+        started_at = last_press_at = time.monotonic()
+        error_message = ""
         while not self._stop_reason:
             view = self._demo.current_view()
-            self._listener.on_view(view, refusal)
+            self._listener.on_view(view, error_message)
             try:
                 label = self._pressed.get(timeout=_REFRESH_INTERVAL_S)
             except queue.Empty:
                 label = None
             if button := next((button for button in view.verbs if button.words == label), None):
-                refusal, pressed = self._run_action(button), time.monotonic()
-            if time.monotonic() - pressed > self._idle_s:
+                error_message, last_press_at = self._run_action(button), time.monotonic()
+            if time.monotonic() - last_press_at > self._idle_s:
                 self.stop(f"Stopped, because no button was pressed for {self._idle_s:g} s.")
-            if time.monotonic() - began > MAX_DURATION_S:
+            if time.monotonic() - started_at > MAX_DURATION_S:
                 self.stop(f"Stopped after {MAX_DURATION_S / 60:g} minutes.")
 
     def _run_action(self, button: Button) -> str:
         """Run a button's action. Return the error message, or an empty string on success."""
-        self._listener.on_busy(button.doing)
+        self._listener.on_busy(button.busy_text)
         try:
-            button.does()
+            button.action()
         except LabkitError as error:
             return str(error)
         return ""

@@ -15,8 +15,8 @@ class PoolSaturationDemo(PoolDemo):
     """A closed-loop load on a small pool: each user sends the next request as soon as the response arrives."""
 
     title = "Fill the pool"
-    invitation = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. You choose the number of users."
-    first_load = 2
+    introduction = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. You choose the number of users."
+    initial_load = 2
 
     def arrivals(self) -> ClosedLoop:
         return ClosedLoop(self.load)

@@ -23,7 +23,7 @@ _TIMEOUT_S = 10.0
 
 @dataclass(frozen=True)
 class PoolMeasurement:
-    """The throughput and mean times of one combination of load and pool size, over its last seconds."""
+    """The throughput and mean times of one combination of load and pool size, over the last few seconds."""
 
     load: int
     connections: int
@@ -47,8 +47,8 @@ class PoolDemo(Demo):
     `steps` holds the result of each combination of load and pool size tried so far.
     """
 
-    starting = "creating a server (3 s)"
-    first_load: int
+    startup_status = "creating a server (3 s)"
+    initial_load: int
 
     @abstractmethod
     def arrivals(self) -> Arrivals:
@@ -64,7 +64,7 @@ class PoolDemo(Demo):
         statement = f"SELECT pg_sleep({QUERY_MS / 1e3});"
         with cluster(replicas=0) as servers, open_demo_readers(servers, statement, _TIMEOUT_S) as self._readers:
             self._server = servers.primary()
-            self._set_load(self.first_load, 4)
+            self._set_load(self.initial_load, 4)
             yield
 
     def _set_load(self, load: int, connections: int) -> None:

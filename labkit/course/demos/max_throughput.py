@@ -15,8 +15,8 @@ class RisingRateDemo(PoolDemo):
     """An open-loop load on a small pool: requests arrive at random, whether or not earlier ones have finished."""
 
     title = "Raise the rate until it breaks"
-    invitation = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. How many requests/s can it serve?"
-    first_load = 60
+    introduction = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. How many requests/s can it serve?"
+    initial_load = 60
 
     def arrivals(self) -> OpenLoop:
         return OpenLoop(self.load)

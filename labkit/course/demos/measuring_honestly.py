@@ -24,8 +24,8 @@ class ServerStallDemo(Demo):
     """Two load tests at about the same rate. Only the open-loop test keeps sending while the server is frozen."""
 
     title = "Freeze the server yourself"
-    invitation = "Two load tests run against one server. Freeze the server, and see which test reports the stall."
-    starting = "creating a server (3 s)"
+    introduction = "Two load tests run against one server. Freeze the server, and see which test reports the stall."
+    startup_status = "creating a server (3 s)"
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -63,7 +63,7 @@ class ServerStallDemo(Demo):
         ]
         tests = self.sum_recent_responses()
         if not all(test.ok for test in tests.values()):
-            return DemoView("Both tests have begun.", "Counting responses …", None, buttons)
+            return DemoView("Both tests have started.", "Counting responses …", None, buttons)
         slow = {name: test.count_slower_than(_SLOW_MS) for name, test in tests.items()}
         p99 = {name: test.percentile_ms(0.99) for name, test in tests.items()}
         slow_bars = [

@@ -34,14 +34,14 @@ class PromotionCrashDemo(Demo):
     """A demo in which the student makes a replica's promotion crash, and then repairs the replica."""
 
     title = "Crash a promotion"
-    invitation = "A primary and a replica of your own."
-    starting = "creating two servers (4 s)"
+    introduction = "A primary and a replica of your own."
+    startup_status = "creating two servers (4 s)"
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         with cluster(replicas=1) as servers:
             self._replica = servers.replicas()[0]
-            self._has_file, self._log_read = True, False
+            self._has_standby_signal, self._log_read = True, False
             self._promotion: PromotionResult | None = None
             self._lines: list[str] = []
             yield
@@ -61,7 +61,7 @@ class PromotionCrashDemo(Demo):
         if self._replica.role() == "primary":
             return f"{name} is a primary.", "The promotion has deleted standby.signal itself.", []
         promote = Button("SELECT pg_promote()", self._promote_replica, f"promoting {name}")
-        if not self._has_file:
+        if not self._has_standby_signal:
             return f"The file is gone, and {name} is still a replica.", "All looks well. Now promote it.", [promote]
         if self._promotion is not None:
             return f"{name} is a replica again.", "Promote the replica again.", [promote]
@@ -70,7 +70,7 @@ class PromotionCrashDemo(Demo):
 
     def _delete_standby_signal(self) -> None:
         damage_standby_signal(self._replica, "deleted")
-        self._has_file = False
+        self._has_standby_signal = False
         self._lines.append("$ rm standby.signal")
 
     def _promote_replica(self) -> None:
@@ -84,5 +84,5 @@ class PromotionCrashDemo(Demo):
 
     def _restore_standby_signal(self) -> None:
         start_as_replica(self._replica)
-        self._has_file = True
+        self._has_standby_signal = True
         self._lines = ["$ touch standby.signal", "$ pg_ctl start"]

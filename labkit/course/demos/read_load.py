@@ -31,32 +31,32 @@ class DemoReaders:
         self.folder = folder
         self._generators, self._timeout_s = generators, timeout_s
         self._workload = ScriptWorkload("scene", (parse_script(statement, "scene", ()),), (1,))
-        self._numbers = itertools.count()
-        self._live: dict[str, LiveStatsReader] = {}
+        self._file_numbers = itertools.count()
+        self._stats_readers: dict[str, LiveStatsReader] = {}
         self._loads: BackgroundJob[list[LoadStats]] | None = None
 
     def start_loads(self, loads: Mapping[str, tuple[TargetProvider, Arrivals]]) -> None:
         """Replace the running loads with `loads`, and wait until they have started. Raises LoadError."""
         self.stop()
-        stop, begun = self.folder / "stop", self.folder / "begun"
+        stop_file, started_file = self.folder / "stop", self.folder / "begun"
         specs: list[LoadSpec] = []
         for name, (route, arrivals) in loads.items():
-            part, live = (self.folder / f"{next(self._numbers)}.{kind}" for kind in ("parquet", "live"))
-            terms = arrivals, MAX_DURATION_S, 0.0, self._timeout_s, len(specs), part
-            spec = LoadSpec(self._workload, route.targets, *terms, stop_file=stop, live_file=live)
+            part, live_file = (self.folder / f"{next(self._file_numbers)}.{kind}" for kind in ("parquet", "live"))
+            spec_arguments = arrivals, MAX_DURATION_S, 0.0, self._timeout_s, len(specs), part
+            spec = LoadSpec(self._workload, route.targets, *spec_arguments, stop_file=stop_file, live_file=live_file)
             specs.append(route.apply_routing(spec) if isinstance(route, RoutingStrategy) else spec)
-            self._live[name] = LiveStatsReader([live])
-        begun.unlink(missing_ok=True)
+            self._stats_readers[name] = LiveStatsReader([live_file])
+        started_file.unlink(missing_ok=True)
         self._loads = BackgroundJob(
-            self._generators, run_concurrent_loads, ConcurrentLoads(specs, begun, stop), _STOP_TIMEOUT_S
+            self._generators, run_concurrent_loads, ConcurrentLoads(specs, started_file, stop_file), _STOP_TIMEOUT_S
         )
-        self._loads.wait_until(begun.exists, _START_TIMEOUT_S, "the readers to begin")
+        self._loads.wait_until(started_file.exists, _START_TIMEOUT_S, "the readers to begin")
 
     def stats_by_second(self, name: str) -> dict[int, PerSecondStats]:
         """Return a load's statistics for each full second of the monotonic clock. Raises LoadError if a load failed."""
         if self._loads is not None and self._loads.future.done():
             self._loads.stop()
-        return dict(list(self._live[name].seconds().items())[1:])  # the first second is incomplete
+        return dict(list(self._stats_readers[name].seconds().items())[1:])  # the first second is incomplete
 
     def stop(self) -> None:
         if self._loads is not None:

@@ -41,8 +41,8 @@ class ExplainComparisonDemo(Demo):
     """Runs EXPLAIN for the student's query (`typed`) on both servers. `found` holds the latest result."""
 
     title = "Ask the servers why"
-    invitation = "A primary, a replica, and 300,000 orders. Run EXPLAIN on both, and compare the plans."
-    starting = "creating two servers and the orders (6 s)"
+    introduction = "A primary, a replica, and 300,000 orders. Run EXPLAIN on both, and compare the plans."
+    startup_status = "creating two servers and the orders (6 s)"
     typed = builtin_scripts.COUNT_ORDERS_SQL.strip()
 
     @contextlib.contextmanager
@@ -57,9 +57,9 @@ class ExplainComparisonDemo(Demo):
     def _explain_on_both_servers(self) -> None:
         self.found = self._plans = None
         explanation = explain(self._servers, self.typed or "", seconds=3, timeout_s=_TIMEOUT_S)
-        sent, nodes = BoundStatement(self.typed or ""), (self._servers.primary(), self._servers.replicas()[0])
+        statement, nodes = BoundStatement(self.typed or ""), (self._servers.primary(), self._servers.replicas()[0])
         self._plans = _QueryPlansChart(
-            {f"{node.name}, {node.role()}": fetch_plan_text(node, sent, _TIMEOUT_S) for node in nodes}
+            {f"{node.name}, {node.role()}": fetch_plan_text(node, statement, _TIMEOUT_S) for node in nodes}
         )
         self.found = explanation
 

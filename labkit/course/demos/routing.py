@@ -39,7 +39,7 @@ class ReplicaFailureDemo(Demo):
     """A demo that sends the same read load to the replicas pg2 and pg3 through each of three routing methods."""
 
     title = "Stop a replica under its readers"
-    invitation = "Readers reach two replicas on three routes. Kill one replica, or freeze it, and watch each route."
+    introduction = "Readers reach two replicas on three routes. Kill one replica, or freeze it, and watch each route."
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -67,17 +67,17 @@ class ReplicaFailureDemo(Demo):
 
     def _set_replica_state(self, state: _ReplicaState) -> None:
         node, changed_s = self._replica, time.monotonic()
-        last = list(self._readers.stats_by_second(LIBPQ).values())[-1:]
-        self._libpq_unaffected = self._state == "back" and not any(second.nodes[1] for second in last)
-        back = node.resume if self._state == "frozen" else node.start
-        {"killed": node.kill, "frozen": node.freeze, "back": back}[state]()
+        last_second = list(self._readers.stats_by_second(LIBPQ).values())[-1:]
+        self._libpq_unaffected = self._state == "back" and not any(second.nodes[1] for second in last_second)
+        restore = node.resume if self._state == "frozen" else node.start
+        {"killed": node.kill, "frozen": node.freeze, "back": restore}[state]()
         self._state, self._changed_s = state, changed_s
 
     def failed_reads(self) -> dict[str, int]:
         """Return the number of failed reads on each route since the last button press."""
         return {
             route: sum(
-                second.errors for at, second in self._readers.stats_by_second(route).items() if at > self._changed_s
+                second.errors for at_s, second in self._readers.stats_by_second(route).items() if at_s > self._changed_s
             )
             for route in _ROUTE_CAPTIONS
         }
@@ -103,8 +103,10 @@ class ReplicaFailureDemo(Demo):
 
     def _plot_route_reads(self, route: str) -> Plot:
         end = max(time.monotonic() - self._began_s, _SHOWN_S)
-        seconds = {at - self._began_s - 0.5: second for at, second in self._readers.stats_by_second(route).items()}
-        shown: dict[float, PerSecondStats] = {at: second for at, second in seconds.items() if at > end - _SHOWN_S + 0.5}
+        seconds = {at_s - self._began_s - 0.5: second for at_s, second in self._readers.stats_by_second(route).items()}
+        shown: dict[float, PerSecondStats] = {
+            at_s: second for at_s, second in seconds.items() if at_s > end - _SHOWN_S + 0.5
+        }
         x = list(shown)
         # Later series are drawn over earlier ones, so use cumulative heights to stack the columns.
         series = [

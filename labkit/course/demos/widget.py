@@ -28,32 +28,32 @@ class DemoWidget:
     def __init__(self, demo: Demo) -> None:
         self._demo = demo
         self._runner: DemoRunner | None = None
-        self._text, self._status, self._picture = ipywidgets.HTML(), ipywidgets.HTML(), ipywidgets.HTML()
+        self._text, self._status, self._chart = ipywidgets.HTML(), ipywidgets.HTML(), ipywidgets.HTML()
         self._button_row = ipywidgets.HBox(layout={"flex_flow": "row wrap"})
         self._buttons: dict[str, ipywidgets.Button] = {}
         self._start = _make_button("Start", self._start_demo, "primary")
         self._stop = _make_button("Stop", self._stop_demo)
         self._editor = ipywidgets.Textarea(demo.typed or "", rows=2, layout={"width": "auto", "display": "none"})
-        sheets = ipywidgets.HTML(with_style_sheet(tag("span")) + f"<style>{_STYLE}</style>", layout={"display": "none"})
-        self.widget = ipywidgets.VBox([sheets, self._text, self._editor, self._button_row, self._status, self._picture])
+        styles = ipywidgets.HTML(with_style_sheet(tag("span")) + f"<style>{_STYLE}</style>", layout={"display": "none"})
+        self.widget = ipywidgets.VBox([styles, self._text, self._editor, self._button_row, self._status, self._chart])
         self.widget.add_class("lk-scene")
         self.on_stopped("")
 
-    def on_busy(self, doing: str) -> None:
-        self._status.value = _wrap_html(tag("p.hint", f"{doing} …", role="status") if doing else "")
+    def on_busy(self, busy_text: str) -> None:
+        self._status.value = _wrap_html(tag("p.hint", f"{busy_text} …", role="status") if busy_text else "")
         for button in self._button_row.children:
             button.disabled = button is not self._stop
 
-    def on_view(self, view: DemoView, refusal: str) -> None:
+    def on_view(self, view: DemoView, error_message: str) -> None:
         self._text.value = _wrap_html(tag("div.told", tag("p.story", view.says), tag("p.hint", view.hint)))
-        self._status.value = _wrap_html(tag("p.refusal", refusal, role="alert") if refusal else "")
-        self._picture.value = _wrap_html(view.chart.html() if view.chart else "")
+        self._status.value = _wrap_html(tag("p.refusal", error_message, role="alert") if error_message else "")
+        self._chart.value = _wrap_html(view.chart.html() if view.chart else "")
         self._editor.layout.display = "none" if self._demo.typed is None else None
         self._show_buttons(*(self._get_or_create_action_button(button.words) for button in view.verbs), self._stop)
 
-    def on_stopped(self, why: str) -> None:
-        self._text.value = _wrap_html(tag("p.story", self._demo.title) + tag("p.hint", self._demo.invitation))
-        self._status.value = _wrap_html(tag("p.hint", why) if why else "")
+    def on_stopped(self, reason: str) -> None:
+        self._text.value = _wrap_html(tag("p.story", self._demo.title) + tag("p.hint", self._demo.introduction))
+        self._status.value = _wrap_html(tag("p.hint", reason) if reason else "")
         self._editor.layout.display = "none"
         self._runner = None
         self._show_buttons(self._start)
@@ -77,7 +77,7 @@ class DemoWidget:
     def _start_demo(self) -> None:
         # A double click must start the demo only once.
         if self._stop not in self._button_row.children:
-            self._picture.value = ""
+            self._chart.value = ""
             self._show_buttons(self._stop)
             self._runner = DemoRunner(self._demo, self)
 

@@ -12,19 +12,19 @@ Difficulty = Literal["easy", "medium", "hard"]
 class RubricPoint:
     """One graded requirement of an exercise, and whether the solution meets it.
 
-    `right` is whether the requirement is met. The student sees the text `what` if it is, and `otherwise` if not. Word
-    each text as a statement that is true when it is shown, so that it cannot be mistaken for the correct answer. `hint`
+    If the requirement is met, `right` is true and the student sees `what`. Otherwise the student sees `failure_text`.
+    Word both texts as statements that are true when shown, or a student may mistake one for the correct answer. `hint`
     consists of full sentences and never reveals the answer.
     """
 
     what: str
     right: bool
     hint: str
-    otherwise: str
+    failure_text: str
 
     @property
     def feedback(self) -> str:
-        return f"Right: {self.what}." if self.right else f"Not yet: {self.otherwise}."
+        return f"Right: {self.what}." if self.right else f"Not yet: {self.failure_text}."
 
 
 @dataclass(frozen=True, kw_only=True)

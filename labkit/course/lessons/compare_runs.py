@@ -42,18 +42,18 @@ def sides(namespace: Mapping[str, Any]) -> tuple[list[Run], list[Run]]:
     problems = [notebook_parameters.describe_unknown_parameter(name, known) for name in values if name not in known]
     if not isinstance(quick := values.get("quick", is_interactive_notebook()), bool):
         problems.append(f"quick: {quick!r} is neither True nor False")
-    named = {name: values.get(name, default) for name, default in _DEFAULT_RUNS.items()}
+    run_names = {name: values.get(name, default) for name, default in _DEFAULT_RUNS.items()}
     is_overridden = given.is_earlier_copy and not is_interactive_notebook() and "quick" not in given.injected
-    records = quick and named == _DEFAULT_RUNS and not is_overridden
+    should_record = quick and run_names == _DEFAULT_RUNS and not is_overridden
     new_runs = []
-    for name in _RECORDING_PARAMETERS[1:] if records else ():
+    for name in _RECORDING_PARAMETERS[1:] if should_record else ():
         try:
             new_runs.append(ReadScaling.build({**_SHORT_RUN, "connections": values.get(name, 8)}))
         except BadInput as error:
             problems += [problem.replace("connections", name, 1) for problem in error.problems]
     if problems:
         raise BadInput(problems)
-    return _record_runs(*new_runs) if records else sides_of(named, *named)
+    return _record_runs(*new_runs) if should_record else sides_of(run_names, *run_names)
 
 
 def _record_runs(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
@@ -93,15 +93,15 @@ def _list_changed_parameters(a: RunGroup, b: RunGroup) -> list[str]:
 
 def _answer_run_to_run_spread(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
     _, rates_a, rates_b = _read_throughput_per_run(a, b)
-    alike = max([rates_a, rates_b], key=len) if _list_changed_parameters(a, b) else rates_a + rates_b
-    if len(alike) < 2 or not min(alike) or compare.mixed(a, b):
+    identical_run_rates = max([rates_a, rates_b], key=len) if _list_changed_parameters(a, b) else rates_a + rates_b
+    if len(identical_run_rates) < 2 or not min(identical_run_rates) or compare.mixed(a, b):
         return MeasuredAnswer(None, "No two runs have the same parameters.")
     extremes = (
-        f"the slowest served {formatting.format_number(min(alike))} a second and "
-        f"the fastest {formatting.format_number(max(alike))}"
+        f"the slowest served {formatting.format_number(min(identical_run_rates))} a second and "
+        f"the fastest {formatting.format_number(max(identical_run_rates))}"
     )
-    text = f"Of {len(alike)} runs with the same parameters, {extremes}. Only the start time differed."
-    return MeasuredAnswer(100 * (max(alike) / min(alike) - 1), text)
+    text = f"Of {len(identical_run_rates)} runs with the same parameters, {extremes}. Only the start time differed."
+    return MeasuredAnswer(100 * (max(identical_run_rates) / min(identical_run_rates) - 1), text)
 
 
 def _answer_first_pair_difference(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
@@ -112,8 +112,8 @@ def _answer_first_pair_difference(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
     text = (
         f'Comparing only these two runs would suggest "{formatting.format_relative_change(after / before - 1)} with B".'
     )
-    why = f" {format_quantity(len(changed), 'parameter differs', 'parameters differ')}, but so does the start time."
-    return MeasuredAnswer(100 * abs(after / before - 1), text + (why if changed else " But no parameter differs."))
+    caveat = f" {format_quantity(len(changed), 'parameter differs', 'parameters differ')}, but so does the start time."
+    return MeasuredAnswer(100 * abs(after / before - 1), text + (caveat if changed else " But no parameter differs."))
 
 
 def _answer_whether_difference_is_significant(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
@@ -136,10 +136,10 @@ def _build_chart(a: RunGroup, b: RunGroup) -> Chart | None:
         load, rates_a, rates_b = _read_throughput_per_run(a, b)
     except (LookupError, StopIteration):
         return run_comparison.build_comparison_chart(run_comparison.summarize_comparison(a, b))
-    both: list[tuple[str, list[float], Tone]] = [("A", rates_a, "blue"), ("B", rates_b, "purple")]
+    groups: list[tuple[str, list[float], Tone]] = [("A", rates_a, "blue"), ("B", rates_b, "purple")]
     bars = [
         Bar(f"{name}, run {number}", rate, tone=tone)
-        for name, rates, tone in both
+        for name, rates, tone in groups
         for number, rate in enumerate(rates, start=1)
     ]
     return BarChart("Requests per second of each run", bars, load)

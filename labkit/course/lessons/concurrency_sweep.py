@@ -34,41 +34,45 @@ def _find_users_at_plateau(levels: pd.DataFrame) -> int:
 
 def _answer_users_at_plateau(run: Run) -> MeasuredAnswer:
     levels = _read_first_arm_results(run)
-    rates, enough, most = levels["requests_per_s"], _find_users_at_plateau(levels), int(levels.index.max())
-    if enough == most:
+    rates, plateau, max_users = levels["requests_per_s"], _find_users_at_plateau(levels), int(levels.index.max())
+    if plateau == max_users:
         return MeasuredAnswer(
-            None, f"Throughput was still rising at {format_quantity(most, 'user')}, the most that were tried."
+            None, f"Throughput was still rising at {format_quantity(max_users, 'user')}, the most that were tried."
         )
-    got = [f"{formatting.format_number(float(rates.loc[users]))} requests a second" for users in (enough, most)]
+    served = [
+        f"{formatting.format_number(float(rates.loc[users]))} requests a second" for users in (plateau, max_users)
+    ]
     return MeasuredAnswer(
-        enough, f"The plateau began at {format_quantity(enough, 'user')}, with {got[0]}. {most:,} users got {got[1]}."
+        plateau,
+        f"The plateau began at {format_quantity(plateau, 'user')}, with {served[0]}. "
+        f"{max_users:,} users got {served[1]}.",
     )
 
 
 def _answer_latency_growth(run: Run) -> MeasuredAnswer:
     levels = _read_first_arm_results(run)
-    fewer, most = map(int, levels.index[-2:])
-    if _find_users_at_plateau(levels) > fewer:
+    fewer_users, max_users = map(int, levels.index[-2:])
+    if _find_users_at_plateau(levels) > fewer_users:
         return MeasuredAnswer(None, "Too few concurrency levels were measured on the plateau.")
     before, after = map(float, levels["mean_ms"].iloc[-2:])
     text = (
-        f"From {fewer:,} to {most:,} users the mean latency went from {formatting.format_duration(before)} "
+        f"From {fewer_users:,} to {max_users:,} users the mean latency went from {formatting.format_duration(before)} "
         f"to {formatting.format_duration(after)}."
     )
     law = "Little's law: users = throughput × latency. If throughput stays flat, latency grows with the users."
-    return MeasuredAnswer((after / before) ** (1 / math.log2(most / fewer)), f"{text} {law}")
+    return MeasuredAnswer((after / before) ** (1 / math.log2(max_users / fewer_users)), f"{text} {law}")
 
 
 def _answer_throughput_at_max_users(run: Run) -> MeasuredAnswer:
     rates = _read_first_arm_results(run)["requests_per_s"]
-    most, connections = int(rates.index.max()), run.parameter("connections", int)
+    max_users, connections = int(rates.index.max()), run.parameter("connections", int)
     best = int(rates.index[int(rates.argmax())])
     text = (
         f"Peak throughput was {formatting.format_number(float(rates.max()))} a "
         f"second, with {format_quantity(best, 'user')}."
     )
-    if most > connections:
-        text += f" Of {most:,} users, no more than {connections} are in the database at once: the others queue."
+    if max_users > connections:
+        text += f" Of {max_users:,} users, no more than {connections} are in the database at once: the others queue."
     return MeasuredAnswer(100 * float(rates.iloc[-1] / rates.max()), text)
 
 

@@ -48,8 +48,7 @@ def _answer_sync_commit_cost(run: Run) -> MeasuredAnswer:
     return MeasuredAnswer(
         with_ms / without_ms,
         f"{formatting.format_duration(with_ms)} instead of {formatting.format_duration(without_ms)}, "
-        "the medians of the trials. "
-        "Lesson 10 measures it with a confidence interval.",
+        "the medians of the trials. Lesson 10 measures it with a confidence interval.",
     )
 
 
@@ -58,13 +57,13 @@ def _answer_loss_upper_bound(run: Run) -> MeasuredAnswer:
     clean = results[(results["judged"] > 0) & (results["losing"] == 0)]
     if clean.empty:
         return MeasuredAnswer(None, "Every setting lost rows.")
-    fewest = int(clean["judged"].min())
-    enough = next(trials for trials in itertools.count(1) if proportion_upper_bound(0, trials) < 0.01)
+    fewest_trials = int(clean["judged"].min())
+    needed = next(trials for trials in itertools.count(1) if proportion_upper_bound(0, trials) < 0.01)
     return MeasuredAnswer(
-        100 * proportion_upper_bound(0, fewest),
-        f"This is the 95 % upper confidence bound from {format_quantity(fewest, 'clean trial')} "
+        100 * proportion_upper_bound(0, fewest_trials),
+        f"This is the 95 % upper confidence bound from {format_quantity(fewest_trials, 'clean trial')} "
         "of one setting and fault. To "
-        f"get below 1 % takes {enough:,}. So rely on a setting because of how it works, and test it under faults.",
+        f"get below 1 % takes {needed:,}. So rely on a setting because of how it works, and test it under faults.",
     )
 
 
@@ -86,10 +85,10 @@ LESSON = Lesson(
             "By what factor does commit latency rise when the commit waits for a replica?",
             _answer_sync_commit_cost,
             unit="times",
-            same=1,
+            neutral_value=1,
         ),
         Question(
-            "A setting loses nothing in this run. How many of 100 failovers could still lose rows, for all we know?",
+            "A setting loses nothing in this run. On that evidence, how many of 100 failovers could still lose rows?",
             _answer_loss_upper_bound,
             unit="%",
         ),

@@ -40,9 +40,9 @@ def count_lost_rows(run: Run) -> MeasuredAnswer:
         f"{format_quantity(audit.acknowledged or 0, 'acknowledged row was', 'acknowledged rows were')} "
         f"looked up on {trial.new}. "
     )
-    if lost_rows and (better := findings.find_skipped_better_replica(trial)):
+    if lost_rows and (better_replica := findings.find_skipped_better_replica(trial)):
         text += (
-            f"{better} had received more WAL, and {format_quantity(lost_rows, 'row')} "
+            f"{better_replica} had received more WAL, and {format_quantity(lost_rows, 'row')} "
             "never reached the replica you chose."
         )
     elif lost_rows:
@@ -68,13 +68,13 @@ def count_lost_rows(run: Run) -> MeasuredAnswer:
 def _count_rows_lost_on_best_replica(run: Run) -> MeasuredAnswer:
     """Return the number of acknowledged rows missing on the replica with the most WAL, promoted or not."""
     trial, other = findings.read_trial(run), findings.audit_all_servers(run).get("other")
-    if not (better := findings.find_skipped_better_replica(trial)):
+    if not (better_replica := findings.find_skipped_better_replica(trial)):
         return count_lost_rows(run)
     if other is None or other.verdict == "unknown":
-        return MeasuredAnswer(None, f"You chose {trial.new}, and {better} could not be read.")
-    text = f"The better replica was {better}, but you chose {trial.new}."
+        return MeasuredAnswer(None, f"You chose {trial.new}, and {better_replica} could not be read.")
+    text = f"The better replica was {better_replica}, but you chose {trial.new}."
     return MeasuredAnswer(
-        len(other.lost), f"{text} The rows that {trial.old} had acknowledged were looked up on {better} too."
+        len(other.lost), f"{text} The rows that {trial.old} had acknowledged were looked up on {better_replica} too."
     )
 
 
@@ -85,11 +85,11 @@ def _count_rows_lost_on_other_replica(run: Run) -> MeasuredAnswer:
         return count_lost_rows(run)
     if other is None or other.verdict == "unknown":
         return MeasuredAnswer(None, "No other replica could be read.")
-    more = len(other.lost) - len(findings.audit_all_servers(run)["promoted"].lost)
-    if more > 0:
+    rows_saved = len(other.lost) - len(findings.audit_all_servers(run)["promoted"].lost)
+    if rows_saved > 0:
         return MeasuredAnswer(
             len(other.lost),
-            f"Choosing {trial.new} saved {format_quantity(more, 'row')}. So compare WAL positions first.",
+            f"Choosing {trial.new} saved {format_quantity(rows_saved, 'row')}. So compare WAL positions first.",
         )
     return MeasuredAnswer(
         len(other.lost), f"This time the other replica was as good as {trial.new}. Always check both."

@@ -21,24 +21,27 @@ def _answer_reported_p99(run: Run, arm: str) -> MeasuredAnswer:
     )
     text += f": {formatting.format_percent(slow / total)}."
     if slow < total / 100:
-        why = " A user who waits sends nothing." * (arm == CLOSED)
-        return MeasuredAnswer(load["p99_ms"], f"{text}{why} The p99 ignores the slowest 1 %, and with them the stall.")
-    why = " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
-    return MeasuredAnswer(load["p99_ms"], f"{text}{why} At least 1 % were slow, so the p99 shows the stall.")
+        cause = " A user who waits sends nothing." * (arm == CLOSED)
+        return MeasuredAnswer(
+            load["p99_ms"], f"{text}{cause} The p99 ignores the slowest 1 %, and with them the stall."
+        )
+    cause = " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
+    return MeasuredAnswer(load["p99_ms"], f"{text}{cause} At least 1 % were slow, so the p99 shows the stall.")
 
 
 def _answer_false_positive_rate(run: Run) -> MeasuredAnswer:
     comparisons = findings.self_comparisons(run)
     if comparisons.empty:
         return MeasuredAnswer(None, "No comparison of the server with itself was finished.")
-    wrong = int(comparisons["differs"].sum())
-    text = f"A difference appeared in {wrong} of {format_quantity(len(comparisons), 'comparison')}."
-    if wrong > max_count_by_chance(len(comparisons)):
+    false_positives = int(comparisons["differs"].sum())
+    text = f"A difference appeared in {false_positives} of {format_quantity(len(comparisons), 'comparison')}."
+    if false_positives > max_count_by_chance(len(comparisons)):
         return MeasuredAnswer(
-            100 * wrong / len(comparisons), f"{text} That is more than chance explains. Was the machine steady?"
+            100 * false_positives / len(comparisons),
+            f"{text} That is more than chance explains. Was the machine steady?",
         )
     return MeasuredAnswer(
-        100 * wrong / len(comparisons),
+        100 * false_positives / len(comparisons),
         f"{text} A 95 % confidence interval misses once in 20: many comparisons yield false positives.",
     )
 

@@ -30,13 +30,13 @@ def _answer_sync_latency_ratio(run: Run) -> MeasuredAnswer:
     interval = formatting.format_value_interval(step.low, step.high)
     if step.low <= 1 <= step.high:
         return MeasuredAnswer(None, f"The rounds vary too much: synchronous commits took {interval} times as long.")
-    alone, waiting = (
+    local_latency, sync_latency = (
         formatting.format_duration(paired_changes.geometric_mean(findings.latency_by_round(run)[name]))
         for name in (BASELINE_SETTING, step.after)
     )
     return MeasuredAnswer(
         step.ratio,
-        f"Commit latency went from {alone} to {waiting} with `{step.after}` (95 % CI: {interval} times). "
+        f"Commit latency went from {local_latency} to {sync_latency} with `{step.after}` (95 % CI: {interval} times). "
         "A network would add its round-trip time.",
     )
 
@@ -45,16 +45,16 @@ def _answer_which_modes_hang(run: Run) -> MeasuredAnswer:
     one_stopped = [commit for commit in run.record.demonstrations if len(commit.stopped) == 1]
     if not one_stopped:
         return MeasuredAnswer(None, "The run ended before a replica was stopped.")
-    hung, went_on = ([c.mode for c in one_stopped if (c.commit_ms is None) == hangs] for hangs in (True, False))
+    hung, completed = ([c.mode for c in one_stopped if (c.commit_ms is None) == hangs] for hangs in (True, False))
     deadline = formatting.format_duration(1e3 * run.parameter("deadline_s", float))
     sentences = [f"With {join_with_and(hung)} a commit still waited after {deadline}."] if hung else []
-    sentences += [f"With {join_with_and(went_on)} the other replica acknowledged the commit."] if went_on else []
-    if "FIRST 1" in went_on:
+    sentences += [f"With {join_with_and(completed)} the other replica acknowledged the commit."] if completed else []
+    if "FIRST 1" in completed:
         sentences += [
             "Had the first replica hung instead, `FIRST 1` would have waited until the primary dropped it, by default "
             "after a minute (`wal_sender_timeout`)."
         ]
-    return MeasuredAnswer(join_with_and(hung) if hung and went_on else _ALL if hung else _NONE, " ".join(sentences))
+    return MeasuredAnswer(join_with_and(hung) if hung and completed else _ALL if hung else _NONE, " ".join(sentences))
 
 
 def _answer_cancelled_commit_outcome(run: Run) -> MeasuredAnswer:
@@ -83,7 +83,7 @@ LESSON = Lesson(
             _answer_sync_latency_ratio,
             unit="times",
             parameter="expect_times",
-            same=1,
+            neutral_value=1,
         ),
         Question(
             "One of two replicas is shut down. With which mode do commits hang?",

@@ -61,38 +61,38 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
 
 
 def _answer_idle_cpu_share(run: Run) -> MeasuredAnswer:
-    account = pooled_cpu_usage(run, [block for block in list_result_blocks(run) if block.arm == PRIMARY_ONLY])
-    if account is None or not account.servers:
+    cpu = pooled_cpu_usage(run, [block for block in list_result_blocks(run) if block.arm == PRIMARY_ONLY])
+    if cpu is None or not cpu.servers:
         return MeasuredAnswer(None, "The run did not record the servers' CPU use.")
-    idle, cores = account.idle / account.cores, format_quantity(account.cores, "core")
-    used = f"Of {cores}, the servers used {formatting.format_two_significant_digits(sum(account.servers.values()))}"
-    used += f" and the load generator {formatting.format_two_significant_digits(account.generator)}."
-    if account.disturbed:
-        used += f" Other programs used {formatting.format_two_significant_digits(account.taken)}."
-    if account.is_saturated:
+    idle, cores = cpu.idle / cpu.cores, format_quantity(cpu.cores, "core")
+    used = f"Of {cores}, the servers used {formatting.format_two_significant_digits(sum(cpu.servers.values()))}"
+    used += f" and the load generator {formatting.format_two_significant_digits(cpu.generator)}."
+    if cpu.disturbed:
+        used += f" Other programs used {formatting.format_two_significant_digits(cpu.taken)}."
+    if cpu.is_saturated:
         return MeasuredAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
     return MeasuredAnswer(
         100 * idle, f"{used} The primary could have used the idle CPU, so a replica here has no CPU to add."
     )
 
 
-def build_speedup_chart(run: Run, *, promise: bool = True) -> Chart:
-    """Chart the replicas' throughput against the primary's. If `promise` is true, add a linear-scaling bar."""
+def build_speedup_chart(run: Run, *, show_linear: bool = True) -> Chart:
+    """Chart the replicas' throughput against the primary's. If `show_linear` is true, add a linear-scaling bar."""
     rows, replicas = _read_throughput_changes(run), sum(node.role != "primary" for node in run.record.nodes)
-    most = max(replicas if promise else 1, *(1 + (row.high or row.change or 0.0) for row in rows))
-    return Stacked([_build_bars(row, replicas, most, promise) for row in rows])
+    axis_max = max(replicas if show_linear else 1, *(1 + (row.high or row.change or 0.0) for row in rows))
+    return Stacked([_build_bars(row, replicas, axis_max, show_linear) for row in rows])
 
 
-def _build_bars(row: KeyFigure, replicas: int, most: float, promise: bool) -> BarChart:
-    times, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
-    text = "no CI" if times is None else f"{formatting.format_number(times)} ×"
+def _build_bars(row: KeyFigure, replicas: int, axis_max: float, show_linear: bool) -> BarChart:
+    speedup, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
+    text = "no CI" if speedup is None else f"{formatting.format_number(speedup)} ×"
     bars = [
         Bar("the primary alone", 1.0, "1 ×", f"{formatting.format_number(row.before)}/s", tone="blue"),
-        Bar(format_quantity(replicas, "replica"), times, text, paired_changes.format_rate(row), low, high, "red"),
+        Bar(format_quantity(replicas, "replica"), speedup, text, paired_changes.format_rate(row), low, high, "red"),
     ]
-    if promise:
+    if show_linear:
         bars.append(Bar("linear scaling", float(replicas), f"{replicas} ×", tone="grey"))
-    return BarChart("Reads per second", bars, hint=row.label, most=most)
+    return BarChart("Reads per second", bars, hint=row.label, most=axis_max)
 
 
 LESSON = Lesson(

@@ -16,10 +16,13 @@ def _answer_which_replica_is_promoted(run: Run) -> MeasuredAnswer:
     trial = findings.read_trial(run)
     behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
     others = [
-        f"{name} had {format_quantity(by, 'byte')} less" if by else f"{name} had as much" for name, by in behind.items()
+        f"{name} had {format_quantity(lag, 'byte')} less" if lag else f"{name} had as much"
+        for name, lag in behind.items()
     ]
-    how = f"; {', '.join(others)}" if others else ", the only one that responded"
-    return MeasuredAnswer(_MOST_WAL, f"WAL that had not reached the new primary is lost. {trial.new} took over{how}.")
+    detail = f"; {', '.join(others)}" if others else ", the only one that responded"
+    return MeasuredAnswer(
+        _MOST_WAL, f"WAL that had not reached the new primary is lost. {trial.new} took over{detail}."
+    )
 
 
 LESSON = Lesson(

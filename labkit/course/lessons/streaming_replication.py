@@ -53,9 +53,8 @@ def _answer_slot_limit_outcome(run: Run) -> MeasuredAnswer:
     return MeasuredAnswer(
         _LOST,
         f"{kept}, then the primary deleted that WAL. {rebuilt.node} needed a new base backup, which took "
-        f"{formatting.format_duration(1e3 * rebuilt.seconds)}; an archive of the "
-        "WAL would have avoided that. By default a slot "
-        "has no limit, and the primary's disk fills up instead.",
+        f"{formatting.format_duration(1e3 * rebuilt.seconds)}; a WAL archive would have avoided that. "
+        "By default a slot has no limit, and the primary's disk fills up instead.",
     )
 
 

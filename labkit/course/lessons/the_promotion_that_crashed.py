@@ -23,12 +23,12 @@ def _answer_promotion_outcome(run: Run) -> MeasuredAnswer:
     if not tried:
         return MeasuredAnswer(None, "None of the requested `causes` can be set up on this machine by this user.")
     block = tried[0]
-    where = f"Here {findings.CAUSE_DESCRIPTIONS[block.cause]}."
+    setup_text = f"Here {findings.CAUSE_DESCRIPTIONS[block.cause]}."
     if block.crashed:
         return MeasuredAnswer(
-            _CRASHES, f"{where} A promotion ends by deleting that file, and stops the server if it cannot."
+            _CRASHES, f"{setup_text} A promotion ends by deleting that file, and stops the server if it cannot."
         )
-    return MeasuredAnswer(_PROMOTES if block.promoted else _REFUSES, f"{where} The server kept running.")
+    return MeasuredAnswer(_PROMOTES if block.promoted else _REFUSES, f"{setup_text} The server kept running.")
 
 
 def _answer_which_message_names_file(run: Run) -> MeasuredAnswer:

@@ -20,9 +20,8 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
             None, "The latency breakdown is missing, or its parts do not add up to the total latency."
         )
     parts = attribution.compute_latency_breakdown(run)
-    part_ms = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)].set_index("part")[
-        "ms"
-    ]
+    on_primary = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)]
+    part_ms = on_primary.set_index("part")["ms"]
     total, pool, query = float(part_ms.sum()), float(part_ms["pool"]), float(part_ms["query"])
     durations_ms = {_POOL: pool, _QUERY: query, _HTTP: total - pool - query}
     text = ", ".join(f"{formatting.format_duration(ms)} {where}" for where, ms in durations_ms.items())
@@ -39,8 +38,8 @@ def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
         f"The primary alone served {formatting.format_number(row.before)} requests a second, "
         f"the replicas {formatting.format_number(row.value)}"
     )
-    same = " Every request still passes through the same single service process." * (row.shows != "better")
-    return MeasuredAnswer(100 * row.change, f"{text} (95 % CI: {formatting.format_row_interval(row)} %).{same}")
+    caveat = " Every request still passes through the same single service process." * (row.shows != "better")
+    return MeasuredAnswer(100 * row.change, f"{text} (95 % CI: {formatting.format_row_interval(row)} %).{caveat}")
 
 
 def _answer_slowdown_explained_by_lock(run: Run) -> MeasuredAnswer:
@@ -76,7 +75,7 @@ LESSON = Lesson(
             unit="%",
         ),
         Question(
-            "The report blamed a lock for its loss. How much of that loss can a lock explain?",
+            "The report blamed a lock for its lower throughput. How much of that loss can a lock explain?",
             _answer_slowdown_explained_by_lock,
             unit="%",
         ),

@@ -1,4 +1,4 @@
-"""Lesson 07: a user who reads from a replica can miss her own write."""
+"""Lesson 07: a user who reads from a replica can miss their own write."""
 
 from __future__ import annotations
 
@@ -56,22 +56,21 @@ def _answer_violations_with_token_wait(run: Run) -> MeasuredAnswer:
         _YES if row.count else _NO,
         f"With `{_TOKEN_WAIT}`, {row.count:,} of {row.chances:,} reads missed the write. The primary served "
         f"{formatting.format_percent(_primary_share_by_policy(run)[_TOKEN_WAIT])} "
-        "of the reads. The price is that some reads "
-        "wait.",
+        "of the reads. The price is that some reads wait.",
     )
 
 
 def _answer_whether_commit_order_agrees(run: Run) -> MeasuredAnswer:
     rows = _index_anomaly_by_policy(run, "long-fork").values()
-    forks, looks = sum(row.count for row in rows), sum(row.chances for row in rows)
+    forks, reads = sum(row.count for row in rows), sum(row.chances for row in rows)
     if not forks:
         return MeasuredAnswer(
             None,
-            f"None of {looks:,} reads contradicted another one. A long fork is rare, so that does not rule it out.",
+            f"None of {reads:,} reads contradicted another one. A long fork is rare, so that does not rule it out.",
         )
     return MeasuredAnswer(
         _NO,
-        f"Readers looked {looks:,} times at two rows that were being written. In {forks:,} of these reads, one reader "
+        f"Readers looked {reads:,} times at two rows that were being written. In {forks:,} of these reads, one reader "
         "saw only the first change, and another only the second. A replica shows commits in the order in which the "
         "primary logged them, the primary in the order in which they finish.",
     )
@@ -84,13 +83,13 @@ def _build_chart(run: Run) -> Chart:
         else Bar(policy, None, "not counted")
         for policy, row in _index_anomaly_by_policy(run, _STALE_OWN_WRITE).items()
     ]
-    left = [
+    primary_shares = [
         Bar(policy, share, formatting.format_percent(share)) for policy, share in _primary_share_by_policy(run).items()
     ]
     return SideBySide(
         [
             BarChart("Reads that missed the user's own write", missed),
-            BarChart("Reads that the primary served", left, most=1),
+            BarChart("Reads that the primary served", primary_shares, most=1),
         ]
     )
 

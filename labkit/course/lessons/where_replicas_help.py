@@ -44,8 +44,8 @@ def _describe_speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> Measured
     rates = f"From {formatting.format_number(row.before)} to {formatting.format_number(row.value)} reads a second"
     if row.interleaved:
         rates = f"The primary alone served {formatting.format_number(row.before)} reads a second"
-    why = if_gain if row.shows == "better" else if_no_gain
-    return MeasuredAnswer(1 + row.change, f"{rates}; the true factor is probably {between}. {why}")
+    explanation = if_gain if row.shows == "better" else if_no_gain
+    return MeasuredAnswer(1 + row.change, f"{rates}; the true factor is probably {between}. {explanation}")
 
 
 def _answer_limited_cpu_speedup(run: Run) -> MeasuredAnswer:
@@ -71,7 +71,7 @@ def _answer_which_budget_leaves_cpu_idle(run: Run) -> MeasuredAnswer:
     )
     if shared is None or limited is None:
         return MeasuredAnswer(None, "The run did not record the machine's CPU use.")
-    idle = [formatting.format_percent(account.idle / account.cores) for account in (shared, limited)]
+    idle = [formatting.format_percent(cpu.idle / cpu.cores) for cpu in (shared, limited)]
     text = f"With the primary alone, {idle[0]} of the CPU was idle when it was shared, and {idle[1]} under a budget."
     if abs(limited.idle - shared.idle) < 0.05 * shared.cores:
         return MeasuredAnswer(None, f"{text} The difference is too close to call.")
@@ -92,7 +92,7 @@ LESSON = Lesson(
             "Each server has its own CPU budget. How many times as many reads will the replicas serve as the primary?",
             _answer_limited_cpu_speedup,
             unit="times",
-            same=1,
+            neutral_value=1,
         ),
         Question(
             "And how many times as many when all servers share the machine's CPU?",

@@ -38,8 +38,10 @@ def _answer_whether_libpq_rebalances(run: Run) -> MeasuredAnswer:
     if math.isnan(row.even_s):
         return MeasuredAnswer(None, "The trial ended too soon after the replica was restarted.")
     if math.isinf(row.even_s):
-        why = "libpq chooses a host when it opens a connection. Connections that moved to the other replica stay there"
-        return MeasuredAnswer(_NO, f"{why}: give pooled connections a limited lifetime.")
+        cause = (
+            "libpq chooses a host when it opens a connection. Connections that moved to the other replica stay there"
+        )
+        return MeasuredAnswer(_NO, f"{cause}: give pooled connections a limited lifetime.")
     return MeasuredAnswer(
         _YES,
         f"After {formatting.format_two_significant_digits(row.even_s)} s the replica served half "
@@ -49,8 +51,8 @@ def _answer_whether_libpq_rebalances(run: Run) -> MeasuredAnswer:
 
 def _answer_balancer_throughput(run: Run) -> MeasuredAnswer:
     route_costs = cost_per_route(run)
-    alike = route_costs[route_costs["condition"] == "alike"]
-    if (row := next((row for row in iter_rows(alike) if is_balancer(row.route)), None)) is None:
+    equal_replicas = route_costs[route_costs["condition"] == "alike"]
+    if (row := next((row for row in iter_rows(equal_replicas) if is_balancer(row.route)), None)) is None:
         return MeasuredAnswer(None, "The run tested no balancer. `labkit doctor` says how to install one.")
     low, high = row.relative_low, row.relative_high
     if math.isnan(low) or (low < 0 < high and max(-low, high) > paired_changes.INCONCLUSIVE_GAIN):
@@ -60,8 +62,8 @@ def _answer_balancer_throughput(run: Run) -> MeasuredAnswer:
         f"{row.route} changed the reads per second by {formatting.format_relative_change(row.relative)} "
         f"(95 % CI: {interval} %)."
     )
-    why = " Each request passes through one more program, which needs CPU too." * (high < 0)
-    return MeasuredAnswer(100 * (1 + row.relative), text + why)
+    cause = " Each request passes through one more program, which needs CPU too." * (high < 0)
+    return MeasuredAnswer(100 * (1 + row.relative), text + cause)
 
 
 def _build_chart(run: Run) -> Chart:
@@ -69,7 +71,7 @@ def _build_chart(run: Run) -> Chart:
     failures = failures[failures["trouble"].isin(("killed", "paused"))]
     if failures.empty:
         raise LookupError("troubles")
-    most, charts = max(float(failures["bad_s"].max()), 1.0), []
+    axis_max, charts = max(float(failures["bad_s"].max()), 1.0), []
     for kind, rows in failures.groupby("trouble", sort=False):
         bars = [
             Bar(
@@ -82,7 +84,9 @@ def _build_chart(run: Run) -> Chart:
             for row in iter_rows(rows)
         ]
         charts.append(
-            BarChart(capitalize_first(describe_failure(str(kind))), bars, "seconds in which reads failed or hung", most)
+            BarChart(
+                capitalize_first(describe_failure(str(kind))), bars, "seconds in which reads failed or hung", axis_max
+            )
         )
     return SideBySide(charts)
 
@@ -109,7 +113,7 @@ LESSON = Lesson(
             "With healthy replicas, what is a balancer's throughput, as a percentage of round-robin's?",
             _answer_balancer_throughput,
             unit="%",
-            same=100,
+            neutral_value=100,
         ),
     ),
     quick_s=35,

@@ -75,24 +75,23 @@ def _answer_longest_failover_phase(run: Run) -> MeasuredAnswer:
 
 def _answer_whether_sync_commits_lose_rows(run: Run) -> MeasuredAnswer:
     results = summarize_by_manager_and_fault(run)
-    waited = results[is_synchronous(results)]
-    unwaited, others = results[~is_synchronous(results)], ""
-    if tried := int(unwaited["judged"].sum()):
-        others = (
-            f" Where no commit waited, rows were lost in {unwaited['losing'].sum()} "
-            f"of {format_quantity(tried, 'trial')}."
+    synchronous = results[is_synchronous(results)]
+    asynchronous, async_note = results[~is_synchronous(results)], ""
+    if async_trials := int(asynchronous["judged"].sum()):
+        async_note = (
+            f" Where no commit waited, rows were lost in {asynchronous['losing'].sum()} "
+            f"of {format_quantity(async_trials, 'trial')}."
         )
-    if not (judged := int(waited["judged"].sum())):
-        return MeasuredAnswer(None, f"No trial was checked in which commits waited for a replica.{others}")
-    losing = int(waited["losing"].sum())
-    text = (
-        f"Every acknowledged row was looked up. Rows were lost in {losing} of {format_quantity(judged, 'such trial')}."
-    )
-    for row in list(iter_rows(waited[waited["losing"] > 0]))[:1]:
+    if not (sync_trials := int(synchronous["judged"].sum())):
+        return MeasuredAnswer(None, f"No trial was checked in which commits waited for a replica.{async_note}")
+    lossy_trials = int(synchronous["losing"].sum())
+    text = "Every acknowledged row was looked up. "
+    text += f"Rows were lost in {lossy_trials} of {format_quantity(sync_trials, 'such trial')}."
+    for row in list(iter_rows(synchronous[synchronous["losing"] > 0]))[:1]:
         text += f" Rows were lost with {_format_manager_label(row)}, after `{row.fault}`."
-    if not losing:
+    if not lossy_trials:
         text += " Rows are safe only if the manager promotes a replica that has them all."
-    return MeasuredAnswer(_YES if losing else _NO, text + others)
+    return MeasuredAnswer(_YES if lossy_trials else _NO, text + async_note)
 
 
 LESSON = Lesson(

@@ -70,14 +70,14 @@ LESSON = Lesson(
         Question(
             "In the time that the primary serves 100 queries, how many will the replicas serve?",
             _answer_relative_throughput,
-            same=100,
+            neutral_value=100,
         ),
         Question("Will a replica choose the same query plan as the primary?", _compare_plans, choices=(_SAME, _OTHER)),
         Question(
             "Without other load, how many times as long will the query take on a replica?",
             _answer_execution_time_ratio,
             unit="×",
-            same=1,
+            neutral_value=1,
         ),
     ),
     quick_s=35,
@@ -100,6 +100,6 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    picture=functools.partial(build_speedup_chart, promise=False),
+    picture=functools.partial(build_speedup_chart, show_linear=False),
     sample="f6a087",
 )

@@ -13,19 +13,18 @@ from labkit.course.playground.cluster_state import ClusterState, ServerState
 class ActionSpec:
     """The definition of an action. In its texts, `{}` stands for the server's name.
 
-    `words` and `sign` are the button's label and icon. `under_way` is the status text while the action runs, and `done`
-    labels the event afterwards. `why_not` returns the reason why the action is unavailable, or an empty string. `wide`
-    marks repair actions, which get a full-width button.
+    `progress_text` is shown while the action runs, and `event_text` afterwards. `explain_refusal` returns why the
+    action is unavailable, or an empty string. A repair action gets a full-width button.
     """
 
     name: str
-    words: str
-    sign: Icon
-    under_way: str
-    done: str
+    label: str
+    icon: Icon
+    progress_text: str
+    event_text: str
     explanation: str
-    why_not: Callable[[ClusterState, ServerState], str]
-    wide: bool = False
+    explain_refusal: Callable[[ClusterState, ServerState], str]
+    is_repair: bool = False
 
 
 def _explain_kill_refusal(_: ClusterState, server: ServerState) -> str:
@@ -36,8 +35,8 @@ def _refuse_unless_up(_: ClusterState, server: ServerState) -> str:
     return "" if server.state == "up" else f"{{}} is {server.state} at the moment."
 
 
-def _explain_partition_refusal(now: ClusterState, server: ServerState) -> str:
-    return _refuse_unless_up(now, server) or ("{} is partitioned already." if server.cut else "")
+def _explain_partition_refusal(state: ClusterState, server: ServerState) -> str:
+    return _refuse_unless_up(state, server) or ("{} is partitioned already." if server.cut else "")
 
 
 def _explain_thaw_refusal(_: ClusterState, server: ServerState) -> str:
@@ -48,46 +47,48 @@ def _explain_reconnect_refusal(_: ClusterState, server: ServerState) -> str:
     return "{} is dead. Start it first." if server.state == "dead" else "" if server.cut else "{} is not partitioned."
 
 
-def _explain_start_refusal(now: ClusterState, server: ServerState) -> str:
+def _explain_start_refusal(state: ClusterState, server: ServerState) -> str:
     if server.state != "dead":
         return "{} is already running."
-    if server.astray and not _explain_rejoin_refusal(now, server):
-        return f"{{}} would not follow {now.primary.name}. Make it a replica."
+    if server.needs_rejoin and not _explain_rejoin_refusal(state, server):
+        return f"{{}} would not follow {state.primary.name}. Make it a replica."
     return ""
 
 
-def _explain_promote_refusal(now: ClusterState, server: ServerState) -> str:
-    if now.manager:
-        return f"{now.manager} decides who takes over."
-    if server in now.primaries:
+def _explain_promote_refusal(state: ClusterState, server: ServerState) -> str:
+    if state.manager:
+        return f"{state.manager} decides who takes over."
+    if server in state.primaries:
         return "{} is the primary already." if server.leads else "{} was fenced. Let another server take over."
-    if now.is_split_brain:
+    if state.is_split_brain:
         return "There are two primaries. Make one of them a replica first."
-    if now.reachable_primaries or now.primary.state == "starting":
-        return f"{now.primary.name} is the primary, and it is alive. No failover is needed."
+    if state.reachable_primaries or state.primary.state == "starting":
+        return f"{state.primary.name} is the primary, and it is alive. No failover is needed."
     return "" if server.is_reachable else f"{{}} is {server.unreachable_reason}, so it cannot take over."
 
 
-def _explain_unfenced_promote_refusal(now: ClusterState, server: ServerState) -> str:
-    return _explain_promote_refusal(now, server) or (
-        "" if now.primary.leads else f"{now.primary.name} is fenced already."
+def _explain_unfenced_promote_refusal(state: ClusterState, server: ServerState) -> str:
+    return _explain_promote_refusal(state, server) or (
+        "" if state.primary.leads else f"{state.primary.name} is fenced already."
     )
 
 
-def _explain_rejoin_refusal(now: ClusterState, server: ServerState) -> str:
-    if now.manager:
-        return f"{now.manager} rejoins it as a replica."
-    if not [primary for primary in now.reachable_primaries if primary != server]:
+def _explain_rejoin_refusal(state: ClusterState, server: ServerState) -> str:
+    if state.manager:
+        return f"{state.manager} rejoins it as a replica."
+    if not [primary for primary in state.reachable_primaries if primary != server]:
         return (
-            "{} is the only primary." if server in now.reachable_primaries else "There is no primary for {} to follow."
+            "{} is the only primary."
+            if server in state.reachable_primaries
+            else "There is no primary for {} to follow."
         )
-    if any(primary.leads and primary.state == "up" and primary.cut for primary in now.primaries if primary != server):
+    if any(primary.leads and primary.state == "up" and primary.cut for primary in state.primaries if primary != server):
         return "There are two primaries. Make one of them a replica first."
     if server.leads:
         return ""
-    if now.is_split_brain:
+    if state.is_split_brain:
         return "There are two primaries. Make one of them a replica first."
-    return "" if server.astray else "{} is a replica already."
+    return "" if server.needs_rejoin else "{} is a replica already."
 
 
 ACTIONS = {
@@ -101,7 +102,7 @@ ACTIONS = {
             "{} was promoted",
             "The old primary is fenced, so that it stays down. Then pg_promote() promotes this replica.",
             _explain_promote_refusal,
-            wide=True,
+            is_repair=True,
         ),
         ActionSpec(
             "start",
@@ -111,7 +112,7 @@ ACTIONS = {
             "{} was started",
             "The server starts in its previous role and recovers from its WAL.",
             _explain_start_refusal,
-            wide=True,
+            is_repair=True,
         ),
         ActionSpec(
             "rejoin",
@@ -121,7 +122,7 @@ ACTIONS = {
             "{} was made a replica",
             "The server is rewound (pg_rewind) and follows the primary. Its unreplicated orders are discarded.",
             _explain_rejoin_refusal,
-            wide=True,
+            is_repair=True,
         ),
         ActionSpec(
             "thaw",
@@ -131,7 +132,7 @@ ACTIONS = {
             "{} was thawed",
             "SIGCONT: the server's processes resume.",
             _explain_thaw_refusal,
-            wide=True,
+            is_repair=True,
         ),
         ActionSpec(
             "reconnect",
@@ -141,7 +142,7 @@ ACTIONS = {
             "{} was reconnected",
             "The network partition ends: the other servers reach this one again.",
             _explain_reconnect_refusal,
-            wide=True,
+            is_repair=True,
         ),
         ActionSpec(
             "unplug",
@@ -192,24 +193,23 @@ ACTIONS = {
 }
 
 
-def explain_action_refusal(now: ClusterState, verb: str, server: str) -> str:
+def explain_action_refusal(state: ClusterState, verb: str, server: str) -> str:
     """Return the reason why the action is unavailable for the server, or an empty string."""
-    return ACTIONS[verb].why_not(now, now.server(server)).format(server)
+    return ACTIONS[verb].explain_refusal(state, state.server(server)).format(server)
 
 
-def explain_setting_change_refusal(now: ClusterState, switch: str) -> str:
+def explain_setting_change_refusal(state: ClusterState, switch: str) -> str:
     """Return the reason why this UI setting cannot be changed now, or an empty string.
 
     An HA manager passes settings through its DCS, so it cannot reconfigure a frozen or partitioned primary.
     """
-    unreachable = [
-        primary for primary in now.primaries if primary.leads and primary.state != "dead" and primary.unreachable_reason
-    ]
-    if now.manager and unreachable and switch in ("confirm", "stored"):
-        return f"{unreachable[0].name} is {unreachable[0].unreachable_reason}, so {now.manager} cannot reconfigure it."
+    primaries = [primary for primary in state.primaries if primary.leads and primary.state != "dead"]
+    unreachable = next((primary for primary in primaries if primary.unreachable_reason), None)
+    if state.manager and unreachable and switch in ("confirm", "stored"):
+        return f"{unreachable.name} is {unreachable.unreachable_reason}, so {state.manager} cannot reconfigure it."
     return ""
 
 
-def list_available_actions(now: ClusterState, server: str) -> list[ActionSpec]:
+def list_available_actions(state: ClusterState, server: str) -> list[ActionSpec]:
     """Return the actions that are currently available for the server."""
-    return [action for action in ACTIONS.values() if not explain_action_refusal(now, action.name, server)]
+    return [action for action in ACTIONS.values() if not explain_action_refusal(state, action.name, server)]

@@ -21,7 +21,7 @@ class ServerState:
         cut: the server is partitioned from the other servers.
         leads: the server is a primary, or would start as one.
         follows: the server that its primary_conninfo points to.
-        astray: the server will not follow the primary until it is rejoined.
+        needs_rejoin: the server will not follow the primary until it is rejoined.
         has, lacks: the number of acknowledged orders that the server has, and that it is missing.
         alone: the number of orders that this primary has and another primary lacks.
     """
@@ -32,7 +32,7 @@ class ServerState:
     leads: bool = False
     follows: str | None = None
     streams: bool = False
-    astray: bool = False
+    needs_rejoin: bool = False
     timeline: int | None = None
     wal_lsn: int | None = None
     replayed_lsn: int | None = None
@@ -54,10 +54,10 @@ class ServerState:
 
 @dataclass(frozen=True)
 class AuditResult:
-    """The audit of the only primary after a promotion, a restart or the end of a split brain.
+    """The result of an audit, which looks up every acknowledged order on the primary.
 
-    An audit looks up every acknowledged order on the primary. `lost` counts the missing ones, and is None until the
-    audit ends. `switches` holds the UI settings from when the previous primary last accepted orders.
+    An audit follows a promotion, a restart or the end of a split brain. `lost` counts the missing orders, and is None
+    until the audit ends. `switches` holds the UI settings from when the previous primary last accepted orders.
     """
 
     after: Literal["promotion", "restart", "split"]
@@ -74,31 +74,30 @@ class ClusterState:
     """The state of the cluster and its clients at one moment.
 
     Attributes:
-        posts: all servers.
         primaries: the primaries, newest last. If there is none, the most recent one.
         reckoning: the latest audit.
-        news: the audit is still current, because no action was applied to a server since it began.
+        audit_is_current: no action was applied to a server since the latest audit began.
         full: the writers are paused because the table has reached its size limit.
-        returning: the name of the server that is being rejoined as a replica.
+        rejoining: the name of the server that is being rejoined as a replica.
         vacant_s: how long the HA manager's leader lease has had no holder.
     """
 
     time_s: float
-    posts: tuple[ServerState, ...]
+    servers: tuple[ServerState, ...]
     primaries: tuple[ServerState, ...]
     switches: Mapping[str, str]
     writers: WriterStats
     readers: ReaderStats
     manager: str = ""
     reckoning: AuditResult | None = None
-    news: bool = False
+    audit_is_current: bool = False
     listings: tuple[LostOrDivergedRows, ...] = ()
     full: bool = False
-    returning: str = ""
+    rejoining: str = ""
     vacant_s: float = 0.0
 
     def server(self, name: str) -> ServerState:
-        return next(server for server in self.posts if server.name == name)
+        return next(server for server in self.servers if server.name == name)
 
     @property
     def primary(self) -> ServerState:
@@ -112,7 +111,7 @@ class ClusterState:
 
     @property
     def replicas(self) -> list[ServerState]:
-        return [server for server in self.posts if server not in self.primaries]
+        return [server for server in self.servers if server not in self.primaries]
 
     @property
     def is_split_brain(self) -> bool:
@@ -131,14 +130,16 @@ class ClusterState:
         """The replicas that are streaming WAL from the primary."""
         streaming = [server for server in self.replicas if server.streams and server.follows == self.primary.name]
         return [
-            server for server in streaming if server.is_reachable and not server.astray and self.reachable_primaries
+            server
+            for server in streaming
+            if server.is_reachable and not server.needs_rejoin and self.reachable_primaries
         ]
 
     @property
     def is_healthy(self) -> bool:
         """Whether one primary is taking orders and both replicas are caught up."""
         caught_up = [server for server in self.streaming_replicas if server.lacks <= _MAX_ORDERS_IN_FLIGHT]
-        return not self.returning and len(caught_up) == len(self.posts) - 1 and self.writers.per_s > 0
+        return not self.rejoining and len(caught_up) == len(self.servers) - 1 and self.writers.per_s > 0
 
     @property
     def is_synchronous(self) -> bool:
@@ -147,7 +148,7 @@ class ClusterState:
     @property
     def all_commits_blocked(self) -> bool:
         """Whether the primary is up but every commit is blocked waiting for a synchronous replica."""
-        unavailable = [bool(server.unreachable_reason or server.astray) for server in self.replicas]
+        unavailable = [bool(server.unreachable_reason or server.needs_rejoin) for server in self.replicas]
         lacks_replica = self.primary.cut or (
             any(unavailable) if self.switches["confirm"] == "first" else all(unavailable)
         )

@@ -47,9 +47,9 @@ _RECONFIGURING_ACTIONS = ("start", "thaw", "promote", "promote_unfenced", "rejoi
 
 
 class PlaygroundEngine:
-    """A running playground, as a single-use context manager. `waiting` is called with each start-up step.
+    """A running playground, as a single-use context manager. `on_startup_step` receives each start-up step.
 
-    Entering raises ClusterError, LoadError, ProviderUnavailable. `frames` and `act` may be called from any thread.
+    `frames` and `act` may be called from any thread. `__enter__` raises ClusterError, LoadError, ProviderUnavailable.
 
     Attributes:
         situation: the cluster state of the newest frame.
@@ -61,10 +61,11 @@ class PlaygroundEngine:
     def __init__(
         self,
         settings: PlaygroundSettings | None = None,
-        machines: ControlFactory = create_unmanaged_cluster,
-        waiting: Callable[[str], object] = log.info,
+        create_cluster: ControlFactory = create_unmanaged_cluster,
+        on_startup_step: Callable[[str], object] = log.info,
     ) -> None:
-        self._settings, self._create_cluster, self._waiting = settings or PlaygroundSettings(), machines, waiting
+        self._settings = settings or PlaygroundSettings()
+        self._create_cluster, self._on_startup_step = create_cluster, on_startup_step
         self._switches: Mapping[str, str] = dict(self._settings.switches)
         self.failure: Exception | None = None
         self._changed = threading.Condition()
@@ -72,7 +73,7 @@ class PlaygroundEngine:
         self._frame_count = 0
         self._wake, self._closing = threading.Event(), threading.Event()
         self._action: RunningAction | None = None
-        self._action_is_done = self._holds_writers = False
+        self._action_is_done = self._pause_writers = False
         self._outdated_primaries: frozenset[str] = frozenset()
         """Primaries that were dead or frozen during a settings change. They get no orders until it is applied."""
         self._action_done_s: float | None = None
@@ -84,17 +85,17 @@ class PlaygroundEngine:
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as cleanup:
-            self._waiting("creating three servers")
-            self.machines = machines = cleanup.enter_context(self._create_cluster())
-            self._waiting("opening the shop")
-            self._customers = cleanup.enter_context(
-                contextlib.closing(OrderWriters(machines.cluster, machines.links.folder))
+            self._on_startup_step("creating three servers")
+            self.machines = control = cleanup.enter_context(self._create_cluster())
+            self._on_startup_step("opening the shop")
+            self._writers = cleanup.enter_context(
+                contextlib.closing(OrderWriters(control.cluster, control.links.folder))
             )
-            self._apply_switches(self._switches, self._customers.to[0])
-            self._monitor = cleanup.enter_context(contextlib.closing(ClusterMonitor(machines, self._customers)))
-            self._quests = QuestBoard(self._settings.quests, managed=bool(machines.manager))
-            self._watcher = threading.Thread(target=self._monitor_loop, name="labkit-stage", daemon=True)
-            self._watcher.start()
+            self._apply_delay_and_sync_settings(self._switches, self._writers.to[0])
+            self._monitor = cleanup.enter_context(contextlib.closing(ClusterMonitor(control, self._writers)))
+            self._quests = QuestBoard(self._settings.quests, managed=bool(control.manager))
+            self._monitor_thread = threading.Thread(target=self._monitor_loop, name="labkit-stage", daemon=True)
+            self._monitor_thread.start()
             cleanup.callback(self._stop_threads_and_servers)
             if not self.frames(0, _FIRST_FRAME_TIMEOUT_S)[1] or self.failure:
                 raise self.failure or ClusterError(f"the servers did not respond within {_FIRST_FRAME_TIMEOUT_S:g} s")
@@ -106,7 +107,7 @@ class PlaygroundEngine:
             self._cleanup.close()
 
     def frames(self, since: int = 0, wait_s: float = 0.0) -> tuple[int, list[Frame]]:
-        """Return the next value for `since`, and the stored frames from number `since` on.
+        """Return the number of the next frame to come, and the stored frames numbered `since` or higher.
 
         If there is no such frame yet, wait up to `wait_s` for one.
         """
@@ -126,7 +127,7 @@ class PlaygroundEngine:
                     self._refusal = self.situation.time_s, ActionStatus(refusal, refused=True)
                 return refusal
             self._action, self._refusal = RunningAction(verb, target, self.situation.time_s), None
-            self._holds_writers = verb.startswith("promote")
+            self._pause_writers = verb.startswith("promote")
             self._worker = threading.Thread(
                 target=self._run_in_worker, args=(self._action, self.situation), name="labkit-verb", daemon=True
             )
@@ -141,7 +142,7 @@ class PlaygroundEngine:
             return "The playground is not running."
         if verb not in actions.ACTIONS and verb not in _SWITCHES:
             return "There is no such button."
-        known = _SWITCHES[verb].values if verb in _SWITCHES else [server.name for server in self.situation.posts]
+        known = _SWITCHES[verb].values if verb in _SWITCHES else [server.name for server in self.situation.servers]
         if target not in known:
             return f"The argument must be one of {', '.join(known)}."
         if self._action is not None:
@@ -150,42 +151,42 @@ class PlaygroundEngine:
             return actions.explain_setting_change_refusal(self.situation, verb)
         return actions.explain_action_refusal(self.situation, verb, target)
 
-    def _run_in_worker(self, action: RunningAction, now: ClusterState) -> None:
-        failed = None
+    def _run_in_worker(self, action: RunningAction, state: ClusterState) -> None:
+        failure = None
         try:
             if action.verb in _SWITCHES:
-                self._set_switch(action.verb, action.target, now)
+                self._set_switch(action.verb, action.target, state)
             else:
-                self._run_action(action, now)
+                self._run_action(action, state)
         except (LabkitError, psycopg.Error, OSError) as error:
             log.info("%s %s: %s", action.verb, action.target, error)
             reason = error.reason if isinstance(error, LabkitError) else str(error)
-            failed = ActionStatus(f"The action failed: {reason.strip().splitlines()[0]}.", refused=True)
+            failure = ActionStatus(f"The action failed: {reason.strip().splitlines()[0]}.", refused=True)
         finally:
             with self._changed:
-                self._action_is_done, self._holds_writers = True, False
-                self._refusal = (self.situation.time_s, failed) if failed else None
+                self._action_is_done, self._pause_writers = True, False
+                self._refusal = (self.situation.time_s, failure) if failure else None
             self._wake.set()
 
-    def _set_switch(self, switch: str, value: str, now: ClusterState) -> None:
-        wanted = {**self._switches, switch: value}
+    def _set_switch(self, switch: str, value: str, state: ClusterState) -> None:
+        new_switches = {**self._switches, switch: value}
         if switch == "distance":
-            self.machines.set_replica_delay(DELAY_MS[value], now.primary.name)
+            self.machines.set_replica_delay(DELAY_MS[value], state.primary.name)
         elif switch != "readers":
-            self._apply_sync_replication(wanted)
-            if not now.manager and derive_sync_replication_setting(wanted) != derive_sync_replication_setting(
+            self._apply_sync_replication(new_switches)
+            if not state.manager and derive_sync_replication_setting(new_switches) != derive_sync_replication_setting(
                 self._switches
             ):
                 self._outdated_primaries |= {
-                    server.name for server in now.primaries if server.state in ("dead", "frozen")
+                    server.name for server in state.primaries if server.state in ("dead", "frozen")
                 }
-        self._switches = wanted
+        self._switches = new_switches
         spec = _SWITCHES[switch]
-        self._add_event_mark(EventMark(now.time_s, "switch", f"{spec.label.capitalize()} {spec.values[value]}"))
+        self._add_event_mark(EventMark(state.time_s, "switch", f"{spec.label.capitalize()} {spec.values[value]}"))
 
-    def _run_action(self, action: RunningAction, now: ClusterState) -> None:
-        machines, spec = self.machines, actions.ACTIONS[action.verb]
-        node, primary = machines.cluster.node(action.target), now.primary.name
+    def _run_action(self, action: RunningAction, state: ClusterState) -> None:
+        control, spec = self.machines, actions.ACTIONS[action.verb]
+        node, primary = control.cluster.node(action.target), state.primary.name
 
         def on_replica_promoted(new: Node) -> None:
             nonlocal primary
@@ -194,28 +195,28 @@ class PlaygroundEngine:
             self._apply_sync_replication(self._switches)
             # Keep the writers paused: the failover relaxes the setting again if the replica fails to follow. No order
             # could be acknowledged before the replica follows anyway.
-            self._holds_writers = now.is_synchronous
+            self._pause_writers = state.is_synchronous
             self._wake.set()
 
-        self._add_event_mark(EventMark(now.time_s, spec.sign, spec.done.format(node.name)))
+        self._add_event_mark(EventMark(state.time_s, spec.icon, spec.event_text.format(node.name)))
         try:
             if spec.name.startswith("promote"):
-                old = machines.cluster.node(primary)
-                machines.promote(node, old, fence=spec.name == "promote", on_promoted=on_replica_promoted)
+                old = control.cluster.node(primary)
+                control.promote(node, old, fence=spec.name == "promote", on_promoted=on_replica_promoted)
             elif spec.name == "rejoin":
-                primary = next(server.name for server in now.reachable_primaries if server.name != node.name)
-                machines.set_replica_delay(DELAY_MS[self._switches["distance"]], primary)
-                machines.rejoin(node)
+                primary = next(server.name for server in state.reachable_primaries if server.name != node.name)
+                control.set_replica_delay(DELAY_MS[self._switches["distance"]], primary)
+                control.rejoin(node)
             else:
-                getattr(machines, spec.name)(node)
+                getattr(control, spec.name)(node)
         finally:
             if spec.name in _RECONFIGURING_ACTIONS and not self._closing.is_set():
                 try:
-                    self._apply_switches(self._switches, primary)
+                    self._apply_delay_and_sync_settings(self._switches, primary)
                 finally:
                     self._outdated_primaries -= {node.name}
 
-    def _apply_switches(self, switches: Mapping[str, str], primary: str) -> None:
+    def _apply_delay_and_sync_settings(self, switches: Mapping[str, str], primary: str) -> None:
         self.machines.set_replica_delay(DELAY_MS[switches["distance"]], primary)
         self._apply_sync_replication(switches)
 
@@ -257,14 +258,14 @@ class PlaygroundEngine:
         # Read the action's state before polling. Otherwise a frame could show a finished action with stale servers.
         with self._changed:
             action, is_done, switches = self._action, self._action_is_done, self._switches
-        now = self._monitor.poll(
-            time_s, switches, action, reroute=not self._holds_writers, excluded=self._outdated_primaries
+        state = self._monitor.poll(
+            time_s, switches, action, reroute=not self._pause_writers, excluded=self._outdated_primaries
         )
         lease = self.machines.lease()
         if lease is None or lease.holder:
             self._lease_last_held_s = time_s
-        now = replace(now, vacant_s=time_s - self._lease_last_held_s)
-        if not self._frame_count and not now.is_healthy:
+        state = replace(state, vacant_s=time_s - self._lease_last_held_s)
+        if not self._frame_count and not state.is_healthy:
             return
         if is_done:
             self._action_done_s = self._action_done_s or time_s
@@ -272,9 +273,9 @@ class PlaygroundEngine:
                 self._monitor.has_polled_all_since(self._action_done_s)
                 or time_s - self._action_done_s > _POLL_AFTER_ACTION_TIMEOUT_S
             )
-        self._quests.update(now)
+        self._quests.update(state)
         frame = replace(
-            frame_builder.build_frame(now, self._quests.next_step(now), is_safe=self._quests.is_safe),
+            frame_builder.build_frame(state, self._quests.next_step(state), is_safe=self._quests.is_safe),
             quests=self._quests.shown,
             lease=lease,
         )
@@ -283,22 +284,22 @@ class PlaygroundEngine:
                 self._action, self._action_is_done, self._action_done_s = None, False, None
             if self._refusal and time_s - self._refusal[0] > _SHOW_REFUSAL_S:
                 self._refusal = None
-            marks, self._marks = (*self._marks, *self._build_manager_promotion_marks(now)), []
-            self.situation = now
-            doing = (
+            marks, self._marks = (*self._marks, *self._build_manager_promotion_marks(state)), []
+            self.situation = state
+            status = (
                 _describe_running_action(self._action) if self._action else self._refusal[1] if self._refusal else None
             )
-            self._append_frame(replace(frame, marks=marks, doing=doing))
+            self._append_frame(replace(frame, marks=marks, doing=status))
 
-    def _build_manager_promotion_marks(self, now: ClusterState) -> list[EventMark]:
+    def _build_manager_promotion_marks(self, state: ClusterState) -> list[EventMark]:
         """Return an event mark if the HA manager has just promoted a server. User actions add their own marks."""
         if (
-            now.manager
+            state.manager
             and self._frame_count
-            and now.reachable_primaries
-            and now.primary.name != self.situation.primary.name
+            and state.reachable_primaries
+            and state.primary.name != self.situation.primary.name
         ):
-            return [EventMark(now.time_s, "crown", f"{now.manager} promoted {now.primary.name}")]
+            return [EventMark(state.time_s, "crown", f"{state.manager} promoted {state.primary.name}")]
         return []
 
     def _append_frame(self, frame: Frame) -> None:
@@ -311,7 +312,7 @@ class PlaygroundEngine:
             self._closing.set()
             self._changed.notify_all()
         self._wake.set()
-        self._watcher.join(_SHUTDOWN_TIMEOUT_S)
+        self._monitor_thread.join(_SHUTDOWN_TIMEOUT_S)
         deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_S
         self.machines.kill_all()
         # Kill repeatedly: a running action may be about to start a server, which must not outlive its directory.
@@ -323,4 +324,4 @@ class PlaygroundEngine:
 def _describe_running_action(action: RunningAction) -> ActionStatus:
     if action.verb in _SWITCHES:
         return ActionStatus("Applying the setting")
-    return ActionStatus(actions.ACTIONS[action.verb].under_way.format(action.target), action.target)
+    return ActionStatus(actions.ACTIONS[action.verb].progress_text.format(action.target), action.target)

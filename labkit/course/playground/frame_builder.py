@@ -7,7 +7,6 @@ from functools import cache
 from labkit.analysis.animation import (
     ActionButton,
     Frame,
-    Icon,
     OptionSelector,
     PotentialLoss,
     RichText,
@@ -40,48 +39,48 @@ _cached_button = cache(ActionButton)
 """Cached so that the thousands of stored frames share their button objects."""
 
 
-def build_frame(now: ClusterState, step: SuggestedStep, *, is_safe: bool = False) -> Frame:
-    """Build the frame that shows `now` and the hint for the next step.
+def build_frame(state: ClusterState, step: SuggestedStep, *, is_safe: bool = False) -> Frame:
+    """Build the frame that shows `state` and the hint for the next step.
 
-    `is_safe` means that every order has waited for a replica, so none is at risk even if no replica responds now.
+    `is_safe` means that every acknowledged order is on a replica, so none is at risk even if no replica responds.
     """
-    losses = [server.lacks for server in now.replicas if server.state == "up"]
-    losses = losses or [0 if is_safe else server.lacks for server in now.replicas]
+    losses = [server.lacks for server in state.replicas if server.state == "up"]
+    losses = losses or [0 if is_safe else server.lacks for server in state.replicas]
     return Frame(
-        now.time_s,
-        narration.describe_state(now),
+        state.time_s,
+        narration.describe_state(state),
         step.hint,
-        tuple(_build_server_view(now, server, step) for server in now.posts),
-        now.writers,
-        now.readers,
-        at_risk=min(server.alone for server in now.primaries) if now.is_split_brain else min(losses),
-        switches=_build_switches(tuple(now.switches.items()), step.click),
-        audit=now.listings,
+        tuple(_build_server_view(state, server, step) for server in state.servers),
+        state.writers,
+        state.readers,
+        at_risk=min(server.alone for server in state.primaries) if state.is_split_brain else min(losses),
+        switches=_build_switches(tuple(state.switches.items()), step.click),
+        audit=state.listings,
     )
 
 
-def _build_server_view(now: ClusterState, server: ServerState, step: SuggestedStep) -> ServerView:
-    is_primary = server in now.primaries and (server.leads or server.state != "up")
-    source = now.server(server.follows) if server.follows and not is_primary else None
+def _build_server_view(state: ClusterState, server: ServerState, step: SuggestedStep) -> ServerView:
+    is_primary = server in state.primaries and (server.leads or server.state != "up")
+    source = state.server(server.follows) if server.follows and not is_primary else None
     return ServerView(
         server.name,
         "primary" if is_primary else "replica",
         # pg_rewind starts and stops a rejoining server, so show it as "starting" throughout.
-        "starting" if server.name == now.returning else server.state,
+        "starting" if server.name == state.rejoining else server.state,
         cut_off=server.cut and server.state != "dead",
         timeline=server.timeline,
         wal_lsn=server.wal_lsn,
         replayed_lsn=server.replayed_lsn,
         pid=server.pid,
-        follows=source.name if source and not (server.astray and now.reachable_primaries) else None,
+        follows=source.name if source and not (server.needs_rejoin and state.reachable_primaries) else None,
         wire="cut" if source and (source.cut or server.cut) else "whole",
         has=server.has,
         lacks=server.lacks,
         alone=server.alone,
         price=PotentialLoss(server.lacks) if not is_primary and server.state == "up" else None,
         holds=_describe_missing_orders(server),
-        caption="becomes a replica" if server.name == now.returning else "",
-        offers=() if server.name == now.returning else _build_buttons(now, server, step),
+        caption="becomes a replica" if server.name == state.rejoining else "",
+        offers=() if server.name == state.rejoining else _build_buttons(state, server, step),
     )
 
 
@@ -89,39 +88,40 @@ def _describe_missing_orders(server: ServerState) -> RichText:
     """Describe how many orders an unresponsive server has not received. The animation code labels running servers."""
     if server.state == "up" or not server.lacks:
         return ()
-    if server.astray and not server.leads:
+    if server.needs_rejoin and not server.leads:
         # Use plain text, because red would suggest data loss.
         return (f"{format_count(server.lacks, 'order')} behind",)
     # The count is an upper bound: the replica may have received more orders between its last response and its failure.
     return (
         ("up to ", failure_span(format_count(server.lacks, "order")), " missing")
-        if server.follows and not server.astray
+        if server.follows and not server.needs_rejoin
         else ()
     )
 
 
-def _build_buttons(now: ClusterState, server: ServerState, step: SuggestedStep) -> tuple[ActionButton, ...]:
-    available = actions.list_available_actions(now, server.name)
-    has_repair_action = any(action.wide for action in available)
+def _build_buttons(state: ClusterState, server: ServerState, step: SuggestedStep) -> tuple[ActionButton, ...]:
+    available = actions.list_available_actions(state, server.name)
+    has_repair_action = any(action.is_repair for action in available)
     return tuple(
-        _build_button(now, server, action, step, is_aside=has_repair_action and not action.wide) for action in available
+        _build_button(state, server, action, step, is_aside=has_repair_action and not action.is_repair)
+        for action in available
     )
 
 
 def _build_button(
-    now: ClusterState, server: ServerState, action: actions.ActionSpec, step: SuggestedStep, *, is_aside: bool
+    state: ClusterState, server: ServerState, action: actions.ActionSpec, step: SuggestedStep, *, is_aside: bool
 ) -> ActionButton:
-    label, is_suggested = action.words.format(server.name), step.click == (action.name, server.name)
-    sign: Icon = action.sign
-    if action.name == "promote" or (action.name == "rejoin" and server.leads):
-        rows = server.lacks if action.name == "promote" else server.alone
+    label, is_suggested = action.label.format(server.name), step.click == (action.name, server.name)
+    name, icon, is_wide = action.name, action.icon, action.is_repair
+    if name == "promote" or (name == "rejoin" and server.leads):
+        rows = server.lacks if name == "promote" else server.alone
         note = format_loss(PotentialLoss(rows), "order")
         return ActionButton(
-            action.name, label, sign, note, "bad" if rows else "good", action.wide, is_suggested, action.explanation
+            name, label, icon, note, "bad" if rows else "good", is_wide, is_suggested, action.explanation
         )
-    tone: Tone = "bad" if action.name == "unplug" and server in now.primaries else "plain"
+    tone: Tone = "bad" if name == "unplug" and server in state.primaries else "plain"
     return _cached_button(
-        action.name, label, sign, "", tone, action.wide, is_suggested, action.explanation, is_aside and not is_suggested
+        name, label, icon, "", tone, is_wide, is_suggested, action.explanation, is_aside and not is_suggested
     )
 
 

@@ -161,14 +161,14 @@ class _AuditedKeys:
     recovered: Keys
 
 
-def _audit_orders(primary: Node, confirmed: Keys, failed: Keys, unanswered: Keys) -> _AuditedKeys:
+def _audit_orders(primary: Node, acknowledged: Keys, failed: Keys, indeterminate: Keys) -> _AuditedKeys:
     """Compare the clients' outcomes with the orders on the primary. Raises ClusterError, WaitTimeout."""
     with (
         primary.session(connect_timeout=2) as connection,
         enforce_timeout(_AUDIT_TIMEOUT_S, {primary.name: connection}),
     ):
         present, _ = readback.read_rows(connection, shop_workload.TABLE)
-    classes = audit.classify_keys(confirmed, failed, unanswered, present)
+    classes = audit.classify_keys(acknowledged, failed, indeterminate, present)
     return _AuditedKeys(present, classes["lost"], classes["recovered"])
 
 
@@ -200,36 +200,36 @@ class RunningAction:
 
 @dataclass
 class _PolledServer:
-    """The polling state of one server. `asked` is the poll in flight, and `server` is the last known state."""
+    """The polling state of one server. `server` is its last known state."""
 
     node: Node
-    lookout: NodeProbe
+    probe: NodeProbe
     server: ServerState
-    asked: Future[ProbeResult | None] | None = None
-    asked_pid: int | None = None
-    asked_of: int = 0
+    pending_poll: Future[ProbeResult | None] | None = None
+    pending_pid: int | None = None
+    pending_orders: int = 0
     """The bitset of orders that were acknowledged when the current poll began."""
-    counted: int = -1
+    polled_orders: int = -1
     """The bitset of orders that were acknowledged when the last completed poll began."""
-    answered_pid: int | None = None
-    asked_s: float = 0.0
-    heard_s: float = 0.0
+    polled_pid: int | None = None
+    pending_since_s: float = 0.0
+    polled_at_s: float = 0.0
     """The start time of the last completed poll."""
-    fed_s: float = 0.0
-    """When the server was last streaming WAL, or was prevented from it by a known fault or a running action."""
+    last_streaming_s: float = 0.0
+    """When the server last streamed WAL, or had a known reason not to (a fault or a running action)."""
 
 
 class ClusterMonitor:
     """Builds a ClusterState from polls of all servers. Not thread-safe."""
 
-    def __init__(self, control: ClusterControl, customers: OrderWriters) -> None:
-        self._control, self._customers, nodes = control, customers, control.cluster.nodes
+    def __init__(self, control: ClusterControl, writers: OrderWriters) -> None:
+        self._control, self._writers, nodes = control, writers, control.cluster.nodes
         self._servers = {
             node.name: _PolledServer(node, NodeProbe(node, nodes), ServerState(node.name)) for node in nodes
         }
         self._tracker = OrderTracker(self._servers)
         self._pool = ThreadPoolExecutor(len(nodes) + 2, "labkit-look")
-        self._primaries = list(customers.to)
+        self._primaries = list(writers.to)
         self._latest_primary = self._primaries[0]
         self._reads: deque[tuple[float, str, bool]] = deque()
         self._audit_result: AuditResult | None = None
@@ -255,32 +255,32 @@ class ClusterMonitor:
 
         If `reroute` is true, also route the writers to the running primaries, except those in `excluded`.
         """
-        for entry in self._customers.take_finished_orders():
+        for entry in self._writers.take_finished_orders():
             self._tracker.record_outcome(entry)
         if action and action.target in self._servers:
             self._last_action_s = action.began_s
         self._poll_servers(time_s, action)
-        returning = action.target if action and action.verb == "rejoin" else ""
-        self._update_primaries(returning)
+        rejoining = action.target if action and action.verb == "rejoin" else ""
+        self._update_primaries(rejoining)
         self._audit_if_due(time_s, switches, action)
         servers = {name: self._derive_server_state(polled, time_s, action) for name, polled in self._servers.items()}
         primaries = tuple(servers[name] for name in self._primaries or [self._latest_primary])
         full = self._prune_orders(primaries)
         if reroute:
             open_for_orders = [] if full else [p.name for p in primaries if p.state == "up"] or [self._latest_primary]
-            self._customers.send_to([name for name in open_for_orders if name not in excluded])
-        customers = self._customers
+            self._writers.send_to([name for name in open_for_orders if name not in excluded])
+        writers = self._writers
         return ClusterState(
             time_s,
             tuple(servers.values()),
             primaries,
             switches,
             WriterStats(
-                customers.confirmed,
-                customers.orders_per_s,
-                customers.to,
-                customers.latency_ms,
-                customers.blocked_writers,
+                writers.confirmed,
+                writers.orders_per_s,
+                writers.to,
+                writers.latency_ms,
+                writers.blocked_writers,
             ),
             self._compute_reader_stats(time_s, switches, primaries),
             self._control.manager,
@@ -288,20 +288,22 @@ class ClusterMonitor:
             self._audit_began_s >= self._last_action_s,
             self._build_order_listings(),
             full,
-            returning,
+            rejoining,
         )
 
     def has_polled_all_since(self, since_s: float) -> bool:
         """Return whether every running server has responded to a poll that began at `since_s` or later."""
         return all(
-            polled.heard_s >= since_s for polled in self._servers.values() if polled.server.state in ("up", "starting")
+            polled.polled_at_s >= since_s
+            for polled in self._servers.values()
+            if polled.server.state in ("up", "starting")
         )
 
     def close(self) -> None:
         """Close the connections. Kill the servers first, so that no poll is blocked on one."""
         self._pool.shutdown(cancel_futures=True)
         for polled in self._servers.values():
-            polled.lookout.close()
+            polled.probe.close()
 
     # --- the servers ------------------------------------------------------------------------------------------------
 
@@ -311,44 +313,46 @@ class ClusterMonitor:
             state, pid = self._control.postmaster_status(polled.node)
             if state == "frozen" and name in cut and action and action.verb.startswith("promote"):
                 continue  # a failover temporarily freezes partitioned servers; do not show that
-            is_new = state == "up" and pid != polled.answered_pid
+            is_new = state == "up" and pid != polled.polled_pid
             polled.server = replace(polled.server, state="starting" if is_new else state, pid=pid, cut=name in cut)
-            if state == "up" and polled.asked is None:
-                polled.asked = self._pool.submit(
-                    polled.lookout.poll, tracker.newest, tracker.floor, *tracker.keys_to_poll(name, _MAX_LATE_KEYS)
+            if state == "up" and polled.pending_poll is None:
+                polled.pending_poll = self._pool.submit(
+                    polled.probe.poll, tracker.newest, tracker.floor, *tracker.keys_to_poll(name, _MAX_LATE_KEYS)
                 )
-                polled.asked_pid, polled.asked_of, polled.asked_s = pid, tracker.confirmed, time_s
-                new_polls.append(polled.asked)
+                polled.pending_pid, polled.pending_orders, polled.pending_since_s = pid, tracker.acknowledged, time_s
+                new_polls.append(polled.pending_poll)
         wait(new_polls, _POLL_TIMEOUT_S)
         for name, polled in self._servers.items():
-            if polled.asked is not None and polled.asked.done():
-                seen, polled.asked = polled.asked.result(), None
-                if seen is not None:
-                    self._record_poll(name, polled, seen, time_s)
+            if polled.pending_poll is not None and polled.pending_poll.done():
+                result, polled.pending_poll = polled.pending_poll.result(), None
+                if result is not None:
+                    self._record_poll(name, polled, result, time_s)
 
-    def _record_poll(self, name: str, polled: _PolledServer, seen: ProbeResult, time_s: float) -> None:
+    def _record_poll(self, name: str, polled: _PolledServer, result: ProbeResult, time_s: float) -> None:
         tracker = self._tracker
-        since = tracker.on[name] & tracker.confirmed & ~polled.asked_of if seen.role == "primary" else 0
-        tracker.on[name] = tracker.to_bitset(seen.keys) | (since if seen.complete else tracker.on[name])
-        if polled.asked_pid != polled.server.pid:  # the server has died since the poll began
+        known = tracker.orders_on[name]
+        newer_orders = known & tracker.acknowledged & ~polled.pending_orders if result.role == "primary" else 0
+        tracker.orders_on[name] = tracker.to_bitset(result.keys) | (newer_orders if result.complete else known)
+        if polled.pending_pid != polled.server.pid:  # the server has died since the poll began
             return
-        polled.counted, polled.answered_pid, polled.heard_s = polled.asked_of, polled.asked_pid, polled.asked_s
-        self._reads.append((time_s, name, seen.sees_newest))
+        polled.polled_orders, polled.polled_pid = polled.pending_orders, polled.pending_pid
+        polled.polled_at_s = polled.pending_since_s
+        self._reads.append((time_s, name, result.sees_newest))
         polled.server = replace(
             polled.server,
             state="up" if polled.server.state == "starting" else polled.server.state,
-            leads=seen.role == "primary",
-            follows=seen.follows,
-            streams=seen.streams,
-            timeline=seen.timeline,
-            wal_lsn=seen.wal_lsn,
-            replayed_lsn=seen.replayed_lsn,
+            leads=result.role == "primary",
+            follows=result.follows,
+            streams=result.streams,
+            timeline=result.timeline,
+            wal_lsn=result.wal_lsn,
+            replayed_lsn=result.replayed_lsn,
         )
 
-    def _update_primaries(self, returning: str) -> None:
+    def _update_primaries(self, rejoining: str) -> None:
         """Update the list of primaries. A former primary is dropped once it is rejoining, or down and fenced."""
         for name, polled in self._servers.items():
-            if name == returning:
+            if name == rejoining:
                 polled.server = replace(polled.server, leads=False)
             if polled.server.leads and name not in self._primaries:
                 self._primaries.append(name)
@@ -370,25 +374,25 @@ class ClusterMonitor:
             and server.timeline == self._servers[server.follows or server.name].server.timeline
         )
         if streams or action or not (primary_is_reachable and server.is_reachable):
-            polled.fed_s = time_s
-        astray = (
+            polled.last_streaming_s = time_s
+        needs_rejoin = (
             server.follows not in (self._primaries or [self._latest_primary])
-            or time_s - polled.fed_s > _CONNECT_GRACE_S
+            or time_s - polled.last_streaming_s > _CONNECT_GRACE_S
         )
-        astray |= bool(tracker.on[server.name] & tracker.gone)
+        needs_rejoin |= bool(tracker.orders_on[server.name] & tracker.lost)
         # A streaming replica may already have the orders acknowledged since its poll, so do not count them as missing.
-        among = polled.counted if streams and primary_is_reachable and server.is_reachable else -1
-        rivals = [name for name in self._primaries if name != server.name] if server.leads else []
+        among = polled.polled_orders if streams and primary_is_reachable and server.is_reachable else -1
+        other_primaries = [name for name in self._primaries if name != server.name] if server.leads else []
         return replace(
             server,
             streams=streams,
-            astray=astray
+            needs_rejoin=needs_rejoin
             and not server.leads
             and server.name != self._latest_primary
             and not _will_be_repointed(server, action),
             has=tracker.count_present(server.name),
             lacks=tracker.count_missing(server.name, among),
-            alone=tracker.find_orders_only_on(server.name, rivals).bit_count() if rivals else 0,
+            alone=tracker.find_orders_only_on(server.name, other_primaries).bit_count() if other_primaries else 0,
         )
 
     def _compute_reader_stats(
@@ -397,16 +401,16 @@ class ClusterMonitor:
         """Return which servers the readers query, and the share of their recent reads that were stale."""
         while self._reads and self._reads[0][0] < time_s - _READ_WINDOW_S:
             self._reads.popleft()
-        leading = {primary.name for primary in primaries}
-        wanted = [name for name in self._servers if (name in leading) == (switches["readers"] == "primary")]
-        asked = tuple(name for name in wanted if self._servers[name].server.state == "up")
-        saw = [seen for _, name, seen in self._reads if name in asked]
-        return ReaderStats(asked or tuple(wanted), saw.count(False) / len(saw) if saw else None)
+        primary_names = {primary.name for primary in primaries}
+        targets = [name for name in self._servers if (name in primary_names) == (switches["readers"] == "primary")]
+        running = tuple(name for name in targets if self._servers[name].server.state == "up")
+        freshness = [is_fresh for _, name, is_fresh in self._reads if name in running]
+        return ReaderStats(running or tuple(targets), freshness.count(False) / len(freshness) if freshness else None)
 
     # --- the audit --------------------------------------------------------------------------------------------------
 
     def _audit_if_due(self, time_s: float, switches: Mapping[str, str], action: RunningAction | None) -> None:
-        """Audit the only primary after a promotion, a restart or a split brain, or if it lacks an order."""
+        """Audit the primary, if there is exactly one, after a promotion, restart or split brain, or a missing order."""
         polled = self._servers[self._latest_primary]
         server, tracker = polled.server, self._tracker
         self._was_split |= len(self._primaries) > 1
@@ -439,9 +443,9 @@ class ClusterMonitor:
         if (
             self._audit is None
             and self._audit_result
-            and (self._audit_due or tracker.count_missing(server.name, polled.counted))
+            and (self._audit_due or tracker.count_missing(server.name, polled.polled_orders))
         ):
-            keys = (tracker.to_keys(bits) for bits in (tracker.surviving, tracker.failed, tracker.unanswered))
+            keys = (tracker.to_keys(bits) for bits in (tracker.surviving, tracker.failed, tracker.indeterminate))
             self._audit = self._pool.submit(_audit_orders, polled.node, *keys)
 
     def _record_audit(self, primary: str, audited: _AuditedKeys) -> None:
@@ -474,15 +478,17 @@ class ClusterMonitor:
         """Delete old orders that every server has. Return whether the table still exceeds MAX_ORDERS."""
         tracker = self._tracker
         if tracker.key_span >= 2 * KEPT_ORDERS and len(primaries) == 1 and self._audit is None and not self._audit_due:
-            is_idle = all(polled.asked is None and polled.server.state == "up" for polled in self._servers.values())
+            is_idle = all(
+                polled.pending_poll is None and polled.server.state == "up" for polled in self._servers.values()
+            )
             keys = tracker.key_span - KEPT_ORDERS
             if (
                 is_idle
-                and not any(on & tracker.gone for on in tracker.on.values())
+                and not any(orders_on & tracker.lost for orders_on in tracker.orders_on.values())
                 and tracker.forget_oldest_keys(keys)
             ):
                 for polled in self._servers.values():
-                    polled.counted >>= keys
+                    polled.polled_orders >>= keys
                 # If this DELETE fails, the next one removes these orders too.
                 self._pool.submit(_delete_old_orders, self._servers[self._latest_primary].node, tracker.floor)
         return tracker.key_span >= MAX_ORDERS

@@ -24,57 +24,57 @@ class SuggestedStep:
     click: tuple[str, str] | None = None
 
 
-def describe_state(now: ClusterState) -> RichText:
+def describe_state(state: ClusterState) -> RichText:
     """Describe the cluster's state in one or two sentences."""
-    primary = now.primary
-    if now.full:
+    primary = state.primary
+    if state.full:
         return failure_span("The shop has closed."), " It opens when all three servers have every order."
-    if now.is_split_brain:
-        return _describe_split_brain(now)
+    if state.is_split_brain:
+        return _describe_split_brain(state)
     if primary.state != "up":
         effect = "Nobody gets a response." if primary.state == "frozen" else "Nobody can order."
         return (failure_span(f"{primary.name} is {primary.state}. {effect}"),)
     if not primary.leads:
         return (failure_span("There is no primary. Nobody can order."),)
-    if now.reckoning and now.news and not primary.cut:
-        return _describe_audit(now.reckoning) + (
-            (" ", failure_span("Every customer waits.")) if now.all_commits_blocked else ()
+    if state.reckoning and state.audit_is_current and not primary.cut:
+        return _describe_audit(state.reckoning) + (
+            (" ", failure_span("Every customer waits.")) if state.all_commits_blocked else ()
         )
-    if now.all_commits_blocked:
-        missing = "its first replica" if now.streaming_replicas else "a replica"
+    if state.all_commits_blocked:
+        missing = "its first replica" if state.streaming_replicas else "a replica"
         return f"{primary.name} gets no response from {missing}. ", failure_span("Every customer waits.")
-    if primary.cut and now.is_synchronous:
+    if primary.cut and state.is_synchronous:
         return f"{primary.name} is partitioned. ", failure_span("No replica can acknowledge its orders.")
     if primary.cut:
         return f"{primary.name} is partitioned, and ", failure_span("acknowledges orders that no replica gets.")
-    replicas = " ".join(_describe_replica(now, server) for server in now.replicas)
-    if len(now.streaming_replicas) == len(now.replicas):
-        replicas = f"{join_with_and(server.name for server in now.replicas)} replicate them."
+    replicas = " ".join(_describe_replica(state, server) for server in state.replicas)
+    if len(state.streaming_replicas) == len(state.replicas):
+        replicas = f"{join_with_and(server.name for server in state.replicas)} replicate them."
     return (f"{primary.name} takes the orders. {replicas}",)
 
 
-def _describe_replica(now: ClusterState, replica: ServerState) -> str:
-    if replica.name == now.returning:
+def _describe_replica(state: ClusterState, replica: ServerState) -> str:
+    if replica.name == state.rejoining:
         return f"{replica.name} is rejoining."
     if replica.unreachable_reason:
         return f"{replica.name} is {replica.unreachable_reason}."
-    if replica in now.streaming_replicas:
+    if replica in state.streaming_replicas:
         return f"{replica.name} replicates them."
-    return f"{replica.name} cannot follow the primary." if replica.astray else f"{replica.name} is connecting."
+    return f"{replica.name} cannot follow the primary." if replica.needs_rejoin else f"{replica.name} is connecting."
 
 
-def _describe_split_brain(now: ClusterState) -> RichText:
-    old, new = now.primaries[0], now.primaries[-1]
+def _describe_split_brain(state: ClusterState) -> RichText:
+    old, new = state.primaries[0], state.primaries[-1]
     if old.state == new.state == "up":
-        if now.is_synchronous and now.writers.waiting == WRITERS:
+        if state.is_synchronous and state.writers.waiting == WRITERS:
             return failure_span("Two primaries!"), " Every customer waits at a primary that has no replica."
-        if now.is_synchronous:
+        if state.is_synchronous:
             return failure_span("Two primaries!"), " Each acknowledges orders only if a replica follows it."
         return failure_span("Two primaries!"), f" {old.name} and {new.name} acknowledge different orders."
-    out, other = (old, new) if old.state != "up" else (new, old)
+    stopped, other = (old, new) if old.state != "up" else (new, old)
     if other.state != "up":
         return (failure_span("There are two primaries, and neither responds. Nobody can order."),)
-    return f"{other.name} is primary. {out.name} is {out.state}, ", failure_span(
+    return f"{other.name} is primary. {stopped.name} is {stopped.state}, ", failure_span(
         "and will come back as a second primary."
     )
 
@@ -94,58 +94,55 @@ def _describe_audit(audit: AuditResult) -> RichText:
     return event, success_span("No acknowledged order is lost.")
 
 
-def suggest_repair_step(now: ClusterState) -> SuggestedStep:
+def suggest_repair_step(state: ClusterState) -> SuggestedStep:
     """Return the next step towards a healthy cluster. There is one for every state."""
-    if now.returning:
-        return SuggestedStep((f"{now.returning} discards its unreplicated orders and fetches the WAL that it missed.",))
-    if now.is_split_brain:
-        return _suggest_step_to_end_split_brain(now)
-    if not now.reachable_primaries:
-        return _suggest_step_to_restore_primary(now)
-    for replica in now.replicas:
-        if replica.astray and not actions.explain_action_refusal(now, "rejoin", replica.name):
-            why = "is dead" if replica.state == "dead" else f"does not follow {now.primary.name}"
-            hint = f"{replica.name} {why}. ", bold_span("Make it a replica.")
+    if state.rejoining:
+        return SuggestedStep(
+            (f"{state.rejoining} discards its unreplicated orders and fetches the WAL that it missed.",)
+        )
+    if state.is_split_brain:
+        return _suggest_step_to_end_split_brain(state)
+    if not state.reachable_primaries:
+        return _suggest_step_to_restore_primary(state)
+    for replica in state.replicas:
+        if replica.needs_rejoin and not actions.explain_action_refusal(state, "rejoin", replica.name):
+            reason = "is dead" if replica.state == "dead" else f"does not follow {state.primary.name}"
+            hint = f"{replica.name} {reason}. ", bold_span("Make it a replica.")
             return SuggestedStep(hint, ("rejoin", replica.name))
         if replica.unreachable_reason:
             enough = (
                 "The other replica has not become synchronous yet. "
-                if now.streaming_replicas
+                if state.streaming_replicas
                 else "One replica is enough. "
             )
             return suggest_recovery(
-                replica, enough if now.all_commits_blocked else f"{replica.name} misses every new order. "
+                replica, enough if state.all_commits_blocked else f"{replica.name} misses every new order. "
             )
     return SuggestedStep(("Watch the replicas catch up.",))
 
 
-def suggest_recovery(server: ServerState, why: str) -> SuggestedStep:
+def suggest_recovery(server: ServerState, reason: str) -> SuggestedStep:
     """Suggest the action that makes an unreachable server reachable: start, thaw or reconnect."""
     if server.state == "starting":
         return SuggestedStep((f"{server.name} is starting and replaying its WAL.",))
     verb = {"dead": "start", "frozen": "thaw", "up": "reconnect"}[server.state]
     return SuggestedStep(
-        (why, bold_span(f"{verb.capitalize()} {server.name}{' again' * (verb == 'start')}.")), (verb, server.name)
+        (reason, bold_span(f"{verb.capitalize()} {server.name}{' again' * (verb == 'start')}.")), (verb, server.name)
     )
 
 
-def _suggest_step_to_restore_primary(now: ClusterState) -> SuggestedStep:
-    old = now.primary
-    undiverged = [server for server in now.promotion_candidates if not server.astray]
-    if now.manager and (now.promotion_candidates or not old.unreachable_reason):
-        return _suggest_step_under_ha_manager(now)
-    if undiverged or (now.promotion_candidates and not old.leads):
-        best = (undiverged or now.promotion_candidates)[0]
+def _suggest_step_to_restore_primary(state: ClusterState) -> SuggestedStep:
+    old = state.primary
+    undiverged = [server for server in state.promotion_candidates if not server.needs_rejoin]
+    if state.manager and (state.promotion_candidates or not old.unreachable_reason):
+        return _suggest_step_under_ha_manager(state)
+    if undiverged or (state.promotion_candidates and not old.leads):
+        best = (undiverged or state.promotion_candidates)[0]
         if old.state == "dead":
-            loss = (
-                "Orders still in flight would be lost."
-                if old.cut
-                else "Each button shows how many orders would be lost."
-            )
-            hint: RichText = (
-                "Which replica takes over? ",
-                loss if best.lacks else "Each button shows how many orders would be lost.",
-            )
+            loss = "Each button shows how many orders would be lost."
+            if old.cut and best.lacks:
+                loss = "Orders still in flight would be lost."
+            hint: RichText = ("Which replica takes over? ", loss)
         else:
             undo = "Thaw it" if old.state == "frozen" else "Reconnect it"
             hint = (
@@ -156,28 +153,28 @@ def _suggest_step_to_restore_primary(now: ClusterState) -> SuggestedStep:
     if old.leads:
         return suggest_recovery(old, "No replica is eligible to take over. ")
     return suggest_recovery(
-        next(server for server in now.replicas if server.unreachable_reason), "No replica responds. "
+        next(server for server in state.replicas if server.unreachable_reason), "No replica responds. "
     )
 
 
-def _suggest_step_under_ha_manager(now: ClusterState) -> SuggestedStep:
-    old, watch = now.primary, bold_span("Watch who takes over.")
-    unreachable = [server for server in (old, *now.replicas) if server.unreachable_reason]
-    if now.vacant_s > _ELECTION_TIMEOUT_S and unreachable:
-        return suggest_recovery(unreachable[0], f"{now.manager} finds no replica that is eligible to take over. ")
-    if now.vacant_s:
+def _suggest_step_under_ha_manager(state: ClusterState) -> SuggestedStep:
+    old, watch = state.primary, bold_span("Watch who takes over.")
+    unreachable = [server for server in (old, *state.replicas) if server.unreachable_reason]
+    if state.vacant_s > _ELECTION_TIMEOUT_S and unreachable:
+        return suggest_recovery(unreachable[0], f"{state.manager} finds no replica that is eligible to take over. ")
+    if state.vacant_s:
         return SuggestedStep(("Nobody holds the leader lease. ", watch))
     if old.cut or old.state == "frozen":
-        return SuggestedStep((f"{now.manager} waits until the lease expires. ", watch))
-    return SuggestedStep((f"{now.manager} is still running, so it need not wait for the lease to expire. ", watch))
+        return SuggestedStep((f"{state.manager} waits until the lease expires. ", watch))
+    return SuggestedStep((f"{state.manager} is still running, so it need not wait for the lease to expire. ", watch))
 
 
-def _suggest_step_to_end_split_brain(now: ClusterState) -> SuggestedStep:
-    old, new = now.primaries[0], now.primaries[-1]
-    if now.manager:
-        return SuggestedStep((f"Only one primary holds the leader lease. {now.manager} will stop the other.",))
+def _suggest_step_to_end_split_brain(state: ClusterState) -> SuggestedStep:
+    old, new = state.primaries[0], state.primaries[-1]
+    if state.manager:
+        return SuggestedStep((f"Only one primary holds the leader lease. {state.manager} will stop the other.",))
     for server in (old, new):
-        if not actions.explain_action_refusal(now, "rejoin", server.name):
+        if not actions.explain_action_refusal(state, "rejoin", server.name):
             return SuggestedStep(
                 ("One primary must discard its orders. ", bold_span(f"Make {server.name} a replica.")),
                 ("rejoin", server.name),

@@ -14,14 +14,14 @@ from labkit.results.client_write_log import FAIL, OK, Keys, LedgerEntry
 
 
 class OrderTracker:
-    """Tracks orders with keys from `floor` upwards in bitsets. Every server has the older ones, so a count suffices."""
+    """Bitsets of the orders with keys from `floor` upwards. Older orders are on every server and are only counted."""
 
     def __init__(self, servers: Iterable[str]) -> None:
-        self.floor = self._earlier = 0
-        self.confirmed = self.failed = self.unanswered = 0
-        self.gone = 0
+        self.floor = self._count_below_floor = 0
+        self.acknowledged = self.failed = self.indeterminate = 0
+        self.lost = 0
         """Acknowledged orders that an audit found missing."""
-        self.on = dict.fromkeys(servers, 0)
+        self.orders_on = dict.fromkeys(servers, 0)
         """For each server, the bitset of orders that it had at its last poll or has acknowledged since."""
         self.newest: int | None = None
         """The key of the most recently acknowledged order."""
@@ -29,42 +29,42 @@ class OrderTracker:
     @property
     def surviving(self) -> int:
         """The bitset of acknowledged orders that are not known to be lost."""
-        return self.confirmed & ~self.gone
+        return self.acknowledged & ~self.lost
 
     @property
     def key_span(self) -> int:
         """An upper bound on the number of keys in a server's table."""
-        return self.confirmed.bit_length()
+        return self.acknowledged.bit_length()
 
     def record_outcome(self, entry: LedgerEntry) -> None:
         """Record the outcome of one order: acknowledged, failed or unknown."""
         if entry.key < self.floor:
-            self._earlier += entry.kind == OK
+            self._count_below_floor += entry.kind == OK
             return
         bit = 1 << entry.key - self.floor
         if entry.kind == OK:
-            self.confirmed |= bit
-            self.on[entry.node] |= bit
+            self.acknowledged |= bit
+            self.orders_on[entry.node] |= bit
             self.newest = entry.key
         elif entry.kind == FAIL:
             self.failed |= bit
         else:
-            self.unanswered |= bit
+            self.indeterminate |= bit
 
     def count_present(self, server: str) -> int:
         """Count the acknowledged orders that the server has, excluding lost ones and including those below `floor`."""
-        return self._earlier + (self.surviving & self.on[server]).bit_count()
+        return self._count_below_floor + (self.surviving & self.orders_on[server]).bit_count()
 
     def count_missing(self, server: str, among: int = -1) -> int:
         """Count the acknowledged orders in the bitset `among` that the server lacks, excluding those known as lost."""
-        return (self.surviving & among & ~self.on[server]).bit_count()
+        return (self.surviving & among & ~self.orders_on[server]).bit_count()
 
     def find_orders_only_on(self, server: str, others: Iterable[str]) -> int:
         """Return the bitset of surviving orders that `server` has and at least one of `others` lacks."""
         everywhere = -1
         for other in others:
-            everywhere &= self.on[other]
-        return self.surviving & self.on[server] & ~everywhere
+            everywhere &= self.orders_on[other]
+        return self.surviving & self.orders_on[server] & ~everywhere
 
     def keys_to_poll(self, server: str, limit: int) -> tuple[int, list[int]]:
         """Return the keys to look for in the server's next poll.
@@ -72,29 +72,29 @@ class OrderTracker:
         The result is the key after the highest one seen on the server, and at most `limit` lower keys that are still
         missing there because they may have been committed out of order.
         """
-        top = self.on[server].bit_length()
-        return self.floor + top, self.highest_keys(self.surviving & ~self.on[server] & (1 << top) - 1, limit)
+        top = self.orders_on[server].bit_length()
+        return self.floor + top, self.highest_keys(self.surviving & ~self.orders_on[server] & (1 << top) - 1, limit)
 
     def apply_audit(self, primary: str, lost: Keys, present: Keys) -> None:
         """Apply an audit of the only primary: mark `lost` orders as lost, and unmark those that are `present`."""
         present_bits = self.to_bitset(present)
-        self.on[primary] |= present_bits
-        self.gone = (self.gone | self.to_bitset(lost)) & ~present_bits
-        self.unanswered &= -1 << present_bits.bit_length()
-        if self.newest is not None and self.newest >= self.floor and self.gone >> self.newest - self.floor & 1:
+        self.orders_on[primary] |= present_bits
+        self.lost = (self.lost | self.to_bitset(lost)) & ~present_bits
+        self.indeterminate &= -1 << present_bits.bit_length()
+        if self.newest is not None and self.newest >= self.floor and self.lost >> self.newest - self.floor & 1:
             self.newest = next(iter(self.highest_keys(self.surviving, 1)), None)
 
     def forget_oldest_keys(self, keys: int) -> bool:
         """Raise `floor` by `keys` if every server has all surviving orders in that range. Return whether it rose."""
         early = (1 << keys) - 1
-        if any(self.count_missing(server, early) for server in self.on):
+        if any(self.count_missing(server, early) for server in self.orders_on):
             return False
-        self._earlier += (self.surviving & early).bit_count()
+        self._count_below_floor += (self.surviving & early).bit_count()
         self.floor += keys
-        self.confirmed, self.failed, self.unanswered, self.gone = (
-            bitset >> keys for bitset in (self.confirmed, self.failed, self.unanswered, self.gone)
+        self.acknowledged, self.failed, self.indeterminate, self.lost = (
+            bitset >> keys for bitset in (self.acknowledged, self.failed, self.indeterminate, self.lost)
         )
-        self.on = {server: bitset >> keys for server, bitset in self.on.items()}
+        self.orders_on = {server: bitset >> keys for server, bitset in self.orders_on.items()}
         return True
 
     def to_bitset(self, keys: Keys) -> int:

@@ -33,10 +33,10 @@ class PatroniClusterControl(ClusterControl):
 
     manager = "Patroni"
 
-    def __init__(self, parts: PatroniDeployment) -> None:
-        assert parts.cluster.links is not None
-        super().__init__(parts.cluster, parts.cluster.links)
-        self._parts, self._agents = parts, parts.cluster.agents
+    def __init__(self, deployment: PatroniDeployment) -> None:
+        assert deployment.cluster.links is not None
+        super().__init__(deployment.cluster, deployment.cluster.links)
+        self._deployment, self._agents = deployment, deployment.cluster.agents
         self._configured: Replication | None = None
         self._lease: tuple[str | None, float] | None = None
         """The holder of the leader lease, and the earliest monotonic time at which the lease can expire."""
@@ -46,7 +46,7 @@ class PatroniClusterControl(ClusterControl):
             return None
         holder, expires_at = known
         return LeaderLease(
-            self.manager, holder, max(0.0, expires_at - time.monotonic()), self._parts.known.all_timings["ttl"]
+            self.manager, holder, max(0.0, expires_at - time.monotonic()), self._deployment.known.all_timings["ttl"]
         )
 
     def watch_lease(self, stop: threading.Event) -> None:
@@ -54,7 +54,7 @@ class PatroniClusterControl(ClusterControl):
         while not stop.is_set():
             try:
                 polled_at = time.monotonic()
-                holder, left_s = self._parts.read_leader_lease()
+                holder, left_s = self._deployment.read_leader_lease()
                 # etcd rounds the TTL down to whole seconds, so an earlier response may give a more exact expiry time.
                 earlier = self._lease[1] if self._lease and self._lease[0] == holder else 0.0
                 self._lease = holder, max(polled_at + left_s, earlier)
@@ -94,7 +94,7 @@ class PatroniClusterControl(ClusterControl):
         """Store the synchronous replication setting in etcd, where it also applies to future primaries."""
         if replication == self._configured:
             return
-        self._parts.configure(configuration.build_sync_config(replication))
+        self._deployment.configure(configuration.build_sync_config(replication))
         self._configured = replication
 
         def has_applied_sync_setting(node: Node) -> bool:
@@ -103,20 +103,20 @@ class PatroniClusterControl(ClusterControl):
             return (current.mode, current.level) == (replication.mode, replication.level)
 
         cut = self.links.partitioned()
-        reached = [
+        reachable = [
             node for node in self.cluster.nodes if node.name not in cut and self.postmaster_status(node)[0] == "up"
         ]
-        leading = [node for node in reached if node in primaries]
+        reachable_primaries = [node for node in reachable if node in primaries]
         with contextlib.suppress(ClusterError):  # during a failover, Patroni applies the setting afterwards
             wait_until(
-                lambda: all(map(has_applied_sync_setting, leading)),
+                lambda: all(map(has_applied_sync_setting, reachable_primaries)),
                 _APPLY_TIMEOUT_S,
                 "Patroni to apply the synchronous replication setting",
             )
-            if replication.mode != "off" and 0 < len(leading) < len(reached):
+            if replication.mode != "off" and 0 < len(reachable_primaries) < len(reachable):
                 # Patroni records the synchronous replica one cycle later, and cannot fail over until then.
                 wait_until(
-                    self._parts.has_sync_standby,
+                    self._deployment.has_sync_standby,
                     _APPLY_TIMEOUT_S,
                     "Patroni to name a synchronous replica",
                     interval_s=0.1,
@@ -124,11 +124,11 @@ class PatroniClusterControl(ClusterControl):
 
 
 @contextlib.contextmanager
-def create_patroni_cluster(waiting: Callable[[str], object]) -> Iterator[ClusterControl]:
+def create_patroni_cluster(on_startup_step: Callable[[str], object]) -> Iterator[ClusterControl]:
     """Create a temporary Patroni cluster with the shortest allowed lease. Raises ClusterError, ProviderUnavailable."""
     name, manager = cluster_leases.make_temporary_cluster_name(), PatroniManager()
     manager.check()
-    waiting("creating three servers, each with its Patroni, and etcd (20 s)")
+    on_startup_step("creating three servers, each with its Patroni, and etcd (20 s)")
     with cluster_leases.reserve_temporary_cluster(EMBEDDED.name, name):
         spec = ManagedSpec(name, preset=FASTEST_PRESET, links=True, settings=factory.DEFAULT_SETTINGS | SERVER_SETTINGS)
         cluster, stored = manager.up(spec), manager_record.read(name)

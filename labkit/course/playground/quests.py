@@ -18,7 +18,7 @@ _SWITCH_LABELS = {switch.name: switch.values for switch in SWITCHES}
 
 @dataclass
 class QuestHistory:
-    """The facts about earlier cluster states that the quests depend on."""
+    """Facts about earlier cluster states, needed to decide whether a quest is complete."""
 
     was_broken: bool = False
     was_behind: bool = False
@@ -26,161 +26,164 @@ class QuestHistory:
     """True if replication is synchronous and all earlier, asynchronous orders have reached a replica."""
     stale_at_s: float | None = None
 
-    def update(self, now: ClusterState) -> None:
-        self.was_broken |= any(server.state in ("dead", "frozen") or server.cut for server in now.posts)
+    def update(self, state: ClusterState) -> None:
+        self.was_broken |= any(server.state in ("dead", "frozen") or server.cut for server in state.servers)
         self.was_behind |= any(
-            server.unreachable_reason and not server.astray and server.lacks >= _FAR_BEHIND_ORDERS
-            for server in now.replicas
+            server.unreachable_reason and not server.needs_rejoin and server.lacks >= _FAR_BEHIND_ORDERS
+            for server in state.replicas
         )
-        self.is_safe = now.is_synchronous and (
-            self.is_safe or any(not server.lacks for server in now.streaming_replicas)
+        self.is_safe = state.is_synchronous and (
+            self.is_safe or any(not server.lacks for server in state.streaming_replicas)
         )
         # Nearby replicas are nearly always up to date, but only guaranteed fresh reads complete the quest.
         if (
-            now.readers.stale_share != 0
-            or not now.writers.per_s
-            or not _guarantees_fresh_reads(now)
+            state.readers.stale_share != 0
+            or not state.writers.per_s
+            or not _guarantees_fresh_reads(state)
             or self.stale_at_s is None
         ):
-            self.stale_at_s = now.time_s
+            self.stale_at_s = state.time_s
 
 
-def _guarantees_fresh_reads(now: ClusterState) -> bool:
+def _guarantees_fresh_reads(state: ClusterState) -> bool:
     """Return whether readers are guaranteed to see every acknowledged order.
 
     A commit waits for at most one replica, so reads from two replicas have no such guarantee.
     """
-    if now.switches["readers"] == "primary":
+    if state.switches["readers"] == "primary":
         return True
-    only = len(now.streaming_replicas) == 1 and now.readers.ask == (now.streaming_replicas[0].name,)
-    return only and now.is_synchronous and now.switches["stored"] == "visible"
+    reads_only_replica = len(state.streaming_replicas) == 1 and state.readers.ask == (state.streaming_replicas[0].name,)
+    return reads_only_replica and state.is_synchronous and state.switches["stored"] == "visible"
 
 
 @dataclass(frozen=True)
 class QuestSpec:
-    """The definition of a quest. `move` returns the next step, or None if the cluster must be repaired first."""
+    """The definition of a quest. `suggest_step` returns None if the cluster must be repaired first."""
 
-    words: str
+    title: str
     explanation: str
     notebook: str
     is_done: Callable[[ClusterState, QuestHistory], bool]
-    move: Callable[[ClusterState, QuestHistory], SuggestedStep | None]
+    suggest_step: Callable[[ClusterState, QuestHistory], SuggestedStep | None]
 
 
-def _suggest_setting_change(now: ClusterState, name: str, value: str, lead: str) -> SuggestedStep | None:
+def _suggest_setting_change(state: ClusterState, name: str, value: str, hint_start: str) -> SuggestedStep | None:
     """Suggest changing the UI setting `name` to `value`. Return None if it already has that value."""
-    if now.switches[name] == value:
+    if state.switches[name] == value:
         return None
-    return SuggestedStep((lead, bold_span(_SWITCH_LABELS[name][value]), "."), (name, value))
+    return SuggestedStep((hint_start, bold_span(_SWITCH_LABELS[name][value]), "."), (name, value))
 
 
-def _suggest_network_delay(now: ClusterState) -> SuggestedStep | None:
-    return _suggest_setting_change(now, "distance", "continent", "Add network delay: put the replicas in ")
+def _suggest_network_delay(state: ClusterState) -> SuggestedStep | None:
+    return _suggest_setting_change(state, "distance", "continent", "Add network delay: put the replicas in ")
 
 
-def _suggest_power_failure(now: ClusterState, question: str) -> SuggestedStep:
-    return SuggestedStep((question.format(now.primary.name), bold_span("Pull its plug.")), ("unplug", now.primary.name))
+def _suggest_power_failure(state: ClusterState, question: str) -> SuggestedStep:
+    return SuggestedStep(
+        (question.format(state.primary.name), bold_span("Pull its plug.")), ("unplug", state.primary.name)
+    )
 
 
-def _suggest_partition(name: str, why: str) -> SuggestedStep:
-    return SuggestedStep((why, bold_span(f"Cut {name} off.")), ("cut", name))
+def _suggest_partition(name: str, hint_start: str) -> SuggestedStep:
+    return SuggestedStep((hint_start, bold_span(f"Cut {name} off.")), ("cut", name))
 
 
-def _suggest_step_to_lose_order(now: ClusterState, _: QuestHistory) -> SuggestedStep | None:
-    if not now.is_healthy:
+def _suggest_step_to_lose_order(state: ClusterState, _: QuestHistory) -> SuggestedStep | None:
+    if not state.is_healthy:
         return None
-    async_step = _suggest_setting_change(now, "confirm", "primary", "Take a risk: have orders acknowledged by ")
-    return async_step or _suggest_network_delay(now) or _suggest_power_failure(now, "What if {} dies right now? ")
+    async_step = _suggest_setting_change(state, "confirm", "primary", "Take a risk: have orders acknowledged by ")
+    return async_step or _suggest_network_delay(state) or _suggest_power_failure(state, "What if {} dies right now? ")
 
 
-def _suggest_step_to_lossless_failover(now: ClusterState, history: QuestHistory) -> SuggestedStep | None:
-    if now.reachable_primaries and not now.is_split_brain and not now.is_synchronous:
-        lost = now.news and now.reckoning and now.reckoning.lost
-        lead = "Could that be prevented? " if lost else "Make every order safe. "
-        return _suggest_setting_change(now, "confirm", "any", f"{lead}Below, have orders acknowledged by ")
-    if not now.is_healthy:
+def _suggest_step_to_lossless_failover(state: ClusterState, history: QuestHistory) -> SuggestedStep | None:
+    if state.reachable_primaries and not state.is_split_brain and not state.is_synchronous:
+        lost = state.audit_is_current and state.reckoning and state.reckoning.lost
+        hint_start = "Could that be prevented? " if lost else "Make every order safe. "
+        return _suggest_setting_change(state, "confirm", "any", f"{hint_start}Below, have orders acknowledged by ")
+    if not state.is_healthy:
         return None
     if not history.is_safe:
         return SuggestedStep(("Earlier orders are still on their way to a replica.",))
-    return _suggest_network_delay(now) or _suggest_power_failure(now, "Orders take longer now. What if {} dies? ")
+    return _suggest_network_delay(state) or _suggest_power_failure(state, "Orders take longer now. What if {} dies? ")
 
 
-def _failover_lost_nothing(now: ClusterState, _: QuestHistory) -> bool:
-    audit = now.reckoning
+def _failover_lost_nothing(state: ClusterState, _: QuestHistory) -> bool:
+    audit = state.reckoning
     if audit is None or audit.after != "promotion" or not audit.old_died:
         return False
     return audit.lost == 0 and audit.switches["distance"] == "continent" and audit.switches["confirm"] != "primary"
 
 
-def _suggest_step_to_block_commits(now: ClusterState, _: QuestHistory) -> SuggestedStep | None:
-    if now.is_split_brain or not now.reachable_primaries:
+def _suggest_step_to_block_commits(state: ClusterState, _: QuestHistory) -> SuggestedStep | None:
+    if state.is_split_brain or not state.reachable_primaries:
         return None
-    if not now.is_synchronous:
+    if not state.is_synchronous:
         return _suggest_setting_change(
-            now, "confirm", "any", "Make orders wait for a replica. Below, have them acknowledged by "
+            state, "confirm", "any", "Make orders wait for a replica. Below, have them acknowledged by "
         )
-    if reached := [server for server in now.replicas if server.is_reachable]:
-        last = len(reached) == 1
+    if reachable := [server for server in state.replicas if server.is_reachable]:
+        last = len(reachable) == 1
         return _suggest_partition(
-            reached[0].name, "What if the last replica is unreachable? " if last else "Orders need one replica. "
+            reachable[0].name, "What if the last replica is unreachable? " if last else "Orders need one replica. "
         )
     return SuggestedStep(("No replica is left. Watch the customers.",))
 
 
-def _suggest_step_to_split_brain(now: ClusterState, _: QuestHistory) -> SuggestedStep | None:
-    async_step = _suggest_setting_change(now, "confirm", "primary", "For two primaries, have orders acknowledged by ")
-    if now.is_split_brain:
-        out = [server for server in now.primaries if server.state != "up"]
+def _suggest_step_to_split_brain(state: ClusterState, _: QuestHistory) -> SuggestedStep | None:
+    async_step = _suggest_setting_change(state, "confirm", "primary", "For two primaries, have orders acknowledged by ")
+    if state.is_split_brain:
+        stopped = [server for server in state.primaries if server.state != "up"]
         return async_step or (
-            narration.suggest_recovery(out[0], "What happens when the server comes back? ")
-            if out
+            narration.suggest_recovery(stopped[0], "What happens when the server comes back? ")
+            if stopped
             else SuggestedStep(("Watch the two primaries diverge.",))
         )
-    if now.promotion_candidates and now.primary.leads and now.primary.state == "up":
-        why = f"The replicas think that {now.primary.name} is dead. What if it is not fenced? "
+    if state.promotion_candidates and state.primary.leads and state.primary.state == "up":
+        hint_start = f"The replicas think that {state.primary.name} is dead. What if it is not fenced? "
         return SuggestedStep(
-            (why, bold_span("Take over without fencing.")), ("promote_unfenced", now.promotion_candidates[0].name)
+            (hint_start, bold_span("Take over without fencing.")),
+            ("promote_unfenced", state.promotion_candidates[0].name),
         )
-    if now.is_healthy:
-        return async_step or _suggest_partition(now.primary.name, "What if the primary only seems dead? ")
+    if state.is_healthy:
+        return async_step or _suggest_partition(state.primary.name, "What if the primary only seems dead? ")
     return None
 
 
-def _suggest_step_to_replica_lag(now: ClusterState, history: QuestHistory) -> SuggestedStep | None:
+def _suggest_step_to_replica_lag(state: ClusterState, history: QuestHistory) -> SuggestedStep | None:
     if history.was_behind:
         return None
-    if now.is_healthy:
-        return _suggest_partition(now.replicas[-1].name, "What happens to a disconnected replica? ")
-    away = [server for server in now.replicas if server.unreachable_reason and not server.astray]
+    if state.is_healthy:
+        return _suggest_partition(state.replicas[-1].name, "What happens to a disconnected replica? ")
+    unreachable = [server for server in state.replicas if server.unreachable_reason and not server.needs_rejoin]
     return (
-        SuggestedStep((f"Watch {away[0].name} fall behind.",))
-        if away and now.streaming_replicas and now.writers.per_s
+        SuggestedStep((f"Watch {unreachable[0].name} fall behind.",))
+        if unreachable and state.streaming_replicas and state.writers.per_s
         else None
     )
 
 
-def _suggest_step_to_stale_read(now: ClusterState, _: QuestHistory) -> SuggestedStep | None:
-    readers_step = _suggest_setting_change(now, "readers", "copies", "Offload the primary: have readers query ")
-    if any(server.cut and server.state == "up" for server in now.replicas) and now.writers.per_s:
+def _suggest_step_to_stale_read(state: ClusterState, _: QuestHistory) -> SuggestedStep | None:
+    readers_step = _suggest_setting_change(state, "readers", "copies", "Offload the primary: have readers query ")
+    if any(server.cut and server.state == "up" for server in state.replicas) and state.writers.per_s:
         return readers_step or SuggestedStep(("Watch the readers.",))
     return (
-        readers_step or _suggest_partition(now.replicas[-1].name, "A replica serves reads even if it lags. ")
-        if now.is_healthy
+        readers_step or _suggest_partition(state.replicas[-1].name, "A replica serves reads even if it lags. ")
+        if state.is_healthy
         else None
     )
 
 
-def _saw_stale_read(now: ClusterState, _: QuestHistory) -> bool:
-    asked = [now.server(name) for name in now.readers.ask]
-    behind = [server for server in asked if server.lacks >= _FAR_BEHIND_ORDERS]
-    return bool(now.readers.stale_share) and any(server.cut or now.primary.cut for server in behind)
+def _saw_stale_read(state: ClusterState, _: QuestHistory) -> bool:
+    read_servers = [state.server(name) for name in state.readers.ask]
+    behind = [server for server in read_servers if server.lacks >= _FAR_BEHIND_ORDERS]
+    return bool(state.readers.stale_share) and any(server.cut or state.primary.cut for server in behind)
 
 
-def _suggest_step_to_fresh_reads(now: ClusterState, _: QuestHistory) -> SuggestedStep | None:
-    if now.is_split_brain or not now.reachable_primaries or not now.writers.per_s:
+def _suggest_step_to_fresh_reads(state: ClusterState, _: QuestHistory) -> SuggestedStep | None:
+    if state.is_split_brain or not state.reachable_primaries or not state.writers.per_s:
         return None
     return _suggest_setting_change(
-        now, "readers", "primary", "Which server always has the newest order? Query "
+        state, "readers", "primary", "Which server always has the newest order? Query "
     ) or SuggestedStep(("Watch the readers.",))
 
 
@@ -191,7 +194,7 @@ QUEST_SPECS = {
         "By default replication is asynchronous (synchronous_standby_names = ''). Even with synchronous "
         "replication, the replica that takes over must be one that has the order.",
         "11_failover.ipynb",
-        lambda now, _: bool(now.reckoning and now.reckoning.lost),
+        lambda state, _: bool(state.reckoning and state.reckoning.lost),
         _suggest_step_to_lose_order,
     ),
     "keep": QuestSpec(
@@ -207,7 +210,7 @@ QUEST_SPECS = {
         "A synchronous commit waits for a replica with no timeout. With synchronous_standby_names = 'ANY 1 (…)', "
         "one of two replicas may fail unnoticed; when both are unreachable, every commit blocks.",
         "10_quorum_commit.ipynb",
-        lambda now, _: now.all_commits_blocked,
+        lambda state, _: state.all_commits_blocked,
         _suggest_step_to_block_commits,
     ),
     "split": QuestSpec(
@@ -215,7 +218,7 @@ QUEST_SPECS = {
         "This is split brain: the old primary did not know that it was replaced, so each acknowledged orders that the "
         "other never got. PostgreSQL cannot merge them, so a failover first fences the old primary to keep it down.",
         "14_who_should_promote.ipynb",
-        lambda now, _: sum(server.alone > 0 and server.state == "up" for server in now.primaries) > 1,
+        lambda state, _: sum(server.alone > 0 and server.state == "up" for server in state.primaries) > 1,
         _suggest_step_to_split_brain,
     ),
     "mend": QuestSpec(
@@ -223,10 +226,10 @@ QUEST_SPECS = {
         "A reconnected replica catches up from the WAL that the primary has kept for it. "
         "A replaced primary first needs pg_rewind, which discards the orders that only it had.",
         "11_failover.ipynb",
-        lambda now, history: history.was_broken and now.is_healthy,
-        lambda now, _: (
-            SuggestedStep(("Break something first: ", bold_span("kill a replica.")), ("kill", now.replicas[-1].name))
-            if now.is_healthy
+        lambda state, history: history.was_broken and state.is_healthy,
+        lambda state, _: (
+            SuggestedStep(("Break something first: ", bold_span("kill a replica.")), ("kill", state.replicas[-1].name))
+            if state.is_healthy
             else None
         ),
     ),
@@ -235,7 +238,7 @@ QUEST_SPECS = {
         "The primary went on without the replica, and kept the WAL for it in a replication slot. "
         "When the replica was back, it resumed streaming from where it had stopped.",
         "06_streaming_replication.ipynb",
-        lambda now, history: history.was_behind and now.is_healthy,
+        lambda state, history: history.was_behind and state.is_healthy,
         _suggest_step_to_replica_lag,
     ),
     "past": QuestSpec(
@@ -249,10 +252,10 @@ QUEST_SPECS = {
     "fresh": QuestSpec(
         "Let every reader see the newest order",
         "Only the primary is sure to have every acknowledged order. "
-        "A replica, however near, guarantees that only if the commit waited for this very replica with "
+        "A replica, however near, guarantees that only if the commit waited for that replica with "
         "synchronous_commit = remote_apply.",
         "07_what_users_see.ipynb",
-        lambda now, history: history.stale_at_s is not None and now.time_s - history.stale_at_s >= _FRESH_READS_S,
+        lambda state, history: history.stale_at_s is not None and state.time_s - history.stale_at_s >= _FRESH_READS_S,
         _suggest_step_to_fresh_reads,
     ),
 }
@@ -267,23 +270,23 @@ class QuestBoard:
         self._history = QuestHistory()
         self.shown = self._build_quests()
 
-    def update(self, now: ClusterState) -> None:
+    def update(self, state: ClusterState) -> None:
         """Mark the quests that this cluster state completes."""
-        self._history.update(now)
-        if done := {name for name in self._open_quests if QUEST_SPECS[name].is_done(now, self._history)}:
+        self._history.update(state)
+        if done := {name for name in self._open_quests if QUEST_SPECS[name].is_done(state, self._history)}:
             self._done |= done
             self.shown = self._build_quests()
 
-    def next_step(self, now: ClusterState) -> SuggestedStep:
+    def next_step(self, state: ClusterState) -> SuggestedStep:
         """Return the next step towards the first open quest, or towards repairing the cluster."""
-        if now.reachable_primaries and not now.is_split_brain and now.reckoning and now.reckoning.lost is None:
+        if state.reachable_primaries and not state.is_split_brain and state.reckoning and state.reckoning.lost is None:
             return SuggestedStep(("The audit is looking up every acknowledged order on the primary.",))
-        if now.returning or now.full:
-            return narration.suggest_repair_step(now)
-        if self._open_quests and (step := QUEST_SPECS[self._open_quests[0]].move(now, self._history)):
+        if state.rejoining or state.full:
+            return narration.suggest_repair_step(state)
+        if self._open_quests and (step := QUEST_SPECS[self._open_quests[0]].suggest_step(state, self._history)):
             return step
-        if not now.is_healthy:
-            return narration.suggest_repair_step(now)
+        if not state.is_healthy:
+            return narration.suggest_repair_step(state)
         return SuggestedStep(("Every quest is done. " * bool(self._names) + "Try any button, or drag the time bar.",))
 
     @property
@@ -297,6 +300,6 @@ class QuestBoard:
     def _build_quests(self) -> tuple[Quest, ...]:
         goals = {name: QUEST_SPECS[name] for name in self._names}
         return tuple(
-            Quest(name, goal.words, name in self._done, goal.explanation, f"Lesson {goal.notebook[:2]}", goal.notebook)
+            Quest(name, goal.title, name in self._done, goal.explanation, f"Lesson {goal.notebook[:2]}", goal.notebook)
             for name, goal in goals.items()
         )

@@ -16,7 +16,7 @@ MANAGERS = ("patroni",)
 
 @dataclass(frozen=True)
 class OptionSelectorSpec:
-    """A multiple-choice setting in the UI. `label` begins a sentence, and `values` maps each value to its ending."""
+    """A multiple-choice setting in the UI. `label` starts a sentence, and `values` holds each value's ending for it."""
 
     name: str
     label: str
@@ -74,12 +74,12 @@ class PlaygroundSettings:
                 problems.append(f"{name}: {value!r} is not among {', '.join(known[name].values)}")
         if isinstance(quests, str):
             quests = quests.replace(",", " ").split()
-        named = list(quests) if isinstance(quests, Iterable) else list(DEFAULT_QUESTS) if quests is None else [quests]
-        problems += [f"quests: {name!r} is not among {', '.join(QUESTS)}" for name in named if name not in QUESTS]
+        names = list(quests) if isinstance(quests, Iterable) else list(DEFAULT_QUESTS) if quests is None else [quests]
+        problems += [f"quests: {name!r} is not among {', '.join(QUESTS)}" for name in names if name not in QUESTS]
         if problems:
             raise BadInput(problems, subject="playground")
         chosen = {name: str(given.get(name, switch.default)) for name, switch in known.items()}
-        return cls(chosen, tuple(dict.fromkeys(named)))
+        return cls(chosen, tuple(dict.fromkeys(names)))
 
 
 def derive_sync_replication_setting(switches: Mapping[str, str]) -> Replication:

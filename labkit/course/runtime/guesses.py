@@ -28,29 +28,29 @@ class QuestionList:
     questions: Sequence[Question]
 
     def _repr_mimebundle_(self, **_: Any) -> dict[str, str]:
-        listed = "\n".join(f"{number}. {each.asks}" for number, each in enumerate(self.questions, start=1))
+        listed = "\n".join(f"{number}. {question.text}" for number, question in enumerate(self.questions, start=1))
         return {"text/plain": listed, "text/markdown": listed}
 
 
-def build_guess_widget(questions: Sequence[Question], guesses: dict[int, str], changed: Callable[[], None]) -> Any:
-    """Build a widget with a field or buttons per question. Each edit updates `guesses` and calls `changed`."""
+def build_guess_widget(questions: Sequence[Question], guesses: dict[int, str], on_change: Callable[[], None]) -> Any:
+    """Build a widget with a field or buttons per question. Each edit updates `guesses` and calls `on_change`."""
     import ipywidgets
 
     def build_question_row(number: int, question: Question) -> list[Any]:
         def store_guess(change: Any) -> None:
             guesses[number] = change.new or ""
-            changed()
+            on_change()
 
-        before = guesses.get(number, "")
+        earlier_guess = guesses.get(number, "")
         if question.choices:
-            field = ipywidgets.ToggleButtons(options=question.choices, value=before or None)
+            field = ipywidgets.ToggleButtons(options=question.choices, value=earlier_guess or None)
             line = [field]
         else:
-            field = ipywidgets.Text(before, placeholder="your guess", layout={"width": "8em"})
+            field = ipywidgets.Text(earlier_guess, placeholder="your guess", layout={"width": "8em"})
             line = [field, ipywidgets.Label(question.unit)]
         field.observe(store_guess, "value")
-        asks = ipywidgets.HTML(str(tag("span", tag("b", f"{number}. "), render_inline_code(question.asks))))
-        return [asks, ipywidgets.HBox(line, layout={"margin": "0 0 0 1em"})]
+        text = ipywidgets.HTML(str(tag("span", tag("b", f"{number}. "), render_inline_code(question.text))))
+        return [text, ipywidgets.HBox(line, layout={"margin": "0 0 0 1em"})]
 
     rows = [part for number, question in enumerate(questions, start=1) for part in build_question_row(number, question)]
     return build_card(rows, QuestionList(questions)._repr_mimebundle_()["text/plain"])
@@ -62,36 +62,36 @@ class GuessResult:
 
     question: Question
     guess: str
-    seen: MeasuredAnswer
-    recorded: MeasuredAnswer | None = None
+    answer: MeasuredAnswer
+    sample_answer: MeasuredAnswer | None = None
 
     @property
     def heading(self) -> str:
         """The guess and the answer in one line, such as `You guessed 2 s. The result was 170 ms.`"""
         guess = self.guess if self.question.choices or (number := _parse_number(self.guess)) is None else number
         guessed = f"You guessed {self._format_value(guess)}. " if self.guess else ""
-        if self.seen.value is None:
+        if self.answer.value is None:
             return f"{guessed}This run is inconclusive."
-        actual = self._format_value(self.seen.value)
+        actual = self._format_value(self.answer.value)
         if not self.guess:
             return f"The answer: {actual}."
         if self.question.choices:
-            return f"{guessed}{'Right.' if guess == self.seen.value else f'The answer is {actual}.'}"
+            return f"{guessed}{'Right.' if guess == self.answer.value else f'The answer is {actual}.'}"
         return f"{guessed}The result was {actual}.{' Close!' * self.is_good_guess}"
 
     @property
     def is_good_guess(self) -> bool:
         """Whether the guess was the right choice, or near the number."""
-        value = self.seen.value
+        value = self.answer.value
         if value is None or isinstance(value, str):
             return self.guess == value
         if (number := _parse_number(self.guess)) is None:
             return False
-        same = self.question.same
+        neutral_value = self.question.neutral_value
         if (
-            same is not None
-            and abs(value - same) > _MIN_CLEAR_DIFFERENCE * same
-            and (number - same) * (value - same) <= 0
+            neutral_value is not None
+            and abs(value - neutral_value) > _MIN_CLEAR_DIFFERENCE * neutral_value
+            and (number - neutral_value) * (value - neutral_value) <= 0
         ):
             return False
         return abs(number - value) <= _CLOSE_GUESS_TOLERANCE * abs(value)
@@ -109,16 +109,16 @@ class GuessResult:
         return f"{figure} {self.question.unit}".strip()
 
     def _describe_sample_answer(self) -> str:
-        if self.recorded is None or self.recorded.value is None:
+        if self.sample_answer is None or self.sample_answer.value is None:
             return ""
-        return f"The recorded run: {self._format_value(self.recorded.value)}. {self.recorded.says}"
+        return f"The recorded run: {self._format_value(self.sample_answer.value)}. {self.sample_answer.says}"
 
     def render_unstyled_html(self) -> Markup:
         """Return a list item that needs no style sheet."""
         lines = [
-            render_inline_code(self.question.asks),
+            render_inline_code(self.question.text),
             tag("strong", render_inline_code(self.heading)),
-            render_inline_code(self.seen.says),
+            render_inline_code(self.answer.says),
         ]
         lines += (
             [tag("em", render_inline_code(self._describe_sample_answer()))] if self._describe_sample_answer() else []
@@ -126,14 +126,14 @@ class GuessResult:
         return tag("li", [tag("div", line) for line in lines], style="margin-bottom:1em")
 
     def html(self) -> Markup:
-        tone = "grey" if self.seen.value is None else "green" if self.is_good_guess else "blue"
-        recorded = self._describe_sample_answer()
+        tone = "grey" if self.answer.value is None else "green" if self.is_good_guess else "blue"
+        sample_answer = self._describe_sample_answer()
         return tag(
             f"li.{tone}",
-            tag("p.asks", render_inline_code(self.question.asks)),
+            tag("p.asks", render_inline_code(self.question.text)),
             tag("p.was", render_inline_code(self.heading)),
-            tag("p", render_inline_code(self.seen.says)),
-            tag("p.recorded", render_inline_code(recorded)) if recorded else "",
+            tag("p", render_inline_code(self.answer.says)),
+            tag("p.recorded", render_inline_code(sample_answer)) if sample_answer else "",
         )
 
 
@@ -141,20 +141,20 @@ class GuessResult:
 class GuessResults(Chart):
     """The numbered list of questions with their guesses and answers."""
 
-    replies: Sequence[GuessResult]
+    results: Sequence[GuessResult]
 
     @property
     def title(self) -> str:
-        lines = (f"{each.question.asks} {each.heading} {each.seen.says}" for each in self.replies)
+        lines = (f"{result.question.text} {result.heading} {result.answer.says}" for result in self.results)
         return "\n".join(f"{number}. {line}" for number, line in enumerate(lines, start=1))
 
     def html(self) -> Markup:
-        return tag("ol.replies", [each.html() for each in self.replies])
+        return tag("ol.replies", [result.html() for result in self.results])
 
     def output(self) -> CellOutput:
         return CellOutput(
             {
-                "text/html": str(tag("ol", [each.render_unstyled_html() for each in self.replies])),
+                "text/html": str(tag("ol", [result.render_unstyled_html() for result in self.results])),
                 "text/plain": self.title,
             }
         )

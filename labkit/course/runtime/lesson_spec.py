@@ -29,14 +29,14 @@ class MeasuredAnswer:
 class Question:
     """A question whose answer the student guesses before the run: a number in `unit`, or one of `choices`."""
 
-    asks: str
+    text: str
     find: Callable[..., MeasuredAnswer]
     """Computes the answer from the run or, in a lesson without an experiment, from the notebook's arguments."""
     unit: str = ""
     choices: tuple[str, ...] = ()
     parameter: str = ""
     """A run parameter whose value is used as the guess if the student has not typed one."""
-    same: float | None = None
+    neutral_value: float | None = None
     """The value that means "no difference", such as 1 for a ratio.
 
     If the result clearly differs from this value, a guess counts as close only if it differs in the same direction.
@@ -50,7 +50,7 @@ class Lesson:
     experiment: str
     """Empty if the lesson runs no experiment."""
     shown: Mapping[str, str]
-    """The parameters listed first in the notebook, each with its comment; "" uses the parameter's own description."""
+    """The parameters that the notebook lists first, with their comments. An empty comment uses the parameter's help."""
     questions: tuple[Question, ...]
     quick_s: int
     """The approximate duration of the lesson's short version on 2 cores, in seconds."""

@@ -30,7 +30,7 @@ from labkit.experiments.server_parameters import ServerParameters
 from labkit.results.store import Run, RunStore, read_run
 
 _RECORDED_RUN_NOTICE = "This lesson reads a recorded run, which has its own parameters."
-# These tags mark the warnings that are caused by the machine and not by the experiment.
+# The tags of warnings about noise on the machine, as opposed to warnings about the experiment.
 _NOISE_TAGS = ("shared CPU", "noisy", "CPU quota")
 _NOT_MEASURED = MeasuredAnswer(None, "The run did not measure this quantity with these parameters.")
 _GUESSES: dict[str, dict[int, str]] = {}
@@ -90,15 +90,15 @@ def _execute_section(
     before: Sequence[NotebookCell], section: Sequence[NotebookCell], executor: CellExecutor
 ) -> list[dict[str, Any]]:
     """Execute a section and return its outputs, including any error: a widget would only write it to a log."""
-    shown: list[dict[str, Any]] = []
+    outputs: list[dict[str, Any]] = []
     try:
         for cell in before:
             executor.execute(cell)
-        shown += iter_cell_outputs(section, executor)
+        outputs += iter_cell_outputs(section, executor)
     except Exception as error:
         message = {"output_type": "stream", "name": "stderr", "text": f"{error}\n"}
-        shown.append(message if isinstance(error, LabkitError) or not executor.failed else executor.failed)
-    return shown
+        outputs.append(message if isinstance(error, LabkitError) or not executor.failed else executor.failed)
+    return outputs
 
 
 def _split_sections(cells: Sequence[NotebookCell]) -> dict[str, list[NotebookCell]]:
@@ -148,14 +148,14 @@ class LessonSession:
 
     @property
     def live(self) -> bool:
-        """Whether the notebook is interactive and may start servers. False in a batch and for a recorded run."""
+        """Whether the notebook is interactive and may start servers. False under papermill and with `run_id`."""
         return progress.is_interactive_notebook() and not getattr(self.p, "run_id", "")
 
-    def show(self, *things: object) -> None:
+    def show(self, *objects: object) -> None:
         """Display objects from within an `if` or a loop, where a cell displays nothing by itself."""
         from IPython.display import display
 
-        display(*things)
+        display(*objects)
 
     def guess(self) -> object:
         """Show the three questions, with input fields for guesses if the notebook is interactive."""
@@ -181,37 +181,37 @@ class LessonSession:
         return run
 
     def picture(self, *subject: Any) -> object:
-        """Show the run's chart. In an interactive notebook, the sample's chart follows an inconclusive run."""
+        """Show the run's chart. If the run is inconclusive, an interactive notebook adds the sample run's chart."""
         if not self._lesson.experiment:
             assert self._lesson.picture is not None
             return self._lesson.picture(*subject)
         (run,) = subject
-        self._run, self._note, carried = run, "", run._repr_mimebundle_()
-        if "text/html" not in carried:  # the run has no summary
+        self._run, self._note, mime_bundle = run, "", run._repr_mimebundle_()
+        if "text/html" not in mime_bundle:  # the run has no summary
             return run
-        finding = self._find_answer(self._lesson.questions[0], run)
-        if finding.value is None and (sample := self._choose_sample_run(run)):
+        answer = self._find_answer(self._lesson.questions[0], run)
+        if answer.value is None and (sample := self._choose_sample_run(run)):
             change = f'set `run_id = "{sample.id.rpartition("-")[2]}"` in the parameters'
             self._note = f"These sections show your inconclusive run. To see the recorded run instead, {change}."
             short = self.live and self._namespace.get("quick") is not False
-            recorded = _SampleRunChart(sample, self._build_chart(sample), finding.says, is_short=short)
-            return RunDisplay(run, self._build_chart(run), carried, recorded)
-        return RunDisplay(run, self._build_chart(run), carried)
+            sample_chart = _SampleRunChart(sample, self._build_chart(sample), answer.says, is_short=short)
+            return RunDisplay(run, self._build_chart(run), mime_bundle, sample_chart)
+        return RunDisplay(run, self._build_chart(run), mime_bundle)
 
     def answers(self, *subject: Any) -> object:
         """Show the run's answer to each question beside the guess. A later guess updates the display."""
-        findings = []
+        answers = []
         for question in self._lesson.questions:
-            finding = self._find_answer(question, *subject)
-            sample = self._choose_sample_run(subject[0]) if finding.value is None and self._lesson.experiment else None
-            findings.append((finding, self._find_answer(question, sample) if sample else None))
+            answer = self._find_answer(question, *subject)
+            sample = self._choose_sample_run(subject[0]) if answer.value is None and self._lesson.experiment else None
+            answers.append((answer, self._find_answer(question, sample) if sample else None))
         if not progress.is_interactive_notebook():
-            return self._build_guess_results(findings)
+            return self._build_guess_results(answers)
         from IPython.display import display
 
         self._displayed_answers = (
-            display(self._build_guess_results(findings).output().data, raw=True, display_id=True),
-            findings,
+            display(self._build_guess_results(answers).output().data, raw=True, display_id=True),
+            answers,
         )
         return None
 
@@ -233,8 +233,8 @@ class LessonSession:
         if progress.is_interactive_notebook():
             self.show(build_sections_widget(cells, variables, self._note))
             return
-        for each in iter_cell_outputs(cells, CellExecutor(variables=variables, as_images=True)):
-            display(each["data"], metadata=each["metadata"], raw=True)
+        for output in iter_cell_outputs(cells, CellExecutor(variables=variables, as_images=True)):
+            display(output["data"], metadata=output["metadata"], raw=True)
 
     def _build_chart(self, run: Run) -> Chart | None:
         if self._lesson.picture is not None and not run.answer.problems:
@@ -263,15 +263,13 @@ class LessonSession:
         names = [name for name in store.ids(self._lesson.experiment) if self._lesson.sample in name]
         return read_run(store.root / names[-1]) if names else None
 
-    def _build_guess_results(
-        self, findings: list[tuple[MeasuredAnswer, MeasuredAnswer | None]]
-    ) -> guesses.GuessResults:
-        replies = []
-        for number, (question, pair) in enumerate(zip(self._lesson.questions, findings, strict=True), start=1):
+    def _build_guess_results(self, answers: list[tuple[MeasuredAnswer, MeasuredAnswer | None]]) -> guesses.GuessResults:
+        results = []
+        for number, (question, pair) in enumerate(zip(self._lesson.questions, answers, strict=True), start=1):
             expected = getattr(self.p, question.parameter) if question.parameter else None
             guess = self._guesses.get(number, "").strip() or (str(expected) if expected else "")
-            replies.append(guesses.GuessResult(question, guess, *pair))
-        return guesses.GuessResults(replies)
+            results.append(guesses.GuessResult(question, guess, *pair))
+        return guesses.GuessResults(results)
 
     def _refresh_answers(self) -> None:
         """Update the displayed answers with the current guesses.
@@ -279,8 +277,8 @@ class LessonSession:
         A guess that is typed while cells are running reaches the kernel only after the answers have been displayed.
         """
         if self._displayed_answers is not None:
-            handle, findings = self._displayed_answers
-            handle.update(self._build_guess_results(findings).output().data, raw=True)
+            handle, answers = self._displayed_answers
+            handle.update(self._build_guess_results(answers).output().data, raw=True)
 
 
 def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParameters:
@@ -289,10 +287,10 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     An unedited line of that cell counts as a default, not as the user's choice. For example, setting `rate` overrides
     an unedited `vus`. Raises BadInput with all problems.
     """
-    kind = lesson.parameters
-    if (checked := kind.checked_before()) is not None:
+    parameter_class = lesson.parameters
+    if (checked := parameter_class.checked_before()) is not None:
         return checked
-    given = notebook_parameters.read_parameters(namespace, ["quick", *(row["name"] for row in kind.table())])
+    given = notebook_parameters.read_parameters(namespace, ["quick", *(row["name"] for row in parameter_class.table())])
     values = {name: value for name, value in given.values.items() if name not in given.stale}
     sensitive_parameters.reject_if_set(values, "a notebook's parameters")
     recorded = bool(values.get("run_id") or values.get("resume"))
@@ -304,9 +302,9 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     values = {name: value for name, value in values.items() if name not in unchanged}
     if values.get("quick") is None:
         values["quick"] = interactive and not given.is_earlier_copy
-    requested = quick_preset.apply_preset(kind, values, lesson.short_values())
+    requested = quick_preset.apply_preset(parameter_class, values, lesson.short_values())
     defaults = {**lesson.defaults, **(lesson.in_person if interactive else {})}
-    validated = kind.model_validate(
+    validated = parameter_class.model_validate(
         defaults | {name: value for name, value in requested.items() if value is not None or name not in defaults},
         context=given.injected,
     )
@@ -333,32 +331,32 @@ def _describe_short_or_full_version(
 class _SampleRunChart:
     """A sample run and its chart, shown after an inconclusive run.
 
-    `why` explains why the student's run is inconclusive, and `is_short` whether it was the short version.
+    `reason` explains why the student's run is inconclusive. `is_short` is true if that run was the short version.
     """
 
     run: Run
     chart: Chart | None
-    why: str
+    reason: str
     is_short: bool
 
 
 @dataclass(frozen=True)
 class RunDisplay:
-    """A run's summary and chart. `carried` is the run's MIME bundle, by which reports and `collect` identify it."""
+    """A run's summary and chart. `mime_bundle` lets reports and `collect` identify the run in a notebook's output."""
 
     run: Run
     chart: Chart | None
-    carried: Mapping[str, Any]
-    recorded: _SampleRunChart | None = None
+    mime_bundle: Mapping[str, Any]
+    sample: _SampleRunChart | None = None
 
     def outputs(self) -> list[CellOutput]:
         """Return the text and images that a notebook shows."""
-        own = [*(self.chart.outputs() if self.chart else ()), html_output(tag("em", f"run {self.run.id}"))]
-        if self.recorded is None:
-            first, rest = build_summary_output(self.run.answer), own
+        outputs = [*(self.chart.outputs() if self.chart else ()), html_output(tag("em", f"run {self.run.id}"))]
+        if self.sample is None:
+            first, rest = build_summary_output(self.run.answer), outputs
         else:
-            first, rest = self._explain_inconclusive(self.recorded), [*own, *_build_sample_run_outputs(self.recorded)]
-        return [CellOutput({**self.carried, **first.data}), *rest]
+            first, rest = self._explain_inconclusive(self.sample), [*outputs, *_build_sample_run_outputs(self.sample)]
+        return [CellOutput({**self.mime_bundle, **first.data}), *rest]
 
     def _ipython_display_(self) -> None:
         display_outputs(self.outputs())
@@ -374,20 +372,20 @@ class RunDisplay:
             self.chart.html() if self.chart else "",
             tag("small", f"run {self.run.id}"),
         )
-        return {**self.carried, "text/html": with_style_sheet(html)}
+        return {**self.mime_bundle, "text/html": with_style_sheet(html)}
 
-    def _explain_inconclusive(self, recorded: _SampleRunChart) -> CellOutput:
+    def _explain_inconclusive(self, sample: _SampleRunChart) -> CellOutput:
         """Explain why the run is inconclusive, and how to get a clearer result."""
         answer = self.run.answer
-        sentences = [recorded.why, *(f"{doubt.phrase}." for doubt in answer.doubts if doubt.tag in _NOISE_TAGS)]
+        sentences = [sample.reason, *(f"{doubt.phrase}." for doubt in answer.doubts if doubt.tag in _NOISE_TAGS)]
         sentences += ["Close other programs and run it again."] * bool(was_disturbed(self.run))
-        sentences += ["Set `quick = False` for a longer run."] * (recorded.is_short and not answer.problems)
+        sentences += ["Set `quick = False` for a longer run."] * (sample.is_short and not answer.problems)
         heading = tag("strong", "Your run is inconclusive.") + " A recorded run is shown after it."
         return html_output(heading, render_inline_code(" ".join(sentences)))
 
 
-def _build_sample_run_outputs(recorded: _SampleRunChart) -> list[CellOutput]:
-    answer = recorded.run.answer
+def _build_sample_run_outputs(sample: _SampleRunChart) -> list[CellOutput]:
+    answer = sample.run.answer
     setup = f" ({answer.setup})" if answer.setup else ""
     heading = html_output(tag("strong", f"Recorded{setup}: ") + add_no_break_spaces(answer.heading))
-    return [heading, *(recorded.chart.outputs() if recorded.chart else ())]
+    return [heading, *(sample.chart.outputs() if sample.chart else ())]

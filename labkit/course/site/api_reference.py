@@ -24,18 +24,18 @@ _SECTIONS = {
 
 def render_pages() -> dict[str, str]:
     """Return one MyST Markdown page per section, by file name. Sphinx reads the docstrings during the build."""
-    parts: dict[str, list[str]] = {kind: [] for kind in _SECTIONS}
-    error_names = [name for name, kind in vars(errors).items() if isinstance(kind, type) and hasattr(labkit, name)]
+    parts: dict[str, list[str]] = {section: [] for section in _SECTIONS}
+    error_names = [name for name, value in vars(errors).items() if isinstance(value, type) and hasattr(labkit, name)]
     for name in sorted({*dir(labkit), *error_names}, key=str.lower):
-        kind, text = _render_reference_entry(name, getattr(labkit, name))
-        parts[kind].append(text)
+        section, text = _render_reference_entry(name, getattr(labkit, name))
+        parts[section].append(text)
     for name, experiment in EXPERIMENTS.items():
         parts["Parameters of experiments"].append(
             f"## {name}\n\n{experiment.question}\n\n{_render_parameter_table(experiment.parameters)}"
         )
     return {
-        f"{kind.split()[0].lower()}.md": f"# {kind}\n\n{_SECTIONS[kind]}\n\n" + "\n\n".join(texts)
-        for kind, texts in parts.items()
+        f"{section.split()[0].lower()}.md": f"# {section}\n\n{_SECTIONS[section]}\n\n" + "\n\n".join(texts)
+        for section, texts in parts.items()
     }
 
 

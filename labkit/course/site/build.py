@@ -70,23 +70,22 @@ def build_site(
         raise BadInput(f"{output} contains something other than a site: specify a new folder", subject="command")
     runs = [entry for entry in collected if isinstance(entry, CollectedRun)]
     samples = [entry.run for entry in runs if entry.machine == SAMPLES_MACHINE]
-    course = {each: lessons.choose_sample_runs(each, samples) for each in list_lesson_notebooks()} | {
-        lab: {} for lab in list_lab_notebooks()
-    }
+    course = {lesson: lessons.choose_sample_runs(lesson, samples) for lesson in list_lesson_notebooks()}
+    course |= {lab: {} for lab in list_lab_notebooks()}
     output.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{output.name}-", dir=output.parent) as folder:
         source, extra, new_site, old = (Path(folder) / name for name in ("source", "extra", "site", "old"))
         source.mkdir()
         extra.mkdir()
         outputs = notebook_cache.execute_notebooks(
-            [*map(_make_report_job, runs), *(notebook_cache.make_job(*each) for each in course.items() if each[1])]
+            [*map(_make_report_job, runs), *(notebook_cache.make_job(*item) for item in course.items() if item[1])]
         )
         cards = _write_reports(runs, outputs, extra / "runs")
         cards += [gallery.build_unreadable_run_card(entry) for entry in collected if isinstance(entry, UnreadableRun)]
-        problems = [f"{each.machine}, {each.id}: {each.heading}" for each in cards if not each.page]
+        problems = [f"{card.machine}, {card.id}: {card.heading}" for card in cards if not card.page]
         pages = doc_pages.copy_pages(source)
         doc_pages.link_reports(
-            source, {each.id: each.page for each in cards if each.machine == SAMPLES_MACHINE and each.page}
+            source, {card.id: card.page for card in cards if card.machine == SAMPLES_MACHINE and card.page}
         )
         problems += _write_lessons(source, course, outputs)
         _write_index(source, pages)
@@ -99,10 +98,10 @@ def build_site(
             "html_static_path": [str(_HERE / "static"), str(charts)],
         }
         with _preserve_pydantic_annotations():
-            trees = Path(folder) / "doctrees"
-            Sphinx(source, None, new_site, trees, "html", settings, status=None, warning=warnings).build()
+            doctrees = Path(folder) / "doctrees"
+            Sphinx(source, None, new_site, doctrees, "html", settings, status=None, warning=warnings).build()
         new_site.chmod(0o755)
-        _swap(new_site, output, old)
+        _replace_site(new_site, output, old)
     sphinx_lines = _ANSI_COLOURS.sub("", warnings.getvalue()).replace(folder, "").splitlines()
     return output / "index.html", [*problems, *(line for line in sphinx_lines if line.strip())]
 
@@ -120,7 +119,7 @@ def _preserve_pydantic_annotations() -> Iterator[None]:
         BaseModel.__annotations__ = before
 
 
-def _swap(new_site: Path, output: Path, old: Path) -> None:
+def _replace_site(new_site: Path, output: Path, old: Path) -> None:
     """Move the new site to `output` and the previous one to `old`. If interrupted, restore the previous site."""
     busy = LabkitError(f"{output} is being replaced by another process")
     with files.hold_lock(paths.data_folder() / "site" / "swap.lock", lambda _: busy, _SWAP_LOCK_TIMEOUT_S):

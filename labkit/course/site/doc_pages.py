@@ -37,7 +37,7 @@ def copy_pages(source: Path) -> list[str]:
         if original.suffix in (".md", ".ipynb"):
             pages.append(name)
             links = _LINK.findall(original.read_text(encoding="utf-8"))
-            linked = [each for link in links if "://" not in link and (each := _resolve_link(original, link))]
+            linked = [target for link in links if "://" not in link and (target := _resolve_link(original, link))]
             # Follow links depth-first outside docs/: the README links to the first lesson, which lists the others in
             # course order.
             pending = [*pending, *linked] if original.parent.name == "docs" else [*linked, *pending]
@@ -63,7 +63,7 @@ def link_reports(source: Path, reports: Mapping[str, str]) -> None:
 
 def wrap_in_raw_html_block(content: str) -> str:
     """Wrap HTML in a MyST raw block whose fence is longer than any run of backticks in the HTML."""
-    fence = "`" * max([3, *(len(each) + 1 for each in re.findall("`+", content))])
+    fence = "`" * max([3, *(len(backticks) + 1 for backticks in re.findall("`+", content))])
     return f"\n{fence}{{raw}} html\n{content.strip()}\n{fence}\n"
 
 

@@ -113,15 +113,15 @@ def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: st
 
 def build_unreadable_run_card(entry: UnreadableRun) -> RunCard:
     """Return the card for an unreadable run or folder, with its name and the reason."""
-    where = entry.path
+    path = entry.path
     return RunCard(
-        id=escape_controls(f"{where.parent.name}/{where.name}", keep=""),
-        experiment=where.parent.name if where.parent.name in catalogue.EXPERIMENTS else _UNKNOWN_EXPERIMENT,
+        id=escape_controls(f"{path.parent.name}/{path.name}", keep=""),
+        experiment=path.parent.name if path.parent.name in catalogue.EXPERIMENTS else _UNKNOWN_EXPERIMENT,
         machine=entry.machine,
         host=_UNKNOWN_HOST,
         when="",
         state="unreadable",
-        heading=escape_controls(f"cannot be read: {entry.reason.replace(f'{where}/', '')}"),
+        heading=escape_controls(f"cannot be read: {entry.reason.replace(f'{path}/', '')}"),
     )
 
 
@@ -136,17 +136,17 @@ def _extract_headline_metrics(rows: list[dict[str, Any]]) -> list[dict[str, Any]
 
 def write_page(page: Path, cards: list[RunCard], own: str) -> None:
     """Write the gallery as MyST Markdown. `own` is the machine whose runs are highlighted initially."""
-    cards = sorted(cards, key=lambda each: each.when, reverse=True)
+    cards = sorted(cards, key=lambda card: card.when, reverse=True)
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent / "templates"), autoescape=True, trim_blocks=True
     )
     environment.filters |= {"raw_html": doc_pages.wrap_in_raw_html_block, "with_code": render_inline_code}
     # Keep the JSON ASCII, because MyST treats several other characters as line breaks. Escape `<`, which could close
     # the script element.
-    plain = [{name: value for name, value in vars(each).items() if name != "picture"} for each in cards]
+    plain = [{name: value for name, value in vars(card).items() if name != "picture"} for card in cards]
     data = json.dumps(json.loads(to_json(plain, inf_nan_mode="strings")), separators=(",", ":"))
     names = {
-        name: list(dict.fromkeys(sorted(getattr(each, name) for each in cards)))
+        name: list(dict.fromkeys(sorted(getattr(card, name) for card in cards)))
         for name in ("experiment", "machine", "host")
     }
     text = environment.get_template("gallery.html.j2").render(

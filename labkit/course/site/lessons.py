@@ -110,5 +110,5 @@ def _get_markdown_exporter() -> Any:
         "with_sentences": html_embedding.mark_sentence_cells,
     }
     inline = Config({"ExtractOutputPreprocessor": {"enabled": False}})  # embed figures instead of writing files
-    where = {"template_name": _TEMPLATE.name, "extra_template_basedirs": [str(_TEMPLATE.parent)]}
-    return MarkdownExporter(config=inline, filters=filters, **where)  # type: ignore[no-untyped-call]
+    template_options = {"template_name": _TEMPLATE.name, "extra_template_basedirs": [str(_TEMPLATE.parent)]}
+    return MarkdownExporter(config=inline, filters=filters, **template_options)  # type: ignore[no-untyped-call]

@@ -92,7 +92,7 @@ def _require_known_experiment(run: Run) -> Run:
 
 
 def _deduplicate_runs(entries: Sequence[CollectedRun | UnreadableRun]) -> list[CollectedRun | UnreadableRun]:
-    """Remove runs that were named twice or copied: `scp -r` turns the `latest` symlink into a second copy."""
+    """Remove duplicate runs. A run may be named twice, and `scp -r` turns the `latest` symlink into a second copy."""
     directories = {entry.path: entry for entry in entries}
     runs: dict[object, CollectedRun | UnreadableRun] = {}
     for path, entry in directories.items():
@@ -117,26 +117,26 @@ def _find_runs(folder: Path) -> list[CollectedRun | UnreadableRun]:
     for name, folders, names in os.walk(
         folder, onerror=lambda error: add_unreadable(Path(error.filename), error.strerror)
     ):
-        here = Path(name)
+        directory = Path(name)
         if RECORD in names:
-            entries.append(_try_read_run(here, _infer_machine_name(folder, here.parent)))
+            entries.append(_try_read_run(directory, _infer_machine_name(folder, directory.parent)))
             folders.clear()
-        for link in (here / each for each in folders if (here / each).is_symlink()):
+        for link in (directory / child for child in folders if (directory / child).is_symlink()):
             if not (target := link.resolve()).is_relative_to(folder):
                 add_unreadable(link, f"this path is a link, and links are not followed; specify {target} as well")
-    return sorted(entries, key=lambda each: each.path.name)
+    return sorted(entries, key=lambda entry: entry.path.name)
 
 
-def _infer_machine_name(named: Path, runs_folder: Path) -> str:
+def _infer_machine_name(root: Path, runs_folder: Path) -> str:
     """Return the machine name for the runs in `runs_folder`.
 
-    Use the first folder name below `named` that is not in `_STANDARD_FOLDERS`: `class/ann/data/runs` gives `ann` if the
-    user named `class`. If there is none, use the nearest such name at or above `named`.
+    Use the first folder name below `root` that is not in `_STANDARD_FOLDERS`: `class/ann/data/runs` gives `ann` if the
+    user named `class`. If there is none, use the nearest such name at or above `root`.
     """
-    for ours, machine in ((paths.sample_runs_folder(), SAMPLES_MACHINE), (paths.runs_folder(), LOCAL_MACHINE)):
-        if runs_folder.is_relative_to(ours.resolve()):
+    for known_folder, machine in ((paths.sample_runs_folder(), SAMPLES_MACHINE), (paths.runs_folder(), LOCAL_MACHINE)):
+        if runs_folder.is_relative_to(known_folder.resolve()):
             return machine
-    candidates = [*runs_folder.relative_to(named).parts, *(above.name for above in (named, *named.parents))]
+    candidates = [*runs_folder.relative_to(root).parts, *(above.name for above in (root, *root.parents))]
     return escape_controls(
-        next((name for name in candidates if name and name not in _STANDARD_FOLDERS), named.name), keep=""
+        next((name for name in candidates if name and name not in _STANDARD_FOLDERS), root.name), keep=""
     )

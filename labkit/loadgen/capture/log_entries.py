@@ -48,7 +48,7 @@ _SESSION_ID: Final = re.compile(
     r'\[(\d+)-\d+\]|\b(?:pid|proc|process|p) ?[=:] ?"?(\d+)|\b([0-9a-f]{8}\.[0-9a-f]+)\b|\s\((\d+)\)'
     r"|:\d\d(?:\.\d+)? [A-Z]{2,5} (\d+) "
 )
-"""The other usual ways to write %p or %c in log_line_prefix."""
+"""Matches common forms of %p or %c in log_line_prefix, other than the plain `[%p]`."""
 _SYSLOG_CONTINUATION: Final = re.compile(r"\[\d+\]: \[\d+-(?!1\])\d+\] ")
 """Matches a continuation chunk after a syslog header that was not recognised."""
 
@@ -142,7 +142,8 @@ def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[L
         elif label:
             severity, prefix, lines = label[1], item[: min(label.start(), 1000)], [item[label.end() :]]
             database = _extract_database(prefix)
-            # A field directly follows its message, unless a collector has stored it as a separate record.
+            # A field such as DETAIL belongs to the preceding message's session, unless its prefix has its own PID.
+            # That matters if a collector has stored the field as a separate record.
             if severity not in MESSAGE_FIELD_LABELS or _PLAIN_PID.search(prefix):
                 session = _extract_session(prefix, origin)
             has_two_spaces |= label[2] == "  "

@@ -59,9 +59,9 @@ class LogReader:
 
     counts: StatementAggregator
     encoding: str = ""
-    quickest_ms: float = math.inf
-    untimed: int = 0
-    guessed: dict[str, str] = field(default_factory=dict)
+    fastest_ms: float = math.inf
+    untimed_calls: int = 0
+    guessed_encodings: dict[str, str] = field(default_factory=dict)
     """The encodings that were guessed, by file name."""
     tally: Counter[str] = field(default_factory=Counter)
     """The number of entries of each kind."""
@@ -78,24 +78,24 @@ class LogReader:
         except sqlite3.Error as error:
             raise BadInput(f"{file} cannot be sorted in a temporary file: {error}; set TMPDIR") from error
         if text.guessed_encoding:
-            self.guessed[file.name] = text.guessed_encoding
+            self.guessed_encodings[file.name] = text.guessed_encoding
         return self.tally[STATEMENTS] - before
 
     @property
     def notes(self) -> list[str]:
         notes = [
             f"Warning: {name} is not in UTF-8, and {encoding} was guessed. If values look wrong, use --encoding."
-            for name, encoding in self.guessed.items()
+            for name, encoding in self.guessed_encodings.items()
         ]
-        if 0 < self.untimed < self.tally[STATEMENTS] or (self.untimed and self.tally[UNMATCHED]):
+        if 0 < self.untimed_calls < self.tally[STATEMENTS] or (self.untimed_calls and self.tally[UNMATCHED]):
             notes.append(
-                f"{format_quantity(self.untimed, 'statement has', 'statements have')} "
+                f"{format_quantity(self.untimed_calls, 'statement has', 'statements have')} "
                 "no duration, so the shares of time are "
                 "incomplete. Set log_min_duration_statement = 0, and put [%p] in log_line_prefix."
             )
-        if 0.5 <= self.quickest_ms < math.inf:
+        if 0.5 <= self.fastest_ms < math.inf:
             notes.append(
-                f"The fastest call in the log took {self.quickest_ms:g} ms. If log_min_duration_statement was above "
+                f"The fastest call in the log took {self.fastest_ms:g} ms. If log_min_duration_statement was above "
                 "0, faster calls are missing, and the weights are those of slow calls."
             )
         return notes
@@ -109,9 +109,9 @@ class LogReader:
 
     def _count_call(self, call: LoggedCall) -> None:
         database = call.database
-        self.untimed += not (call.is_timed or call.time_ms)
-        if call.is_timed:  # only these calls are filtered by log_min_duration_statement
-            self.quickest_ms = min(self.quickest_ms, call.time_ms)
+        self.untimed_calls += not (call.is_timed or call.time_ms)
+        if call.is_timed:  # log_min_duration_statement filters only calls logged with their duration
+            self.fastest_ms = min(self.fastest_ms, call.time_ms)
         with contextlib.suppress(UnicodeError, LookupError):
             database = self._decode_entry_text(database)
         if not call.is_complete:  # A truncated DELETE may have lost its WHERE clause.
@@ -119,8 +119,8 @@ class LogReader:
         try:
             sql, detail = self._decode_entry_text(call.sql), self._decode_entry_text(call.detail)
         except (UnicodeError, LookupError):
-            why = f"not in {self.encoding or 'UTF-8'}; specify the encoding of the log, as in --encoding latin1"
-            return self.counts.add_unusable_calls(why, 1, call.time_ms, database)
+            reason = f"not in {self.encoding or 'UTF-8'}; specify the encoding of the log, as in --encoding latin1"
+            return self.counts.add_unusable_calls(reason, 1, call.time_ms, database)
         parameters = dict(_PARAMETER.findall(detail)) if detail[:11].lower() == "parameters:" else {}
         return self.counts.add_logged_query(sql, parameters, call.time_ms, database)
 
@@ -157,7 +157,7 @@ def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> I
     Yield a call when its session logs the next statement or the log ends. Count the entries by kind in `tally`.
     """
     sessions: OrderedDict[str, _SessionParseState] = OrderedDict()
-    running = 0  # The number of statements without a session id whose duration has not been logged yet.
+    awaiting_duration = 0  # The number of statements without a session id whose duration has not been logged yet.
     for entry in entries:
         session = sessions.setdefault(entry.session, _SessionParseState())
         sessions.move_to_end(entry.session)
@@ -172,7 +172,7 @@ def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> I
         if not match:
             tally[AUDIT if entry.message.startswith("AUDIT: ") else OTHER] += 1
             if entry.severity in ("ERROR", "FATAL"):  # a statement that fails logs no duration
-                session.awaits_duration, running = False, max(0, running - (not entry.session))
+                session.awaits_duration, awaiting_duration = False, max(0, awaiting_duration - (not entry.session))
             elif entry.session and (connected := _CONNECTED.match(entry.message)):
                 session.database = connected[1]
             continue
@@ -184,8 +184,8 @@ def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> I
             database, is_timed = entry.database or session.database, bool(match["ms"])
             session.call = LoggedCall(sql, entry.detail, database, time_ms, is_timed, entry.is_complete)
             session.awaits_detail = True
-            session.awaits_duration = not is_timed and bool(entry.session or not running)
-            running += not is_timed and not entry.session
+            session.awaits_duration = not is_timed and bool(entry.session or not awaiting_duration)
+            awaiting_duration += not is_timed and not entry.session
         elif kind:
             continues = kind == "execute fetch from" and call and call.sql == sql
             tally[DURATIONS if continues and match["ms"] else _PROTOCOL_STEPS] += 1
@@ -197,7 +197,7 @@ def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> I
             tally[DURATIONS if call and session.awaits_duration else UNMATCHED] += 1
             if call and session.awaits_duration:
                 call.time_ms += time_ms
-            session.awaits_duration, running = False, max(0, running - (not entry.session))
+            session.awaits_duration, awaiting_duration = False, max(0, awaiting_duration - (not entry.session))
     yield from (session.call for session in sessions.values() if session.call)
 
 

@@ -84,20 +84,20 @@ def parse_json_line(line: str) -> JsonLogRecord | None:
 
 def parse_json_document(lines: Iterator[str]) -> Iterator[JsonLogRecord | None]:
     """Yield the records of an array or of a series of indented objects, and None for each damaged record."""
-    text, at = "", 0
+    text, offset = "", 0
     while True:
-        at = between.end() if (between := _SEPARATORS.match(text, at)) else at
+        offset = between.end() if (between := _SEPARATORS.match(text, offset)) else offset
         try:
-            record, at = _DECODER.raw_decode(text, at)
+            record, offset = _DECODER.raw_decode(text, offset)
         except (ValueError, RecursionError) as error:
             # No JSON token spans lines, so only an error on the last line can be due to the end of the buffer.
-            may_continue = text.find("\n", getattr(error, "pos", at)) < 0 and len(text) - at < MAX_LINE_CHARS
-            if may_continue and (more := _read_min_characters(lines, max(_BUFFER_CHARS, len(text) - at))):
-                text, at = text[at:] + more, 0
+            may_continue = text.find("\n", getattr(error, "pos", offset)) < 0 and len(text) - offset < MAX_LINE_CHARS
+            if may_continue and (more := _read_min_characters(lines, max(_BUFFER_CHARS, len(text) - offset))):
+                text, offset = text[offset:] + more, 0
                 continue
-            if at == len(text):
+            if offset == len(text):
                 return
-            record, at = None, following.end() if (following := _NEXT_RECORD.search(text, at)) else len(text)
+            record, offset = None, following.end() if (following := _NEXT_RECORD.search(text, offset)) else len(text)
         yield record if isinstance(record, dict) else None
 
 
@@ -185,13 +185,13 @@ def strip_log_envelopes(items: Iterator[LogItem], skipped: Counter[str]) -> Iter
     """Remove each wrapper, the outermost first. Count the records that hold no log text in `skipped`."""
     for _ in range(_MAX_WRAPPERS):
         head, items = peek_text_lines(items)
-        if (fragments := _strip_outermost_log_envelope(head, items, skipped)) is None:
+        if (fragments := _strip_outermost_wrapper(head, items, skipped)) is None:
             break
         items = reassemble_messages(fragments)
     return items
 
 
-def _strip_outermost_log_envelope(
+def _strip_outermost_wrapper(
     head: list[str], items: Iterator[LogItem], skipped: Counter[str]
 ) -> Iterator[LogFragment | JsonLogRecord] | None:
     if _JSON_DOCUMENT.match("".join(line[:100] for line in head)):
@@ -210,7 +210,7 @@ def _strip_outermost_log_envelope(
 
 
 def _parse_json_lines(items: Iterable[LogItem]) -> Iterator[JsonLogRecord | None]:
-    """Parse each line. Text between the records, such as the server's output before its logger ran, is kept."""
+    """Parse each line as JSON. Text between the records, such as the server's early start-up output, is kept."""
     source = ""
     for item in items:
         if isinstance(item, MessageOrigin):
@@ -301,7 +301,7 @@ def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[LogFragment | JsonLogRe
 
 def reassemble_messages(fragments: Iterable[LogFragment | JsonLogRecord]) -> Iterator[LogItem]:
     """Yield the origin and the lines of each message, in the order in which the messages began."""
-    waiting: OrderedDict[int, _PendingMessage] = OrderedDict()
+    pending: OrderedDict[int, _PendingMessage] = OrderedDict()
     keys: dict[int, tuple[MessageOrigin, str]] = {}
     latest: dict[tuple[MessageOrigin, str], _PendingMessage] = {}
     for number, fragment in enumerate(fragments):
@@ -312,17 +312,17 @@ def reassemble_messages(fragments: Iterable[LogFragment | JsonLogRecord]) -> Ite
         key, is_numbered = (origin, sequence), bool(sequence and chunk)
         message = latest.get(key)
         if message is None or (chunk in message.texts if is_numbered else _MESSAGE_START.match(text)):
-            message = latest[key] = waiting[number] = _PendingMessage(origin, is_chunked=bool(chunk))
+            message = latest[key] = pending[number] = _PendingMessage(origin, is_chunked=bool(chunk))
             keys[number] = key
         message.texts[chunk if is_numbered else len(message.texts) + 1] = text
         if not chunk and not text.startswith(("\t", "\n")) and not _LABEL.search(text):
             del latest[key]  # the output of other programs must not pile up in one message
-        if len(waiting) > _MAX_PENDING_MESSAGES:
-            oldest, message = waiting.popitem(last=False)
+        if len(pending) > _MAX_PENDING_MESSAGES:
+            oldest, message = pending.popitem(last=False)
             if latest.get(key := keys.pop(oldest)) is message:
                 del latest[key]
             yield from _join_chunks(message)
-    for message in waiting.values():
+    for message in pending.values():
         yield from _join_chunks(message)
 
 

@@ -69,14 +69,14 @@ class NormalizedStatementTotals:
     rows: int | None = None
     samples: list[tuple[str, ...]] = field(default_factory=list)
     sampled_from: int = 0
-    refused: str = ""
+    unusable_reason: str = ""
     """The reason why the statement cannot become a script, if that is already known."""
 
     @property
     def text(self) -> str:
         """The statement on one line, with $1, $2, … in place of its constants."""
-        holes = [f"${number}" for number in range(1, self.shape.count(PLACEHOLDER) + 1)]
-        return " ".join(fill_placeholders(self.shape, holes).split())
+        parameters = [f"${number}" for number in range(1, self.shape.count(PLACEHOLDER) + 1)]
+        return " ".join(fill_placeholders(self.shape, parameters).split())
 
 
 class StatementAggregator:
@@ -88,15 +88,15 @@ class StatementAggregator:
 
     def __iter__(self) -> Iterator[NormalizedStatementTotals]:
         """Iterate over the statements, most frequent first."""
-        return iter(sorted(self._statements.values(), key=lambda counted: (-counted.calls, counted.shape)))
+        return iter(sorted(self._statements.values(), key=lambda totals: (-totals.calls, totals.shape)))
 
-    def add_unusable_calls(self, why: str, calls: int = 1, time_ms: float = 0.0, database: str = "") -> None:
+    def add_unusable_calls(self, reason: str, calls: int = 1, time_ms: float = 0.0, database: str = "") -> None:
         """Count calls whose text is unusable, grouped by the reason."""
-        counted = self._statements.setdefault(
-            (database, PLACEHOLDER + why), NormalizedStatementTotals("", (), database, refused=why)
+        totals = self._statements.setdefault(
+            (database, PLACEHOLDER + reason), NormalizedStatementTotals("", (), database, unusable_reason=reason)
         )
-        counted.calls += calls
-        counted.time_ms += time_ms
+        totals.calls += calls
+        totals.time_ms += time_ms
 
     def add_logged_query(self, sql: str, parameters: Mapping[str, str], time_ms: float, database: str) -> None:
         """Count one logged query. If it contains several statements, its duration is split evenly among them."""
@@ -107,8 +107,8 @@ class StatementAggregator:
                 raise UnusableStatement(
                     "a string has \\', so its end depends on the session's standard_conforming_strings"
                 )
-        except UnusableStatement as why:
-            return self.add_unusable_calls(str(why), 1, time_ms, database)
+        except UnusableStatement as reason:
+            return self.add_unusable_calls(str(reason), 1, time_ms, database)
         for shape, tokens in statements:
             constants = tuple(parameters.get(token, token) for token in tokens) if parameters else tokens
             if parameters and _INTERVAL.search("".join(constants)):
@@ -116,48 +116,48 @@ class StatementAggregator:
             if is_complete := not any(map(is_parameter, constants)):
                 shape, constants = _collapse_in_lists(shape, constants)
             if (
-                counted := self._add_calls(shape, constants, "", 1, time_ms / len(statements), database)
+                totals := self._add_calls(shape, constants, "", 1, time_ms / len(statements), database)
             ) and is_complete:
-                self._add_sample(counted, constants)
+                self._add_sample(totals, constants)
         return None
 
     def add_statistics_row(self, sql: str, calls: int, time_ms: float, rows: int) -> None:
         """Count a row of pg_stat_statements. Rows that differ in a remaining constant (ORDER BY 2) stay separate."""
         try:
             statements = normalize_sql(sql)
-        except UnusableStatement as why:
-            return self.add_unusable_calls(str(why), calls, time_ms)
+        except UnusableStatement as reason:
+            return self.add_unusable_calls(str(reason), calls, time_ms)
         for shape, constants in statements[:1]:
-            if counted := self._add_calls(shape, constants, repr(constants), calls, time_ms, ""):
-                counted.rows = (counted.rows or 0) + rows
+            if totals := self._add_calls(shape, constants, repr(constants), calls, time_ms, ""):
+                totals.rows = (totals.rows or 0) + rows
         return None
 
     def _add_calls(
         self, shape: str, constants: tuple[str, ...], key_suffix: str, calls: int, time_ms: float, database: str
     ) -> NormalizedStatementTotals | None:
         key = database, " ".join(shape.split()) + key_suffix
-        if (counted := self._statements.get(key)) is None:
+        if (totals := self._statements.get(key)) is None:
             if len(self._statements) >= _MAX_SHAPES or self._stored_chars > _MAX_STORED_CHARS:
                 self.add_unusable_calls(
                     "first seen after the limit on distinct statements was reached", calls, time_ms, database
                 )
                 return None
-            counted = self._statements[key] = NormalizedStatementTotals(shape, constants, database)
+            totals = self._statements[key] = NormalizedStatementTotals(shape, constants, database)
             self._stored_chars += 2 * len(shape) + _estimate_stored_size(constants)
-        counted.calls += calls
-        counted.time_ms += time_ms
-        return counted
+        totals.calls += calls
+        totals.time_ms += time_ms
+        return totals
 
-    def _add_sample(self, counted: NormalizedStatementTotals, constants: tuple[str, ...]) -> None:
-        counted.sampled_from += 1
-        if len(counted.samples) < self._max_samples and (
-            self._stored_chars < _MAX_STORED_CHARS / 2 or not counted.samples
+    def _add_sample(self, totals: NormalizedStatementTotals, constants: tuple[str, ...]) -> None:
+        totals.sampled_from += 1
+        if len(totals.samples) < self._max_samples and (
+            self._stored_chars < _MAX_STORED_CHARS / 2 or not totals.samples
         ):
-            counted.samples.append(constants)
+            totals.samples.append(constants)
             self._stored_chars += _estimate_stored_size(constants)
-        elif (at := int(self._rng.random() * counted.sampled_from)) < len(counted.samples):
-            self._stored_chars += _estimate_stored_size(constants) - _estimate_stored_size(counted.samples[at])
-            counted.samples[at] = constants
+        elif (index := int(self._rng.random() * totals.sampled_from)) < len(totals.samples):
+            self._stored_chars += _estimate_stored_size(constants) - _estimate_stored_size(totals.samples[index])
+            totals.samples[index] = constants
 
 
 def _has_ambiguous_quote(shape: str, constants: tuple[str, ...]) -> bool:
@@ -177,10 +177,10 @@ def _cast_intervals(shape: str, constants: tuple[str, ...]) -> str:
     The log does not record parameter types. Without the cast, `now() - '3 days'` would parse '3 days' as a timestamp.
     """
     pieces = shape.split(PLACEHOLDER)
-    for at, constant in enumerate(constants):
-        is_bare = pieces[at].rstrip().endswith(("+", "-")) and not pieces[at + 1].lstrip().startswith("::")
+    for index, constant in enumerate(constants):
+        is_bare = pieces[index].rstrip().endswith(("+", "-")) and not pieces[index + 1].lstrip().startswith("::")
         if is_bare and _INTERVAL.fullmatch(constant):
-            pieces[at + 1] = f"::interval{pieces[at + 1]}"
+            pieces[index + 1] = f"::interval{pieces[index + 1]}"
     return PLACEHOLDER.join(pieces)
 
 
@@ -199,39 +199,40 @@ def normalize_sql(sql: str) -> list[tuple[str, tuple[str, ...]]]:
         raise UnusableStatement(f"longer than {_MAX_STATEMENT_CHARS:,} characters")
     sql = sql.replace(PLACEHOLDER, "")
     statements: list[tuple[str, tuple[str, ...]]] = []
-    pieces, constants, at = list[str](), list[str](), 0
-    while token := _TOKEN.search(sql, at):
-        before, kind, piece, at = sql[at : token.start()], token.lastgroup, token[0], token.end()
+    pieces, constants, offset = list[str](), list[str](), 0
+    while token := _TOKEN.search(sql, offset):
+        before, kind, piece, offset = sql[offset : token.start()], token.lastgroup, token[0], token.end()
         pieces.append(before)
         if kind == "number" and piece[0] == "-" and not before.rstrip().endswith((*"(,=<>+*/[",)):
             pieces.append("-")  # This minus is a subtraction, not the number's sign.
             piece = piece[1:]
         elif kind == "squashed":
             piece = token["parameter"] + SQUASHED_LIST_SUFFIX
-        elif kind == "dollars" and (end := sql.find(piece, at)) >= 0:
-            piece, at = quote_literal(sql[at:end]), end + len(piece)
+        elif kind == "dollars" and (end := sql.find(piece, offset)) >= 0:
+            piece, offset = quote_literal(sql[offset:end]), end + len(piece)
         elif kind in ("dollars", "open"):
             raise UnusableStatement("truncated within a quoted string")
-        elif kind == "text" and _STRING_CONTINUATION.match(sql, at):
+        elif kind == "text" and _STRING_CONTINUATION.match(sql, offset):
             raise UnusableStatement("a string literal is continued on another line")
         if kind == "end":
             if _CREATE_WITH_BODY.match("".join(pieces)):  # the rest is the body of a rule or function, and did not run
-                at = len(sql)
+                offset = len(sql)
                 break
             statements.append(("".join(pieces), tuple(constants)))
             pieces, constants = [], []
         elif kind == "block":
-            at = _find_end_of_comment(sql, token.start())
-            pieces.append(_VARIABLE.sub(": ", sql[token.start() : at]) if sql.startswith("+", token.end()) else " ")
+            offset = _find_end_of_comment(sql, token.start())
+            pieces.append(_VARIABLE.sub(": ", sql[token.start() : offset]) if sql.startswith("+", token.end()) else " ")
         elif kind == "name":
             is_safe = not _VARIABLE.search(piece)
             pieces.append(piece if is_safe else "U&" + piece.replace("\\", "\\\\").replace(":", "\\003A"))
         elif kind == "colons":
-            pieces.append(": " if piece == ":" and not sql.startswith("=", at) else piece)  # a[1:n] is not a variable
+            # Add a space, or pgbench would read the `:n` of `a[1:n]` as a variable.
+            pieces.append(": " if piece == ":" and not sql.startswith("=", offset) else piece)
         elif kind != "comment":
             pieces.append(PLACEHOLDER)
             constants.append(piece)
-    statements.append(("".join([*pieces, sql[at:]]), tuple(constants)))
+    statements.append(("".join([*pieces, sql[offset:]]), tuple(constants)))
     return [(shape.strip(), constants) for shape, constants in statements if shape.strip()]
 
 
@@ -246,12 +247,12 @@ def _find_end_of_comment(sql: str, begin: int) -> int:
 
 def _collapse_in_lists(shape: str, constants: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
     """Collapse each IN list into one constant, so that `IN (1, 2)` and `IN (1, 2, 3)` have the same shape."""
-    merged, taken, at = list[str](), 0, 0
+    merged, taken, offset = list[str](), 0, 0
     for match in _IN_LIST.finditer(shape) if len(constants) > 1 else ():
-        begin = taken + shape.count(PLACEHOLDER, at, match.start())
+        begin = taken + shape.count(PLACEHOLDER, offset, match.start())
         end = begin + match[0].count(PLACEHOLDER)
         merged += [*constants[taken:begin], ", ".join(map(escape_for_pgbench, constants[begin:end]))]
-        taken, at = end, match.end()
+        taken, offset = end, match.end()
     return (_IN_LIST.sub(r"\1", shape), (*merged, *constants[taken:])) if merged else (shape, constants)
 
 

@@ -71,7 +71,7 @@ class ColumnInfo:
     """A column as the catalogue describes it.
 
     `relation` is the table's OID. `category` is pg_type.typcategory: N for numbers, S for strings, A for arrays.
-    `longest` is the length limit in characters, if any. `refers` is true if the column is part of a foreign key.
+    `max_length` is the length limit in characters, if any.
     """
 
     relation: str
@@ -79,9 +79,9 @@ class ColumnInfo:
     name: str
     type: str
     category: str
-    longest: int | None
+    max_length: int | None
     is_unique: bool
-    refers: bool
+    is_foreign_key: bool
 
     def __str__(self) -> str:
         return f"{self.table}.{self.name}"
@@ -101,10 +101,10 @@ class RelationInfo:
 
 @dataclass(frozen=True)
 class StatementRow:
-    """A row of pg_stat_statements. If `sql` is unusable, `refused` gives the reason."""
+    """A row of pg_stat_statements. If `sql` is unusable, `unusable_reason` gives the reason."""
 
     sql: str
-    refused: str
+    unusable_reason: str
     calls: int
     time_ms: float
     rows: int
@@ -134,7 +134,7 @@ class ServerCatalogue:
             message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message
             raise ClusterError(" ".join(message.decode(errors="replace").split()), node=self.name)
         return [
-            tuple((result.get_value(row, at) or b"").decode(errors="surrogateescape") for at in range(result.nfields))
+            tuple((result.get_value(row, n) or b"").decode(errors="surrogateescape") for n in range(result.nfields))
             for row in range(result.ntuples)
         ]
 
@@ -151,14 +151,14 @@ class ServerCatalogue:
             raise BadInput(f"{self.name}: {error.reason}{hint}") from None
         statements: dict[str, StatementRow] = {}
         for key, sql, calls, time_ms, row_count in rows:
-            refused = ""
+            unusable_reason = ""
             if sql == _HIDDEN_QUERY_TEXT:
-                refused = "run by other users, and hidden from this one; GRANT pg_read_all_stats to see them"
+                unusable_reason = "run by other users, and hidden from this one; GRANT pg_read_all_stats to see them"
             elif not sql or INVALID_UTF8.search(sql):
-                refused = "the query text in pg_stat_statements is missing, or is not valid UTF-8"
+                unusable_reason = "the query text in pg_stat_statements is missing, or is not valid UTF-8"
             previous = statements.get(key, StatementRow("", "", 0, 0, 0))  # hidden rows have no queryid
             sums = previous.calls + int(calls), previous.time_ms + float(time_ms), previous.rows + int(row_count)
-            statements[key] = StatementRow(sql, refused, *sums)
+            statements[key] = StatementRow(sql, unusable_reason, *sums)
         return statements
 
     def fetch_dealloc_count(self) -> int:
@@ -180,9 +180,11 @@ class ServerCatalogue:
                 "several schemas have its table; capture as a user with the application's search_path"
             )
         columns = {}
-        for column, type_, category, modifier, is_unique, refers in self._query(_COLUMNS, oid):
-            longest = int(modifier) - 4 if category == "S" and int(modifier) > 4 else None
-            columns[column] = ColumnInfo(oid, name, column, type_, category, longest, is_unique == "t", refers == "t")
+        for column, type_, category, modifier, is_unique, is_foreign_key in self._query(_COLUMNS, oid):
+            max_length = int(modifier) - 4 if category == "S" and int(modifier) > 4 else None
+            columns[column] = ColumnInfo(
+                oid, name, column, type_, category, max_length, is_unique == "t", is_foreign_key == "t"
+            )
         definition = self._query(_VIEW_DEFINITION, oid)[0][0] if kind == "v" else ""
         return RelationInfo(in_schema, bool(schema) or is_visible == "t", persistence == "u", columns, definition)
 

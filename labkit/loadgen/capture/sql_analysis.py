@@ -214,16 +214,16 @@ class ColumnResolver:
         return self._resolve_compared_column("step", other) if isinstance(parent, exp.Add | exp.Sub) else None
 
     def _classify_in_row_constructor(
-        self, row: exp.Tuple, at: int
+        self, row: exp.Tuple, index: int
     ) -> tuple[ParameterUseKind, ColumnInfo | None] | None:
         parent = row.parent
         if isinstance(parent, exp.Values) and isinstance(parent.parent, exp.Insert):
-            return "stored", self._resolve_insert_target_column(parent.parent, at)
+            return "stored", self._resolve_insert_target_column(parent.parent, index)
         if isinstance(parent, exp.EQ | exp.In | exp.GT | exp.GTE | exp.LT | exp.LTE):
             names = parent.this.expressions if isinstance(parent.this, exp.Tuple) else []
             use: ParameterUseKind = "equal" if isinstance(parent, exp.EQ | exp.In) else "from"
             use = "stored" if isinstance(parent.parent, exp.Update) else use
-            return self._resolve_compared_column(use, names[at]) if at < len(names) else None
+            return self._resolve_compared_column(use, names[index]) if index < len(names) else None
         return None
 
     def _resolve_compared_column(
@@ -238,7 +238,7 @@ class ColumnResolver:
             return (use, column) if column and column.category == "S" else None
         return (use, self._resolve_column(other, 0)) if isinstance(other, exp.Column) else None
 
-    def _resolve_insert_target_column(self, insert: exp.Insert, at: int) -> ColumnInfo | None:
+    def _resolve_insert_target_column(self, insert: exp.Insert, index: int) -> ColumnInfo | None:
         target = insert.this
         table = target.this if isinstance(target, exp.Schema) else target
         if not isinstance(table, exp.Table) or not (relation := self._find_relation(table)):
@@ -246,7 +246,7 @@ class ColumnResolver:
         alias = table.args.get("alias")
         listed = target.expressions if isinstance(target, exp.Schema) else alias.columns if alias else []
         names = [*map(_normalize_identifier, listed)] or [*relation.columns]
-        return self._resolve_in_source(table, names[at], 0) if at < len(names) else None
+        return self._resolve_in_source(table, names[index], 0) if index < len(names) else None
 
     def _find_relation(self, table: exp.Table) -> RelationInfo | None:
         name = _normalize_identifier(table.this)

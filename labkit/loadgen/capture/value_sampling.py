@@ -49,7 +49,7 @@ _MAX_LIST_LENGTH: Final = 10
 _HISTOGRAM_BOUNDS: Final = 101  # ANALYZE's default: each bucket has about 1 % of the rows
 _INTEGER: Final = r"-?\d{1,18}"
 _DENSE_SHARE: Final = 0.8
-"""If a column has this share of the integers between its minimum and maximum, sample from that whole range."""
+"""If an integer column's values fill at least this share of their range, sample from the whole range."""
 _MAX_BY_INTEGER_TYPE: Final = {"smallint": 2**15 - 1, "integer": 2**31 - 1, "bigint": 2**62}
 _DEFAULT_BY_CATEGORY: Final = {"N": "1", "S": "'x'", "B": "false", "D": "now()", "A": "'{}'", "T": "'1 s'"}
 _DEFAULT_BY_TYPE: Final = {"json": "'{}'", "jsonb": "'{}'", "uuid": "gen_random_uuid()", "bytea": "''"}
@@ -90,32 +90,32 @@ def make_dummy_literal(value: str, number: int = 0) -> str:
     return f"'{format_dummy_value(value)}'"
 
 
-def redact_secrets(counted: NormalizedStatementTotals, catalogue: ServerCatalogue | None) -> NormalizedStatementTotals:
+def redact_secrets(totals: NormalizedStatementTotals, catalogue: ServerCatalogue | None) -> NormalizedStatementTotals:
     """Return the statement with its secrets replaced, or the same object if it has none. Raises UnusableStatement."""
-    if _PGCRYPTO_CALL.search(counted.shape):
+    if _PGCRYPTO_CALL.search(totals.shape):
         raise UnusableStatement("the statement passes a password or a key to pgcrypto")
-    calls = [counted.first, *counted.samples]
-    texts = {at for at in range(len(counted.first)) if any("'" in call[at] for call in calls)}
-    if not texts:
-        return counted
-    numbered = [f"${at + 1}" if at in texts else "1" for at in range(len(counted.first))]
+    calls = [totals.first, *totals.samples]
+    text_indexes = {index for index in range(len(totals.first)) if any("'" in call[index] for call in calls)}
+    if not text_indexes:
+        return totals
+    numbered = [f"${index + 1}" if index in text_indexes else "1" for index in range(len(totals.first))]
     tree = sql_analysis.parse_sql(
-        fill_placeholders(sql_analysis.rewrite_typed_literals(counted.shape, texts), numbered)
+        fill_placeholders(sql_analysis.rewrite_typed_literals(totals.shape, text_indexes), numbered)
     )
     if not tree:
-        if _SECRET_NAME.search(counted.shape):
+        if _SECRET_NAME.search(totals.shape):
             raise UnusableStatement("the statement may contain a password, and labkit cannot parse it")
-        return counted
+        return totals
     uses = sql_analysis.ColumnResolver(catalogue).classify_parameters(tree)
     secret = {number for number, use in uses.items() if use.column and is_secret_column(use.column.name)}
-    parameters = tree.find_all(exp.Parameter) if _SECRET_NAME.search(counted.shape) else ()
+    parameters = tree.find_all(exp.Parameter) if _SECRET_NAME.search(totals.shape) else ()
     secret |= {
         int(parameter.name)
         for parameter in parameters
         if parameter.name.isdecimal() and _touches_secret_column(parameter)
     }
     if not secret:
-        return counted
+        return totals
     # Distinct values stay distinct, because their column may be unique.
     numbers: dict[int, dict[str, int]] = {n: {} for n in secret}
 
@@ -125,7 +125,7 @@ def redact_secrets(counted: NormalizedStatementTotals, catalogue: ServerCatalogu
         return make_dummy_literal(constant.partition("'")[2][:-1], numbers[n].setdefault(constant, len(numbers[n])))
 
     first, *samples = (tuple(redact(n, constant) for n, constant in enumerate(call, 1)) for call in calls)
-    return dataclasses.replace(counted, first=first, samples=samples)
+    return dataclasses.replace(totals, first=first, samples=samples)
 
 
 def _touches_secret_column(node: exp.Expr) -> bool:
@@ -157,44 +157,45 @@ class ScriptBody:
     remarks: list[str] = field(default_factory=list)
 
 
-def parameterize_statement(counted: NormalizedStatementTotals) -> tuple[str, list[int]]:
+def parameterize_statement(totals: NormalizedStatementTotals) -> tuple[str, list[int]]:
     """Return the SQL with $1, $2, … for the constants that vary or are unknown, and the indexes of those constants."""
-    samples = counted.samples or [counted.first]
+    samples = totals.samples or [totals.first]
     positions = [
-        at
-        for at, constant in enumerate(samples[0])
-        if is_parameter(constant) or any(sample[at] != constant for sample in samples)
+        index
+        for index, constant in enumerate(samples[0])
+        if is_parameter(constant) or any(sample[index] != constant for sample in samples)
     ]
-    numbers = {at: f"${number}" for number, at in enumerate(positions, 1)}
-    shape = sql_analysis.rewrite_typed_literals(counted.shape, numbers)
-    return fill_placeholders(shape, [numbers.get(at, constant) for at, constant in enumerate(samples[0])]), positions
+    numbers = {index: f"${number}" for number, index in enumerate(positions, 1)}
+    shape = sql_analysis.rewrite_typed_literals(totals.shape, numbers)
+    constants = [numbers.get(index, constant) for index, constant in enumerate(samples[0])]
+    return fill_placeholders(shape, constants), positions
 
 
 class ScriptBodyBuilder:
     """Builds the script body for one captured statement. Raises UnusableStatement."""
 
-    def __init__(self, counted: NormalizedStatementTotals, catalogue: ServerCatalogue | None, max_values: int) -> None:
+    def __init__(self, totals: NormalizedStatementTotals, catalogue: ServerCatalogue | None, max_values: int) -> None:
         self._catalogue, self._max_values = catalogue, max_values
         self._body, self._names = ScriptBody(), Counter(AUTOMATIC_VARIABLES)
-        self._counted = counted if counted.samples else self._guess_hidden_constants(counted)
-        sql, self._positions = parameterize_statement(self._counted)
+        self._totals = totals if totals.samples else self._guess_hidden_constants(totals)
+        sql, self._positions = parameterize_statement(self._totals)
         self._tree = sql_analysis.parse_sql(sql)
         uses = ColumnResolver(catalogue).classify_parameters(self._tree) if self._tree else {}
-        self._uses = {at: uses[number] for number, at in enumerate(self._positions, 1) if number in uses}
+        self._uses = {index: uses[number] for number, index in enumerate(self._positions, 1) if number in uses}
         self._choices: list[list[str]] = []
-        self._shape = self._add_on_conflict(counted.shape)
+        self._shape = self._add_on_conflict(totals.shape)
 
     def build(self) -> ScriptBody:
-        if self._counted.samples:
-            self._build_from_log(self._counted.samples)
+        if self._totals.samples:
+            self._build_from_log(self._totals.samples)
         else:
-            self._build_from_statistics(self._counted.first)
+            self._build_from_statistics(self._totals.first)
         self._body.guesses = [*dict.fromkeys(self._body.guesses)]
         self._body.remarks = [*dict.fromkeys(self._body.remarks)]
         return self._body
 
     def _render_statement(self, constants: Sequence[str], changed: Mapping[int, str]) -> str:
-        literals = [changed.get(at) or escape_for_pgbench(constant) for at, constant in enumerate(constants)]
+        literals = [changed.get(index) or escape_for_pgbench(constant) for index, constant in enumerate(constants)]
         return re.sub(r"[ \t]+\n", "\n", fill_placeholders(self._shape, literals)) + ";"
 
     def _add_variable(self, name: str, expression: str) -> str:
@@ -219,27 +220,27 @@ class ScriptBodyBuilder:
                 return shape
         self._body.remarks.append("ON CONFLICT DO NOTHING was added: an existing key inserts no row.")
         returning = re.search(r"(?i)\sreturning\b", shape)
-        at = returning.start() if returning else len(shape)
-        return f"{shape[:at]} ON CONFLICT DO NOTHING{shape[at:]}"
+        index = returning.start() if returning else len(shape)
+        return f"{shape[:index]} ON CONFLICT DO NOTHING{shape[index:]}"
 
     def _generate_unique_key_sql(self, use: ParameterUse | None) -> str | None:
-        """Return SQL for a random value that is unlikely to exist yet if `use` stores a unique key, else None."""
+        """If the parameter is stored in a unique key, return SQL for a random, probably unused value. Else None."""
         column = use.column if use and use.use == "stored" else None
-        if not column or not column.is_unique or column.refers or not self._catalogue:
+        if not column or not column.is_unique or column.is_foreign_key or not self._catalogue:
             return None
-        if re.search(r"(?i)\bon\s+conflict\b", self._counted.shape):
+        if re.search(r"(?i)\bon\s+conflict\b", self._totals.shape):
             return None  # an upsert expects existing keys
         if column.type in _MAX_BY_INTEGER_TYPE:
             highest = _MAX_BY_INTEGER_TYPE[column.type]
-            new = self._add_variable(f"new_{column.name}", f"random({highest // 2}, {highest})")
+            key_sql = self._add_variable(f"new_{column.name}", f"random({highest // 2}, {highest})")
         elif column.type == "uuid":
-            new = "gen_random_uuid()"
+            key_sql = "gen_random_uuid()"
         elif column.category == "S":
-            new = f"left(md5(random()::text), {min(column.longest or 32, 32)})"
+            key_sql = f"left(md5(random()::text), {min(column.max_length or 32, 32)})"
         else:
             return None
         self._body.guesses.append(f"{column} is part of a unique key, and gets new random values.")
-        return new
+        return key_sql
 
     # -- values from the log ----------------------------------------------------------------------------------
 
@@ -248,40 +249,45 @@ class ScriptBodyBuilder:
 
         Calls whose inlined values are equal share one \\if branch. Their other values come from array lookups.
         """
-        fits = len(self._positions) <= _MAX_VARIABLES
-        new = {at: key for at in self._positions if fits and (key := self._generate_unique_key_sql(self._uses.get(at)))}
-        positions = [at for at in self._positions if at not in new]
+        within_limit = len(self._positions) <= _MAX_VARIABLES
+        unique_keys = {
+            index: key
+            for index in self._positions
+            if within_limit and (key := self._generate_unique_key_sql(self._uses.get(index)))
+        }
+        positions = [index for index in self._positions if index not in unique_keys]
         types = {
-            at: type_
-            for at in positions
-            if fits and (type_ := self._choose_array_element_type(at, [call_values[at] for call_values in samples]))
+            index: type_
+            for index in positions
+            if within_limit
+            and (type_ := self._choose_array_element_type(index, [call_values[index] for call_values in samples]))
         }
         groups: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
         for sample in Random(0).sample(samples, len(samples)):
-            inlined = tuple(sample[at] for at in positions if at not in types)
+            inlined = tuple(sample[index] for index in positions if index not in types)
             if inlined not in groups and len(groups) == MAX_BRANCHES:
                 break
             groups.setdefault(inlined, []).append(sample)
-        kept = sum(map(len, groups.values()))
-        call = self._add_variable("call", f"random(1, {kept})") if positions else ""
+        kept_calls = sum(map(len, groups.values()))
+        call = self._add_variable("call", f"random(1, {kept_calls})") if positions else ""
         branches, first = [], 1
         for group in groups.values():
             varying = {
-                at: type_
-                for at, type_ in types.items()
-                if any(call_values[at] != group[0][at] for call_values in group)
+                index: type_
+                for index, type_ in types.items()
+                if any(call_values[index] != group[0][index] for call_values in group)
             }
             lookups = {
-                at: _build_array_lookup(
-                    [unquote_literal(call_values[at]) for call_values in group], type_, call, self._uses[at], first
+                index: _build_array_lookup(
+                    [unquote_literal(sample[index]) for sample in group], type_, call, self._uses[index], first
                 )
-                for at, type_ in varying.items()
+                for index, type_ in varying.items()
             }
             first += len(group)
-            branches.append((f"{call} <= {first - 1}", self._render_statement(group[0], new | lookups)))
+            branches.append((f"{call} <= {first - 1}", self._render_statement(group[0], unique_keys | lookups)))
         self._add_branches(branches)
         if positions:
-            self._body.remarks.append(f"The script has the values of {kept:,} of these calls, chosen at random.")
+            self._body.remarks.append(f"The script has the values of {kept_calls:,} of these calls, chosen at random.")
 
     def _add_branches(self, branches: Sequence[tuple[str, str]]) -> None:
         """Append (condition, statement) pairs as the branches of an \\if, or a single statement on its own."""
@@ -292,9 +298,9 @@ class ScriptBodyBuilder:
             self._body.lines += [f"\\{'elif' if number else 'if'} {condition}", statement]
         self._body.lines.append("\\endif")
 
-    def _choose_array_element_type(self, at: int, constants: Sequence[str]) -> str | None:
+    def _choose_array_element_type(self, index: int, constants: Sequence[str]) -> str | None:
         """Return the element type for an array of these constants, or None if they must be inlined."""
-        use, literals = self._uses.get(at), [constant for constant in constants if constant != "NULL"]
+        use, literals = self._uses.get(index), [constant for constant in constants if constant != "NULL"]
         values = [value for constant in literals if (value := unquote_literal(constant)) is not None]
         if not use or len(values) < len(literals) or not _allows_array_lookup(use, len(set(values))):
             return None
@@ -314,23 +320,23 @@ class ScriptBodyBuilder:
 
     # -- values from pg_stats ---------------------------------------------------------------------------------
 
-    def _guess_hidden_constants(self, counted: NormalizedStatementTotals) -> NormalizedStatementTotals:
+    def _guess_hidden_constants(self, totals: NormalizedStatementTotals) -> NormalizedStatementTotals:
         """Guess hidden constants from the keyword before them, such as date_trunc or AT TIME ZONE.
 
         pg_stat_statements may hide a constant in the select list, but keep the same constant in GROUP BY. The two must
         match, so a visible constant after the same keyword is preferred to the default guess.
         """
-        tree = sql_analysis.parse_sql(parameterize_statement(counted)[0])
+        tree = sql_analysis.parse_sql(parameterize_statement(totals)[0])
         if not tree or sql_analysis.modifies_existing_rows(tree):
-            return counted
+            return totals
         guessed: dict[str, str] = {}
         for keyword_pattern, (default, description) in _GUESS_BY_KEYWORD.items():
-            pieces = zip(counted.shape.split(PLACEHOLDER), counted.first, strict=False)
+            pieces = zip(totals.shape.split(PLACEHOLDER), totals.first, strict=False)
             constants = {constant for before, constant in pieces if re.search(rf"(?i)\b{keyword_pattern}\s*$", before)}
             hidden = {*filter(is_parameter, constants)}
             if hidden and len(visible := constants - hidden) <= 1:
                 guessed |= dict.fromkeys(hidden, self._record_guess(min(visible, default=default), description))
-        return replace(counted, first=tuple(guessed.get(constant, constant) for constant in counted.first))
+        return replace(totals, first=tuple(guessed.get(constant, constant) for constant in totals.first))
 
     def _build_from_statistics(self, constants: Sequence[str]) -> None:
         if self._positions and not self._catalogue:
@@ -348,23 +354,23 @@ class ScriptBodyBuilder:
             )
         # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. Use the occurrence that has a column.
         values: dict[str, str] = {}
-        for at in sorted(self._uses, key=lambda at: (self._uses[at].column is None, at)):
-            if constants[at] not in values:
-                times = self._guessed_list_length if constants[at].endswith(SQUASHED_LIST_SUFFIX) else 1
-                values[constants[at]] = ", ".join(
-                    self._choose_value_for_parameter(self._uses[at]) for _ in range(times)
+        for index in sorted(self._uses, key=lambda index: (self._uses[index].column is None, index)):
+            if constants[index] not in values:
+                times = self._guessed_list_length if constants[index].endswith(SQUASHED_LIST_SUFFIX) else 1
+                values[constants[index]] = ", ".join(
+                    self._choose_value_for_parameter(self._uses[index]) for _ in range(times)
                 )
-        if any(constants[at] not in values for at in self._positions):
+        if any(constants[index] not in values for index in self._positions):
             raise UnusableStatement(_NO_VALUE)
         self._shape = sql_analysis.rewrite_typed_literals(self._shape, self._positions)
-        statement = self._render_statement(constants, {at: values[constants[at]] for at in self._positions})
+        statement = self._render_statement(constants, {index: values[constants[index]] for index in self._positions})
         branch_count = max(map(len, self._choices), default=1)
         choice = self._add_variable("choice", f"random(1, {branch_count})") if branch_count > 1 else ""
         parts = statement.split(PLACEHOLDER)  # the odd parts are indexes into self._choices
 
         def render_branch(number: int) -> str:
             chosen = [choices[number % len(choices)] for choices in self._choices]
-            return "".join(chosen[int(part)] if at % 2 else part for at, part in enumerate(parts))
+            return "".join(chosen[int(part)] if index % 2 else part for index, part in enumerate(parts))
 
         self._add_branches([(f"{choice} = {number + 1}", render_branch(number)) for number in range(branch_count)])
 
@@ -376,7 +382,7 @@ class ScriptBodyBuilder:
 
     @property
     def _rows_per_call(self) -> int:
-        return math.ceil((self._counted.rows or 0) / self._counted.calls)
+        return math.ceil((self._totals.rows or 0) / self._totals.calls)
 
     @property
     def _guessed_list_length(self) -> int:
@@ -392,7 +398,7 @@ class ScriptBodyBuilder:
         column = use.column
         if use.use == "limit":
             return self._record_guess(
-                str(max(self._rows_per_call, 1) if self._counted.rows is not None else 10), "Its LIMIT"
+                str(max(self._rows_per_call, 1) if self._totals.rows is not None else 10), "Its LIMIT"
             )
         if use.use == "offset":
             return self._record_guess("0", "Its OFFSET")
@@ -423,7 +429,7 @@ class ScriptBodyBuilder:
         values, distinct = self._catalogue.values(column)
         if not values:
             default = _DEFAULT_BY_TYPE.get(column.type) or _DEFAULT_BY_CATEGORY.get(column.category)
-            if use.use != "stored" or column.refers or not default:
+            if use.use != "stored" or column.is_foreign_key or not default:
                 raise UnusableStatement(_NO_STATISTICS)
             return self._record_guess(default, f"The value stored in {column}")
         if is_secret_column(column.name) and column.category not in "BDENT":
@@ -445,7 +451,7 @@ class ScriptBodyBuilder:
             return self._add_per_branch_values(_pick_evenly_spaced(ends, min(self._max_values, MAX_BRANCHES)), column)
         if column.type in _MAX_BY_INTEGER_TYPE and len(values) > 1:
             span = int(values[-1]) - int(values[0]) + 1
-            may_miss = len(values) >= 100 and not (use.use == "stored" and column.refers)
+            may_miss = len(values) >= 100 and not (use.use == "stored" and column.is_foreign_key)
             if len(values) == span or (may_miss and distinct >= _DENSE_SHARE * span):
                 return self._add_variable(column.name, f"random({values[0]}, {values[-1]})")
         values = _pick_evenly_spaced(values, self._max_values)
@@ -470,7 +476,7 @@ def _pick_evenly_spaced(values: list[str], limit: int) -> list[str]:
     """Return at most `limit` evenly spaced values, from the first to the last."""
     if len(values) <= limit:
         return values
-    return [values[round(at * (len(values) - 1) / max(limit - 1, 1))] for at in range(limit)]
+    return [values[round(index * (len(values) - 1) / max(limit - 1, 1))] for index in range(limit)]
 
 
 def _build_array_lookup(

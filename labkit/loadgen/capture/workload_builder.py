@@ -1,6 +1,6 @@
 """Runs a capture and writes its folder: one script per statement, their weights, and a list of what was left out.
 
-Each statement is classified as a read, a write, or unsuitable for a workload. A doubtful case counts as a write.
+Each statement is classified as a read, a write, or unsuitable for a workload. If in doubt, it counts as a write.
 """
 
 from __future__ import annotations
@@ -89,32 +89,32 @@ def strip_prepare(shape: str) -> str:
 def parse_statement_verb(sql: str) -> str:
     """Return the statement's first keyword. Raises UnusableStatement unless the statement reads or changes rows."""
     first = re.search(r"[a-z]+", _strip_to_keywords(sql))
-    word = first[0] if first else ""
-    if word in _SESSION_VERBS:
+    verb = first[0] if first else ""
+    if verb in _SESSION_VERBS:
         raise UnusableStatement("BEGIN, COMMIT, SET and the like are omitted: each script is its own transaction")
-    if word not in _QUERY_VERBS + _WRITE_VERBS:
+    if verb not in _QUERY_VERBS + _WRITE_VERBS:
         raise UnusableStatement("neither a query nor a change of rows: DDL, COPY, cursors, EXECUTE and the like")
-    return word
+    return verb
 
 
 def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
     """Return why the statement must run on the primary, or "" for a plain read. Raises UnusableStatement."""
-    word, bare, tree = parse_statement_verb(sql), _strip_to_keywords(sql), sql_analysis.parse_sql(sql)
+    verb, keywords, tree = parse_statement_verb(sql), _strip_to_keywords(sql), sql_analysis.parse_sql(sql)
     relations = sql_analysis.find_referenced_tables(tree) if tree else []
     is_system = any(
         schema in ("pg_catalog", "information_schema") or (not schema and name.startswith("pg_"))
-        for schema, name in relations or [("", name) for name in re.findall(r"\b(?:from|join)\s+(pg_\w+)", bare)]
+        for schema, name in relations or [("", name) for name in re.findall(r"\b(?:from|join)\s+(pg_\w+)", keywords)]
     )
-    if is_system or "pg_stat_statements" in bare or any(map(_ADMIN_FUNCTIONS.fullmatch, _find_called_names(sql))):
+    if is_system or "pg_stat_statements" in keywords or any(map(_ADMIN_FUNCTIONS.fullmatch, _find_called_names(sql))):
         raise UnusableStatement(_SYSTEM_QUERY_REASON)
-    if word in _QUERY_VERBS and re.search(r"\binto\b", re.sub(r"\b(?:insert|merge)\s+into\b", "", bare)):
+    if verb in _QUERY_VERBS and re.search(r"\binto\b", re.sub(r"\b(?:insert|merge)\s+into\b", "", keywords)):
         raise UnusableStatement("SELECT INTO creates a table, which it can do only once")
-    if re.search(r"\bwhere\s+current\s+of\b", bare):
+    if re.search(r"\bwhere\s+current\s+of\b", keywords):
         raise UnusableStatement("the statement needs a cursor")
     views = dict(_iter_view_definitions(relations, catalogue, set())) if catalogue else {}
-    if word in _WRITE_VERBS:
-        return "it calls a procedure" if word == "call" else "it changes rows"
-    if word == "with" and _DATA_MODIFICATION.search(_ROW_LOCK.sub("", bare)):
+    if verb in _WRITE_VERBS:
+        return "it calls a procedure" if verb == "call" else "it changes rows"
+    if verb == "with" and _DATA_MODIFICATION.search(_ROW_LOCK.sub("", keywords)):
         return "it changes rows"
     for subject, text in [("it", sql), *((f"its view {name}", text) for name, text in views.items())]:
         if _ROW_LOCK.search(_strip_to_keywords(text)):
@@ -316,15 +316,15 @@ def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCata
     if len(empty) == len(request.logs):
         raise reader.make_no_statements_error(empty)
     calls: dict[str, int] = {}
-    for counted in reader.counts:
-        calls[counted.database] = calls.get(counted.database, 0) + counted.calls
-    named = [name for name in sorted(calls, key=lambda name: -calls[name]) if name]
-    database = request.database or (catalogue.database if catalogue else "".join(named[:1]))
-    if named and database not in named:
-        choices = escape_controls(join_with_and(named[:10]))
+    for totals in reader.counts:
+        calls[totals.database] = calls.get(totals.database, 0) + totals.calls
+    databases = [name for name in sorted(calls, key=lambda name: -calls[name]) if name]
+    database = request.database or (catalogue.database if catalogue else "".join(databases[:1]))
+    if databases and database not in databases:
+        choices = escape_controls(join_with_and(databases[:10]))
         raise BadInput(f"the log has no statement of the database {database}; choose with --database among {choices}")
     notes = reader.notes + [f"No statement was found in {log}." for log in empty]
-    if not named:
+    if not databases:
         ignored = f"Warning: --database {request.database} had no effect. " if request.database else ""
         notes.append(
             f"{ignored}The log names no database, so the statements of all databases were used; {_LOG_DATABASE_HINT}."
@@ -337,7 +337,7 @@ def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCata
         notes.append(
             f"No server was queried ({ATTACH_VARIABLE}), so views that lock rows or call functions count as reads."
         )
-    return database if named else "", notes
+    return database if databases else "", notes
 
 
 def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, counts: StatementAggregator) -> list[str]:
@@ -350,18 +350,18 @@ def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, coun
     notes = []
     if len(catalogues) > 1 and not seconds:
         notes.append("Each server counts since its own last reset or crash; --seconds uses the same interval on all.")
-    for server, (earlier, dropped) in zip(catalogues, before, strict=True):
+    for server, (earlier, earlier_evictions) in zip(catalogues, before, strict=True):
         for key, row in server.fetch_statements().items():
             calls, time_ms, rows = row.calls, row.time_ms, row.rows
             # A lower call count means that the counters were reset.
             if (previous := earlier.get(key)) and previous.calls <= calls:
                 calls, time_ms, rows = calls - previous.calls, time_ms - previous.time_ms, rows - previous.rows
-            if calls and row.refused:
-                counts.add_unusable_calls(row.refused, calls, time_ms)
+            if calls and row.unusable_reason:
+                counts.add_unusable_calls(row.unusable_reason, calls, time_ms)
             elif calls:
                 counts.add_statistics_row(strip_prepare(row.sql), calls, time_ms, rows)
-        if (times := server.fetch_dealloc_count() - dropped) > 0:
-            full = f"pg_stat_statements of {server.name} was full {format_quantity(times, 'time')}"
+        if (evictions := server.fetch_dealloc_count() - earlier_evictions) > 0:
+            full = f"pg_stat_statements of {server.name} was full {format_quantity(evictions, 'time')}"
             notes.append(f"{full}, and evicted rare statements; raise pg_stat_statements.max.")
     return notes
 
@@ -376,29 +376,29 @@ def _build_workload(
 ) -> CapturedWorkload:
     scripts: list[CapturedScript] = []
     by_reason: dict[str, list[NormalizedStatementTotals]] = {}
-    for counted in statements:
+    for totals in statements:
         try:
-            if counted.database not in ("", database):
-                counted = dataclasses.replace(counted, shape="")
-                raise UnusableStatement(f"from the database {counted.database}; choose it with --database")
-            if request.database and database and not counted.database:
+            if totals.database not in ("", database):
+                totals = dataclasses.replace(totals, shape="")
+                raise UnusableStatement(f"from the database {totals.database}; choose it with --database")
+            if request.database and database and not totals.database:
                 raise UnusableStatement(
                     f"from an unknown database, so --database cannot select it; {_LOG_DATABASE_HINT}"
                 )
-            if counted.refused:
-                raise UnusableStatement(counted.refused)
-            if _SETS_SEARCH_PATH_OR_ROLE.match(counted.shape):
+            if totals.unusable_reason:
+                raise UnusableStatement(totals.unusable_reason)
+            if _SETS_SEARCH_PATH_OR_ROLE.match(totals.shape):
                 notes.append("Sessions set search_path or their role, and the scripts do not; use PGOPTIONS.")
-            parse_statement_verb(counted.shape)
+            parse_statement_verb(totals.shape)
             if len(scripts) == request.most:
                 raise UnusableStatement(
                     f"rarer than the {format_quantity(request.most, 'statement')} that --most allows"
                 )
-            scripts.append(_build_script(len(scripts) + 1, counted, catalogue, request.values, notes))
+            scripts.append(_build_script(len(scripts) + 1, totals, catalogue, request.values, notes))
         except UnusableStatement as why:
-            by_reason.setdefault(_to_printable_line(str(why)), []).append(counted)
+            by_reason.setdefault(_to_printable_line(str(why)), []).append(totals)
         except RecursionError:
-            by_reason.setdefault("nested too deeply to analyse; write its script by hand", []).append(counted)
+            by_reason.setdefault("nested too deeply to analyse; write its script by hand", []).append(totals)
     left_out = [
         LeftOutCalls(
             why,
@@ -418,7 +418,7 @@ def _build_workload(
 
 
 def _sum_calls_and_time(statements: Sequence[NormalizedStatementTotals]) -> tuple[int, float]:
-    return sum(counted.calls for counted in statements), sum(counted.time_ms for counted in statements)
+    return sum(totals.calls for totals in statements), sum(totals.time_ms for totals in statements)
 
 
 def _to_printable_line(text: str) -> str:
@@ -427,14 +427,14 @@ def _to_printable_line(text: str) -> str:
 
 
 def _build_script(
-    number: int, counted: NormalizedStatementTotals, catalogue: ServerCatalogue | None, values: int, notes: list[str]
+    number: int, totals: NormalizedStatementTotals, catalogue: ServerCatalogue | None, values: int, notes: list[str]
 ) -> CapturedScript:
     """Build the script for one statement. Raises UnusableStatement."""
-    sql, _ = parameterize_statement(counted)
+    sql, _ = parameterize_statement(totals)
     writes = find_write_reason(sql, catalogue)
-    redacted = value_sampling.redact_secrets(counted, catalogue)
+    redacted = value_sampling.redact_secrets(totals, catalogue)
     body = ScriptBodyBuilder(redacted, catalogue, values).build()
-    body.guesses += [] if redacted is counted else [value_sampling.REDACTION_NOTE]
+    body.guesses += [] if redacted is totals else [value_sampling.REDACTION_NOTE]
     tree = sql_analysis.parse_sql(sql)
     tables = sql_analysis.find_referenced_tables(tree) if tree else []
     for relation in (catalogue.relation(*table) for table in tables) if catalogue else ():
@@ -442,11 +442,11 @@ def _build_script(
             notes.append(f"The scripts need the schema {relation.schema} in their user's search_path.")
     label = re.sub(r"[^a-z0-9]+", "_", " ".join([parse_statement_verb(sql), *(name for _, name in tables[:1])]).lower())
     name = f"{number:02}_{label[:40].strip('_')}.sql"
-    averages = [f"{counted.time_ms / counted.calls:.3f} ms"] if counted.time_ms else []
-    averages += [format_quantity(counted.rows / counted.calls, "row")] if counted.rows is not None else []
+    averages = [f"{totals.time_ms / totals.calls:.3f} ms"] if totals.time_ms else []
+    averages += [format_quantity(totals.rows / totals.calls, "row")] if totals.rows is not None else []
     comments = [
         "Captured: "
-        f"{format_quantity(counted.calls, 'call')}{', on average ' if averages else ''}{' and '.join(averages)}.",
+        f"{format_quantity(totals.calls, 'call')}{', on average ' if averages else ''}{' and '.join(averages)}.",
         *body.remarks,
         *(f"Guessed: {guess}" for guess in body.guesses),
         *([f"Not a plain read: {writes}. The next line keeps the script on the primary.", "writes"] if writes else []),
@@ -461,9 +461,9 @@ def _build_script(
     guesses = tuple(map(_to_printable_line, body.guesses))
     return CapturedScript(
         name,
-        _to_printable_line(counted.text),
-        counted.calls,
-        counted.time_ms,
+        _to_printable_line(totals.text),
+        totals.calls,
+        totals.time_ms,
         _to_printable_line(writes),
         guesses,
         text,

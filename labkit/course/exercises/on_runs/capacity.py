@@ -25,7 +25,7 @@ _LATENCY_PARTS = ("query", "connection")
 
 
 def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
-    given, rate = parse_number(answer[0]), run.record.found_per_s
+    answered, rate = parse_number(answer[0]), run.record.found_per_s
     if rate is None:
         raise build_missing_data_error(
             run, "a rate that met the latency limit", "with a higher `p99_limit_ms` may find one"
@@ -33,13 +33,13 @@ def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[RubricPoint
     return [
         RubricPoint(
             "most trials at this rate met the limit",
-            given <= rate * 1.001,
+            answered <= rate * 1.001,
             "At this rate no trial met the latency limit, or most trials missed it.",
             "this run does not show that this rate meets the limit",
         ),
         RubricPoint(
             "no higher rate is known to meet the limit",
-            given >= rate * 0.9,
+            answered >= rate * 0.9,
             "A higher rate also met the limit, in most of its trials.",
             "a clearly higher rate also meets the limit",
         ),
@@ -54,26 +54,26 @@ def _find_dominant_latency_parts(run: Run) -> set[str]:
         raise build_missing_data_error(
             run, "what happens above the highest sustainable rate", "with a higher `rate_high` measures it"
         )
-    first = next(iter_rows(failed.sort_values("offered_per_s")))
-    share = first.service_p99_ms / first.p99_ms
+    lowest_failure = next(iter_rows(failed.sort_values("offered_per_s")))
+    share = lowest_failure.service_p99_ms / lowest_failure.p99_ms
     return {name for name, fraction in (("query", share), ("connection", 1 - share)) if fraction > 0.4}
 
 
 def _check_plateau(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
-    given, levels = parse_number(answer[0]), sweep.stats_by_user_count(run)
+    answered, levels = parse_number(answer[0]), sweep.stats_by_user_count(run)
     rates = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")["requests_per_s"]
-    share_of_best = np.interp(given, rates.index.to_numpy(dtype=float), (rates / rates.max()).to_numpy())
-    fewer = rates[(rates.index < given) & (rates >= 0.95 * rates.max())]
+    share_of_best = np.interp(answered, rates.index.to_numpy(dtype=float), (rates / rates.max()).to_numpy())
+    sufficient_levels = rates[(rates.index < answered) & (rates >= 0.95 * rates.max())]
     return [
         RubricPoint(
             "throughput is not clearly lower than with more users",
-            bool(given >= rates.index.min() and share_of_best >= 0.85),
+            bool(answered >= rates.index.min() and share_of_best >= 0.85),
             "With more users, throughput was over 10 % higher.",
             "more users get clearly more requests per second",
         ),
         RubricPoint(
-            "fewer users would not reach the same throughput",
-            fewer.empty,
+            "fewer users would give lower throughput",
+            sufficient_levels.empty,
             "Where does the curve of requests per second become flat?",
             "fewer users would reach the same throughput",
         ),
@@ -98,8 +98,8 @@ def _build_latencies_worksheet(run: Run) -> Worksheet:
         [f"{row.offered_per_s:,.0f}", "yes" if row.holds else "no", f"{row.p99_ms:,.1f}", f"{row.service_p99_ms:,.1f}"]
         for row in iter_rows(blocks(run).sort_values("offered_per_s"))
     ]
-    heads = ["requests/s", "within the limit", "p99 latency, ms", "p99 query time, ms"]
-    return Worksheet("One row per trial.", heads, rows, {"PART": _LATENCY_PARTS})
+    headers = ["requests/s", "within the limit", "p99 latency, ms", "p99 query time, ms"]
+    return Worksheet("One row per trial.", headers, rows, {"PART": _LATENCY_PARTS})
 
 
 def _build_users_worksheet(run: Run) -> Worksheet:

@@ -50,19 +50,19 @@ def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
         raise build_missing_data_error(
             run, f"what readers see under {', '.join(left_out)}", "with the default `policies` measures it"
         )
-    if not any(guess.found for guess in predictions):
+    if not any(prediction.found for prediction in predictions):
         raise build_missing_data_error(run, "any anomaly", "with more `rounds` may find one")
     return [
         RubricPoint(
-            f"{guess.what}: you named the right policies",
-            not guess.missed and not guess.false,
+            f"{prediction.what}: you named the right policies",
+            not prediction.missed and not prediction.false,
             "The anomaly occurred under a policy that you did not name."
-            if guess.missed
+            if prediction.missed
             else "You named a policy that rules out this anomaly.",
-            f"{guess.what}: the policies that you named do not match the observed reads",
+            f"{prediction.what}: the policies that you named do not match the observed reads",
         )
-        for guess in predictions
-        if guess.is_known
+        for prediction in predictions
+        if prediction.is_known
     ]
 
 
@@ -72,20 +72,20 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     chosen, per_s = int(answer[0]), pool_size.tabulate_throughput_by_round_and_size(run)
     if len(per_s.columns) < 2:
         raise build_missing_data_error(run, "how many connections are enough", "with several `pool_sizes` measures it")
-    enough = pool_size.find_sufficient_size(per_s)
-    if enough.shown is None:
+    sufficient_size = pool_size.find_sufficient_size(per_s)
+    if sufficient_size.shown is None:
         remedy = "with more `step_rounds`, or larger `pool_sizes`, may show it"
         raise build_missing_data_error(run, "that a pool smaller than the largest is enough", remedy)
     return [
         RubricPoint(
             f"{answer[0]} connections per node are enough",
-            chosen >= enough.possible,
+            chosen >= sufficient_size.possible,
             "Another pool size of this run gave clearly more requests per second.",
             f"{answer[0]} connections per node are too few",
         ),
         RubricPoint(
-            "a smaller pool would not reach the same throughput",
-            chosen <= enough.shown,
+            "a smaller pool would give lower throughput",
+            chosen <= sufficient_size.shown,
             "Above some pool size, throughput is flat: more connections only move the queue into the database.",
             "fewer connections would reach the same throughput",
         ),
@@ -126,8 +126,8 @@ def _find_most_available_routes(run: Run) -> set[str]:
 def _build_pool_size_worksheet(run: Run) -> Worksheet:
     per_s = pool_size.tabulate_throughput_by_round_and_size(run)
     rows = [[f"{size}", *(f"{rate:,.0f}" for rate in per_s[size])] for size in per_s.columns]
-    heads = ["connections", *(f"round {number + 1}" for number in range(len(per_s)))]
-    return Worksheet("Requests per second.", heads, rows)
+    headers = ["connections", *(f"round {number + 1}" for number in range(len(per_s)))]
+    return Worksheet("Requests per second.", headers, rows)
 
 
 def _build_latency_worksheet(run: Run) -> Worksheet:
@@ -142,10 +142,10 @@ def _build_latency_worksheet(run: Run) -> Worksheet:
 def _build_routes_worksheet(run: Run) -> Worksheet:
     results = route_tradeoffs(run).dropna(subset=["bad_s"])
     rows = [[str(row.route), f"{row.cpu_us:,.0f}", f"{row.bad_s:.1f}"] for row in iter_rows(results)]
-    heads = ["route", "CPU per request, µs", "seconds with reads that fail or hang"]
+    headers = ["route", "CPU per request, µs", "seconds with reads that fail or hang"]
     return Worksheet(
         "CPU in normal operation, and downtime over one failure of each kind.",
-        heads,
+        headers,
         rows,
         {"ROUTE": _list_route_names(run)},
     )
@@ -159,10 +159,10 @@ EXERCISES = (
         experiment="read-consistency",
         check=_check_predicted_anomalies,
         blanks=tuple(
-            ParameterField(names.expectation_parameter_name(each), _ANOMALY_LABELS[each], DEFAULT_POLICIES)
-            for each in ANOMALIES
+            ParameterField(names.expectation_parameter_name(anomaly), _ANOMALY_LABELS[anomaly], DEFAULT_POLICIES)
+            for anomaly in ANOMALIES
         ),
-        shorter=(f"policies={','.join(DEFAULT_POLICIES)}",),
+        preset_overrides=(f"policies={','.join(DEFAULT_POLICIES)}",),
         guide=TeachingNotes(
             difficulty="hard",
             minutes=10,
@@ -175,9 +175,9 @@ EXERCISES = (
             "commits wait until every replica has replayed them.",
             solution="Name every policy that does not rule the anomaly out. primary-only rules out all five. "
             "sticky-replica rules out older than before, reply without original, and long fork. token-wait and "
-            "token-skip rule out a missed own write; older than before and reply without original only while no read "
-            "falls back to the primary. remote-apply, with all replicas waited for, rules out both kinds of missed "
-            "write. The others guarantee nothing.",
+            "token-skip rule out a missed own write. They also rule out older than before and reply without original, "
+            "but only while no read falls back to the primary. remote-apply rules out both kinds of missed write if "
+            "commits wait for all replicas. The others guarantee nothing.",
         ),
     ),
     RecordedRunExercise(
@@ -196,8 +196,8 @@ EXERCISES = (
             "while requests queue for it. Once the CPU or the disk is busy all the time, more connections add no "
             "throughput, and only move the queue into the database. There each waiting query holds a process, memory "
             "and perhaps locks, so the smallest pool that reaches the plateau is the best.",
-            solution="Find the highest requests per second, and take the smallest pool that comes as close to it "
-            "as the rounds come to each other.",
+            solution="Find the highest requests per second, and take the smallest pool whose throughput is "
+            "within the round-to-round variation of it.",
         ),
     ),
     RecordedRunExercise(
@@ -246,8 +246,8 @@ EXERCISES = (
             "mostly in what they cost. They differ far more in how soon they stop sending reads to a replica that is "
             "dead, hangs or is behind. So choose a route by what it does in a failure, and then see whether you can "
             "afford its CPU.",
-            solution="Take the route with the fewest seconds of reads that fail or hang. Of two within a tenth of "
-            "a second, take the cheaper one.",
+            solution="Take the route with the fewest seconds of reads that fail or hang. If two routes are within "
+            "0.1 s of each other, take the one that uses less CPU.",
         ),
     ),
 )

@@ -43,18 +43,18 @@ def _read_outage_bounds_ms(run: Run) -> tuple[float, float]:
 
 def _read_sync_latency_ratio_bounds(run: Run) -> tuple[float, float]:
     """Return bounds on the commit latency at the first synchronous level, as a multiple of a local commit's."""
-    times = quorum_commit.compute_slowdown_confidence_limits(run)
-    if times is None:
+    ratio_bounds = quorum_commit.compute_slowdown_confidence_limits(run)
+    if ratio_bounds is None:
         raise build_missing_data_error(run, "what waiting for a replica costs", "with three rounds or more measures it")
-    return times
+    return ratio_bounds
 
 
 def _count_rows_missing_on_other_replica(run: Run) -> tuple[float, float]:
     other = failover.audit_all_servers(run).get("other")
     lost = other.counts["lost"] if other is not None else None
     if not lost:
-        what = "which rows the other replica had" if lost is None else "a row that the other replica lacked"
-        raise build_missing_data_error(run, what, "with two replicas and `fault=kill-one-behind` shows it")
+        missing_data = "which rows the other replica had" if lost is None else "a row that the other replica lacked"
+        raise build_missing_data_error(run, missing_data, "with two replicas and `fault=kill-one-behind` shows it")
     return float(lost), float(lost)
 
 
@@ -63,13 +63,13 @@ class _ReplicationSettingResult:
     """Results for one replication mode and commit level over all faults: audited trials, losses, median latency."""
 
     name: str
-    judged: int
-    losing: int
+    audited_trials: int
+    lossy_trials: int
     commit_ms: float
 
     @property
     def safe(self) -> bool:
-        return self.judged > 0 and not self.losing
+        return self.audited_trials > 0 and not self.lossy_trials
 
     def grade_no_rows_lost(self) -> RubricPoint:
         hint = "Count the trials that lost rows, over all faults."
@@ -113,7 +113,7 @@ def _check_loss_bound(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     """Check the student's 95 % upper confidence bound on the share of failovers that lose rows."""
     settings = _summarize_by_replication_setting(run)
     setting, percent = settings[require_choice(settings, answer[0])], parse_number(answer[1])
-    low, high = tolerance_bounds(100 * proportion_upper_bound(setting.losing, setting.judged), 0.15)
+    low, high = tolerance_bounds(100 * proportion_upper_bound(setting.lossy_trials, setting.audited_trials), 0.15)
     return [
         setting.grade_no_rows_lost(),
         RubricPoint(
@@ -138,10 +138,8 @@ def _select_recovered_outages(run: Run) -> pd.DataFrame:
 def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     """Check that the student named the failover phase with the longest median duration over all write outages."""
     recovered = _select_recovered_outages(run)
-    manager, phase = (
-        require_choice(list(dict.fromkeys(recovered["manager"])), answer[0]),
-        require_choice(_PHASES, answer[1]),
-    )
+    manager = require_choice(list(dict.fromkeys(recovered["manager"])), answer[0])
+    phase = require_choice(_PHASES, answer[1])
     ends = recovered.loc[recovered["manager"] == manager, _PHASE_END_COLUMNS].dropna()
     if ends.empty:
         raise build_missing_data_error(run, f"all phases of {manager}")
@@ -162,20 +160,20 @@ def _build_audit_worksheet(run: Run) -> Worksheet:
     if other is None:
         raise build_missing_data_error(run, "which rows the other replica had", "with two replicas shows it")
     kept, lost = other.counts["kept"] or 0, other.counts["lost"] or 0
-    heads = ["acknowledged by the old primary", "found on the other replica"]
+    headers = ["acknowledged by the old primary", "found on the other replica"]
     return Worksheet(
-        "Numbers of rows, from looking up each acknowledged key.", heads, [[f"{kept + lost:,}", f"{kept:,}"]]
+        "Numbers of rows, from looking up each acknowledged key.", headers, [[f"{kept + lost:,}", f"{kept:,}"]]
     )
 
 
 def _build_settings_worksheet(run: Run) -> Worksheet:
     settings = _summarize_by_replication_setting(run)
     rows = [
-        [setting.name, f"{setting.judged}", f"{setting.losing}", f"{setting.commit_ms:.3f}"]
+        [setting.name, f"{setting.audited_trials}", f"{setting.lossy_trials}", f"{setting.commit_ms:.3f}"]
         for setting in settings.values()
     ]
-    heads = ["mode/level", "failovers", "failovers with a loss", "median commit, ms"]
-    return Worksheet("Each row covers the trials of all faults.", heads, rows, {"MODE/LEVEL": list(settings)})
+    headers = ["mode/level", "failovers", "failovers with a loss", "median commit, ms"]
+    return Worksheet("Each row covers the trials of all faults.", headers, rows, {"MODE/LEVEL": list(settings)})
 
 
 def _build_phases_worksheet(run: Run) -> Worksheet:
@@ -184,9 +182,9 @@ def _build_phases_worksheet(run: Run) -> Worksheet:
         [row["manager"], row["fault"], *(f"{row[end]:,.0f}" for end in _PHASE_END_COLUMNS)]
         for _, row in recovered.iterrows()
     ]
-    heads = ["manager", "fault", "noticed", "chosen", "promoted", "written again"]
+    headers = ["manager", "fault", "noticed", "chosen", "promoted", "written again"]
     choices = {"MANAGER": list(dict.fromkeys(recovered["manager"])), "PHASE": list(_PHASES)}
-    return Worksheet("When each phase ended, in milliseconds after the fault.", heads, rows, choices)
+    return Worksheet("When each phase ended, in milliseconds after the fault.", headers, rows, choices)
 
 
 EXERCISES = (
@@ -194,7 +192,7 @@ EXERCISES = (
         name="predict-the-outage",
         lesson="00_start_here.ipynb",
         task="The primary is killed once more. How many milliseconds will the write outage last? Predict it "
-        "before the run, as `expect_outage_ms`; within a factor of two is right.",
+        "before the run, as `expect_outage_ms`. The prediction may be off by a factor of two.",
         experiment="failover",
         check=build_prediction_check(
             "expect_outage_ms", "ms", _read_outage_bounds_ms, "Which step of a failover takes the longest?"
@@ -215,9 +213,9 @@ EXERCISES = (
     ),
     RecordedRunExercise(
         name="predict-the-cost",
-        repeats=True,
+        repeats_lesson_question=True,
         task="By what factor does commit latency rise when the commit waits for a replica? Predict it before the run "
-        "(`expect_times`). The extra time may be off by a factor of two: if it is 1.4, then 1.2 to 1.8 are right.",
+        "(`expect_times`). The increase may be off by a factor of two: for a result of 1.4, 1.2 to 1.8 are right.",
         experiment="quorum-commit",
         check=build_prediction_check(
             "expect_times",
@@ -242,7 +240,7 @@ EXERCISES = (
     ),
     RecordedRunExercise(
         name="promote-the-other",
-        repeats=True,
+        repeats_lesson_question=True,
         task="With `fault=kill-one-behind`, one replica is disconnected before the primary dies. The failover promotes "
         "the replica that has received the most WAL. How many acknowledged rows would have been lost with the other "
         "one?",
@@ -261,8 +259,8 @@ EXERCISES = (
             hint="A row is lost if its commit was acknowledged and the new primary does not have it.",
             explanation="Each replica receives the same WAL at its own pace, so when the primary dies they have "
             "different amounts of it. What the promoted one has not received is lost, even if another replica has it. "
-            "That is why a failover compares the positions of all replicas first, and promotes the one that is "
-            "furthest.",
+            "That is why a failover compares the positions of all replicas first, and promotes the one with the "
+            "most WAL.",
             solution="Subtract the rows that the other replica has from those that were acknowledged.",
         ),
     ),
@@ -281,9 +279,9 @@ EXERCISES = (
             difficulty="easy",
             minutes=3,
             hint="First rule out every setting that lost rows. Then compare the commit latencies.",
-            explanation="A commit survives a failover only if the promoted replica had received it, and only a commit "
-            "that waits for a replica is sure of that. Each further step that it waits for, the replica's write, "
-            "flush and replay, adds time, and so does each further replica. So first decide which failures you must "
+            explanation="A commit survives a failover only if the promoted replica had received it, and only "
+            "waiting for a replica guarantees that. Each further step that a commit waits for (the replica's write, "
+            "flush and replay) adds time, and so does each further replica. So first decide which failures you must "
             "survive, and then take the cheapest setting that guarantees it.",
             solution="Keep the settings with which no failover lost a row, and take the one with the shortest median "
             "commit.",
@@ -303,19 +301,18 @@ EXERCISES = (
             minutes=6,
             hint="If a share p of failovers loses rows, n failovers in a row lose nothing with the probability "
             "(1 − p) to the power of n. For which p is that 0.05?",
-            explanation="No loss in n trials does not show that there is none, only that losses are too rare to be "
-            "sure to turn up in n. With 95 % confidence their share is below 1 − 0.05^(1/n), which for many trials is "
+            explanation="Seeing no loss in n trials does not prove that losses never happen: they may be too rare to "
+            "appear in n trials. With 95 % confidence their share is below 1 − 0.05^(1/n), which for many trials is "
             "about 3/n. Trials can refute a guarantee quickly, but trust in it has to come from how the commit works.",
-            solution="Take n, the failovers of a setting without a loss, and compute 100 × (1 − 0.05^(1/n)). For n = "
-            "2 that is 78 %, for n = 30 it is 9.5 %.",
+            solution="Let n be the number of failovers of a setting that lost nothing, and compute "
+            "100 × (1 − 0.05^(1/n)). For n = 2 that is 78 %, for n = 30 it is 9.5 %.",
         ),
     ),
     RecordedRunExercise(
         name="find-the-longest-phase",
         task="Choose a manager. Which phase of its failover takes longest: noticing the failure, choosing a replica, "
         "promoting it, or reconnecting the writers? Take the median of all faults that stopped writes. Answer with the "
-        "manager's name and one word: "
-        f"{', '.join(_PHASES[:-1])} or {_PHASES[-1]}.",
+        f"manager's name and one word: {', '.join(_PHASES[:-1])} or {_PHASES[-1]}.",
         experiment="managed-failover",
         check=_check_longest_phase,
         answer=("MANAGER", "PHASE"),

@@ -47,8 +47,8 @@ class RecordedRunExercise:
     """An exercise that is graded against a run of `experiment`.
 
     `answer` names the fields of the answer. `parameters` lists the `name=value` pairs that the run must have. `caution`
-    is shown once the exercise is solved. A lesson displays the `worksheet`, and can start a suitable run: the
-    experiment's quick preset, overridden by `shorter` and by the student's input in `blanks`.
+    is shown once the exercise is solved. A lesson displays the `worksheet` and can start a suitable run. That run uses
+    the experiment's quick preset, with `preset_overrides` and the student's input in `blanks` applied on top.
     """
 
     name: str
@@ -58,22 +58,22 @@ class RecordedRunExercise:
     guide: TeachingNotes
     worksheet: Callable[[Run], Worksheet] | None = None
     blanks: tuple[ParameterField, ...] = ()
-    shorter: tuple[str, ...] = ()
-    of_several_runs: bool = False
+    preset_overrides: tuple[str, ...] = ()
+    needs_several_runs: bool = False
     answer: tuple[str, ...] = ()
     parameters: tuple[str, ...] = ()
     caution: str = ""
     # `lesson` names the exercise's notebook. If it is empty, the experiment's notebook is used.
     lesson: str = ""
-    repeats: bool = False
+    repeats_lesson_question: bool = False
     """True if the exercise repeats a question that its lesson has answered. Such an exercise is listed last."""
 
     def grade_own_runs(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[RubricPoint]]:
         """Choose one of the student's runs, and return it with the graded points.
 
-        A typed answer is graded against the newest suitable run. Some exercises have no typed answer, and grade the run
-        itself. For those the best run counts, because the lesson records more runs afterwards. Raises RunError if no
-        run is suitable.
+        A typed answer is graded against the newest suitable run. An exercise without a typed answer grades the run
+        itself, and uses the best run, because the newest may be one that the lesson recorded later. Raises RunError if
+        no run is suitable.
         """
         graded: list[tuple[Run, list[RubricPoint]]] = []
         errors: list[RunError] = []
@@ -101,14 +101,14 @@ def build_number_check(template: str, measured: Callable[[Run], tuple[float, flo
     """
 
     def grade_answer(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
-        given = parse_number(answer[0])
+        number = parse_number(answer[0])
         low, high = measured(run)
         return [
             RubricPoint(
-                template.format(format_measurement(given)),
-                low <= given <= high,
+                template.format(format_measurement(number)),
+                low <= number <= high,
                 hint,
-                f"this run does not show that {template.format(format_measurement(given))}",
+                f"this run does not show that {template.format(format_measurement(number))}",
             )
         ]
 
@@ -116,9 +116,9 @@ def build_number_check(template: str, measured: Callable[[Run], tuple[float, flo
 
 
 def build_choice_check(
-    template: str, choices: Callable[[Run], Collection[str]], right: Callable[[Run], Collection[str]], hint: str
+    template: str, choices: Callable[[Run], Collection[str]], accepted: Callable[[Run], Collection[str]], hint: str
 ) -> GradingFunction:
-    """Build a check that requires one of `choices`, and accepts those that `right` returns.
+    """Build a check that requires one of `choices`, and accepts those that `accepted` returns.
 
     `template` is the feedback text, with {} in place of the answer.
     """
@@ -127,7 +127,7 @@ def build_choice_check(
         return [
             RubricPoint(
                 template.format(require_choice(choices(run), answer[0])),
-                answer[0] in right(run),
+                answer[0] in accepted(run),
                 hint,
                 f"`{answer[0]}` is not what this run shows",
             )
@@ -200,13 +200,14 @@ def parse_number(text: str) -> float:
 def require_choice(choices: Collection[str], given: str) -> str:
     """Return `given` if it is one of `choices`. Otherwise raise BadInput, which lists them."""
     if given not in choices:
-        raise BadInput(f"{given!r} is none of {', '.join(choices)}")
+        raise BadInput(f"{given!r} is not one of {', '.join(choices)}")
     return given
 
 
-def build_missing_data_error(run: Run, what: str, how: str = "") -> RunError:
+def build_missing_data_error(run: Run, missing: str, advice: str = "") -> RunError:
     """Build the error for a run that lacks the data to grade an answer.
 
-    `what` names the missing data. `how` is printed after the suggested command: `with two replicas shows it`.
+    `missing` names the missing data. `advice` completes a sentence that begins with the suggested command, as in
+    "`labkit run failover` with two replicas shows it".
     """
-    return RunError(f"{run.id} does not show {what}", remedy=Remedy("run", how, experiment=run.experiment))
+    return RunError(f"{run.id} does not show {missing}", remedy=Remedy("run", advice, experiment=run.experiment))

@@ -90,7 +90,7 @@ def _check_own_script(run: Run, _: Sequence[str]) -> list[RubricPoint]:
 
 def _list_own_script_names(run: Run) -> list[str]:
     """Return the file names of the student's own scripts in the run's `workload` parameter."""
-    # Only built-in workloads seed the users table. So if the run recorded a dataset, its workloads are built-in ones.
+    # Only built-in workloads seed the users table, so a run that recorded a dataset measured only built-in ones.
     measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
     requested = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
     return [Path(name).name for name in requested if name and name not in (*get_args(BuiltInScript), *measured)]
@@ -161,8 +161,8 @@ def _build_recent_runs_worksheet(run: Run) -> Worksheet:
             differs = ", ".join(f"{name}={other.parameters.get(name)}" for name in changed)
             for rate in frames.headline(other)["requests_per_s"].iloc[:1]:
                 rows.append([other.id.rpartition("-")[2], differs or "nothing", f"{rate:,.0f}"])
-    heads = ["run", "what differs from the newest", "requests/s"]
-    return Worksheet("The last runs, oldest first: the first workload on the first arm.", heads, rows)
+    headers = ["run", "what differs from the newest", "requests/s"]
+    return Worksheet("The last runs, oldest first: the first workload on the first arm.", headers, rows)
 
 
 EXERCISES = (
@@ -176,8 +176,8 @@ EXERCISES = (
         answer=("RUNS_A", "RUNS_B"),
         worksheet=_build_recent_runs_worksheet,
         blanks=(ParameterField("", "Change for the next run (name=value, or nothing)"),),
-        shorter=(*_SHORT_RUN, "workloads=get-user"),
-        of_several_runs=True,
+        preset_overrides=(*_SHORT_RUN, "workloads=get-user"),
+        needs_several_runs=True,
         guide=TeachingNotes(
             difficulty="hard",
             minutes=10,
@@ -199,7 +199,7 @@ EXERCISES = (
         experiment="read-scaling",
         check=_check_own_script,
         blanks=(_TABLES, _SCRIPT),
-        shorter=_SHORT_RUN,
+        preset_overrides=_SHORT_RUN,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=3,
@@ -220,7 +220,7 @@ EXERCISES = (
         experiment="read-scaling",
         check=_check_script_has_expect_comment,
         blanks=(_TABLES, _SCRIPT),
-        shorter=_SHORT_RUN,
+        preset_overrides=_SHORT_RUN,
         guide=TeachingNotes(
             difficulty="medium",
             minutes=4,
@@ -239,13 +239,13 @@ EXERCISES = (
         name="repeat-a-run",
         lesson="16_compare_runs.ipynb",
         task="Run read-scaling twice, unchanged. By what percentage do the requests per second of the primary "
-        "alone differ? Within half a percentage point is right; keep the number in mind when you compare others.",
+        "alone differ? The tolerance is half a percentage point. Remember this noise when you compare other runs.",
         experiment="read-scaling",
         check=_check_repeated_run,
         answer=("PERCENT",),
         worksheet=_build_recent_runs_worksheet,
-        shorter=(*_SHORT_RUN, "workloads=get-user"),
-        of_several_runs=True,
+        preset_overrides=(*_SHORT_RUN, "workloads=get-user"),
+        needs_several_runs=True,
         guide=TeachingNotes(
             difficulty="easy",
             minutes=4,

@@ -29,7 +29,7 @@ _BUDGETS = ("shared", "limited", "both", "neither")
 
 
 def _classify_throughput_change(run: Run) -> set[str]:
-    """Return the accepted answers for the first workload. `unknown` is also accepted for a disturbed run."""
+    """Return the accepted answers for the first workload. `unknown` also counts if other programs used the CPU."""
     comparisons = filter_rows(compare.arms(run, ["requests_per_s"]), arm=REPLICAS, against=PRIMARY_ONLY)
     if comparisons.empty:
         raise build_missing_data_error(run, "what replicas change", "with both arms measures it")
@@ -76,8 +76,8 @@ def _count_false_positives(run: Run) -> tuple[float, float]:
     comparisons = honesty.self_comparisons(run)
     if comparisons.empty:
         raise build_missing_data_error(run, "a comparison of a server with itself")
-    alarms = float(comparisons["differs"].sum())
-    return alarms, alarms
+    false_positives = float(comparisons["differs"].sum())
+    return false_positives, false_positives
 
 
 def _format_change(share: float) -> str:
@@ -100,8 +100,8 @@ def _build_throughput_change_worksheet(run: Run) -> Worksheet:
         ]
         for row in build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[:1]
     ]
-    heads = ["query", "primary alone", "replicas", "change", "95 % confidence interval"]
-    return Worksheet("Requests per second.", heads, rows, {"ANSWER": _DIRECTIONS})
+    headers = ["query", "primary alone", "replicas", "change", "95 % confidence interval"]
+    return Worksheet("Requests per second.", headers, rows, {"ANSWER": _DIRECTIONS})
 
 
 def _build_pool_usage_worksheet(run: Run) -> Worksheet:
@@ -204,8 +204,7 @@ EXERCISES = (
     RecordedRunExercise(
         name="choose-the-budget",
         task="Under which CPU budget did the largest cluster serve clearly more requests than the primary alone? "
-        "Answer "
-        f"{', '.join(_BUDGETS[:-1])} or {_BUDGETS[-1]}.",
+        f"Answer {', '.join(_BUDGETS[:-1])} or {_BUDGETS[-1]}.",
         experiment="cpu-budget",
         check=build_choice_check(
             "the answer is `{}`",
@@ -229,12 +228,12 @@ EXERCISES = (
     RecordedRunExercise(
         name="count-the-nodes",
         task="Each node has a CPU budget of its own. How many times as many requests as the primary alone did the "
-        "largest cluster serve? Compute it from the requests per second; within a tenth is right.",
+        "largest cluster serve? Compute it from the requests per second. The tolerance is 10 %.",
         experiment="cpu-budget",
         check=build_number_check(
             "the largest cluster served {} times as many requests",
             _compute_speedup_bounds,
-            "Compare the two arms under the budget `limited`, not with what they do when they share the machine.",
+            "Compare the two arms under the budget `limited`, and ignore their results with shared CPU.",
         ),
         answer=("TIMES",),
         worksheet=_build_limited_cpu_worksheet,
@@ -253,7 +252,7 @@ EXERCISES = (
     RecordedRunExercise(
         name="p99-of-a-stall",
         task="Requests arrived at a constant rate, and the server stalled meanwhile. What was the p99 latency of all "
-        "of them, in milliseconds? Within 2 % is right.",
+        "of them, in milliseconds? The tolerance is 2 %.",
         experiment="measuring-honestly",
         check=build_number_check(
             "the p99 latency is {} ms",

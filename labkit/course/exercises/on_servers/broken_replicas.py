@@ -36,17 +36,17 @@ def _pause_replay(cluster: Cluster) -> None:
 
 
 def _check_stale_replica(cluster: Cluster, answer: Sequence[str]) -> list[RubricPoint]:
-    named, missing = parse_node_and_rows(cluster, answer)
+    node_name, missing = parse_node_and_rows(cluster, answer)
     on_primary = count_rows(cluster.primary())
     behind = {node.name: on_primary - count_rows(node) for node in cluster.replicas()}
     if not any(behind.values()):
         raise ClusterError("no replica is stale any more", remedy=make_text_remedy("begin the exercise again"))
     return [
         RubricPoint(
-            f"{named} is stale",
-            behind.get(named, 0) > 0,
+            f"{node_name} is stale",
+            behind.get(node_name, 0) > 0,
             "Count the rows on each server, or compare the replicas' `replay_lsn`.",
-            f"{named} is not the stale replica",
+            f"{node_name} is not the stale replica",
         ),
         RubricPoint(
             f"{missing} rows are missing on that replica",
@@ -125,7 +125,7 @@ FIND_THE_STALE_REPLICA = LiveClusterExercise(
 BRING_A_REPLICA_BACK = LiveClusterExercise(
     name="bring-a-replica-back",
     lesson="06_streaming_replication.ipynb",
-    task="A replica was down, and somebody tidied up on the primary meanwhile. The replica runs again and serves "
+    task="A replica was down, and somebody cleaned up the primary meanwhile. The replica runs again and serves "
     "reads, but it does not follow the primary any more. Make it follow again, as safely as before.",
     prepare=_drop_slot,
     check=_check_replicas_stream_with_slots,

@@ -32,7 +32,7 @@ _HANGING_SERVER_HINT = (
 CONNECT_LIMIT_S = 4.0
 """The time limit for a new connection. Up to version 16, libpq's connect_timeout is at least 2 s per server."""
 CONNECTION_ATTEMPTS = 20
-"""Enough connections for random balancing to reach both replicas, except in about two of a million checks."""
+"""With this many connections, random balancing misses one of two replicas in only about two checks in a million."""
 
 
 def _fail_over(cluster: Cluster) -> None:
@@ -47,14 +47,14 @@ def _fail_over(cluster: Cluster) -> None:
 
 
 def _check_primary_answer(cluster: Cluster, answer: Sequence[str]) -> list[RubricPoint]:
-    named, rows = parse_node_and_rows(cluster, answer)
+    node_name, rows = parse_node_and_rows(cluster, answer)
     primary = cluster.primary()
     return [
         RubricPoint(
-            f"{named} is the primary",
-            named == primary.name,
+            f"{node_name} is the primary",
+            node_name == primary.name,
             "Check on each server whether it is in recovery.",
-            f"{named} is not the primary",
+            f"{node_name} is not the primary",
         ),
         RubricPoint(
             f"the primary has {rows} rows in the table `exercise`",
@@ -71,24 +71,24 @@ def _check_reader_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Rubr
     replicas = cluster.replicas()
     ports = {node.port for node in replicas}
     _reached_port(cluster, conninfo)
-    reached = _sample_reached_ports(cluster, conninfo)
-    answered = []
+    reached_ports = _sample_reached_ports(cluster, conninfo)
+    reaches_other = []
     for node in replicas:
         with frozen_server(node):
-            answered.append(_sample_reached_ports(cluster, conninfo) == ports - {node.port})
-        if not answered[-1]:
+            reaches_other.append(_sample_reached_ports(cluster, conninfo) == ports - {node.port})
+        if not reaches_other[-1]:
             break
     return [
         RubricPoint(
             "with all servers up, new connections lead to both replicas, and to no other server",
-            reached == ports,
+            reached_ports == ports,
             "libpq uses the first suitable host unless load balancing is on (version 16 or later). You can also "
             "specify which kind of server is acceptable.",
             "new connections miss a replica, or reach the primary",
         ),
         RubricPoint(
             f"while either replica hangs, a new connection reaches the other within {CONNECT_LIMIT_S:g} s",
-            all(answered),
+            all(reaches_other),
             _HANGING_SERVER_HINT,
             f"while a replica hangs, some new connections get no response within {CONNECT_LIMIT_S:g} s",
         ),
@@ -253,8 +253,8 @@ FOLLOW_THE_PRIMARY = LiveClusterExercise(
     name="follow-the-primary",
     lesson="14_who_should_promote.ipynb",
     task="Writers must find the new primary. One server was lost and another one was promoted. Write a libpq "
-    "connection string that leads writers to the primary now, and after the next failovers too, also past a server "
-    "that hangs. User, password and database are known.",
+    "connection string that leads writers to the primary now, and after the next failovers too, even if another "
+    "server hangs. User, password and database are known.",
     prepare=_fail_over,
     check=_check_writer_conninfo,
     caution="An open connection still hangs if its server hangs, and an unfenced old primary is read-write too.",
@@ -268,7 +268,7 @@ FOLLOW_THE_PRIMARY = LiveClusterExercise(
         explanation="With `target_session_attrs=read-write`, libpq tries one host after another and keeps the first "
         "session that may write. The string names all three servers, because any of them may be the primary after the "
         "next failover. A dead server refuses at once, but one that hangs never responds, and only `connect_timeout` "
-        "makes libpq go on past it.",
+        "makes libpq try the next host.",
         solution="host=127.0.0.1,127.0.0.1,127.0.0.1 port=PORT_OF_PG1,PORT_OF_PG2,PORT_OF_PG3 "
         "target_session_attrs=read-write connect_timeout=2",
     ),

@@ -91,10 +91,10 @@ def build_start_exercise_remedy(exercise: str, cluster: str = "", *, discard: bo
 
     `exercise` may be any non-empty result of `read_current_exercise`, including the marker of an interrupted setup.
     """
-    named = "EXERCISE" if exercise == _UNFINISHED else exercise
+    name = "EXERCISE" if exercise == _UNFINISHED else exercise
     options: dict[str, str | bool] = {"name": cluster, "discard": discard}
     effect = "deletes its servers and sets up the exercise" if discard else "sets up its exercise again"
-    return Remedy("begin", effect, exercise=named, **{option: value for option, value in options.items() if value})
+    return Remedy("begin", effect, exercise=name, **{option: value for option, value in options.items() if value})
 
 
 def record_current_exercise(cluster: Cluster, exercise: str) -> None:
@@ -110,8 +110,8 @@ def mark_solved(cluster: Cluster) -> None:
 
 def read_unsolved_exercise(cluster: Cluster) -> str:
     """Return the name of the cluster's exercise if it is ready and still unsolved, or "" otherwise."""
-    begun = read_current_exercise(cluster)
-    return "" if begun in ("", _UNFINISHED) or _solved_marker_path(cluster).exists() else begun
+    current = read_current_exercise(cluster)
+    return "" if current in ("", _UNFINISHED) or _solved_marker_path(cluster).exists() else current
 
 
 def read_current_exercise(cluster: Cluster) -> str:
@@ -126,11 +126,11 @@ def read_current_exercise(cluster: Cluster) -> str:
 
 def refuse_during_exercise(cluster: Cluster) -> None:
     """Raise BadInput on an exercise's cluster, so that a labkit command cannot do the student's work."""
-    if task := read_current_exercise(cluster):
-        restart = build_start_exercise_remedy(task, cluster.name, discard=bool(read_unsolved_exercise(cluster)))
+    if exercise := read_current_exercise(cluster):
+        restart = build_start_exercise_remedy(exercise, cluster.name, discard=bool(read_unsolved_exercise(cluster)))
         remedies = [make_text_remedy("use SQL to query and change its servers"), restart]
         raise BadInput(
-            f"cluster {cluster.name} belongs to the exercise {task}, which you must solve by hand", remedy=remedies
+            f"cluster {cluster.name} belongs to the exercise {exercise}, which you must solve by hand", remedy=remedies
         )
 
 
@@ -187,13 +187,13 @@ def kill_primary_and_promote(cluster: Cluster) -> Node:
 
 def parse_node_and_rows(cluster: Cluster, answer: Sequence[str]) -> tuple[str, int]:
     """Parse an answer that consists of a node name and a row count. Raises BadInput with all problems."""
-    named, rows = answer
+    name, rows = answer
     if problems := [
-        *([] if named in {node.name for node in cluster.nodes} else [f"{named!r} is not a node of the cluster"]),
+        *([] if name in {node.name for node in cluster.nodes} else [f"{name!r} is not a node of the cluster"]),
         *([] if rows.isdigit() else [f"{rows!r} is not a number of rows"]),
     ]:
         raise BadInput(problems)
-    return named, int(rows)
+    return name, int(rows)
 
 
 def count_rows(node: Node) -> int:

@@ -168,9 +168,9 @@ MAKE_IT_PROMOTABLE = LiveClusterExercise(
         minutes=8,
         hint="`SELECT pg_ls_dir('.') ORDER BY 1;` lists a server's data directory: compare the replicas. A "
         "superuser runs a command there with `COPY (SELECT) TO PROGRAM '…';`.",
-        explanation="A server looks for `standby.signal` only when it starts, so a replica streams on after the file "
-        "is deleted. At the end of a promotion it removes the file, and if it cannot, the startup process fails and "
-        "takes the server down. A restart is no repair: without the file, the replica would come up as a second "
+        explanation="A server looks for `standby.signal` only when it starts, so a replica keeps streaming "
+        "without it. At the end of a promotion it removes the file, and if it cannot, the startup process fails and "
+        "takes the server down. A restart does not help: without the file, the replica would come up as a second "
         "primary.",
         solution="-- On both replicas; one of them finds no row:\n"
         "SELECT * FROM pg_ls_dir('.') AS file WHERE file = 'standby.signal';\n"

@@ -40,7 +40,7 @@ def create_exercise_cluster(exercise: LiveClusterExercise) -> Iterator[Cluster]:
         yield cluster
 
 
-def run_psql(node: Node, typed: str, patience_s: float = PSQL_TIMEOUT_S) -> str:
+def run_psql(node: Node, psql_input: str, patience_s: float = PSQL_TIMEOUT_S) -> str:
     """Run the input in psql and return its output, errors included. Cancel it after `patience_s`, as Ctrl-C would."""
     if not node.control.running():
         return "The server is not running."
@@ -51,7 +51,7 @@ def run_psql(node: Node, typed: str, patience_s: float = PSQL_TIMEOUT_S) -> str:
     # Without FETCH_COUNT, psql would buffer all rows of a huge result.
     options = ["-Xw", "--set=ON_ERROR_STOP=1", "--set=FETCH_COUNT=1000", "--dbname", make_conninfo("", **keywords)]
     with tempfile.TemporaryFile() as lines:
-        lines.write(typed.encode(errors="replace"))
+        lines.write(psql_input.encode(errors="replace"))
         lines.seek(0)
         with subprocess.Popen(
             [binaries.find_psql_at_least(16), *options],

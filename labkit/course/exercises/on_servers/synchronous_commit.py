@@ -103,22 +103,22 @@ def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[RubricPoin
     primary, replicas = cluster.primary(), cluster.replicas()
     for replica in replicas:
         is_streaming_from(replica, primary)  # give a newly repointed replica time to connect
-    waits = _is_commit_blocked(primary, BLOCKED_AFTER_S)
-    alone = False
-    if not waits:
+    is_blocked = _is_commit_blocked(primary, BLOCKED_AFTER_S)
+    is_asynchronous = False
+    if not is_blocked:
         with _stop_replicas_temporarily(replicas, primary):
-            alone = not _is_commit_blocked_after_reload(primary, 0)
+            is_asynchronous = not _is_commit_blocked_after_reload(primary, 0)
     return [
         RubricPoint(
             "commits are acknowledged",
-            not waits,
+            not is_blocked,
             "On the primary, check the sessions' wait events and the connected replicas. Which server does the other "
             "replica connect to?",
             "commits still wait",
         ),
         RubricPoint(
             "every acknowledged commit is on two servers",
-            not alone,
+            not is_asynchronous,
             "The primary acknowledges a commit that no other server has. The next failure would lose it.",
             "a commit is acknowledged although it is on one server only",
         ),
@@ -140,15 +140,15 @@ def _is_commit_blocked(primary: Node, min_wait_s: float) -> bool:
     connection = primary.connect()
     try:
         connection.pgconn.send_query(_COMMIT)
-        sent, pid = time.monotonic(), connection.info.backend_pid
-        with primary.session() as other:
+        sent_at, pid = time.monotonic(), connection.info.backend_pid
+        with primary.session() as observer:
 
             def poll_commit_state() -> str:
                 if sql.wait_for_response(connection, 0.05):
                     return "acknowledged"
                 query = "SELECT wait_event FROM pg_stat_activity WHERE pid = %s"
-                row = other.execute(query, (pid,)).fetchone()
-                is_overdue = time.monotonic() - sent >= min_wait_s
+                row = observer.execute(query, (pid,)).fetchone()
+                is_overdue = time.monotonic() - sent_at >= min_wait_s
                 return "waits" if is_overdue and row and row[0] == "SyncRep" else ""
 
             return (
@@ -219,8 +219,8 @@ SURVIVE_A_REPLICA = LiveClusterExercise(
 BE_SEEN_BY_ALL = LiveClusterExercise(
     name="be-seen-by-all",
     lesson="07_what_users_see.ipynb",
-    task="Users save on the primary and read from either replica a moment later; some of them see what was there "
-    "before. Change the primary's settings so that a commit is acknowledged only when it is visible on both replicas.",
+    task="Users save on the primary and read from either replica a moment later; some of them get stale "
+    "data. Change the primary's settings so that a commit is acknowledged only when it is visible on both replicas.",
     prepare=lambda cluster: cluster.synchronous("off"),
     check=_check_remote_apply,
     caution="Now no commit returns while a replica is down or hangs. If writes must continue, send the reads that need "
@@ -234,7 +234,7 @@ BE_SEEN_BY_ALL = LiveClusterExercise(
         "or `remote_apply`. Change each with `ALTER SYSTEM SET name = value`, then `SELECT pg_reload_conf()`.",
         explanation="With `synchronous_commit = on`, a commit waits until a replica has it on disk, but queries there "
         "see it only after it was replayed. `remote_apply` waits for the replay too. It covers only the replicas "
-        "that the commit waits for, so readers who may ask either replica need a commit that waits for both.",
+        "that the commit waits for, so readers who may query either replica need a commit that waits for both.",
         solution="-- On the primary:\n"
         "ALTER SYSTEM SET synchronous_standby_names = 'ANY 2 (pg2, pg3)';\n"
         "ALTER SYSTEM SET synchronous_commit = remote_apply;\n"

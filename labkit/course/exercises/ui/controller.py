@@ -46,7 +46,7 @@ class ButtonClick:
 class _ExerciseState:
     """The state of one exercise in the card."""
 
-    work: ClusterWorkspace | RunWorkspace
+    workspace: ClusterWorkspace | RunWorkspace
     points: Sequence[RubricPoint] = ()
     wants_hint: bool = False
     problem: str = ""
@@ -60,14 +60,14 @@ class ExerciseCardController:
     """The state and actions of one lesson's exercises. `show` receives each new view, in the thread of `click`."""
 
     def __init__(self, notebook: str, run: Run | None, show: Callable[[CardView], None]) -> None:
-        self._pages = {
+        self._states = {
             task.name: _ExerciseState(
                 ClusterWorkspace(task) if isinstance(task, LiveClusterExercise) else RunWorkspace(task, run)
             )
             for task in registry.list_lesson_exercises(notebook)
         }
         solved = submissions.solved_exercises()
-        self._name = min(self._pages, key=lambda name: name in solved)
+        self._name = min(self._states, key=lambda name: name in solved)
         self._show, self._status, self._running_verb = show, "", ""
         self._busy, self._view_lock = threading.Lock(), threading.Lock()
 
@@ -76,16 +76,16 @@ class ExerciseCardController:
 
         While an action is running, only Hint and Stop are accepted. While a tab is opening, other clicks wait for it.
         """
-        page = self._pages[self._name]
+        state = self._states[self._name]
         if click.verb == "hint":
-            page.wants_hint = True
-        elif click.verb == "stop" and isinstance(page.work, RunWorkspace):
-            page.work.stop()
+            state.wants_hint = True
+        elif click.verb == "stop" and isinstance(state.workspace, RunWorkspace):
+            state.workspace.stop()
         elif click.verb in _STATUS_BY_VERB and self._busy.acquire(blocking=self._running_verb == "open"):
             try:
-                if click.verb == "open" and click.target in self._pages:
+                if click.verb == "open" and click.target in self._states:
                     self._name = click.target
-                self._run_action(self._pages[self._name], click)
+                self._run_action(self._states[self._name], click)
             finally:
                 self._status = self._running_verb = ""
                 self._busy.release()
@@ -93,61 +93,61 @@ class ExerciseCardController:
             return
         self._set_status(self._status)
 
-    def _run_action(self, page: _ExerciseState, click: ButtonClick) -> None:
-        page.problem, self._running_verb = "", click.verb
+    def _run_action(self, state: _ExerciseState, click: ButtonClick) -> None:
+        state.problem, self._running_verb = "", click.verb
         self._set_status(
             _SERVER_CHECK_STATUS
-            if click.verb == "check" and isinstance(page.work, ClusterWorkspace)
+            if click.verb == "check" and isinstance(state.workspace, ClusterWorkspace)
             else _STATUS_BY_VERB[click.verb]
         )
         try:
-            self._dispatch_click(page, click)
+            self._dispatch_click(state, click)
         except (LabkitError, OSError) as error:
-            page.problem = _format_as_sentence(str(error))
+            state.problem = _format_as_sentence(str(error))
         except Exception as error:
             # Show the error in the card, because a notebook does not display a thread's traceback.
-            page.problem = f"This is a bug in labkit: {error!r}"
+            state.problem = f"This is a bug in labkit: {error!r}"
             raise
 
-    def _dispatch_click(self, page: _ExerciseState, click: ButtonClick) -> None:
-        match click.verb, page.work:
-            case "open", RunWorkspace() as work:
-                work.find_run()
-            case "sample", RunWorkspace(sample=Run() as sample) as work:
-                work.use_run(sample)
-            case "make", RunWorkspace() as work:
-                page.points = ()
-                work.record_run(
+    def _dispatch_click(self, state: _ExerciseState, click: ButtonClick) -> None:
+        match click.verb, state.workspace:
+            case "open", RunWorkspace() as workspace:
+                workspace.find_run()
+            case "sample", RunWorkspace(sample=Run() as sample) as workspace:
+                workspace.use_run(sample)
+            case "make", RunWorkspace() as workspace:
+                state.points = ()
+                workspace.record_run(
                     click.filled,
                     lambda line: self._set_status(f"{_STATUS_BY_VERB['make']}. {_format_as_sentence(line, end='')}"),
                 )
-                if not work.task.answer:
-                    self._grade_and_log_answer(page, {})
-            case "start", ClusterWorkspace() as work:
-                page.points = ()
-                work.start()
-            case "end", ClusterWorkspace(is_started=True) as work:
-                work.end()
-            case "sql", ClusterWorkspace() as work:
-                work.run_sql(click.target, click.filled.get("sql", ""))
-            case "log", ClusterWorkspace() as work:
-                work.read_log(click.target)
+                if not workspace.task.answer:
+                    self._grade_and_log_answer(state, {})
+            case "start", ClusterWorkspace() as workspace:
+                state.points = ()
+                workspace.start()
+            case "end", ClusterWorkspace(is_started=True) as workspace:
+                workspace.end()
+            case "sql", ClusterWorkspace() as workspace:
+                workspace.run_sql(click.target, click.filled.get("sql", ""))
+            case "log", ClusterWorkspace() as workspace:
+                workspace.read_log(click.target)
             case "check", _:
-                self._grade_and_log_answer(page, click.filled)
+                self._grade_and_log_answer(state, click.filled)
 
-    def _grade_and_log_answer(self, page: _ExerciseState, filled: Mapping[str, str]) -> None:
-        task, page.points, page.wants_hint = page.work.task, (), False
+    def _grade_and_log_answer(self, state: _ExerciseState, filled: Mapping[str, str]) -> None:
+        task, state.points, state.wants_hint = state.workspace.task, (), False
         answer = [filled.get(name, "").strip() for name in task.answer]
         if missing := [
-            _format_field_label(name).lower() for name, word in zip(task.answer, answer, strict=True) if not word
+            _format_field_label(name).lower() for name, value in zip(task.answer, answer, strict=True) if not value
         ]:
             raise BadInput(f"give your answer first: {' and '.join(missing)}")
-        attempt, page.points = page.work.check(answer)
+        submission, state.points = state.workspace.check(answer)
         try:
             paths.data_folder().mkdir(parents=True, exist_ok=True)
-            submissions.append_submission(task.name, attempt, solved=page.is_right)
+            submissions.append_submission(task.name, submission, solved=state.is_right)
         except (OSError, BadInput) as error:  # Show the grade even if it cannot be saved.
-            page.problem = _format_as_sentence(f"your progress could not be saved: {error}")
+            state.problem = _format_as_sentence(f"your progress could not be saved: {error}")
 
     def _set_status(self, status: str) -> None:
         with self._view_lock:
@@ -155,67 +155,70 @@ class ExerciseCardController:
             self._show(self.view())
 
     def view(self) -> CardView:
-        page = self._pages[self._name]
-        work, task = page.work, page.work.task
-        solved = submissions.solved_exercises() | {name for name, tab_page in self._pages.items() if tab_page.is_right}
-        servers = work.servers() if isinstance(work, ClusterWorkspace) else []
-        worksheet = work.worksheet if isinstance(work, RunWorkspace) else None
+        state = self._states[self._name]
+        workspace, task = state.workspace, state.workspace.task
+        solved = submissions.solved_exercises() | {name for name, tab in self._states.items() if tab.is_right}
+        servers = workspace.servers() if isinstance(workspace, ClusterWorkspace) else []
+        worksheet = workspace.worksheet if isinstance(workspace, RunWorkspace) else None
         choices = worksheet.choices if worksheet else {"NODE": [server.name for server in servers]}
-        offers = self._list_available_actions(work)
-        missed = [point.hint for point in page.points if not point.right]
+        offers = self._list_available_actions(workspace)
+        missed_hints = [point.hint for point in state.points if not point.right]
         return CardView(
             tally=f"{registry.format_progress(solved)} solved in all lessons",
-            tabs=[_build_tab(tab_page.work.task, name in solved) for name, tab_page in self._pages.items()],
+            tabs=[_build_tab(tab_state.workspace.task, name in solved) for name, tab_state in self._states.items()],
             name=task.name,
             task=task.task,
             offers=offers,
-            about=_describe_workspace(work),
+            about=_describe_workspace(workspace),
             servers=servers,
             first_sql=task.first_sql if isinstance(task, LiveClusterExercise) else "",
-            printed=work.printed if isinstance(work, ClusterWorkspace) and servers else [],
+            printed=workspace.printed if isinstance(workspace, ClusterWorkspace) and servers else [],
             worksheet=worksheet,
-            blanks=[_build_parameter_field(blank) for blank in work.task.blanks]
-            if isinstance(work, RunWorkspace)
+            blanks=[_build_parameter_field(blank) for blank in workspace.task.blanks]
+            if isinstance(workspace, RunWorkspace)
             else [],
             answers=[_build_answer_field(name, choices.get(name, ())) for name in task.answer if "check" in offers],
             waiting=self._status,
             is_busy=self._running_verb not in ("", "open"),
-            problem=page.problem,
-            remarks=[FeedbackLine(point.right, point.feedback) for point in page.points],
-            hints=list(dict.fromkeys([*missed, task.guide.hint])) if page.wants_hint else [],
+            problem=state.problem,
+            remarks=[FeedbackLine(point.right, point.feedback) for point in state.points],
+            hints=list(dict.fromkeys([*missed_hints, task.guide.hint])) if state.wants_hint else [],
             reward=_build_solved_panel(task, solved)
-            if page.is_right or (task.name in solved and not page.points)
+            if state.is_right or (task.name in solved and not state.points)
             else None,
         )
 
-    def _list_available_actions(self, work: ClusterWorkspace | RunWorkspace) -> dict[str, str]:
+    def _list_available_actions(self, workspace: ClusterWorkspace | RunWorkspace) -> dict[str, str]:
         """Return the available actions with their button labels."""
-        if isinstance(work, ClusterWorkspace):
-            begun = {"check": "Check", "start": "Start again", "end": "Delete the servers"}
-            return begun if work.is_started else {"start": "Start"}
+        if isinstance(workspace, ClusterWorkspace):
+            running_actions = {"check": "Check", "start": "Start again", "end": "Delete the servers"}
+            return running_actions if workspace.is_started else {"start": "Start"}
         offers = {"stop": "Stop"} if self._running_verb == "make" else {}
-        if not work.task.answer:
-            return offers | {"make": "Run and check", "check": "Check my earlier runs" if work.run is None else "Check"}
-        if work.run is not None:
-            return offers | {"check": "Check"} | ({"make": "Make another run"} if work.task.of_several_runs else {})
-        if not work.has_searched:
+        if not workspace.task.answer:
+            check_label = "Check my earlier runs" if workspace.run is None else "Check"
+            return offers | {"make": "Run and check", "check": check_label}
+        if workspace.run is not None:
+            another_run = {"make": "Make another run"} if workspace.task.needs_several_runs else {}
+            return offers | {"check": "Check"} | another_run
+        if not workspace.has_searched:
             return offers
-        return offers | {"make": "Make a run"} | ({"sample": "Use the recorded sample"} if work.sample else {})
+        return offers | {"make": "Make a run"} | ({"sample": "Use the recorded sample"} if workspace.sample else {})
 
 
-def _describe_workspace(work: ClusterWorkspace | RunWorkspace) -> str:
-    if isinstance(work, ClusterWorkspace):
-        if work.is_started:
+def _describe_workspace(workspace: ClusterWorkspace | RunWorkspace) -> str:
+    if isinstance(workspace, ClusterWorkspace):
+        if workspace.is_started:
             return "You can safely break these servers. They are deleted when the kernel ends."
-        other = f" It deletes the servers of {work.exercise_to_be_replaced}." if work.exercise_to_be_replaced else ""
+        replaced = workspace.exercise_to_be_replaced
+        other = f" It deletes the servers of {replaced}." if replaced else ""
         return f"Start creates three servers for this task, in about 5 s.{other}"
-    if work.run is not None:
-        is_sample = work.run.path.is_relative_to(paths.sample_runs_folder())
-        return f"From {'the recorded sample' if is_sample else 'your run'} {work.run.id}."
-    if not work.has_searched:
+    if workspace.run is not None:
+        is_sample = workspace.run.path.is_relative_to(paths.sample_runs_folder())
+        return f"From {'the recorded sample' if is_sample else 'your run'} {workspace.run.id}."
+    if not workspace.has_searched:
         return ""
-    if work.unsuitable_reason:
-        return f"This task needs another run: {work.unsuitable_reason}."
+    if workspace.unsuitable_reason:
+        return f"This task needs another run: {workspace.unsuitable_reason}."
     return "This task needs a short run, which takes a minute or two."
 
 
@@ -248,8 +251,8 @@ def _build_tab(task: registry.AnyExercise, is_solved: bool) -> ExerciseTab:
 def _build_solved_panel(task: registry.AnyExercise, solved: set[str]) -> SolvedPanel:
     is_code = registry.has_code_solution(task)
     name, next_label, lesson = "", "You have solved them all.", ""
-    if following := registry.find_next_unsolved(task, solved):
-        name, next_label = following.name, f"Next: {registry.format_title(following)} ({following.guide.tag})"
-        if following.lesson != task.lesson:
-            next_label, lesson = f"{next_label}, in lesson {following.lesson[:2]}", following.lesson
+    if next_task := registry.find_next_unsolved(task, solved):
+        name, next_label = next_task.name, f"Next: {registry.format_title(next_task)} ({next_task.guide.tag})"
+        if next_task.lesson != task.lesson:
+            next_label, lesson = f"{next_label}, in lesson {next_task.lesson[:2]}", next_task.lesson
     return SolvedPanel(task.guide.explanation, task.caution, task.guide.solution, is_code, name, next_label, lesson)

@@ -1,4 +1,4 @@
-"""The short run that an exercise needs, executed in a child process that ends with its parent."""
+"""Runs the short experiment that an exercise needs, in a child process that exits when its parent does."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ def prepare_run_parameters(task: RecordedRunExercise, filled: Mapping[str, str])
 
     Raises BadInput.
     """
-    kind = catalogue.get_experiment(task.experiment).parameters
-    values: dict[str, object] = quick_preset.load_preset(kind)
-    values |= dict(_parse_assignment(each) for each in (*task.parameters, *task.shorter))
+    parameter_class = catalogue.get_experiment(task.experiment).parameters
+    values: dict[str, object] = quick_preset.load_preset(parameter_class)
+    values |= dict(_parse_assignment(assignment) for assignment in (*task.parameters, *task.preset_overrides))
     with tempfile.TemporaryDirectory(prefix="labkit-") as folder:
         for blank in task.blanks:
             text = filled.get(blank.parameter, "").strip()
@@ -40,10 +40,10 @@ def prepare_run_parameters(task: RecordedRunExercise, filled: Mapping[str, str])
                 (Path(folder) / blank.file).write_text(f"{text}\n", encoding="utf-8", errors="replace")
             elif text:
                 values |= dict([(blank.parameter, text) if blank.parameter else _parse_assignment(text)])
-        needed = [blank for blank in task.blanks if blank.parameter]
-        if needed and not any(blank.parameter in values for blank in needed):
+        named_fields = [blank for blank in task.blanks if blank.parameter]
+        if named_fields and not any(blank.parameter in values for blank in named_fields):
             raise BadInput("fill in your answer first: a prediction must be made before the run")
-        kind.build(values)
+        parameter_class.build(values)
         yield values
 
 
@@ -65,7 +65,7 @@ class ExperimentSubprocess:
         """Execute the run and return it, passing each progress line to `on_progress`. Raises LabkitError."""
         read_end, write_end = os.pipe()
         self._stop_pipe.append(write_end)
-        outcome, last = None, ""
+        outcome, last_line = None, ""
         try:
             with (
                 files.drop_descriptor_on_fork(write_end),
@@ -84,7 +84,7 @@ class ExperimentSubprocess:
                     if line.startswith(_RESULT_PREFIX):
                         outcome = json.loads(line.removeprefix(_RESULT_PREFIX))
                     elif line.strip():
-                        on_progress(last := line.strip())
+                        on_progress(last_line := line.strip())
         finally:
             os.close(read_end)
             with contextlib.suppress(IndexError):
@@ -93,7 +93,7 @@ class ExperimentSubprocess:
             return read_run(Path(outcome))
         if self._is_stopped:
             raise LabkitError("the run was stopped")
-        raise LabkitError.from_dict(outcome) if outcome else LabkitError(f"the run ended early: {last}")
+        raise LabkitError.from_dict(outcome) if outcome else LabkitError(f"the run ended early: {last_line}")
 
     def stop(self) -> None:
         self._is_stopped = True

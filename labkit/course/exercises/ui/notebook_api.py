@@ -59,15 +59,15 @@ class ExercisesDisplay:
         return "\n".join(["Exercises, in JupyterLab or in a terminal:", *lines])
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, Any]:
-        shown: dict[str, Any] = {"text/plain": repr(self)}
+        outputs: dict[str, Any] = {"text/plain": repr(self)}
         if not progress.is_interactive_notebook():
-            return shown
+            return outputs
         if not self._notebook:
-            return shown | {"text/html": _render_progress_html()}
+            return outputs | {"text/html": _render_progress_html()}
         from labkit.course.exercises.ui.card import ExerciseCard
 
         bundle, _metadata = ExerciseCard(self._notebook, self._run)._repr_mimebundle_()
-        return dict(bundle) | shown
+        return dict(bundle) | outputs
 
 
 def _render_progress_html() -> str:
@@ -80,9 +80,9 @@ def _render_progress_html() -> str:
         if (lesson_tasks := registry.list_lesson_exercises(notebook))
     ]
     unsolved = [task for task in registry.all_exercises().values() if task.name not in solved]
-    following = [
+    next_links = [
         "Next: " + tag("a", registry.format_title(task), href=task.lesson) + f" ({task.guide.tag})"
         for task in unsolved[:1]
     ]
     heading = tag("b", registry.format_progress(solved)) + " exercises solved"
-    return str(html_output(heading, Markup(" · ").join(lessons), *following).data["text/html"])
+    return str(html_output(heading, Markup(" · ").join(lessons), *next_links).data["text/html"])

@@ -24,8 +24,8 @@ def all_exercises() -> Mapping[str, AnyExercise]:
     from labkit.course.exercises.on_runs import RUN_EXERCISES  # imported here because it loads pandas
 
     def sort_key(task: AnyExercise) -> tuple[str, bool, int, int]:
-        repeats = not isinstance(task, LiveClusterExercise) and task.repeats
-        return task.lesson, repeats, get_args(Difficulty).index(task.guide.difficulty), task.guide.minutes
+        is_repeat = not isinstance(task, LiveClusterExercise) and task.repeats_lesson_question
+        return task.lesson, is_repeat, get_args(Difficulty).index(task.guide.difficulty), task.guide.minutes
 
     exercises: list[AnyExercise] = [*EXERCISES.values(), *RUN_EXERCISES.values()]
     return {task.name: task for task in sorted(exercises, key=sort_key)}
@@ -37,8 +37,8 @@ def get_exercise(name: str) -> AnyExercise:
         return EXERCISES[name]
     if name in all_exercises():
         return all_exercises()[name]
-    near = difflib.get_close_matches(name, all_exercises(), n=1)
-    hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(all_exercises())}"
+    close_matches = difflib.get_close_matches(name, all_exercises(), n=1)
+    hint = f"did you mean {close_matches[0]!r}?" if close_matches else f"there are: {', '.join(all_exercises())}"
     raise BadInput(f"unknown exercise {name!r}; {hint}")
 
 

@@ -41,20 +41,20 @@ def log_path() -> Path:
     return path
 
 
-def append_submission(exercise: str, attempt: Submission, *, solved: bool) -> None:
+def append_submission(exercise: str, submission: Submission, *, solved: bool) -> None:
     """Append a submission to the log. Raises OSError, BadInput."""
     with log_path().open("a+b", buffering=0) as log:
-        is_torn = log.tell() and os.pread(log.fileno(), 1, log.tell() - 1) != b"\n"
-        line = json.dumps({"exercise": exercise} | asdict(attempt) | {"solved": solved})
-        log.write((f"\n{line}\n" if is_torn else f"{line}\n").encode())
+        ends_mid_line = log.tell() and os.pread(log.fileno(), 1, log.tell() - 1) != b"\n"
+        line = json.dumps({"exercise": exercise} | asdict(submission) | {"solved": solved})
+        log.write((f"\n{line}\n" if ends_mid_line else f"{line}\n").encode())
 
 
 def last_submission(exercise: str) -> Submission | None:
     """Return the exercise's latest submission that can be graded again. Raises OSError, BadInput."""
     for line in _read_newest_first():
         match line:
-            case {"exercise": of, "answer": list(words), "cluster": str(name), "run": str() | None as run}:
-                if of == exercise:
+            case {"exercise": logged_exercise, "answer": list(words), "cluster": str(name), "run": str() | None as run}:
+                if logged_exercise == exercise:
                     return Submission([str(word) for word in words], name, run)
     return None
 

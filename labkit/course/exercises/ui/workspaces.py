@@ -72,14 +72,14 @@ class ClusterWorkspace:
         nodes = active.cluster.nodes if (active := ClusterWorkspace._active) and active.name == self.task.name else ()
         return [ServerStatus(node.name, node.port, node.control.running()) for node in nodes]
 
-    def run_sql(self, server: str, typed: str) -> None:
+    def run_sql(self, server: str, psql_input: str) -> None:
         """Run the input in psql on the named server, or on every running server if `server` is empty."""
-        if not typed.strip():
+        if not psql_input.strip():
             raise BadInput("type a statement first")
         with self._lock:
             running = [node for node in self._require_cluster().nodes if node.control.running()]
             nodes = [self._require_cluster().node(server)] if server else running
-            self.printed = [ConsoleOutput(node.name, psql_console.run_psql(node, typed)) for node in nodes]
+            self.printed = [ConsoleOutput(node.name, psql_console.run_psql(node, psql_input)) for node in nodes]
 
     def read_log(self, server: str) -> None:
         self.printed = [
@@ -109,9 +109,8 @@ class RunWorkspace:
         self.unsuitable_reason, self.has_searched = "", False
         self.sample: Run | None = None
         """A bundled sample run that the student may use instead."""
-        self._lesson_run = (
-            lesson_run if lesson_run and lesson_run.experiment == task.experiment and not task.of_several_runs else None
-        )
+        is_usable = lesson_run and lesson_run.experiment == task.experiment and not task.needs_several_runs
+        self._lesson_run = lesson_run if is_usable else None
         self._process: experiment_subprocess.ExperimentSubprocess | None = None
 
     def find_run(self) -> None:
@@ -127,9 +126,9 @@ class RunWorkspace:
             with contextlib.suppress(RunError):
                 self.use_run(self._lesson_run)
                 return
-        if own := self._find_newest_suitable_run(RunStore(paths.runs_folder())):
-            self.use_run(own)
-        elif not self.task.of_several_runs:
+        if own_run := self._find_newest_suitable_run(RunStore(paths.runs_folder())):
+            self.use_run(own_run)
+        elif not self.task.needs_several_runs:
             # Keep the reason why the student's run is unsuitable; searching the samples could replace it.
             reason = self.unsuitable_reason
             self.sample = self._find_newest_suitable_run(
@@ -177,7 +176,7 @@ class RunWorkspace:
             return None
         try:
             # A dummy answer is enough, because every check validates the run before the answer.
-            if not task.of_several_runs:
+            if not task.needs_several_runs:
                 with contextlib.suppress(BadInput):
                     task.check(run, ["1"] * len(task.answer))
             worksheet = task.worksheet(run)

@@ -59,7 +59,7 @@ def _render_report(notebook: str) -> str:
     from labkit.results.layout import RECORD
     from labkit.results.store import read_run
 
-    experiments = [name for name, kind in catalogue.EXPERIMENTS.items() if kind.notebook == notebook]
+    experiments = [name for name, experiment in catalogue.EXPERIMENTS.items() if experiment.notebook == notebook]
     records = sorted(file for name in experiments for file in (paths.sample_runs_folder() / name).glob(f"*/{RECORD}"))
     if not records:
         return ""

@@ -30,18 +30,18 @@ class IdleTimer:
     """Measures the time with no page open, excluding time in which this process was suspended (laptop sleep)."""
 
     def __init__(self) -> None:
-        self.came = False
+        self.was_opened = False
         self._idle_s, self._checked_at = 0.0, time.monotonic()
 
     def reset(self) -> None:
         """Record that a page is open now."""
-        self.came, self._idle_s = True, 0.0
+        self.was_opened, self._idle_s = True, 0.0
 
     def has_expired(self) -> bool:
         """Return whether no page has been open for too long. Call this at least once a second."""
         before, self._checked_at = self._checked_at, time.monotonic()
         self._idle_s += min(self._checked_at - before, _MAX_CLOCK_STEP_S)
-        return self._idle_s >= (IDLE_TIMEOUT_S if self.came else FIRST_PAGE_TIMEOUT_S)
+        return self._idle_s >= (IDLE_TIMEOUT_S if self.was_opened else FIRST_PAGE_TIMEOUT_S)
 
 
 class PlaygroundSession:
@@ -51,56 +51,56 @@ class PlaygroundSession:
     """
 
     def __init__(self, options: PlaygroundOptions) -> None:
-        self.audience, self.ended = IdleTimer(), ""
-        self.stage: PlaygroundEngine | None = None
-        self.waiting: list[Frame] = []
-        self._plan = options
+        self.idle_timer, self.ended = IdleTimer(), ""
+        self.engine: PlaygroundEngine | None = None
+        self.startup_frames: list[Frame] = []
+        self._options = options
         self._report_startup_step("Starting the playground")
 
-    def run(self, ending: Callable[[], object] = lambda: None) -> None:
-        """Run until no page is open, then call `ending` and delete the servers.
+    def run(self, on_end: Callable[[], object] = lambda: None) -> None:
+        """Run until no page is open, then call `on_end` and delete the servers.
 
         Raises LabkitError, KeyboardInterrupt.
         """
         with contextlib.ExitStack() as cleanup:
             try:
-                self.stage = cleanup.enter_context(self._create_engine())
-                while not self.audience.has_expired():
-                    if self.stage.failure is not None:
-                        raise self.stage.failure
+                self.engine = cleanup.enter_context(self._create_engine())
+                while not self.idle_timer.has_expired():
+                    if self.engine.failure is not None:
+                        raise self.engine.failure
                     time.sleep(0.25)
                 self.ended = "Nobody was watching, so the playground has ended."
             except LabkitError as error:
-                self.ended = f"The playground {'has failed' if self.stage else 'cannot start'}: {error}"
+                self.ended = f"The playground {'has failed' if self.engine else 'cannot start'}: {error}"
                 raise
             finally:
                 self.ended = self.ended or "The playground was stopped."
-                ending()
+                on_end()
 
     def act(self, verb: object, argument: object) -> str:
         """Pass a click to the engine. Return the reason if it is refused, otherwise an empty string."""
         if not isinstance(verb, str) or not isinstance(argument, str):
             return "A click needs a verb and an argument, both strings."
-        if self.ended or self.stage is None:
+        if self.ended or self.engine is None:
             return self.ended or "The servers are still starting."
-        return self.stage.act(verb, argument)
+        return self.engine.act(verb, argument)
 
     def _create_engine(self) -> PlaygroundEngine:
-        if self._plan.manager is None:
+        if self._options.manager is None:
             return PlaygroundEngine(
-                self._plan.settings(), cluster_control.create_unmanaged_cluster, self._report_startup_step
+                self._options.settings(), cluster_control.create_unmanaged_cluster, self._report_startup_step
             )
         from labkit.course.playground import patroni  # slow to import, and only needed here
 
         return PlaygroundEngine(
-            self._plan.settings(),
+            self._options.settings(),
             lambda: patroni.create_patroni_cluster(self._report_startup_step),
             self._report_startup_step,
         )
 
     def _report_startup_step(self, step: str) -> None:
         story, hint = f"{step[:1].upper()}{step[1:]} …", "These are real PostgreSQL servers. You can safely break them."
-        self.waiting.append(Frame(_STARTUP_TIME_S + len(self.waiting), (story,), (hint,)))
+        self.startup_frames.append(Frame(_STARTUP_TIME_S + len(self.startup_frames), (story,), (hint,)))
 
 
 class FrameFeed:
@@ -112,10 +112,10 @@ class FrameFeed:
 
     def take_json(self) -> str:
         """Return the unsent frames as JSON, or an empty string if there are none."""
-        if self._session.stage is not None:
-            self.since, frames = self._session.stage.frames(self.since)
+        if self._session.engine is not None:
+            self.since, frames = self._session.engine.frames(self.since)
         else:
-            frames = [frame for frame in self._session.waiting[-1:] if frame is not self.last]
+            frames = [frame for frame in self._session.startup_frames[-1:] if frame is not self.last]
         if not frames:
             return ""
         self.last = frames[-1]

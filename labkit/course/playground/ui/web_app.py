@@ -94,9 +94,9 @@ def _render_lesson_placeholder(notebook: str, *, is_rendering: bool) -> HTMLResp
     return response
 
 
-def _build_html_response(title: str, body: Markup, allowed: str = "") -> HTMLResponse:
+def _build_html_response(title: str, body: Markup, extra_policy: str = "") -> HTMLResponse:
     policy = "default-src 'none'; img-src data:; style-src 'unsafe-inline'; form-action 'none'; base-uri 'none'"
-    headers = {"content-security-policy": "; ".join(filter(None, [policy, allowed]))}
+    headers = {"content-security-policy": "; ".join(filter(None, [policy, extra_policy]))}
     return HTMLResponse(_PAGE.format(title=title, body=body), headers=headers)
 
 
@@ -104,7 +104,7 @@ async def _stream_events(session: PlaygroundSession, feed: FrameFeed) -> AsyncIt
     yield "retry: 500\n\n"
     sent_at = time.monotonic()
     while not session.ended:
-        session.audience.reset()
+        session.idle_timer.reset()
         if frames := feed.take_json():
             yield f"id: {feed.since}\ndata: {frames}\n\n"
             sent_at = time.monotonic()

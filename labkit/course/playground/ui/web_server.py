@@ -179,7 +179,7 @@ def serve_playground(options: PlaygroundOptions, *, browser: bool, say: Callable
 
     def announce_shutdown() -> None:
         with contextlib.suppress(OSError):  # the terminal may be gone
-            say(f"{session.ended} Deleting its servers." if session.stage else "The playground has not started.")
+            say(f"{session.ended} Deleting its servers." if session.engine else "The playground has not started.")
 
     with (
         handle_exit_signals(),

@@ -78,7 +78,7 @@ class NotebookPlayground:
         self._displayed = display(self._widget, display_id=True)
         if self._lessons:
             # Hidden links: when a quest's link is clicked, cell.js makes JupyterLab follow the matching one.
-            links = "".join(f'<a class="labkit-lesson" href="{each}" title="{each}"></a>' for each in self._lessons)
+            links = "".join(f'<a class="labkit-lesson" href="{name}" title="{name}"></a>' for name in self._lessons)
             display({"text/html": f"<span hidden>{links}</span>"}, raw=True)
 
     def _create_widget(self) -> PlaygroundWidget:

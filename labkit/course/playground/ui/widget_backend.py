@@ -63,7 +63,7 @@ def _write_messages(session: PlaygroundSession, messages: queue.SimpleQueue[_Mes
         while not session.ended:
             with contextlib.suppress(queue.Empty):
                 message = messages.get(timeout=POLL_INTERVAL_S)
-                session.audience.reset()
+                session.idle_timer.reset()
                 if message.get("kind") == "act":
                     refusal = session.act(message.get("verb"), message.get("argument"))
                     send_to_widget(kind="answer", click=message.get("click"), refusal=refusal)
