@@ -101,7 +101,7 @@ def build_site(
             doctrees = Path(folder) / "doctrees"
             Sphinx(source, None, new_site, doctrees, "html", settings, status=None, warning=warnings).build()
         new_site.chmod(0o755)
-        _replace_site(new_site, output, old)
+        _swap(new_site, output, old)
     sphinx_lines = _ANSI_COLOURS.sub("", warnings.getvalue()).replace(folder, "").splitlines()
     return output / "index.html", [*problems, *(line for line in sphinx_lines if line.strip())]
 
@@ -119,7 +119,7 @@ def _preserve_pydantic_annotations() -> Iterator[None]:
         BaseModel.__annotations__ = before
 
 
-def _replace_site(new_site: Path, output: Path, old: Path) -> None:
+def _swap(new_site: Path, output: Path, old: Path) -> None:
     """Move the new site to `output` and the previous one to `old`. If interrupted, restore the previous site."""
     busy = LabkitError(f"{output} is being replaced by another process")
     with files.hold_lock(paths.data_folder() / "site" / "swap.lock", lambda _: busy, _SWAP_LOCK_TIMEOUT_S):
