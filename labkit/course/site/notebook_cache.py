@@ -50,7 +50,7 @@ def execute_notebooks(jobs: Iterable[NotebookJob]) -> dict[NotebookJob, Path | s
             WorkerPool(workers) as pool,
             progress.Progress("rendering runs", len(missing), "runs") as bar,
         ):
-            futures = {pool.submit(_execute_job, *job, cache_path): job for job, cache_path in missing.items()}
+            futures = {pool.submit(_execute, *job, cache_path): job for job, cache_path in missing.items()}
             try:
                 for done, future in enumerate(as_completed(futures), start=1):
                     if reason := future.result():
@@ -73,7 +73,7 @@ def _set_python_safe_path() -> Iterator[None]:
         os.environ["PYTHONSAFEPATH"] = before  # an empty value counts as unset
 
 
-def _execute_job(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path: Path) -> str:
+def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path: Path) -> str:
     """Execute one job in a worker process. Return the error message, or an empty string on success."""
     from labkit.analysis.report import template
     from labkit.course.runtime import headless
