@@ -60,12 +60,12 @@ def write_hlog(run: Run, file: TextIO) -> None:
     (`get-user.primary-only`). As in HdrHistogram's own tools, values are in nanoseconds and maxima in milliseconds.
     Timestamps are seconds since the start of the run, which is the log's base time.
     """
-    began = dt.datetime.fromisoformat(run.record.epoch.utc)
+    started_at = dt.datetime.fromisoformat(run.record.epoch.utc)
     file.write(
         f"#labkit run {run.id}; latencies in nanoseconds\n"
         "#[Histogram log format version 1.2]\n"
-        f"#[BaseTime: {began.timestamp():f} (seconds since epoch)]\n"
-        f"#[StartTime: {began.timestamp():f} (seconds since epoch), {began.isoformat(' ')}]\n"
+        f"#[BaseTime: {started_at.timestamp():f} (seconds since epoch)]\n"
+        f"#[StartTime: {started_at.timestamp():f} (seconds since epoch), {started_at.isoformat(' ')}]\n"
         '"StartTimestamp","Interval_Length","Interval_Max","Interval_Compressed_Histogram"\n'
     )
     for block in read_measured_blocks(run):
@@ -153,8 +153,8 @@ def _build_k6_metrics(blocks: list[MeasuredBlock], tags: str) -> dict[str, Any]:
             "p(95)": stats["p95_ms"],
             "p(99)": stats["p99_ms"],
         }
-        known = {name: value for name, value in times.items() if not np.isnan(value)}
-        values["iteration_duration"] = _build_k6_metric("trend", **known)
+        known_times = {name: value for name, value in times.items() if not np.isnan(value)}
+        values["iteration_duration"] = _build_k6_metric("trend", **known_times)
     users = [block.facts.vus for block in blocks if block.facts.vus is not None]
     if users:
         values["vus"] = _build_k6_metric("gauge", value=users[-1], min=min(users), max=max(users))
@@ -187,8 +187,11 @@ def _tabulate_consistency_blocks(run: Run) -> pd.DataFrame:
         for tally in block.found:
             name = tally.anomaly.replace("-", "_")
             row |= {name: tally.count, f"{name}_chances": tally.chances}
-        if first := block.first_reads:
-            row |= {"first_reads": sum(f.reads for f in first), "first_missed": sum(f.missed for f in first)}
+        if first_reads := block.first_reads:
+            row |= {
+                "first_reads": sum(f.reads for f in first_reads),
+                "first_missed": sum(f.missed for f in first_reads),
+            }
         row |= {name: getattr(block, name) for name in (*_CONSISTENCY_LATENCIES, "sessions", "generator_cpu_percent")}
         rows.append(row | {"delay_s": run.parameters.get("delay_s", 0.0)})
     return pd.DataFrame(rows)

@@ -41,15 +41,17 @@ class TextTable(Table):
 
     def _repr_html_(self) -> str:
         """Render the table. A column that holds paragraphs becomes a list below it."""
-        long = [name for name, cells in self.items() if any(len(str(cell)) > _MAX_CELL_LENGTH for cell in cells)]
-        if not long or not self.columns.is_unique or len(long) == len(self.columns):
+        long_columns = [
+            name for name, cells in self.items() if any(len(str(cell)) > _MAX_CELL_LENGTH for cell in cells)
+        ]
+        if not long_columns or not self.columns.is_unique or len(long_columns) == len(self.columns):
             return str(self.to_html(classes=self._classes))
         items = (
             f"<li><b>{html.escape(_format_row_name(row))}</b>: {html.escape(str(cell))}</li>"
-            for name in long
+            for name in long_columns
             for row, cell in self[name].items()
         )
-        return f"{self.drop(columns=long).to_html(classes=self._classes)}<ul>{''.join(items)}</ul>"
+        return f"{self.drop(columns=long_columns).to_html(classes=self._classes)}<ul>{''.join(items)}</ul>"
 
 
 class OmittedTable(TextTable):
@@ -81,17 +83,17 @@ def format_percent_one_decimal(share: float, *, signed: bool = True) -> str:
     """Format a fraction as a percentage with one decimal and thousands separators: 0.031 becomes `+3.1 %`."""
     if math.isnan(share):
         return UNKNOWN
-    shown = round(100 * share, 1) + 0.0  # adding 0.0 turns -0.0 into 0.0
-    return f"{shown:{'+' if signed else ''},.1f} %".replace("-", "−")
+    percent = round(100 * share, 1) + 0.0  # adding 0.0 turns -0.0 into 0.0
+    return f"{percent:{'+' if signed else ''},.1f} %".replace("-", "−")
 
 
 def format_small_percent(share: float) -> str:
     """Format a fraction as a percentage with two significant digits, however small: `2.3 %`, `0.00037 %`."""
     if math.isnan(share):
         return UNKNOWN
-    size = 100 * share
-    digits = 1 - math.floor(math.log10(size)) if size > 0 else 0
-    return f"{size:.{max(0, digits)}f} %"
+    percent = 100 * share
+    digits = 1 - math.floor(math.log10(percent)) if percent > 0 else 0
+    return f"{percent:.{max(0, digits)}f} %"
 
 
 def format_interval(low: float, high: float) -> str:

@@ -85,8 +85,8 @@ class HostProbe(Probe):
         total = busy + idle + stolen
         metrics = {BUSY: busy, IDLE: idle, STOLEN: stolen} if self.accounts else {}
         if self._cpu_before is not None and total > self._cpu_before[0]:
-            spent, unused = total - self._cpu_before[0], idle - self._cpu_before[1]
-            metrics["cpu_percent"] = max(100 * (1 - unused / spent), 0.0)
+            total_s, idle_s = total - self._cpu_before[0], idle - self._cpu_before[1]
+            metrics["cpu_percent"] = max(100 * (1 - idle_s / total_s), 0.0)
         self._cpu_before = total, idle
         return metrics
 
@@ -132,7 +132,7 @@ class ProcessProbe(Probe):
         self._cpu_s: dict[int, float] = {}
 
     async def read(self) -> list[Reading]:
-        memory_bytes, gone = [], None
+        memory_bytes, exit_error = [], None
         for pid in self._pids:
             try:
                 used_s, memory = self._read_process_usage(pid)
@@ -145,9 +145,9 @@ class ProcessProbe(Probe):
                 # Keep the counter monotonic: the CPU time of a child that has just exited is briefly missing.
                 self._cpu_s[pid] = max(used_s, self._cpu_s.get(pid, 0.0))
             except (psutil.NoSuchProcess, FileNotFoundError) as error:
-                gone = error
-        if gone is not None and not memory_bytes:
-            raise gone
+                exit_error = error
+        if exit_error is not None and not memory_bytes:
+            raise exit_error
         return [
             (self.node, PROCESS_CPU_SECONDS, sum(self._cpu_s.values())),
             (self.node, "memory_bytes", float(sum(memory_bytes))),
@@ -169,30 +169,30 @@ class LabkitCpuProbe(Probe):
     node, name = LAB, "lab"
 
     def __init__(self, others: Sequence[Sequence[int]]) -> None:
-        self._others = others
+        self._excluded_pids = others
         self._ticks: dict[int, int] = {}
         self._ended_ticks = 0
 
     async def read(self) -> list[Reading]:
-        now: dict[int, int] = {}
-        others = {pid for pids in self._others for pid in pids}
-        self._collect_cpu_ticks(procfs.list_children_of_all_threads(os.getpid()), others, now)
+        ticks_by_pid: dict[int, int] = {}
+        others = {pid for pids in self._excluded_pids for pid in pids}
+        self._collect_cpu_ticks(procfs.list_children_of_all_threads(os.getpid()), others, ticks_by_pid)
         # Add up the CPU time of exited children here. The kernel's total for reaped children cannot be used, because
         # it includes PostgreSQL servers.
-        self._ended_ticks += sum(ticks for pid, ticks in self._ticks.items() if now.get(pid, -1) < ticks)
-        self._ticks = now
+        self._ended_ticks += sum(ticks for pid, ticks in self._ticks.items() if ticks_by_pid.get(pid, -1) < ticks)
+        self._ticks = ticks_by_pid
         own_s = 0.0 if os.getpid() in others else time.process_time()
-        ticks = self._ended_ticks + sum(now.values())
+        ticks = self._ended_ticks + sum(ticks_by_pid.values())
         return [(self.node, PROCESS_CPU_SECONDS, own_s + ticks / procfs.TICKS_PER_S)]
 
-    def _collect_cpu_ticks(self, pids: Sequence[int], others: set[int], now: dict[int, int]) -> None:
+    def _collect_cpu_ticks(self, pids: Sequence[int], others: set[int], ticks_by_pid: dict[int, int]) -> None:
         for pid in pids:
             try:
                 command, fields = procfs.read_stat(pid)
                 if pid in others or command == "postgres":
                     continue
-                now[pid] = procfs.sum_own_cpu_ticks(fields)
-                self._collect_cpu_ticks(procfs.list_children(pid), others, now)
+                ticks_by_pid[pid] = procfs.sum_own_cpu_ticks(fields)
+                self._collect_cpu_ticks(procfs.list_children(pid), others, ticks_by_pid)
             except (OSError, psutil.NoSuchProcess):  # the process has exited meanwhile
                 continue
 
@@ -223,13 +223,13 @@ class KernelThreadProbe(Probe):
 
     async def read(self) -> list[Reading]:
         if (begun_s := time.monotonic()) >= self._due_s:
-            now: dict[int, int] = {}
+            ticks_by_pid: dict[int, int] = {}
             for pid in [self._KTHREADD_PID, *procfs.list_children(self._KTHREADD_PID)]:
                 with contextlib.suppress(OSError):  # the thread has exited meanwhile
-                    now[pid] = procfs.sum_own_cpu_ticks(procfs.read_stat(pid)[1])
+                    ticks_by_pid[pid] = procfs.sum_own_cpu_ticks(procfs.read_stat(pid)[1])
             if self._due_s:
-                self._total += sum(max(ticks - self._ticks.get(pid, 0), 0) for pid, ticks in now.items())
-            self._ticks = now
+                self._total += sum(max(ticks - self._ticks.get(pid, 0), 0) for pid, ticks in ticks_by_pid.items())
+            self._ticks = ticks_by_pid
             ended_s = time.monotonic()
             self._due_s = ended_s + (ended_s - begun_s) / self._MAX_CPU_SHARE
         return [(self.node, PROCESS_CPU_SECONDS, self._total / procfs.TICKS_PER_S)]

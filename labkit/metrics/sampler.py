@@ -89,15 +89,15 @@ class TickSchedule:
 
     def advance(self, began: float, ended: float) -> None:
         """Advance the schedule after a sample. Overdue regular ticks are skipped; overdue ticks in a block run late."""
-        was_due, passed = self.next_due <= began, 0
+        was_due, elapsed_ticks = self.next_due <= began, 0
         while self._in_block and self._in_block[0] <= began:
             self._in_block.popleft()
-            passed += 1
+            elapsed_ticks += 1
         if self._regular <= ended:
             skipped = math.floor((ended - self._regular) / self._interval_s) + 1
             self._regular += skipped * self._interval_s
-            passed += skipped
-        self.missed += passed - was_due
+            elapsed_ticks += skipped
+        self.missed += elapsed_ticks - was_due
 
 
 class Sampler:
@@ -171,7 +171,7 @@ class Sampler:
         self._error: BaseException | None = None
         self._started = threading.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._awake: asyncio.Event | None = None
+        self._wake_event: asyncio.Event | None = None
         self._ending = False
         self._sample_requests: list[threading.Event] = []
         self._thread = threading.Thread(target=self._run_loop, name="labkit-sampler", daemon=True)
@@ -237,9 +237,9 @@ class Sampler:
         )
 
     def _wake_sampler_thread(self) -> None:
-        if self._loop is not None and self._awake is not None:
+        if self._loop is not None and self._wake_event is not None:
             with contextlib.suppress(RuntimeError):  # the event loop is already closed
-                self._loop.call_soon_threadsafe(self._awake.set)
+                self._loop.call_soon_threadsafe(self._wake_event.set)
 
     def _run_loop(self) -> None:
         try:
@@ -253,7 +253,7 @@ class Sampler:
                 taken.set()
 
     async def _sample_until_stopped(self) -> None:
-        self._loop, self._awake = asyncio.get_running_loop(), asyncio.Event()
+        self._loop, self._wake_event = asyncio.get_running_loop(), asyncio.Event()
         start, start_cpu = time.monotonic(), time.thread_time()
         self._schedule, disk_due = TickSchedule(self.interval_s, start), start
         try:
@@ -274,7 +274,7 @@ class Sampler:
                     taken.set()
                 del self._sample_requests[:requests]
                 self._schedule.advance(began, now)
-                await self._sleep_until_due(self._awake)
+                await self._sleep_until_due(self._wake_event)
         finally:
             # Close connections first: cancelling a read makes psycopg wait for the server, which may never respond.
             for probe in (*self._every_tick, *self._disk_probes):
@@ -282,17 +282,17 @@ class Sampler:
             self._write_buffered_samples()
             self._cpu_s, self._duration_s = time.thread_time() - start_cpu, time.monotonic() - start
 
-    async def _sleep_until_due(self, awake: asyncio.Event) -> None:
+    async def _sleep_until_due(self, wake_event: asyncio.Event) -> None:
         """Return when a tick is due, a sample is requested, or sampling ends."""
         while True:
-            awake.clear()
+            wake_event.clear()
             if (block := self._block) is not None:
                 self._block = None
                 self._schedule.align(*block)
             if self._ending or self._sample_requests or (left_s := self._schedule.next_due - time.monotonic()) <= 0:
                 return
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(awake.wait(), left_s)
+                await asyncio.wait_for(wake_event.wait(), left_s)
 
     async def _read_all_probes(self, with_disk: bool, *, waits_for_all: bool) -> None:
         self.ticks += 1

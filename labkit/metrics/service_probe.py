@@ -79,7 +79,7 @@ class ServiceProbe(Probe):
             text = response.read().decode()
         except (http.client.HTTPException, OSError) as error:
             connection.close()  # the next reading opens it again
-            raise ClusterError(f"the service at {self._address} does not report its state: {error!r}") from error
+            raise ClusterError(f"cannot read metrics from the service at {self._address}: {error!r}") from error
         if response.status != 200:
             raise ClusterError(f"the service at {self._address} responded with status {response.status}")
         return text

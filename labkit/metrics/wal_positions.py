@@ -25,7 +25,7 @@ from labkit.results.parquet import PartWriter
 from labkit.results.store import Run
 
 INTERVAL_S = 0.05
-# Drop a connection that is unresponsive for this long, because a partitioned host may never respond on it.
+# Drop a connection that is unresponsive for this long, because a partitioned host may never respond.
 _TIMEOUT_S = 2.0
 _RECONNECT_DELAY_S = 0.5  # Wait between logins, because each one costs the server as much as a hundred queries.
 _ROWS_PER_WRITE = 4096
@@ -117,11 +117,11 @@ class WalPositionRecorder:
         for poller in self._pollers:
             poller.send_query(asked_ns)
         while (left_ms := (due_ns - self._run.now_ns()) / 1e6) > 0:
-            in_flight = {poller.socket: poller for poller in self._pollers if poller.asked_ns is not None}
-            waiting = select.poll()
+            in_flight = {poller.socket: poller for poller in self._pollers if poller.sent_ns is not None}
+            poll = select.poll()
             for socket in in_flight:
-                waiting.register(socket, select.POLLIN)
-            for socket, _ in waiting.poll(left_ms):
+                poll.register(socket, select.POLLIN)
+            for socket, _ in poll.poll(left_ms):
                 if (row := in_flight[socket].read(self._run)) is not None:
                     self._buffer.append(row)
                     self.rows += 1
@@ -152,7 +152,7 @@ class _NodePoller:
         self._login: threading.Thread | None = None
         self._stopped = threading.Event()
         self._handover_lock = threading.Lock()
-        self.asked_ns: int | None = None
+        self.sent_ns: int | None = None
         self.socket = -1
 
     def send_query(self, now_ns: int) -> None:
@@ -160,29 +160,29 @@ class _NodePoller:
             if not self._stopped.is_set() and (self._login is None or not self._login.is_alive()):
                 self._login = threading.Thread(target=self._log_in, name="labkit-positions-login", daemon=True)
                 self._login.start()
-        elif self.asked_ns is None:
+        elif self.sent_ns is None:
             try:
                 self._connection.pgconn.send_query_prepared(_STATEMENT_NAME, None)
-                self.asked_ns, self.socket = now_ns, self._connection.pgconn.socket
+                self.sent_ns, self.socket = now_ns, self._connection.pgconn.socket
             except psycopg.Error:
                 self._disconnect()
-        elif now_ns - self.asked_ns > _TIMEOUT_S * 1e9:
+        elif now_ns - self.sent_ns > _TIMEOUT_S * 1e9:
             self._disconnect()
 
     def read(self, run: Run) -> _WalPositionRow | None:
         """Consume the pending input without blocking, and return the row if the response has arrived."""
         assert self._connection is not None
-        assert self.asked_ns is not None
+        assert self.sent_ns is not None
         pgconn, row = self._connection.pgconn, None
         try:
             pgconn.consume_input()
             while not pgconn.is_busy():
                 if (result := pgconn.get_result()) is None:
-                    self.asked_ns = None
+                    self.sent_ns = None
                     break
                 if self._check_query_result(result):
                     values = [result.get_value(0, column) for column in range(result.nfields)]
-                    row = _parse_row(self.asked_ns, run.now_ns(), self._node.name, values)
+                    row = _parse_row(self.sent_ns, run.now_ns(), self._node.name, values)
         except psycopg.Error:
             self._disconnect()
         if self._stopped.is_set():
@@ -197,7 +197,7 @@ class _NodePoller:
     def _disconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
-        self._connection, self.asked_ns = None, None
+        self._connection, self.sent_ns = None, None
 
     def _check_query_result(self, result: pq.abc.PGresult) -> bool:
         """Return whether a query succeeded. Stop polling after a permanent error, which would flood the server log."""
@@ -222,10 +222,10 @@ class _NodePoller:
 
 
 def _parse_row(asked_ns: int, t_ns: int, node: str, values: Sequence[bytes | None]) -> _WalPositionRow:
-    recovers, timeline, *lsns, streams, names, level = values
+    in_recovery, timeline, *lsns, streams, names, level = values
     received, replayed, flushed, inserted = (int(lsn or -1) for lsn in lsns)
     role, waits_for = (
-        ("replica", 0) if recovers == b"t" else ("primary", _count_sync_standbys(names or b"", level or b""))
+        ("replica", 0) if in_recovery == b"t" else ("primary", _count_sync_standbys(names or b"", level or b""))
     )
     timeline_id, streaming = int(timeline or b"-1", 16), int(streams == b"t")
     return _WalPositionRow(

@@ -18,15 +18,15 @@ def format_count(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
-def format_loss(price: PotentialLoss, noun: str) -> str:
+def format_loss(loss: PotentialLoss, noun: str) -> str:
     """Format a potential loss, such as "26 orders lost"."""
-    if price.at_least and price.at_most is not None:
-        if price.at_most <= price.rows:
-            return format_loss(PotentialLoss(price.rows), noun)
-        return f"{f'{price.rows:,} to' if price.rows else 'up to'} {format_count(price.at_most, noun)} lost"
-    if not price.rows:
-        return "no loss known" if price.at_least else "nothing lost"
-    return f"{'at least ' * price.at_least}{format_count(price.rows, noun)} lost"
+    if loss.at_least and loss.at_most is not None:
+        if loss.at_most <= loss.rows:
+            return format_loss(PotentialLoss(loss.rows), noun)
+        return f"{f'{loss.rows:,} to' if loss.rows else 'up to'} {format_count(loss.at_most, noun)} lost"
+    if not loss.rows:
+        return "no loss known" if loss.at_least else "nothing lost"
+    return f"{'at least ' * loss.at_least}{format_count(loss.rows, noun)} lost"
 
 
 def describe_promotion_loss(server: ServerView, noun: str) -> RichText:
@@ -80,10 +80,14 @@ def describe_rows(server: ServerView, frame: Frame) -> RichText:
 def _is_catching_up(server: ServerView, frame: Frame) -> bool:
     """Return whether the server's missing rows are only delayed, so that replication will still deliver them.
 
-    This requires a working link to its upstream and no second primary. An upstream primary must have all rows itself.
+    This requires a working link to its upstream and no second primary. An upstream primary must not lack any row.
     """
-    ends = [node for node in frame.servers if node.name in (server.name, server.follows)]
-    others = [node for node in frame.servers if node.role == "primary" and node.state == "up" and node not in ends]
-    reached = len(ends) == 2 and all(node.state == "up" and not node.cut_off for node in ends)
-    is_lost = any(node.lacks for node in ends if node.name == server.follows and node.role == "primary")
-    return reached and server.wire == "whole" and not others and not is_lost
+    link_ends = [node for node in frame.servers if node.name in (server.name, server.follows)]
+    other_primaries = [
+        node for node in frame.servers if node.role == "primary" and node.state == "up" and node not in link_ends
+    ]
+    are_ends_reachable = len(link_ends) == 2 and all(node.state == "up" and not node.cut_off for node in link_ends)
+    upstream_lacks_rows = any(
+        node.lacks for node in link_ends if node.name == server.follows and node.role == "primary"
+    )
+    return are_ends_reachable and server.wire == "whole" and not other_primaries and not upstream_lacks_rows

@@ -2,9 +2,9 @@
 
     const picture = labkitPicture.mount(element, {act})
 
-`act(verb, argument)` is called on a click. If it resolves to a string or fails, the message is shown as a refusal.
+`act(verb, argument)` is called on a click. If it resolves to a string or fails, that message is shown as an error.
 
-    picture.add(frames)          the output of `to_json()`, parsed or not; frames that it already has are skipped
+    picture.add(frames)          the output of `frames_to_json()`, parsed or not; frames that it already has are skipped
     picture.status(kind, words)  "live", "lost" (the connection) or "ended"; `words` is an optional message
     picture.destroy()
 
@@ -46,7 +46,7 @@ _JS_FILES = (
 
 @cache
 def build_animation_script() -> str:
-    """Return JavaScript that defines `labkitPicture` and starts the replays above it.
+    """Return JavaScript that defines `labkitPicture` and starts the replays that precede it in the page.
 
     The script is safe to run twice, and inside a module.
     """
@@ -73,26 +73,26 @@ class Clip:
     """The text below the time slider, which explains how the numbers were obtained."""
 
 
-def render_replay_html(reels: Sequence[Clip], *, with_script: bool = True) -> str:
+def render_replay_html(clips: Sequence[Clip], *, with_script: bool = True) -> str:
     """Return self-contained HTML for a replay. With several clips, the reader gets buttons to choose one.
 
     A page with a Content Security Policy omits the script here and includes `build_animation_script()` once,
     below all replays.
     """
-    if not reels or not all(clip.frames for clip in reels):
+    if not clips or not all(clip.frames for clip in clips):
         raise ValueError("a replay needs at least one clip, and each clip at least one frame")
     return (
-        f"<div data-labkit-replay><p>The replay needs JavaScript.</p>{''.join(map(_render_json_script, reels))}</div>"
+        f"<div data-labkit-replay><p>The replay needs JavaScript.</p>{''.join(map(_render_json_script, clips))}</div>"
         + f"<script>{build_animation_script()}</script>" * with_script
     )
 
 
-def build_replay_cell_output(reels: Sequence[Clip]) -> dict[str, str]:
+def build_replay_cell_output(clips: Sequence[Clip]) -> dict[str, str]:
     """Return a replay as a notebook's JavaScript output, by MIME type.
 
     An HTML sanitizer removes a JavaScript output cleanly, but would display a script inside an HTML output as text.
     """
-    markup = json.dumps(render_replay_html(reels)).replace("<", "\\u003c")
+    markup = json.dumps(render_replay_html(clips)).replace("<", "\\u003c")
     code = f"element.append(document.createRange().createContextualFragment({markup}));"
     return {"application/javascript": code, "text/plain": ""}
 
@@ -120,20 +120,20 @@ def frames_to_json(frames: Iterable[Frame]) -> str:
 
 
 def _encode_frame(frame: Frame) -> dict[str, object]:
-    losses = [item.price.rows for item in frame.servers if item.price]
+    losses = [server.price.rows for server in frame.servers if server.price]
     return _encode_dataclass(frame) | {
-        "servers": [_encode_server(item, frame) for item in frame.servers],
+        "servers": [_encode_server(server, frame) for server in frame.servers],
         "at_risk": min(losses, default=0) if frame.at_risk is None else frame.at_risk,
     }
 
 
 def _encode_server(server: ServerView, frame: Frame) -> dict[str, object]:
-    # JavaScript's numbers cannot hold every LSN.
-    known = server.wal_lsn is not None and server.replayed_lsn is not None
+    # Send the LSN as text and compute the replay lag here, because a JavaScript number cannot hold every LSN.
+    has_lsns = server.wal_lsn is not None and server.replayed_lsn is not None
     return _encode_dataclass(server) | {
         "wal_lsn": None if server.wal_lsn is None else format_lsn(server.wal_lsn),
         "replayed_lsn": None,
-        "unreplayed_bytes": max(0, (server.wal_lsn or 0) - (server.replayed_lsn or 0)) if known else None,
+        "unreplayed_bytes": max(0, (server.wal_lsn or 0) - (server.replayed_lsn or 0)) if has_lsns else None,
         "caption": server.caption or captions.describe_role_and_state(server, frame),
         "holds": _encode_value(server.holds or captions.describe_rows(server, frame)),
         "forecast": _encode_value(captions.describe_promotion_loss(server, frame.noun)),
@@ -160,5 +160,5 @@ def _diff(old: object, new: object) -> object:
     if isinstance(old, dict) and isinstance(new, dict):
         return {key: _diff(old[key], item) for key, item in new.items() if item != old[key]}
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        return {str(at): _diff(old[at], item) for at, item in enumerate(new) if item != old[at]}
+        return {str(index): _diff(old[index], item) for index, item in enumerate(new) if item != old[index]}
     return new

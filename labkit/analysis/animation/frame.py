@@ -34,9 +34,9 @@ def failure_span(text: str) -> TextSpan:
     return TextSpan(text, "bad")
 
 
-def to_plain_text(phrase: RichText) -> str:
+def to_plain_text(text: RichText) -> str:
     """Return the text without its styles."""
-    return "".join(span if isinstance(span, str) else span.text for span in phrase)
+    return "".join(span if isinstance(span, str) else span.text for span in text)
 
 
 @dataclass(frozen=True, slots=True)

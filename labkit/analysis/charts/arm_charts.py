@@ -25,13 +25,17 @@ def throughput_chart(run: Run) -> Chart:
     With three or more rounds, the bars have 95 % confidence intervals. If the reference report measured the workload,
     its results appear alongside, on their own scale.
     """
-    rounds, original = frames.rounds(run), frames.reference(run)
+    rounds, reference = frames.rounds(run), frames.reference(run)
     rows = []
     for workload, measured in rounds.groupby("workload", sort=False):
-        sides = {"this run": measured, "original report": original[original["workload"] == workload]}
+        sources = {"this run": measured, "original report": reference[reference["workload"] == workload]}
         rows.append(
             SideBySide(
-                [_build_throughput_bars(f"{workload}, {side}", frame) for side, frame in sides.items() if len(frame)]
+                [
+                    _build_throughput_bars(f"{workload}, {source}", frame)
+                    for source, frame in sources.items()
+                    if len(frame)
+                ]
             )
         )
     return Stacked(rows)

@@ -24,7 +24,7 @@ class Segment:
 
 @dataclass(frozen=True)
 class Bar:
-    """One bar, stacked if it has `parts`. After it come `text` (by default the value) and `small`, in a small font."""
+    """One bar, stacked if it has `parts`. Its label is `text` (by default the value), then `small` in a small font."""
 
     label: str
     value: float | None
@@ -46,13 +46,13 @@ class BarChart(Chart):
     most: float | None = None
 
     def scale(self) -> Scale:
-        return Axis(high=self.most).scale((value for bar in self.bars for value in (bar.value, bar.high)), room=0)
+        return Axis(high=self.most).scale((value for bar in self.bars for value in (bar.value, bar.high)), margin=0)
 
     def html(self) -> Markup:
         scale = self.scale()
-        keys = render_legend((part.name, part.tone) for bar in self.bars for part in bar.parts)
+        legend = render_legend((part.name, part.tone) for bar in self.bars for part in bar.parts)
         rows = tag("div.rows", [_render_bar(bar, scale) for bar in self.bars])
-        return render_titled_figure("bars", self.title, rows, keys, hint=self.hint)
+        return render_titled_figure("bars", self.title, rows, legend, hint=self.hint)
 
 
 def _render_bar(bar: Bar, scale: Scale) -> Markup:

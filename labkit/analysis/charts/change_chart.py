@@ -33,18 +33,18 @@ class ChangeChart(Chart):
     unit: str = "round"
 
     def html(self) -> Markup:
-        scale, in_turns = self.scale(), any(row.interleaved for row in self.rows)
+        scale, is_interleaved = self.scale(), any(row.interleaved for row in self.rows)
         # A tick label at the very edge would overlap the adjacent column header.
-        inner = [tick for tick in scale.ticks(5) if 0.04 < scale.fraction(tick) < 0.96]
+        inner_ticks = [tick for tick in scale.ticks(5) if 0.04 < scale.fraction(tick) < 0.96]
         ticks = [
             tag("span", format_change_tick(tick), style=format_css_position(left=scale.fraction(tick)))
-            for tick in inner
+            for tick in inner_ticks
         ]
-        names = [tag("span.n", side) for side in self.sides]
+        names = [tag("span.n", name) for name in self.sides]
         parts = [
             tag(
                 "div.head",
-                tag("span", "" if in_turns else f"in a typical {self.unit}"),
+                tag("span", "" if is_interleaved else f"in a typical {self.unit}"),
                 names,
                 tag("span.track", ticks),
                 tag("span.n", _CHANGE_HEADER),
@@ -53,15 +53,15 @@ class ChangeChart(Chart):
         for (measure, better), rows in itertools.groupby(self.rows, lambda row: (row.measure, row.better)):
             parts.append(tag("div.measure", get_metric_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
             parts += [_render_row(row, scale) for row in rows]
-        keys = [("95 % confidence interval: grey if it includes “same”", "range")] * any(
+        legend_entries = [("95 % confidence interval: grey if it includes “same”", "range")] * any(
             row.low is not None for row in self.rows
         )
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
-        keys += [(f"one {' or '.join(units)}", "round")] * bool(units)
+        legend_entries += [(f"one {' or '.join(units)}", "round")] * bool(units)
         return tag(
             "figure.changes",
             parts,
-            render_legend(keys),
+            render_legend(legend_entries),
             [tag("small", note) for note in formatting.explain_machine_drift(self.rows)],
         )
 
@@ -71,8 +71,8 @@ class ChangeChart(Chart):
         rounds = [change for row in self.rows for change in row.rounds]
         low, high = min([-0.05, *(limits or rounds)]), max([0.05, *(limits or rounds)])
         width = high - low
-        near = [change for change in rounds if low - width / 2 <= change <= high + width / 2]
-        return Scale(min([low, *near]) - width / 12, max([high, *near]) + width / 12)
+        included_rounds = [change for change in rounds if low - width / 2 <= change <= high + width / 2]
+        return Scale(min([low, *included_rounds]) - width / 12, max([high, *included_rounds]) + width / 12)
 
 
 def get_metric_title(measure: str) -> str:
@@ -93,10 +93,10 @@ def _render_row(row: KeyFigure, scale: Scale) -> Markup:
         left = scale.fraction(row.low)
         shapes.append(tag("i.range", style=format_css_position(left=left, width=scale.fraction(row.high) - left)))
     for change in row.rounds:
-        beyond = "" if scale.low <= change <= scale.high else "beyond"
+        clipped_class = "" if scale.low <= change <= scale.high else "beyond"
         shapes.append(
             tag(
-                f"i.round.{beyond}",
+                f"i.round.{clipped_class}",
                 style=format_css_position(left=scale.fraction(change)),
                 title=formatting.format_relative_change(change),
             )

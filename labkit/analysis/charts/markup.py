@@ -30,9 +30,9 @@ _ARM_TONES: dict[str, Tone] = {
 def assign_arm_colours(arms: Iterable[str]) -> dict[str, Tone]:
     """Assign a colour to each distinct arm. The standard arms have the same colour in every chart."""
     distinct = list(dict.fromkeys(arms))
-    taken = {_ARM_TONES[arm] for arm in distinct if arm in _ARM_TONES}
-    free = itertools.cycle([tone for tone in TONES if tone not in taken])
-    return {arm: _ARM_TONES[arm] if arm in _ARM_TONES else next(free) for arm in distinct}
+    used_tones = {_ARM_TONES[arm] for arm in distinct if arm in _ARM_TONES}
+    free_tones = itertools.cycle([tone for tone in TONES if tone not in used_tones])
+    return {arm: _ARM_TONES[arm] if arm in _ARM_TONES else next(free_tones) for arm in distinct}
 
 
 def tag(name: str, /, *content: str | Iterable[str], **attributes: object) -> Markup:
@@ -44,8 +44,8 @@ def tag(name: str, /, *content: str | Iterable[str], **attributes: object) -> Ma
         for key, value in all_attributes.items()
         if value not in (None, "")
     )
-    inside = "".join(escape(part) for item in content for part in ([item] if isinstance(item, str) else item))
-    return Markup(f"<{element}{rendered}>{inside}</{element}>")
+    inner_html = "".join(escape(part) for item in content for part in ([item] if isinstance(item, str) else item))
+    return Markup(f"<{element}{rendered}>{inner_html}</{element}>")
 
 
 def format_css_position(**shares: float) -> str:

@@ -25,9 +25,9 @@ class Metric:
     frame: Literal["per_second", "resources", "ecdf"] = "resources"
     nodes: Literal["servers", "host"] = "servers"
     lines: tuple[str, ...] = ()
-    per: float = 1.0  # the divisor that converts the frame's values to `unit`
+    divisor: float = 1.0  # converts the frame's values to `unit`
     optional: bool = False
-    of_servers: str = ""  # This text is appended to the hint if the requests are known to have gone to PostgreSQL.
+    postgres_hint: str = ""  # This text is appended to the hint if the requests are known to have gone to PostgreSQL.
 
 
 def _define_latency_metric(name: str, title: str, prefix: str, hint: str) -> Metric:
@@ -37,7 +37,9 @@ def _define_latency_metric(name: str, title: str, prefix: str, hint: str) -> Met
 
 def _define_byte_metric(name: str, title: str, column: str, hint: str) -> Metric:
     unit = "MiB/s" if column.endswith("_per_s") else "MiB"
-    return Metric(name, title, unit, (column,), hint, nodes="host" if name.startswith("host") else "servers", per=MIB)
+    return Metric(
+        name, title, unit, (column,), hint, nodes="host" if name.startswith("host") else "servers", divisor=MIB
+    )
 
 
 _STEP_HINT = "A sudden jump between rounds means that the load or the machine changed."
@@ -51,7 +53,7 @@ _LAG_HINT = "A read on a replica can be this stale. Without writes it should sta
 
 METRICS = (
     Metric(
-        "throughput", "Throughput", "requests/s", ("requests_per_s",), _STEP_HINT, "per_second", of_servers=_DIP_HINT
+        "throughput", "Throughput", "requests/s", ("requests_per_s",), _STEP_HINT, "per_second", postgres_hint=_DIP_HINT
     ),
     Metric(
         "errors", "Errors", "per minute", ("errors_per_minute",), "Requests without a correct response.", "per_second"
@@ -147,7 +149,7 @@ METRICS = (
     _define_byte_metric("sent", "Network sent by the servers", "sent_bytes_per_s", _TRAFFIC_HINT),
     _define_byte_metric("host received", "Network received by the host", "received_bytes_per_s", _LOOPBACK_HINT),
     _define_byte_metric("host sent", "Network sent by the host", "sent_bytes_per_s", _LOOPBACK_HINT),
-    Metric("lag", "Replication lag", "KiB of WAL", ("lag_bytes",), _LAG_HINT, per=1024),
+    Metric("lag", "Replication lag", "KiB of WAL", ("lag_bytes",), _LAG_HINT, divisor=1024),
     Metric("lag in time", "Replication lag in time", "s", ("lag_s",), _LAG_HINT),
 )
 
@@ -155,7 +157,7 @@ _BY_NAME = {metric.name: metric for metric in METRICS}
 
 
 def _define_overview_metric(name: str, title: str, hint: str = "", **changes: Any) -> Metric:
-    return replace(_BY_NAME[name], title=title, hint=hint, of_servers="", **changes)
+    return replace(_BY_NAME[name], title=title, hint=hint, postgres_hint="", **changes)
 
 
 OVERVIEW_METRICS = (
@@ -176,4 +178,4 @@ OVERVIEW_METRICS = (
         lines=("1 min", "runnable now"),
     ),
 )
-"""The metrics that a report shows by default. The optional ones are measured only in containers."""
+"""The metrics that a report shows by default. The optional metrics are measured only in containers."""

@@ -65,7 +65,7 @@ def _render_time_series(chart: Panels | Overview | ChartTabs) -> Iterator[CellOu
 
 def _render_grid_or_legend(chart: GridChart | Legend) -> CellOutput:
     if isinstance(chart, Legend):
-        keys = (tag("span", words, style=_format_background_css(tone)) for words, tone in chart.meanings.items())
+        keys = (tag("span", meaning, style=_format_background_css(tone)) for meaning, tone in chart.meanings.items())
         return html_output(Markup(" · ").join(keys))
     rows = [tag("tr", tag("td"), [tag("td", tag("b", name), " ") for name in chart.columns])]
     for name, cells in chart.rows.items():

@@ -34,10 +34,8 @@ MAX_POINTS = 300
 """A line with more points is downsampled."""
 _MAX_DIVIDERS = 30
 _GAP_FACTOR = 3.5  # a line is broken at a gap longer than this many median sampling intervals
-_TIME_AXIS, _LATENCY_AXIS = (
-    Axis("measured time, rounds concatenated", "s"),
-    Axis("latency (logarithmic)", "ms", log=True),
-)
+_TIME_AXIS = Axis("measured time, rounds concatenated", "s")
+_LATENCY_AXIS = Axis("latency (logarithmic)", "ms", log=True)
 _CONTINUOUS_TIME_AXIS = Axis("time under load", "s")
 _SHAPES: tuple[Shape, ...] = ("line", "dashed", "dotted")
 _NON_SERVER_STYLES: dict[str, tuple[Tone, Shape]] = {
@@ -64,25 +62,25 @@ def over_time(
     the arms to show. `metrics` selects metrics and shows them without tabs: ("throughput", "latency"). A metric that
     was not measured, or is zero throughout, is reported in one line of text. Raises BadInput for an unknown metric.
     """
-    known = [metric.name for metric in METRICS]
-    if unknown := [name for name in metrics if name not in known]:
-        raise BadInput(f"unknown metric {unknown[0]!r}; there are: {', '.join(known)}")
-    a, b = ([side] if isinstance(side, Run) else list(side) for side in (run, other))
+    metric_names = [metric.name for metric in METRICS]
+    if unknown := [name for name in metrics if name not in metric_names]:
+        raise BadInput(f"unknown metric {unknown[0]!r}; there are: {', '.join(metric_names)}")
+    a, b = ([group] if isinstance(group, Run) else list(group) for group in (run, other))
     load = _LoadTimeSeries(a, b, arms)
     if not load.columns:
         return ChartTabs("Over time", {}, ["No load was measured over time."])
     views: dict[str, Panels] = {}
     not_drawn: dict[str, list[str]] = {}
     for metric in (spec for spec in METRICS if not metrics or spec.name in metrics):
-        lines, absences = load.lines(metric), load.missing_nodes(metric)
+        lines, missing_nodes = load.lines(metric), load.missing_nodes(metric)
         values = np.concatenate([[], *(y for plot in lines.values() for _, y in plot.values())])
         if np.nan_to_num(values).any():
-            views[metric.name] = _build_panels(load, metric, lines, _describe_missing_nodes(absences, lines))
+            views[metric.name] = _build_panels(load, metric, lines, _describe_missing_nodes(missing_nodes, lines))
         elif np.isfinite(values).any():
-            note = "; ".join(filter(None, ("0 throughout", _describe_missing_nodes(absences, lines))))
+            note = "; ".join(filter(None, ("0 throughout", _describe_missing_nodes(missing_nodes, lines))))
             not_drawn.setdefault(note, []).append(metric.title)
-        elif load.is_native and (absences or not metric.optional):
-            reasons = "; ".join(absences) or "the run has no values"
+        elif load.is_recorded_by_labkit and (missing_nodes or not metric.optional):
+            reasons = "; ".join(missing_nodes) or "the run has no values"
             not_drawn.setdefault(f"not measured ({reasons})", []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in not_drawn.items()]
     return ChartTabs("Over time", views, footnotes, choose=not metrics)
@@ -91,26 +89,31 @@ def over_time(
 def build_overview_chart(run: Run) -> Chart:
     """Draw the main metrics of a load: a figure per workload, with a row per metric and a column per arm.
 
-    Resources are drawn per server, also where they are zero throughout. A missing metric is named, with the reason.
+    Resource usage is drawn per server, even if it is always zero. A footnote lists each missing metric with the reason.
     """
     load = _LoadTimeSeries([run], [], ())
     roles = {node.name: f"{node.name} ({node.role})" if node.role else node.name for node in run.record.nodes}
     rows: dict[str, list[Panels]] = {workload: [] for workload in load.rows}
     missing: dict[str, list[str]] = {}
     for metric in OVERVIEW_METRICS:
-        lines, absences = load.lines(metric), load.missing_nodes(metric)
+        lines, missing_nodes = load.lines(metric), load.missing_nodes(metric)
         if metric.frame == "resources" and metric.nodes == "servers":
-            lines = {place: {n: line for n, line in plot.items() if n in roles} for place, plot in lines.items()}
-            absences = {
-                why: [n for n in nodes if n in roles] for why, nodes in absences.items() if roles.keys() & nodes
+            lines = {
+                plot_key: {node: line for node, line in plot.items() if node in roles}
+                for plot_key, plot in lines.items()
+            }
+            missing_nodes = {
+                reason: [node for node in nodes if node in roles]
+                for reason, nodes in missing_nodes.items()
+                if roles.keys() & nodes
             }
         if any(lines.values()):
-            panels = _build_panels(load, metric, lines, _describe_missing_nodes(absences, lines), roles)
+            panels = _build_panels(load, metric, lines, _describe_missing_nodes(missing_nodes, lines), roles)
             for workload, plots in panels.rows.items():
                 rows[workload].append(replace(panels, rows={workload: plots}))
-        elif load.is_native and (run.record.provider == "docker" or not metric.optional):
-            missing.setdefault("; ".join(absences) or "the run has no values", []).append(metric.title)
-    footnotes = [f"{' · '.join(titles)}: not measured ({why})." for why, titles in missing.items()]
+        elif load.is_recorded_by_labkit and (run.record.provider == "docker" or not metric.optional):
+            missing.setdefault("; ".join(missing_nodes) or "the run has no values", []).append(metric.title)
+    footnotes = [f"{' · '.join(titles)}: not measured ({reason})." for reason, titles in missing.items()]
     figures = {
         workload: Overview(search_hit_ratio.workload_label(run, workload), panels)
         for workload, panels in rows.items()
@@ -129,29 +132,29 @@ def _list_load_blocks(run: Run) -> list[LoadBlock]:
 
 
 class _LoadTimeSeries:
-    """The lazily read frames of one run, or of baseline and candidate, and the layout of their plots."""
+    """The time series of one run, or of baseline and candidate runs, read lazily and assigned to a grid of plots."""
 
     def __init__(self, a: Sequence[Run], b: Sequence[Run], arms: Collection[str]) -> None:
         self._a, self._b = a, b
-        self.is_native = any(one.experiment != IMPORTED for one in (*a, *b))
+        self.is_recorded_by_labkit = any(run.experiment != IMPORTED for run in (*a, *b))
         if len(a) > 1 and not b:
             raise BadInput("over_time takes one run, or a baseline and a candidate to compare")
-        sides = [("A", a), ("B", b)]
-        blocks = [(side, block) for side, runs in sides for run in runs for block in _list_load_blocks(run)]
-        self._places = {
-            (block.workload, block.arm, side): (f"{block.workload}, {arm_label(block.arm)}", side)
+        groups = [("A", a), ("B", b)]
+        blocks = [(group, block) for group, runs in groups for run in runs for block in _list_load_blocks(run)]
+        self._plot_keys = {
+            (block.workload, block.arm, group): (f"{block.workload}, {arm_label(block.arm)}", group)
             if b
             else (block.workload, block.arm)
-            for side, block in blocks
+            for group, block in blocks
             if not arms or block.arm in arms
         }
-        self.rows = list(dict.fromkeys(row for row, _ in self._places.values()))
-        self.columns = list(dict.fromkeys(column for _, column in self._places.values()))
-        self.measured = set(self._places.values())
-        self.dividers: dict[PlotKey, list[float]] = {place: [] for place in self.measured}
-        for side, block in blocks:
-            if place := self._places.get((block.workload, block.arm, side)):
-                ends = self.dividers[place]
+        self.rows = list(dict.fromkeys(row for row, _ in self._plot_keys.values()))
+        self.columns = list(dict.fromkeys(column for _, column in self._plot_keys.values()))
+        self.measured = set(self._plot_keys.values())
+        self.dividers: dict[PlotKey, list[float]] = {plot_key: [] for plot_key in self.measured}
+        for group, block in blocks:
+            if plot_key := self._plot_keys.get((block.workload, block.arm, group)):
+                ends = self.dividers[plot_key]
                 ends.append((ends[-1] if ends else 0.0) + block.measured_s)
 
     def _read_combined_frame(self, frame_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
@@ -180,30 +183,33 @@ class _LoadTimeSeries:
         """Return the x and y values of each line of a metric, by plot and by line name."""
         lines: LinesByPlot = {}
         frame, x = self._to_long_format(metric), "latency_ms" if metric.frame == "ecdf" else "second"
-        xs, ys = frame[x].to_numpy(float), frame["value"].to_numpy(float) / metric.per
+        xs, ys = frame[x].to_numpy(float), frame["value"].to_numpy(float) / metric.divisor
         groups: Any = frame.groupby(["workload", "arm", "run", "line"], sort=False).indices
-        for (workload, arm, side, line), rows in groups.items():
-            if place := self._places.get((workload, arm, side)):
+        for (workload, arm, group, line), rows in groups.items():
+            if plot_key := self._plot_keys.get((workload, arm, group)):
                 ordered = rows[np.argsort(xs[rows], kind="stable")]
-                lines.setdefault(place, {})[line] = xs[ordered], ys[ordered]
+                lines.setdefault(plot_key, {})[line] = xs[ordered], ys[ordered]
         return lines
 
     def _to_long_format(self, metric: Metric) -> pd.DataFrame:
         """Return the metric in long format: a row per point, with the columns `line` and `value`."""
-        named = dict(zip(metric.columns, metric.lines or itertools.repeat(""), strict=False))
+        line_by_column = dict(zip(metric.columns, metric.lines or itertools.repeat(""), strict=False))
         if metric.frame == "ecdf":
             frame = self._read_latency_distribution()
-            # A few very fast requests would squeeze all others into a corner.
+            # Start at 0.2 %: a few very fast requests would stretch the axis and compress the rest of the curve.
             return frame.assign(line="", value=100 * frame["share"])[frame["share"] >= 0.002]
         if metric.frame == "per_second":
             return pd.concat(
-                [self._per_second_frame.assign(line=line, value=self._per_second_frame[c]) for c, line in named.items()]
+                [
+                    self._per_second_frame.assign(line=line, value=self._per_second_frame[c])
+                    for c, line in line_by_column.items()
+                ]
             )
         rows = _select_metric_rows(self._resource_frame, metric)
-        rows = rows.assign(line=rows["metric"].map(named) if metric.lines else rows["node"])
+        rows = rows.assign(line=rows["metric"].map(line_by_column) if metric.lines else rows["node"])
         # All gauges of one sample share a timestamp, so grouping by time sums each sample.
         keys = ["workload", "arm", "run", "line", "second"]
-        return rows.groupby(keys, sort=False)["value"].sum().reset_index() if len(named) > 1 else rows
+        return rows.groupby(keys, sort=False)["value"].sum().reset_index() if len(line_by_column) > 1 else rows
 
     def _read_latency_distribution(self) -> pd.DataFrame:
         has_responses = any(
@@ -218,36 +224,36 @@ class _LoadTimeSeries:
 
 def _read_resources_with_pool_waits(run: Run) -> pd.DataFrame:
     usage = frames.resources(run)
-    pooled = (usage["metric"] == "pool_acquires_per_s").any()
-    return pd.concat([usage, http_service.pool_wait_over_time(usage)], ignore_index=True) if pooled else usage
+    has_pool_metrics = (usage["metric"] == "pool_acquires_per_s").any()
+    return pd.concat([usage, http_service.pool_wait_over_time(usage)], ignore_index=True) if has_pool_metrics else usage
 
 
 def _select_metric_rows(frame: pd.DataFrame, metric: Metric) -> pd.DataFrame:
     return frame[frame["metric"].isin(metric.columns) & ((frame["node"] == "host") == (metric.nodes == "host"))]
 
 
-def _describe_missing_nodes(absences: dict[str, list[str]], lines: LinesByPlot) -> str:
+def _describe_missing_nodes(missing_nodes: dict[str, list[str]], lines: LinesByPlot) -> str:
     """Describe which nodes have no line, and why."""
     drawn = {name for plot in lines.values() for name in plot}
-    absent = {why: [node for node in nodes if node not in drawn] for why, nodes in absences.items()}
-    return "; ".join(f"{', '.join(nodes)} not measured ({why})" for why, nodes in absent.items() if nodes)
+    absent = {reason: [node for node in nodes if node not in drawn] for reason, nodes in missing_nodes.items()}
+    return "; ".join(f"{', '.join(nodes)} not measured ({reason})" for reason, nodes in absent.items() if nodes)
 
 
 def _build_panels(
     load: _LoadTimeSeries, metric: Metric, lines: LinesByPlot, note: str, labels: Mapping[str, str] | None = None
 ) -> Panels:
-    named = {name for plot in lines.values() for name in plot}
-    order = list(metric.lines) or sorted(named, key=lambda name: (name in _NON_SERVER_STYLES, len(name), name))
+    line_names = {name for plot in lines.values() for name in plot}
+    order = list(metric.lines) or sorted(line_names, key=lambda name: (name in _NON_SERVER_STYLES, len(name), name))
     tones = assign_arm_colours(load.columns)
-    timed = metric.frame != "ecdf"
+    has_time_axis = metric.frame != "ecdf"
 
     def build_series(name: str, column: str, x: FloatArray, y: FloatArray) -> Series:
-        place = order.index(name)
+        index = order.index(name)
         tone, shape = _NON_SERVER_STYLES.get(name) or (
-            TONES[place % len(TONES)] if name else tones[column],
-            _SHAPES[place % 3],
+            TONES[index % len(TONES)] if name else tones[column],
+            _SHAPES[index % 3],
         )
-        x, y = downsample(*_break_at_gaps(x, y)) if timed else (x, y)
+        x, y = downsample(*_break_at_gaps(x, y)) if has_time_axis else (x, y)
         return Series(
             (labels or {}).get(name, name), x.tolist(), y.tolist(), tone, "dots" if np.isfinite(y).sum() == 1 else shape
         )
@@ -258,16 +264,16 @@ def _build_panels(
         return Plot(
             arm_label(column),
             [build_series(name, column, *plot_lines[name]) for name in order if name in plot_lines],
-            (_TIME_AXIS if has_rounds else _CONTINUOUS_TIME_AXIS) if timed else _LATENCY_AXIS,
+            (_TIME_AXIS if has_rounds else _CONTINUOUS_TIME_AXIS) if has_time_axis else _LATENCY_AXIS,
             Axis(unit=metric.unit),
             height=6,
-            dividers=ends if timed and len(ends) <= _MAX_DIVIDERS else (),
+            dividers=ends if has_time_axis and len(ends) <= _MAX_DIVIDERS else (),
         )
 
     rows = {
         row: [build_plot(row, column) for column in load.columns if (row, column) in load.measured] for row in load.rows
     }
-    hint = f"{metric.hint} {metric.of_servers * load.is_native}".rstrip()
+    hint = f"{metric.hint} {metric.postgres_hint * load.is_recorded_by_labkit}".rstrip()
     return Panels(", ".join(filter(None, (metric.title, metric.unit))), rows, hint, note)
 
 

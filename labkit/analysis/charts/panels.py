@@ -37,7 +37,7 @@ class Panels(Chart):
 
 @dataclass(frozen=True)
 class Overview(Chart):
-    """One workload: a row for each metric and a column for each arm, all on one time axis."""
+    """The plots of one workload: a row for each metric and a column for each arm, all on one time axis."""
 
     title: str
     metrics: Sequence[Panels]
@@ -45,16 +45,16 @@ class Overview(Chart):
     def html(self) -> Markup:
         rows = [(metric, plots) for metric in self.metrics for plots in metric.rows.values()]
         end = max((x for _, plots in rows for plot in plots for line in plot.series for x in line.x), default=1.0)
-        drawn = []
+        figures = []
         for metric, plots in rows:
             legend = render_series_legend(line for plot in plots for line in plot.series if line.name)
             note = tag("small", metric.note) if metric.note else ""
-            drawn.append(
+            figures.append(
                 render_titled_figure(
                     "panels", metric.title, _render_plots(self.title, plots, end), legend, note, hint=metric.hint
                 )
             )
-        return render_titled_figure("overview", self.title, drawn, tag("span.axis", rows[0][1][0].x.label))
+        return render_titled_figure("overview", self.title, figures, tag("span.axis", rows[0][1][0].x.label))
 
 
 def _render_row(name: str, plots: Sequence[Plot]) -> Markup:
@@ -64,7 +64,7 @@ def _render_row(name: str, plots: Sequence[Plot]) -> Markup:
 def share_axes(plots: Sequence[Plot], end: float | None = None) -> list[Plot]:
     """Return the plots with identical axis limits. The x axis extends at least to `end`."""
     series = [line for plot in plots for line in plot.series]
-    x = plots[0].x.scale([end, *(value for line in series for value in line.x)], room=0.03)
+    x = plots[0].x.scale([end, *(value for line in series for value in line.x)], margin=0.03)
     y = plots[0].y.scale(value for line in series for value in line.y)
     axes = {"x": replace(plots[0].x, low=x.low, high=x.high), "y": replace(plots[0].y, low=y.low, high=y.high)}
     return [replace(plot, x=axes["x"], y=axes["y"]) for plot in plots]
@@ -72,7 +72,7 @@ def share_axes(plots: Sequence[Plot], end: float | None = None) -> list[Plot]:
 
 def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) -> Markup:
     """Draw plots next to each other on shared axes."""
-    drawn = [
+    rendered_plots = [
         tag(
             "div.plot",
             tag("span.name", plot.title),
@@ -83,7 +83,7 @@ def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) ->
         )
         for plot in share_axes(plots, end)
     ]
-    return tag(f"div.{'in-line' if len(plots) <= _MAX_PER_ROW else 'wrapped'}", drawn)
+    return tag(f"div.{'in-line' if len(plots) <= _MAX_PER_ROW else 'wrapped'}", rendered_plots)
 
 
 @dataclass(frozen=True)
@@ -100,9 +100,9 @@ class ChartTabs(Chart):
 
     def html(self) -> Markup:
         parts = [
-            (tag("label", _UNCHECKED_RADIO if place else _CHECKED_RADIO, name) if self.choose else Markup())
+            (tag("label", _UNCHECKED_RADIO if index else _CHECKED_RADIO, name) if self.choose else Markup())
             + chart.html()
-            for place, (name, chart) in enumerate(self.views.items())
+            for index, (name, chart) in enumerate(self.views.items())
         ]
         lines = [tag("p.nothing", line) for line in self.lines]
         # A form keeps its radio buttons apart from those of other charts on the page.

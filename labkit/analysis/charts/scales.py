@@ -23,18 +23,18 @@ class Axis:
     def label(self) -> str:
         return ", ".join(filter(None, (self.name, self.unit)))
 
-    def scale(self, values: Iterable[float | None], room: float = 0.06) -> Scale:
-        """Return a scale for these values. `room` is the padding beyond the largest, as a fraction of the length."""
+    def scale(self, values: Iterable[float | None], margin: float = 0.06) -> Scale:
+        """Return a scale for these values. `margin` is the padding beyond the largest, as a fraction of the length."""
         finite = [
             value for value in values if value is not None and math.isfinite(value) and (value > 0 or not self.log)
         ]
         if self.log:
             smallest, largest = min(finite, default=1.0), max(finite, default=10.0)
-            padding = max(largest / smallest, 10.0) ** room
+            padding = max(largest / smallest, 10.0) ** margin
             low, high = smallest / padding, largest * padding
         else:
             low, largest = min([0.0, *finite]), max([0.0, *finite])
-            high = largest + room * (largest - low) if largest > low else 1.0
+            high = largest + margin * (largest - low) if largest > low else 1.0
         low, high = low if self.low is None else self.low, high if self.high is None else self.high
         return Scale(low, high if high > low else low + abs(low or 1.0), self.log)
 
@@ -54,16 +54,16 @@ class Scale:
             return math.log(value / self.low) / math.log(self.high / self.low)
         return (value - self.low) / (self.high - self.low)
 
-    def ticks(self, most: int = 5) -> list[float]:
-        """Return up to about `most` round values between the limits."""
+    def ticks(self, max_count: int = 5) -> list[float]:
+        """Return up to about `max_count` round values between the limits."""
         if self.log:
             decades = range(math.floor(math.log10(self.low)), math.ceil(math.log10(self.high)) + 1)
             for steps in ((1, 2, 5), (1, 3), (1,)):
                 ticks = [tick for d in decades for step in steps if self.low <= (tick := step * 10.0**d) <= self.high]
-                if len(ticks) <= most + 1:
+                if len(ticks) <= max_count + 1:
                     return ticks
-            return ticks[:: math.ceil(len(ticks) / most)]
-        min_step = (self.high - self.low) / most
+            return ticks[:: math.ceil(len(ticks) / max_count)]
+        min_step = (self.high - self.low) / max_count
         decade = 10.0 ** math.floor(math.log10(min_step))
         step = next(size * decade for size in (1, 2, 5, 10) if size * decade >= min_step)
         return [i * step for i in range(math.ceil(self.low / step), math.floor(self.high / step + 1e-9) + 1)]

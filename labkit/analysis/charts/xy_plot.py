@@ -65,28 +65,28 @@ class Plot(Chart):
     dividers: Sequence[float] = ()
 
     def html(self) -> Markup:
-        below = tag(
+        footer = tag(
             "div.foot",
             render_series_legend(self.series) if len(self.series) > 1 else "",
             tag("span.axis", self.x.label),
         )
-        return render_titled_figure("plot", self.title, self.render_area(), below, hint=self.hint)
+        return render_titled_figure("plot", self.title, self.render_area(), footer, hint=self.hint)
 
     def scales(self) -> tuple[Scale, Scale]:
         """Return the x and y scales, which cover all series and annotations."""
         xs = [*(x for series in self.series for x in series.x), *(x for m in self.marks for x in (m.x, m.until))]
         ys = [*(y for series in self.series for y in (*series.y, *series.high)), *(mark.y for mark in self.marks)]
-        return self.x.scale(xs, room=0.04), self.y.scale(ys, room=0.14 if self.marks else 0.06)
+        return self.x.scale(xs, margin=0.04), self.y.scale(ys, margin=0.14 if self.marks else 0.06)
 
     def render_area(self, ticks: int = 6) -> Markup:
         """Render the axes and shapes, with at most `ticks` x ticks. The report's script reads `data-x` and `data-y`."""
         x, y = self.scales()
-        levels = 6 if self.height >= _TALL_PLOT_LINES else 4
-        dividers = "".join(f"M{_VIEWBOX * x.fraction(each):.0f} 0V{_VIEWBOX}" for each in self.dividers)
+        y_tick_count = 6 if self.height >= _TALL_PLOT_LINES else 4
+        dividers = "".join(f"M{_VIEWBOX * x.fraction(divider):.0f} 0V{_VIEWBOX}" for divider in self.dividers)
         shapes = tag(
             "svg",
             tag("path.dividers", d=dividers) if dividers else "",
-            [_render_series(each, x, y) for each in self.series],
+            [_render_series(series, x, y) for series in self.series],
             viewBox=f"0 0 {_VIEWBOX} {_VIEWBOX}",
             preserveAspectRatio="none",
             role="img",
@@ -95,25 +95,25 @@ class Plot(Chart):
         return tag(
             "div.area",
             [
-                tag("span.y", tag("b", format_tick(each)), style=format_css_position(bottom=y.fraction(each)))
-                for each in y.ticks(levels)
+                tag("span.y", tag("b", format_tick(tick)), style=format_css_position(bottom=y.fraction(tick)))
+                for tick in y.ticks(y_tick_count)
             ],
             [
-                tag("span.x", format_tick(each), style=format_css_position(left=x.fraction(each)))
-                for each in x.ticks(ticks)
+                tag("span.x", format_tick(tick), style=format_css_position(left=x.fraction(tick)))
+                for tick in x.ticks(ticks)
             ],
             shapes,
             [
-                self._render_dot(each, *point, x, y)
-                for each in self.series
-                if "dots" in each.shape
-                for point in _iter_finite_points(each)
+                self._render_dot(series, *point, x, y)
+                for series in self.series
+                if "dots" in series.shape
+                for point in _iter_finite_points(series)
             ],
             [_render_annotation(mark, x, y) for mark in self.marks],
             _render_labels(
                 (x.fraction(px), y.fraction(py), label)
-                for each in self.series
-                for px, py, label in _iter_finite_points(each)
+                for series in self.series
+                for px, py, label in _iter_finite_points(series)
                 if label
             ),
             style=f"--lines:{self.height:g}",
@@ -177,14 +177,14 @@ def _render_series(series: Series, x: Scale, y: Scale) -> Markup:
 
 
 def _render_annotation(mark: Annotation, x: Scale, y: Scale) -> Markup:
-    words = tag("b", mark.text)
+    label = tag("b", mark.text)
     if mark.x is None:
-        return tag(f"span.mark.level.{mark.tone}", words, style=format_css_position(bottom=y.fraction(mark.y or 0.0)))
+        return tag(f"span.mark.level.{mark.tone}", label, style=format_css_position(bottom=y.fraction(mark.y or 0.0)))
     left = x.fraction(mark.x)
     if mark.until is None:
-        return tag(f"span.mark.moment.{mark.tone}.{'late' * (left > 0.7)}", words, style=format_css_position(left=left))
+        return tag(f"span.mark.moment.{mark.tone}.{'late' * (left > 0.7)}", label, style=format_css_position(left=left))
     return tag(
-        f"span.mark.span.{mark.tone}", words, style=format_css_position(left=left, width=x.fraction(mark.until) - left)
+        f"span.mark.span.{mark.tone}", label, style=format_css_position(left=left, width=x.fraction(mark.until) - left)
     )
 
 
@@ -209,15 +209,17 @@ def stack_labels(
     cover.
     """
     occupied: list[tuple[float, float, float]] = []
-    points, near = sorted(labels, key=lambda label: label[1]), line_height / 2
+    points, min_distance = sorted(labels, key=lambda label: label[1]), line_height / 2
     for x, y, text in points:
         extends_left, width = x > 0.6, char_width * len(text)
         left, right = (x - width, x) if extends_left else (x, x + width)
         covered = [other for begin, end, other in occupied if begin < right and left < end]
-        covered += [other for dot, other, _ in points if left < dot < right and dot != x and abs(other - y) < near]
+        covered += [
+            other for dot, other, _ in points if left < dot < right and dot != x and abs(other - y) < min_distance
+        ]
         height = max([y, *(other + line_height for other in covered)])
         occupied.append((left, right, height))
-        yield PlacedLabel(text, x, y, height, extends_left, height - y > near)
+        yield PlacedLabel(text, x, y, height, extends_left, height - y > min_distance)
 
 
 def _render_labels(labels: Iterable[tuple[float, float, str]]) -> Iterator[Markup]:

@@ -24,7 +24,7 @@ def int_array(values: npt.ArrayLike = ()) -> IntArray:
 
 @dataclass(frozen=True)
 class AcknowledgedRows:
-    """The send time and the acknowledgement time of each row that one node acknowledged, sorted by the latter."""
+    """The send and acknowledgement times of each row that one node acknowledged, sorted by acknowledgement."""
 
     sent_ns: IntArray = field(default_factory=int_array)
     done_ns: IntArray = field(default_factory=int_array)
@@ -116,12 +116,12 @@ class FailoverRecord:
     fenced_ns: int = NEVER_NS
     healed_ns: int = NEVER_NS
     back_ns: int = NEVER_NS
-    held_ns: Mapping[str, int] = field(default_factory=dict)
+    held_back_ns: Mapping[str, int] = field(default_factory=dict)
     """For each replica that was held back, the time at which it stopped receiving WAL."""
     follow_ns: int = NEVER_NS
     """The time at which the other replicas were repointed to the new primary."""
     claims: Sequence[PrimaryClaim] = ()
     steps: Sequence[tuple[int, str]] = ()
     """The start time and a one-sentence description of each step of the failover."""
-    by_steps: bool = False
+    is_builtin_failover: bool = False
     """True if the built-in failover was used, which keeps the old primary out of the cluster until `back_ns`."""

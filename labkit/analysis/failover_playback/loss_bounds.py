@@ -5,7 +5,7 @@ real failover, in which the primary stops before the replicas are queried. Three
 
 - The samples of WAL positions bound the LSN of each row.
 - The audit of a node shows exactly which rows are missing at that node's last LSN.
-- Commits that wait for k synchronous replicas are on the k most advanced replicas.
+- A commit that waited for k synchronous replicas is present on the k most advanced replicas.
 
 The bounds on LSNs are computed separately for each primary, over the rows that it acknowledged.
 """
@@ -31,7 +31,7 @@ from labkit.analysis.failover_playback.failover_record import (
 
 UNRESPONSIVE_NS = NS_PER_SECOND
 """A node without a response for this long counts as unresponsive."""
-_FRESH_NS = 100 * NS_PER_MS
+_MAX_SAMPLE_AGE_NS = 100 * NS_PER_MS
 
 _MIN_COMMIT_BYTES = 40
 """The minimum size of a commit record: a 24-byte header, a 2-byte data header and a timestamp, aligned to 8."""
@@ -54,15 +54,13 @@ class PrimaryTenure:
         """The replayed and the received LSN at promotion. There is no commit between the two."""
         if samples and not first and samples[0].replayed > 0:
             self.fork_lsns = samples[0].replayed, samples[0].wal_end
-        flushes = record.replication is not None and record.replication.level != "off"
-        self._requested_ns, self._responded_ns = (
-            int_array([s.asked_ns for s in samples]),
-            int_array([s.t_ns for s in samples]),
-        )
-        self._waits_for = [sample.waits_for for sample in samples]
+        commits_are_flushed = record.replication is not None and record.replication.level != "off"
+        self._requested_ns = int_array([s.asked_ns for s in samples])
+        self._responded_ns = int_array([s.t_ns for s in samples])
+        self._sync_replica_counts = [sample.waits_for for sample in samples]
         # After a crash the WAL resumes from an earlier LSN. Make both series monotonic, erring towards wider bounds.
         self._acknowledged_lsn = np.maximum.accumulate(
-            int_array([s.flushed if flushes else s.inserted for s in samples])
+            int_array([s.flushed if commits_are_flushed else s.inserted for s in samples])
         )
         self._insert_lsn = np.minimum.accumulate(int_array([s.inserted for s in reversed(samples)]))[::-1]
 
@@ -71,30 +69,30 @@ class PrimaryTenure:
         rows = self.confirmed.count_until(at_ns)
         if self.fork_lsns and lsn <= self.fork_lsns[0]:
             return rows
-        reached = int(np.searchsorted(self._insert_lsn, lsn))
-        if reached == len(self._insert_lsn):
+        sample_index = int(np.searchsorted(self._insert_lsn, lsn))
+        if sample_index == len(self._insert_lsn):
             return 0
-        since_ns = int(self._responded_ns[reached])
+        since_ns = int(self._responded_ns[sample_index])
         return int((self.confirmed.sent_ns[self.confirmed.count_until(since_ns) : rows] > since_ns).sum())
 
     def max_rows_after(self, lsn: int, at_ns: int) -> int:
         """Return an upper bound on the number of rows acknowledged by `at_ns` whose commit follows `lsn`.
 
-        These are the rows that no sample places before `lsn`, capped by the number of commits that fit in the WAL.
+        Count every row that no sample proves to precede `lsn`, but at most as many as fit in the WAL after `lsn`.
         """
         rows = self.confirmed.count_until(at_ns)
-        if within := int(np.searchsorted(self._acknowledged_lsn, lsn, side="right")):
-            rows = max(0, rows - self.confirmed.count_until(int(self._requested_ns[within - 1]) - 1))
-        after = int(np.searchsorted(self._requested_ns, at_ns))
-        if after < len(self._requested_ns):
-            commits = -((lsn - int(self._acknowledged_lsn[after])) // _MIN_COMMIT_BYTES)
+        if samples_up_to_lsn := int(np.searchsorted(self._acknowledged_lsn, lsn, side="right")):
+            rows = max(0, rows - self.confirmed.count_until(int(self._requested_ns[samples_up_to_lsn - 1]) - 1))
+        next_sample = int(np.searchsorted(self._requested_ns, at_ns))
+        if next_sample < len(self._requested_ns):
+            commits = -((lsn - int(self._acknowledged_lsn[next_sample])) // _MIN_COMMIT_BYTES)
             rows = min(rows, max(0, commits) * self._rows_per_tx)
         return rows
 
     def sync_replica_count(self, at_ns: int) -> int:
-        """Return how many replicas the primary reported waiting for around `at_ns`. An HA manager may change it."""
-        after = int(np.searchsorted(self._requested_ns, at_ns))
-        return min(self._waits_for[max(0, after - 1) : after + 1], default=0)
+        """Return how many synchronous replicas the primary required around `at_ns`. An HA manager may change that."""
+        next_sample = int(np.searchsorted(self._requested_ns, at_ns))
+        return min(self._sync_replica_counts[max(0, next_sample - 1) : next_sample + 1], default=0)
 
     def is_followed_by(self, sample: NodeSample) -> bool:
         """Return whether the sampled node is on one of this primary's timelines. An unknown timeline matches."""
@@ -109,18 +107,22 @@ def find_primary_tenures(record: FailoverRecord) -> list[PrimaryTenure]:
     starts += [(int(rows.done_ns[0]), node) for node, rows in record.confirmed.items() if len(rows.done_ns)]
     if record.new and record.promoted_ns is not None:
         starts.append((record.promoted_ns, record.new))
-    if record.by_steps:  # the built-in failover records the exact time of the promotion
+    if record.is_builtin_failover:  # the built-in failover records the exact time of the promotion
         starts = starts[-1:]
-    later = sorted(
+    promotions = sorted(
         (at_ns, node) for at_ns, node in starts if at_ns > record.fault_ns and _was_promoted(record, node, at_ns)
     )
-    changes = [
-        next(same) for _, same in itertools.groupby([(record.from_ns, record.old), *later], key=lambda start: start[1])
+    tenure_starts = [
+        next(node_starts)
+        for _, node_starts in itertools.groupby([(record.from_ns, record.old), *promotions], key=lambda start: start[1])
     ]
-    ends = [
-        next((at for at, other in changes[i + 1 :] if other == node), NEVER_NS) for i, (_, node) in enumerate(changes)
+    tenure_ends = [
+        next((at for at, other in tenure_starts[i + 1 :] if other == node), NEVER_NS)
+        for i, (_, node) in enumerate(tenure_starts)
     ]
-    return [PrimaryTenure(record, node, at_ns, ends[i], first=not i) for i, (at_ns, node) in enumerate(changes)]
+    return [
+        PrimaryTenure(record, node, at_ns, tenure_ends[i], first=not i) for i, (at_ns, node) in enumerate(tenure_starts)
+    ]
 
 
 def _was_promoted(record: FailoverRecord, node: str, at_ns: int) -> bool:
@@ -128,17 +130,17 @@ def _was_promoted(record: FailoverRecord, node: str, at_ns: int) -> bool:
     if node != record.old:
         return True
     samples = [sample for sample in record.samples.get(node, ()) if sample.role == "primary"]
-    after = next((sample for sample in samples if sample.t_ns >= at_ns), None)
-    return after.timeline != samples[0].timeline if after else record.new == record.old
+    next_sample = next((sample for sample in samples if sample.t_ns >= at_ns), None)
+    return next_sample.timeline != samples[0].timeline if next_sample else record.new == record.old
 
 
 def _find_promotion_times(samples: Sequence[NodeSample]) -> list[int]:
     """Return the time at which the node was first sampled as the primary of each timeline."""
-    first: dict[int | None, int] = {}
+    first_time_by_timeline: dict[int | None, int] = {}
     for sample in samples:
         if sample.role == "primary":
-            first.setdefault(sample.timeline, sample.t_ns)
-    return list(first.values())
+            first_time_by_timeline.setdefault(sample.timeline, sample.t_ns)
+    return list(first_time_by_timeline.values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,10 +157,10 @@ class RowCountBounds:
 
 @dataclass(frozen=True, slots=True)
 class NodeObservation:
-    """A node's state at one moment. `surely` is a lower bound on its last LSN, and `sample` gives the upper bound."""
+    """A node's state at one moment. Its WAL ends between `min_lsn` and `sample.wal_end`."""
 
     sample: NodeSample
-    surely: int
+    min_lsn: int
 
 
 class LossEstimator:
@@ -176,8 +178,8 @@ class LossEstimator:
         return next((tenure for tenure in reversed(self.tenures) if tenure.from_ns <= at_ns), self.tenures[0])
 
     def previous_tenure(self, tenure: PrimaryTenure) -> PrimaryTenure | None:
-        place = self.tenures.index(tenure)
-        return self.tenures[place - 1] if place else None
+        index = self.tenures.index(tenure)
+        return self.tenures[index - 1] if index else None
 
     def acknowledged_count(self, at_ns: int) -> int:
         return sum(rows.count_until(at_ns) for rows in self.record.confirmed.values())
@@ -185,127 +187,138 @@ class LossEstimator:
     def last_sample(self, node: str, at_ns: int) -> NodeSample | None:
         """Return the node's last sample that was requested at or before `at_ns`."""
         samples = self.record.samples.get(node, ())
-        place = bisect.bisect_right(samples, at_ns, key=lambda sample: sample.asked_ns)
-        return samples[place - 1] if place else None
+        index = bisect.bisect_right(samples, at_ns, key=lambda sample: sample.asked_ns)
+        return samples[index - 1] if index else None
 
     def observe(self, node: str, at_ns: int) -> NodeObservation | None:
         """Return the node's state at `at_ns`, or None if it did not respond around that time."""
         samples, last = self.record.samples.get(node, ()), self.last_sample(node, at_ns)
-        place = bisect.bisect_left(samples, at_ns, key=lambda sample: sample.asked_ns)
-        following = samples[place] if place < len(samples) and samples[place].t_ns - at_ns < UNRESPONSIVE_NS else None
-        fresh = last if last and at_ns - last.asked_ns < (UNRESPONSIVE_NS if following else _FRESH_NS) else None
-        if fresh and (following is None or self.acknowledged_count(fresh.asked_ns) == self.acknowledged_count(at_ns)):
-            late = fresh.t_ns - at_ns >= UNRESPONSIVE_NS
-            return None if late else NodeObservation(fresh, fresh.wal_end)
-        if following is None:
+        index = bisect.bisect_left(samples, at_ns, key=lambda sample: sample.asked_ns)
+        next_sample = samples[index] if index < len(samples) and samples[index].t_ns - at_ns < UNRESPONSIVE_NS else None
+        recent_sample = (
+            last if last and at_ns - last.asked_ns < (UNRESPONSIVE_NS if next_sample else _MAX_SAMPLE_AGE_NS) else None
+        )
+        if recent_sample and (
+            next_sample is None or self.acknowledged_count(recent_sample.asked_ns) == self.acknowledged_count(at_ns)
+        ):
+            is_late = recent_sample.t_ns - at_ns >= UNRESPONSIVE_NS
+            return None if is_late else NodeObservation(recent_sample, recent_sample.wal_end)
+        if next_sample is None:
             return None
-        prompt = following.t_ns - at_ns <= _FRESH_NS
-        if not prompt and last and at_ns - last.asked_ns >= UNRESPONSIVE_NS:
+        is_timely = next_sample.t_ns - at_ns <= _MAX_SAMPLE_AGE_NS
+        if not is_timely and last and at_ns - last.asked_ns >= UNRESPONSIVE_NS:
             return None
-        earlier = samples[place - 1].wal_end if place and samples[place - 1].role == "replica" else 0
-        return NodeObservation(following, following.wal_end if prompt else min(earlier, following.wal_end))
+        earlier_lsn = samples[index - 1].wal_end if index and samples[index - 1].role == "replica" else 0
+        return NodeObservation(next_sample, next_sample.wal_end if is_timely else min(earlier_lsn, next_sample.wal_end))
 
     def potential_losses(self, at_ns: int) -> dict[str, RowCountBounds]:
         """Bound the number of the newest primary's rows that each other node is missing. Omit nodes without data."""
         tenure = self.tenure_at(at_ns)
         others = [node for node in self.record.nodes if node != tenure.node]
-        states = {node: sighting for node in others if (sighting := self.observe(node, at_ns))}
-        safe = self._find_synchronous_replicas(tenure, states, at_ns)
+        observations = {node: observation for node in others if (observation := self.observe(node, at_ns))}
+        synchronous = self._find_synchronous_replicas(tenure, observations, at_ns)
         by_node = {
             node: self._bound_loss_from_audit(tenure, node, at_ns) for node in others if node not in self.record.samples
         }
         by_node |= {
-            node: self._bound_loss_from_sample(tenure, state, at_ns, safe=node in safe)
-            for node, state in states.items()
+            node: self._bound_loss_from_sample(tenure, observation, at_ns, safe=node in synchronous)
+            for node, observation in observations.items()
         }
         return {node: bounds for node, bounds in by_node.items() if bounds}
 
     def lost_rows(self, tenure: PrimaryTenure, at_ns: int) -> RowCountBounds | None:
         """Bound the number of rows that other primaries acknowledged by `at_ns` and that this primary is missing."""
-        before = self.previous_tenure(tenure)
-        if before is None:
+        previous = self.previous_tenure(tenure)
+        if previous is None:
             return RowCountBounds(0, 0)
         if tenure.node == self.record.new and (missed := self.record.missed.get(tenure.node)):
             rows = sum(missed.count_until(at_ns, node) for node in missed.rows if node != tenure.node)
             return RowCountBounds(rows, rows)
         return (
-            self._bound_missing_rows(before, tenure.fork_lsns[1], tenure.fork_lsns[0], at_ns)
+            self._bound_missing_rows(previous, tenure.fork_lsns[1], tenure.fork_lsns[0], at_ns)
             if tenure.fork_lsns
             else None
         )
 
     def _bound_loss_from_sample(
-        self, tenure: PrimaryTenure, state: NodeObservation, at_ns: int, *, safe: bool
+        self, tenure: PrimaryTenure, observation: NodeObservation, at_ns: int, *, safe: bool
     ) -> RowCountBounds | None:
-        sample, before = state.sample, self.previous_tenure(tenure)
-        if sample.role == "primary" and before is not None and not tenure.is_followed_by(sample):
+        sample, previous = observation.sample, self.previous_tenure(tenure)
+        if sample.role == "primary" and previous is not None and not tenure.is_followed_by(sample):
             return RowCountBounds(rows := tenure.confirmed.count_until(at_ns), rows)
         if sample.wal_end < 0:
             return None
         if sample.role == "primary" or tenure.is_followed_by(sample):
-            if before and sample.timeline is None and sample.streams and self._is_primary(before.node, at_ns):
+            if previous and sample.timeline is None and sample.streams and self._is_primary(previous.node, at_ns):
                 return None  # there are two primaries, and the sample does not show which one the replica follows
-            own = self._bound_missing_rows(tenure, sample.wal_end, state.surely, at_ns)
-            own = RowCountBounds(0, 0) if safe and not own.least else own
-        elif before is not None and any(
+            missing_new_rows = self._bound_missing_rows(tenure, sample.wal_end, observation.min_lsn, at_ns)
+            missing_new_rows = RowCountBounds(0, 0) if safe and not missing_new_rows.least else missing_new_rows
+        elif previous is not None and any(
             earlier.is_followed_by(sample) for earlier in self.tenures[: self.tenures.index(tenure)]
         ):
-            own = RowCountBounds(rows := tenure.confirmed.count_until(at_ns), rows)
+            missing_new_rows = RowCountBounds(rows := tenure.confirmed.count_until(at_ns), rows)
         else:
             return None
         lost = self.lost_rows(tenure, at_ns)
-        if before is None or tenure.fork_lsns is None or lost is None or sample.wal_end >= tenure.fork_lsns[0]:
-            return own
-        older = self._bound_missing_rows(before, sample.wal_end, state.surely, at_ns)
-        assert own.most is not None
-        assert older.most is not None
+        if previous is None or tenure.fork_lsns is None or lost is None or sample.wal_end >= tenure.fork_lsns[0]:
+            return missing_new_rows
+        missing_old_rows = self._bound_missing_rows(previous, sample.wal_end, observation.min_lsn, at_ns)
+        assert missing_new_rows.most is not None
+        assert missing_old_rows.most is not None
         assert lost.most is not None
-        return RowCountBounds(own.least + max(0, older.least - lost.most), own.most + max(0, older.most - lost.least))
+        return RowCountBounds(
+            missing_new_rows.least + max(0, missing_old_rows.least - lost.most),
+            missing_new_rows.most + max(0, missing_old_rows.most - lost.least),
+        )
 
     def _is_primary(self, node: str, at_ns: int) -> bool:
-        state = self.observe(node, at_ns)
-        return state is not None and state.sample.role == "primary"
+        observation = self.observe(node, at_ns)
+        return observation is not None and observation.sample.role == "primary"
 
-    def _bound_missing_rows(self, tenure: PrimaryTenure, at_most: int, at_least: int, at_ns: int) -> RowCountBounds:
-        """Bound the number of a primary's rows missing on a node whose WAL ends between `at_least` and `at_most`."""
-        least, most = tenure.min_rows_after(at_most, at_ns), tenure.max_rows_after(at_least, at_ns)
+    def _bound_missing_rows(self, tenure: PrimaryTenure, max_lsn: int, min_lsn: int, at_ns: int) -> RowCountBounds:
+        """Bound the number of a primary's rows missing on a node whose WAL ends between `min_lsn` and `max_lsn`."""
+        min_rows, max_rows = tenure.min_rows_after(max_lsn, at_ns), tenure.max_rows_after(min_lsn, at_ns)
         if tenure is self.tenures[0] and len(self.tenures) == 2:
             successor = self.tenures[1]
             for node, missed in self.record.missed.items():
-                ends = [] if missed.lsn is None else [missed.lsn]
-                ends += successor.fork_lsns if node == successor.node and successor.fork_lsns else ()
+                audited_lsns = [] if missed.lsn is None else [missed.lsn]
+                audited_lsns += successor.fork_lsns if node == successor.node and successor.fork_lsns else ()
                 rows = missed.count_until(at_ns, tenure.node)
-                if ends and at_most <= max(ends):
-                    least = max(least, rows)
-                if ends and at_least >= min(ends):
-                    most = min(most, rows)
-        return RowCountBounds(least, max(least, most))
+                if audited_lsns and max_lsn <= max(audited_lsns):
+                    min_rows = max(min_rows, rows)
+                if audited_lsns and min_lsn >= min(audited_lsns):
+                    max_rows = min(max_rows, rows)
+        return RowCountBounds(min_rows, max(min_rows, max_rows))
 
     def _find_synchronous_replicas(
-        self, tenure: PrimaryTenure, states: Mapping[str, NodeObservation], at_ns: int
+        self, tenure: PrimaryTenure, observations: Mapping[str, NodeObservation], at_ns: int
     ) -> set[str]:
         """Return the replicas that must have every row because of synchronous replication.
 
         An unresponsive replica may be the one that acknowledged the commits, so each reduces the guarantee by one.
         """
-        following = {
-            node: state.sample.wal_end
-            for node, state in states.items()
-            if state.sample.role == "replica" and tenure.is_followed_by(state.sample)
+        lsn_by_follower = {
+            node: observation.sample.wal_end
+            for node, observation in observations.items()
+            if observation.sample.role == "replica" and tenure.is_followed_by(observation.sample)
         }
         unresponsive = [
-            self.last_sample(node, at_ns) for node in self.record.nodes if node != tenure.node and node not in states
+            self.last_sample(node, at_ns)
+            for node in self.record.nodes
+            if node != tenure.node and node not in observations
         ]
-        unknown = sum(last is None or (last.role == "replica" and tenure.is_followed_by(last)) for last in unresponsive)
-        top_lsns = sorted(following.values(), reverse=True)[
-            : max(0, tenure.sync_replica_count(at_ns) - unknown) * self.trusts_sync
+        unknown_count = sum(
+            last is None or (last.role == "replica" and tenure.is_followed_by(last)) for last in unresponsive
+        )
+        top_lsns = sorted(lsn_by_follower.values(), reverse=True)[
+            : max(0, tenure.sync_replica_count(at_ns) - unknown_count) * self.trusts_sync
         ]
-        return {node for node, lsn in following.items() if top_lsns and lsn >= top_lsns[-1]}
+        return {node for node, lsn in lsn_by_follower.items() if top_lsns and lsn >= top_lsns[-1]}
 
     def _bound_loss_from_audit(self, tenure: PrimaryTenure, node: str, at_ns: int) -> RowCountBounds | None:
         """Bound a node's missing rows from the audit alone, without WAL positions.
 
-        A row that was missing at the end had been missing ever since it was acknowledged.
+        If the final audit did not find a row on the node, the node did not have it at any earlier time either.
         """
         if tenure is not self.tenures[0]:
             return None

@@ -24,75 +24,77 @@ from labkit.analysis.summaries.formatting import format_duration
 def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int) -> tuple[RichText, RichText]:
     """Return the headline and the hint for one moment."""
     record, tenure = views.record, views.losses.tenure_at(at_ns)
-    serving = [server.name for server in servers if server.role == "primary" and server.state == "up"]
+    primaries = [server.name for server in servers if server.role == "primary" and server.state == "up"]
     step = next((text for since_ns, text in reversed(record.steps) if since_ns <= at_ns), "")
     if at_ns < record.fault_ns:
         return _narrate_before_fault(views, at_ns)
-    if len(serving) > 1:
-        losers = [name for name in serving if record.new in serving and name != record.new]
+    if len(primaries) > 1:
+        discarded = [name for name in primaries if record.new in primaries and name != record.new]
         hint = (
-            f"{record.new} remains the primary. Rows that are only on {join_with_and(losers)} will be lost."
-            if losers
+            f"{record.new} remains the primary. Rows that are only on {join_with_and(discarded)} will be lost."
+            if discarded
             else ""
         )
-        return (failure_span(f"{join_with_and(serving)} are primaries at the same time."),), (hint,)
-    if serving == [record.new] == [record.old] != [tenure.node]:
+        return (failure_span(f"{join_with_and(primaries)} are primaries at the same time."),), (hint,)
+    if primaries == [record.new] == [record.old] != [tenure.node]:
         lost = _describe_loss(None if record.lost is None else RowCountBounds(record.lost, record.lost))
         return (f"{record.old} is the only primary again. ", lost), (f"{tenure.node} was a primary for a while.",)
     if tenure is not views.losses.tenures[0]:
-        when = (
+        preposition = (
             "after" if record.samples or record.claims or record.promoted_ns else "within"
         )  # Without these records, only the time of the new primary's first commit is known.
-        took = (
-            f"{tenure.node} took over {when} "
+        takeover = (
+            f"{tenure.node} took over {preposition} "
             f"{format_duration((tenure.from_ns - _failure_time_ns(record)) / NS_PER_MS)}. "
         )
-        return (took, _describe_loss(views.losses.lost_rows(tenure, at_ns))), (
+        return (takeover, _describe_loss(views.losses.lost_rows(tenure, at_ns))), (
             _describe_state_after_promotion(views, servers, at_ns),
         )
-    if not views.is_fault_active(at_ns) and serving:
+    if not views.is_fault_active(at_ns) and primaries:
         return (f"{record.old} is {'still' if record.harm.state == 'up' else 'again'} the primary.",), (
             _describe_state_without_promotion(record),
         )
     fault = f"{record.harm.words.format(record.victim)}."
-    if not serving or record.harm.cuts == "everything":
+    if not primaries or record.harm.cuts == "everything":
         stopped = views.is_fault_active(at_ns) and (record.harm.state != "up" or record.harm.cuts == "everything")
-        dead = fault if stopped else "There is no primary."
-        return (failure_span(f"{dead} Nothing can be written."),), (step or "Which replica takes over?",)
+        cause = fault if stopped else "There is no primary."
+        return (failure_span(f"{cause} Nothing can be written."),), (step or "Which replica takes over?",)
     return (bold_span(fault),), (step or f"{record.old} is the primary.",)
 
 
 def _narrate_before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichText, RichText]:
     record = views.record
     replicas = [node for node in record.nodes if node != record.old]
-    waits = record.replication.guaranteed_replicas if record.replication else None
-    if held := [node for node, since_ns in record.held_ns.items() if since_ns <= at_ns]:
-        story: RichText = (bold_span(f"{join_with_and(held)} receive{'s' * (len(held) == 1)} no more WAL."),)
-        if waits and waits > len(replicas) - len(held):
-            return story, ("Commits wait for these replicas, so no more rows are acknowledged.",)
-        return story, (f"{record.old} keeps acknowledging rows.",)
+    sync_replicas = record.replication.guaranteed_replicas if record.replication else None
+    if held_back := [node for node, since_ns in record.held_back_ns.items() if since_ns <= at_ns]:
+        headline: RichText = (
+            bold_span(f"{join_with_and(held_back)} receive{'s' * (len(held_back) == 1)} no more WAL."),
+        )
+        if sync_replicas and sync_replicas > len(replicas) - len(held_back):
+            return headline, ("Commits wait for these replicas, so no more rows are acknowledged.",)
+        return headline, (f"{record.old} keeps acknowledging rows.",)
     verb = "replicate" if len(replicas) > 1 else "replicates"
-    story = (f"{record.old} takes the writes. {join_with_and(replicas or ['No node'])} {verb} them.",)
-    if waits:
-        enough = "one replica" if waits == 1 else f"{waits} replicas"
-        return story, (f"A row is acknowledged once it is also on {enough} ({record.replication}).",)
-    return story, ("Commits do not wait for a replica. " * (waits == 0) + f"What if {record.old} dies now?",)
+    headline = (f"{record.old} takes the writes. {join_with_and(replicas or ['No node'])} {verb} them.",)
+    if sync_replicas:
+        required_replicas = "one replica" if sync_replicas == 1 else f"{sync_replicas} replicas"
+        return headline, (f"A row is acknowledged once it is also on {required_replicas} ({record.replication}).",)
+    return headline, ("Commits do not wait for a replica. " * (sync_replicas == 0) + f"What if {record.old} dies now?",)
 
 
 def _failure_time_ns(record: FailoverRecord) -> int:
     """Return when the primary failed. If an operator caused the failure, use the primary's last acknowledged commit."""
     if record.harm.sign != "switch" or record.steps or record.old not in record.confirmed:
         return record.fault_ns
-    others = [
+    other_first_commits_ns = [
         int(rows.done_ns[0]) for node, rows in record.confirmed.items() if node != record.old and len(rows.done_ns)
     ]
-    promoted = [claim.from_ns for claim in record.claims if claim.node != record.old]
-    before = (
+    promotions_ns = [claim.from_ns for claim in record.claims if claim.node != record.old]
+    last_commits_ns = (
         record.confirmed[record.old]
-        .between(record.fault_ns, min(others + promoted, default=NEVER_NS) - 100 * NS_PER_MS)
+        .between(record.fault_ns, min(other_first_commits_ns + promotions_ns, default=NEVER_NS) - 100 * NS_PER_MS)
         .done_ns
     )
-    return int(before[-1]) if len(before) else record.fault_ns
+    return int(last_commits_ns[-1]) if len(last_commits_ns) else record.fault_ns
 
 
 def _describe_loss(lost_rows: RowCountBounds | None) -> TextSpan | str:
@@ -102,9 +104,9 @@ def _describe_loss(lost_rows: RowCountBounds | None) -> TextSpan | str:
         return success_span("No acknowledged row is lost.")
     if not lost_rows.least:
         return f"At most {format_quantity(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost."
-    between = "" if lost_rows.is_exact else f"{lost_rows.least:,} to "
+    lower_bound = "" if lost_rows.is_exact else f"{lost_rows.least:,} to "
     return failure_span(
-        f"{between}{format_quantity(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost."
+        f"{lower_bound}{format_quantity(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost."
     )
 
 
@@ -131,8 +133,10 @@ def build_event_marks(views: ServerViewBuilder, zero_ns: int) -> list[EventMark]
     """Return the event marks for the time slider, in seconds since `zero_ns`."""
     record = views.record
     events = [EventMark(record.fault_ns, record.harm.sign, record.harm.words.format(record.victim))]
-    if record.held_ns:
-        events.append(EventMark(min(record.held_ns.values()), "cut", f"{join_with_and(record.held_ns)} held back"))
+    if record.held_back_ns:
+        events.append(
+            EventMark(min(record.held_back_ns.values()), "cut", f"{join_with_and(record.held_back_ns)} held back")
+        )
     events += [EventMark(item.from_ns, "crown", f"{item.node} takes over") for item in views.losses.tenures[1:]]
     if record.healed_ns < NEVER_NS:
         events.append(EventMark(record.healed_ns, "start", "The fault is removed"))

@@ -92,10 +92,10 @@ def read_failover(run: Run, block: Block) -> FailoverRecord | None:
 def _read_audited_trial(
     run: Run, block: TrialBlock | ManagedFailoverBlock, spans: list[tuple[str, int, int, int]]
 ) -> FailoverRecord:
-    """Read the data that all audited trials share. `spans` replace the write ledger if it was not stored."""
+    """Read the data that all audited trials share. Without a stored write log, estimate rows from `spans`."""
     writes = run.table("writes", block=block.block) if run.has("writes", block.block) else None
     confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
-    # Without the write ledger, commit times are estimates, so WAL samples cannot bound the lost rows.
+    # Without the write log, commit times are estimates, so WAL samples cannot bound the lost rows.
     samples = {} if writes is None else _read_samples(run, block.block)
     faults = [event for event in run.events_of(happened.FaultInjected) if event.block == block.block]
     node_names = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]
@@ -124,10 +124,12 @@ def _read_audited_trial(
         views["other"] = next(others, None), block.other_lost
     missed = {}
     for view, (node, rows) in views.items():
-        present = None if writes is None else audit.read_present_keys(run, view, block.block)
-        if node and writes is not None and present is not None:
-            read = run.table("survivors", ["node"], block.block, view)["node"]
-            missed[str(read.iloc[0]) if len(read) else node] = MissingRows(_group_acknowledged_rows(writes, present))
+        present_keys = None if writes is None else audit.read_present_keys(run, view, block.block)
+        if node and writes is not None and present_keys is not None:
+            audited_nodes = run.table("survivors", ["node"], block.block, view)["node"]
+            missed[str(audited_nodes.iloc[0]) if len(audited_nodes) else node] = MissingRows(
+                _group_acknowledged_rows(writes, present_keys)
+            )
         elif node and rows is not None:
             missed[node] = MissingRows(_infer_lost_rows(block, confirmed, rows))
     return dataclasses.replace(record, missed=missed)
@@ -136,35 +138,38 @@ def _read_audited_trial(
 def _infer_lost_rows(
     block: TrialBlock | ManagedFailoverBlock, confirmed: Mapping[str, AcknowledgedRows], rows: int
 ) -> dict[str, AcknowledgedRows]:
-    """Return the lost rows if only their number was stored: a primary loses the rows that it acknowledged last."""
+    """Infer which rows were lost from their number alone: a primary loses the rows that it acknowledged last."""
     lost = {block.old: rows}
     if isinstance(block, ManagedFailoverBlock):
         lost = dict.fromkeys(confirmed, 0)
         for span in block.acknowledged:
             lost[span.node] += 0 if span.survived is None else span.rows - span.survived
     tails = {node: confirmed[node].done_ns[-n:] for node, n in lost.items() if n and node in confirmed}
-    return {node: AcknowledgedRows(done, done) for node, done in tails.items()}
+    return {node: AcknowledgedRows(done_ns, done_ns) for node, done_ns in tails.items()}
 
 
 def _read_builtin_failover(run: Run, block: TrialBlock) -> FailoverRecord:
     last_ns, first_ns = block.last_before_ns or block.fault_ns, block.first_after_ns or block.to_ns
     total = block.counts.kept + block.counts.lost
-    before = min(total, round(block.rate_per_s * (min(last_ns, block.fault_ns) - block.from_ns) / 1e9))
-    spans = [(block.old, block.from_ns, last_ns, before), (block.new, first_ns, block.to_ns, total - before)]
+    rows_before_fault = min(total, round(block.rate_per_s * (min(last_ns, block.fault_ns) - block.from_ns) / 1e9))
+    spans = [
+        (block.old, block.from_ns, last_ns, rows_before_fault),
+        (block.new, first_ns, block.to_ns, total - rows_before_fault),
+    ]
     record = _read_audited_trial(run, block, spans)
-    ended = {step: block.times.get(f"{step}_ns", block.promoted_ns) for step in failover_steps.FAILOVER}
+    step_end_ns = {step: block.times.get(f"{step}_ns", block.promoted_ns) for step in failover_steps.FAILOVER}
     events = [event for event in run.events_of(happened.StepEvent) if event.block == block.block]
-    held = {
+    held_back_ns = {
         node: event.t_ns for event in events if isinstance(event, happened.ReplicasHeldBack) for node in event.nodes
     }
-    detected = [event.t_ns for event in events if isinstance(event, happened.FailureDetected)]
-    begun = [detected[0] if detected else block.fault_ns, *(ended[step] for step in _STEP_TEXTS)]
-    texts = zip(begun, _STEP_TEXTS.values(), strict=False)
-    samples, missed = {node: list(taken) for node, taken in record.samples.items()}, dict(record.missed)
+    detected_ns = [event.t_ns for event in events if isinstance(event, happened.FailureDetected)]
+    step_starts_ns = [detected_ns[0] if detected_ns else block.fault_ns, *(step_end_ns[step] for step in _STEP_TEXTS)]
+    texts = zip(step_starts_ns, _STEP_TEXTS.values(), strict=False)
+    samples, missed = {node: list(node_samples) for node, node_samples in record.samples.items()}, dict(record.missed)
     for report in block.decision:
-        lsn, at_ns = max(report.received or -1, report.replayed or -1), ended[failover_steps.SURVEY]
+        lsn, at_ns = max(report.received or -1, report.replayed or -1), step_end_ns[failover_steps.SURVEY]
         if report.node in missed:
-            since_ns = held.get(report.node, at_ns)
+            since_ns = held_back_ns.get(report.node, at_ns)
             missed[report.node] = MissingRows(missed[report.node].rows, lsn if lsn > 0 else None, since_ns)
         if report.answers and report.node in samples:  # a failover may be shorter than the sampling interval
             surveyed = NodeSample(
@@ -177,18 +182,18 @@ def _read_builtin_failover(run: Run, block: TrialBlock) -> FailoverRecord:
         samples=samples,
         missed=missed,
         promoted_ns=block.promoted_ns,
-        fenced_ns=ended[failover_steps.FENCE],
-        follow_ns=ended[failover_steps.REPOINT],
-        held_ns=held,
+        fenced_ns=step_end_ns[failover_steps.FENCE],
+        follow_ns=step_end_ns[failover_steps.REPOINT],
+        held_back_ns=held_back_ns,
         steps=[(block.fault_ns, "The fault has not been detected yet."), *texts],
-        by_steps=True,
+        is_builtin_failover=True,
     )
 
 
 def _read_managed_failover(run: Run, block: ManagedFailoverBlock) -> FailoverRecord:
     record = _read_audited_trial(run, block, [(s.node, s.from_ns, s.to_ns, s.rows) for s in block.acknowledged])
     title = next((item.title for item in run.record.managers if item.manager == block.manager), block.manager)
-    texts = [] if block.manager == "external" else [(block.fault_ns, f"Handling the fault is up to {title}.")]
+    texts = [] if block.manager == "external" else [(block.fault_ns, f"Waiting for {title} to handle the fault.")]
     phase_texts = _PHASE_TEXTS | ({"elected": "The manager has elected the primary."} if block.new == block.old else {})
     texts += [(item.at_ns, phase_texts[item.phase]) for item in block.phases if item.phase in phase_texts]
     return dataclasses.replace(
@@ -200,12 +205,12 @@ def _read_managed_failover(run: Run, block: ManagedFailoverBlock) -> FailoverRec
 
 
 def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRecord | None:
-    killed = [item for item in block.disturbances if item.node == block.primary]
-    if not killed:
+    kills = [item for item in block.disturbances if item.node == block.primary]
+    if not kills:
         return None
-    if kept := run.has("sessions", block.block):
-        done = run.table("sessions", ["op", "node", "start_ns", "end_ns", "outcome"], block.block)
-        writes = done[done["op"] == "write"].rename(columns={"start_ns": "intent_ns", "end_ns": "done_ns"})
+    if has_sessions := run.has("sessions", block.block):
+        operations = run.table("sessions", ["op", "node", "start_ns", "end_ns", "outcome"], block.block)
+        writes = operations[operations["op"] == "write"].rename(columns={"start_ns": "intent_ns", "end_ns": "done_ns"})
         confirmed = _group_acknowledged_rows(writes.assign(rows=1))
     else:
         commits = (item for item in block.served if item.what == "commits")
@@ -221,27 +226,27 @@ def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRec
         victim=block.primary,
         harm=_KILLED,
         from_ns=block.from_ns,
-        fault_ns=killed[0].from_ns,
+        fault_ns=kills[0].from_ns,
         to_ns=block.to_ns,
         confirmed=confirmed,
-        samples=_read_samples(run, block.block) if kept else {},
-        estimated=not kept,
+        samples=_read_samples(run, block.block) if has_sessions else {},
+        estimated=not has_sessions,
         promoted_ns=block.promoted_ns,
-        follow_ns=killed[0].to_ns,
+        follow_ns=kills[0].to_ns,
     )
 
 
 def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None:
     """Read the failover of a routing trial, combining the writes of all routes."""
     trial = [block for block in run.blocks_of(RouteBlock) if block.trouble_ns == first.trouble_ns]
-    writing = [block for block in trial if block.workload == names.APPEND_ROWS and run.has("ops", block.block)]
+    write_blocks = [block for block in trial if block.workload == names.APPEND_ROWS and run.has("ops", block.block)]
     confirmed = {}
-    if writing:
-        ops = pd.concat([run.table("ops", block=block.block).astype({"node": str}) for block in writing])
+    if write_blocks:
+        ops = pd.concat([run.table("ops", block=block.block).astype({"node": str}) for block in write_blocks])
         times = {"intent_ns": ops["start_ns"] + ops["wait_ns"], "done_ns": ops["start_ns"] + ops["latency_ns"]}
         confirmed = _group_acknowledged_rows(ops.assign(rows=1, **times))
     samples = _read_samples(run, first.block)
-    primaries = [node for node, taken in samples.items() if taken[0].role == "primary"]
+    primaries = [node for node, node_samples in samples.items() if node_samples[0].role == "primary"]
     old = next(iter(primaries or sorted(confirmed, key=lambda node: confirmed[node].done_ns[0])), None)
     if old is None or first.trouble_ns is None:
         return None
@@ -261,17 +266,19 @@ def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None
     )
 
 
-def _group_acknowledged_rows(writes: pd.DataFrame, present: np.ndarray | None = None) -> dict[str, AcknowledgedRows]:
-    """Return a ledger's acknowledged rows by node. If `present` is given, return only rows with other keys."""
+def _group_acknowledged_rows(
+    writes: pd.DataFrame, present_keys: np.ndarray | None = None
+) -> dict[str, AcknowledgedRows]:
+    """Group a write log's acknowledged rows by node, omitting any whose key is in `present_keys`."""
     by_node = {}
     for node, group in writes[writes["outcome"] == "ok"].sort_values("done_ns").groupby("node", observed=True):
         rows = int_array(group["rows"])
-        sent, done = (np.repeat(int_array(group[name]), rows) for name in ("intent_ns", "done_ns"))
-        if present is not None:
-            keys = np.repeat(int_array(group["key"]) - (np.cumsum(rows) - rows), rows) + np.arange(len(done))
-            missing = ~np.isin(keys, present)
-            sent, done = sent[missing], done[missing]
-        by_node[str(node)] = AcknowledgedRows(sent, done)
+        sent_ns, done_ns = (np.repeat(int_array(group[name]), rows) for name in ("intent_ns", "done_ns"))
+        if present_keys is not None:
+            keys = np.repeat(int_array(group["key"]) - (np.cumsum(rows) - rows), rows) + np.arange(len(done_ns))
+            missing = ~np.isin(keys, present_keys)
+            sent_ns, done_ns = sent_ns[missing], done_ns[missing]
+        by_node[str(node)] = AcknowledgedRows(sent_ns, done_ns)
     return by_node
 
 
@@ -280,8 +287,8 @@ def _estimate_evenly_spaced_rows(spans: Iterable[tuple[str, int, int, int]]) -> 
     times: dict[str, list[np.ndarray]] = {}
     for node, first_ns, last_ns, rows in spans:
         times.setdefault(node, []).append(np.linspace(last_ns, first_ns, max(rows, 0)).round())
-    done = {node: np.sort(int_array(np.concatenate(parts))) for node, parts in times.items()}
-    return {node: AcknowledgedRows(times_ns, times_ns) for node, times_ns in done.items()}
+    times_by_node = {node: np.sort(int_array(np.concatenate(parts))) for node, parts in times.items()}
+    return {node: AcknowledgedRows(times_ns, times_ns) for node, times_ns in times_by_node.items()}
 
 
 def _read_samples(run: Run, block: int) -> dict[str, list[NodeSample]]:
@@ -292,12 +299,14 @@ def _read_samples(run: Run, block: int) -> dict[str, list[NodeSample]]:
     columns = ["node", "asked_ns", "t_ns", "role", "timeline", "streams", "waits_for"]
     lsns = ["received", "replayed", "flushed", "inserted"]
     table = run.table("positions", [*columns, *lsns], block).sort_values("asked_ns", kind="stable")
-    for node, asked_ns, t_ns, role, reported, streams, waits_for, *positions in table.itertuples(
+    for node, asked_ns, t_ns, role, reported_timeline, streams, waits_for, *positions in table.itertuples(
         index=False, name=None
     ):
         samples = by_node.setdefault(node, [])
-        # A streaming replica may hide its timeline from this database user, so the last known one may be outdated.
-        timeline = reported if reported > 0 else samples[-1].timeline if samples and not streams else None
+        # A streaming replica may hide its timeline from this database user, so do not reuse its last known one.
+        timeline = (
+            reported_timeline if reported_timeline > 0 else samples[-1].timeline if samples and not streams else None
+        )
         received, replayed, flushed, inserted = positions
         samples.append(
             NodeSample(asked_ns, t_ns, role, timeline, received, replayed, flushed, inserted, bool(streams), waits_for)

@@ -1,6 +1,6 @@
 """`labkit.replay`: chooses failover trials, builds their animation frames, and shows them in notebooks and reports.
 
-A failover has one frame for every sample near an event, and few in between.
+Near an event, every sample becomes a frame. Between events, only a few samples do.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _MARGIN_NS = 5 * NS_PER_SECOND
 _MIN_ROWS_PER_RATE = 40
 
 
-def build_clip(record: FailoverRecord, label: str, about: str = "") -> Clip:
+def build_clip(record: FailoverRecord, label: str, description: str = "") -> Clip:
     """Build the clip of a failover.
 
     The first frame shown is the split brain, if there was one. Otherwise it is the frame just before the promotion
@@ -68,58 +68,62 @@ def build_clip(record: FailoverRecord, label: str, about: str = "") -> Clip:
                 noun="row",
             )
         )
-    opening = max(frames[bisect.bisect_left(times, record.fault_ns) :], key=lambda frame: frame.at_risk or 0)
+    first_frame = max(frames[bisect.bisect_left(times, record.fault_ns) :], key=lambda frame: frame.at_risk or 0)
     for successor in views.losses.tenures[1:2]:
-        opening = frames[max(0, bisect.bisect_left(times, successor.from_ns) - 1)]
+        first_frame = frames[max(0, bisect.bisect_left(times, successor.from_ns) - 1)]
     split_brain = [
         frame for frame in frames if any(server.alone for server in frame.servers if server.name != record.new)
     ]
     return Clip(
         label,
         frames,
-        (split_brain or [opening])[-1].time_s,
-        f"{about} {narration.explain_row_count_precision(views)}".strip(),
+        (split_brain or [first_frame])[-1].time_s,
+        f"{description} {narration.explain_row_count_precision(views)}".strip(),
     )
 
 
 def choose_frame_times(views: ServerViewBuilder) -> list[int]:
     """Choose the times of the frames. Use only events and sampling times, because the state between is uncertain."""
-    record, later = views.record, views.losses.tenures[1:]
-    key_times = [record.fault_ns, *record.held_ns.values(), *(tenure.from_ns for tenure in later)]
-    key_times += [int(tenure.confirmed.done_ns[0]) for tenure in later if len(tenure.confirmed.done_ns)]
+    record, later_tenures = views.record, views.losses.tenures[1:]
+    key_times = [record.fault_ns, *record.held_back_ns.values(), *(tenure.from_ns for tenure in later_tenures)]
+    key_times += [int(tenure.confirmed.done_ns[0]) for tenure in later_tenures if len(tenure.confirmed.done_ns)]
     key_times += [
         int(rows.done_ns[-1]) for node, rows in record.confirmed.items() if node != record.new and len(rows.done_ns)
     ]
     # Ignore events long after the writers stopped: they would squeeze the failover into a corner of the time slider.
     latest_ns = record.to_ns + (record.to_ns - record.from_ns) // 2
-    ends = [at_ns for at_ns in (record.healed_ns, views.recovered_ns, record.back_ns) if at_ns < latest_ns]
-    sampled = sorted({sample.asked_ns for samples in record.samples.values() for sample in samples})
+    recovery_times = [at_ns for at_ns in (record.healed_ns, views.recovered_ns, record.back_ns) if at_ns < latest_ns]
+    sample_times = sorted({sample.asked_ns for samples in record.samples.values() for sample in samples})
     first_ns = max(
         record.from_ns,
         min(key_times) - _MARGIN_NS,
         *(min(samples[0].asked_ns, record.from_ns + NS_PER_SECOND) for samples in record.samples.values()),
     )
-    first_ns = min(max(first_ns, record.from_ns + 2 * _STEP_NS), record.fault_ns)  # A write rate needs earlier rows.
-    last_ns = max(key_times + ends) + _MARGIN_NS if later or ends else record.to_ns
-    last_ns = max(min(last_ns, max(record.to_ns, *ends, first_ns)), *key_times)
-    sampled = [at_ns for at_ns in sampled or range(first_ns, last_ns + 1, _STEP_NS) if first_ns <= at_ns <= last_ns]
-    evenly = np.searchsorted(sampled, np.linspace(first_ns, last_ns, _EVENLY_SPACED_FRAMES))
-    chosen = {sampled[min(place, len(sampled) - 1)] for place in evenly.tolist() if sampled}
+    first_ns = min(max(first_ns, record.from_ns + 2 * _STEP_NS), record.fault_ns)  # A write rate needs past rows.
+    last_ns = max(key_times + recovery_times) + _MARGIN_NS if later_tenures or recovery_times else record.to_ns
+    last_ns = max(min(last_ns, max(record.to_ns, *recovery_times, first_ns)), *key_times)
+    sample_times = [
+        at_ns for at_ns in sample_times or range(first_ns, last_ns + 1, _STEP_NS) if first_ns <= at_ns <= last_ns
+    ]
+    even_indexes = np.searchsorted(sample_times, np.linspace(first_ns, last_ns, _EVENLY_SPACED_FRAMES))
+    frame_times = {sample_times[min(index, len(sample_times) - 1)] for index in even_indexes.tolist() if sample_times}
     for key_ns in key_times:
-        chosen.update(
-            sampled[
-                bisect.bisect(sampled, key_ns - _DENSE_WINDOW_NS) : bisect.bisect(sampled, key_ns + _DENSE_WINDOW_NS)
+        frame_times.update(
+            sample_times[
+                bisect.bisect(sample_times, key_ns - _DENSE_WINDOW_NS) : bisect.bisect(
+                    sample_times, key_ns + _DENSE_WINDOW_NS
+                )
             ]
         )
     events = {
         *key_times,
-        *ends,
+        *recovery_times,
         *(at_ns for at_ns, _ in record.steps),
-        *(tenure.from_ns - NS_PER_MS for tenure in later),
+        *(tenure.from_ns - NS_PER_MS for tenure in later_tenures),
     }
     events |= {record.follow_ns, record.to_ns, last_ns} if not record.samples else set()
     # Frame times are stored in milliseconds. Of two frames in the same millisecond, keep the later.
-    candidates = sorted(at_ns for at_ns in chosen | events if first_ns <= at_ns <= last_ns)
+    candidates = sorted(at_ns for at_ns in frame_times | events if first_ns <= at_ns <= last_ns)
     kept = [candidates[-1]]
     for at_ns in reversed(candidates):
         if kept[-1] - at_ns >= NS_PER_MS:
@@ -131,22 +135,22 @@ def _compute_writer_stats(
     views: ServerViewBuilder, servers: Sequence[ServerView], before_ns: int, at_ns: int
 ) -> WriterStats:
     """Compute the write rate since the previous frame, or over a longer window if writes are too few for that."""
-    record, per_s, to = views.record, 0.0, []
+    record, per_s, targets = views.record, 0.0, []
     for server in servers:
         rows = record.confirmed.get(server.name)
         if rows is None or server.role != "primary" or server.state != "up" or server.cut_off or at_ns > record.to_ns:
             continue
-        if not (done := rows.count_until(at_ns)):
+        if not (row_count := rows.count_until(at_ns)):
             continue
-        enough_ns = max(int(rows.done_ns[max(0, done - _MIN_ROWS_PER_RATE)]), at_ns - NS_PER_SECOND)
-        since_ns = min(before_ns, at_ns - _STEP_NS, enough_ns)
+        window_start_ns = max(int(rows.done_ns[max(0, row_count - _MIN_ROWS_PER_RATE)]), at_ns - NS_PER_SECOND)
+        since_ns = min(before_ns, at_ns - _STEP_NS, window_start_ns)
         since_ns = min(max(since_ns, int(rows.done_ns[0])), at_ns - _STEP_NS)
-        usual_ns = (int(rows.done_ns[done - 1]) - since_ns) / max(1, done - rows.count_until(since_ns))
-        if at_ns - rows.done_ns[done - 1] <= max(2 * _STEP_NS, 20 * usual_ns):
-            per_s += (done - rows.count_until(since_ns)) / (at_ns - since_ns) * NS_PER_SECOND
-            to.append(server.name)
-    to = to or [views.losses.tenure_at(at_ns).node] * (at_ns <= record.to_ns)
-    return WriterStats(views.losses.acknowledged_count(at_ns), round(per_s), tuple(to))
+        mean_gap_ns = (int(rows.done_ns[row_count - 1]) - since_ns) / max(1, row_count - rows.count_until(since_ns))
+        if at_ns - rows.done_ns[row_count - 1] <= max(2 * _STEP_NS, 20 * mean_gap_ns):
+            per_s += (row_count - rows.count_until(since_ns)) / (at_ns - since_ns) * NS_PER_SECOND
+            targets.append(server.name)
+    targets = targets or [views.losses.tenure_at(at_ns).node] * (at_ns <= record.to_ns)
+    return WriterStats(views.losses.acknowledged_count(at_ns), round(per_s), tuple(targets))
 
 
 def _count_rows_at_risk(servers: Sequence[ServerView], final_primary: str | None) -> int:
@@ -154,9 +158,9 @@ def _count_rows_at_risk(servers: Sequence[ServerView], final_primary: str | None
 
     During a split brain, count instead the rows that exist only on the primary that will be discarded.
     """
-    alone = [server.alone for server in servers if server.alone and server.name != final_primary]
+    diverged = [server.alone for server in servers if server.alone and server.name != final_primary]
     missing = [server.lacks for server in servers if server.role == "replica" and server.lacks is not None]
-    return min(alone or missing, default=0)
+    return min(diverged or missing, default=0)
 
 
 @dataclass(frozen=True, repr=False)
@@ -177,7 +181,7 @@ class Replay:
         return self.html()
 
     def _ipython_display_(self) -> None:
-        """Show the replay, and below it how each failover ended: that text remains where scripts are removed."""
+        """Show the replay, then each failover's outcome as text, which stays visible if a viewer strips scripts."""
         replays = [CellOutput(build_replay_cell_output(self.reels))] if self else []
         display_outputs([*replays, html_output(*repr(self).splitlines())])
 
@@ -189,8 +193,8 @@ class Replay:
 def replay(run: Run | str, trial: int | None = None) -> Replay:
     """Replay a run's failover with a time slider, showing at each moment what promoting each replica would lose.
 
-    Of many trials, a few of the most instructive are offered; `trial` selects one by its block number. The replay uses
-    only recorded data and needs no server. Raises BadInput if there is no such trial, RunNotFound, RunUnreadable.
+    If the run has many trials, the most instructive few are shown; `trial` selects one by its block number. The replay
+    uses only recorded data and needs no server. Raises BadInput for an unknown trial, RunNotFound or RunUnreadable.
     """
     if not isinstance(run, Run | str):
         raise BadInput(f"run: a {type(run).__name__} is not a run or a run id")
@@ -198,17 +202,20 @@ def replay(run: Run | str, trial: int | None = None) -> Replay:
     blocks = run_reader.find_failovers(run)
     requested = [(block.cell, block) for block in blocks if block.block == trial and not isinstance(trial, bool)]
     if trial is not None and not requested:
-        known = [str(block.block) for block in blocks]
-        listed = ", ".join(known if len(known) <= _MAX_LISTED else [*known[:3], "…", known[-1]])
+        block_numbers = [str(block.block) for block in blocks]
+        listed = ", ".join(
+            block_numbers if len(block_numbers) <= _MAX_LISTED else [*block_numbers[:3], "…", block_numbers[-1]]
+        )
         raise BadInput(
-            f"trial: {trial!r} is not a failover of {run.id}; " + (f"there are {listed}" if known else "it has none")
+            f"trial: {trial!r} is not a failover of {run.id}; "
+            + (f"there are {listed}" if block_numbers else "it has none")
         )
     records = ((label, run_reader.read_failover(run, block)) for label, block in requested or _select_trials(blocks))
-    several = len(blocks) > 1
+    has_several_trials = len(blocks) > 1
     return Replay(
         run.id,
         [
-            build_clip(record, label, f"Trial {record.block}: {record.title}." * several)
+            build_clip(record, label, f"Trial {record.block}: {record.title}." * has_several_trials)
             for label, record in records
             if record
         ],
@@ -264,14 +271,14 @@ def _rank_lossless_trial(trial: AuditedBlock) -> tuple[int, bool, bool]:
 
     Prefer a large loss on the replica that was not promoted, then a lagging replica, then `synchronous_commit=on`.
     """
-    other = trial.other_lost or 0 if isinstance(trial, TrialBlock) else 0
-    return other, trial.fault.endswith(("behind", "cut-off")), trial.level == "on"
+    other_replica_loss = trial.other_lost or 0 if isinstance(trial, TrialBlock) else 0
+    return other_replica_loss, trial.fault.endswith(("behind", "cut-off")), trial.level == "on"
 
 
 def _count_split_brain_rows(trial: AuditedBlock) -> int:
     """Return the rows acknowledged by the less used primary of a split brain; 0 without a split brain."""
-    both = trial.split_brain if isinstance(trial, ManagedFailoverBlock) else None
-    return min(both.acknowledged.values(), default=0) if both else 0
+    split_brain = trial.split_brain if isinstance(trial, ManagedFailoverBlock) else None
+    return min(split_brain.acknowledged.values(), default=0) if split_brain else 0
 
 
 def _outage_ms(trial: AuditedBlock) -> float:

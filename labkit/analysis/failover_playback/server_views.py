@@ -24,11 +24,11 @@ class ServerViewBuilder:
     def servers(self, at_ns: int) -> tuple[ServerView, ...]:
         losses, tenure = self.losses, self.losses.tenure_at(at_ns)
         views = [self._build_base_view(node, at_ns) for node in self.record.nodes]
-        serving = [view.name for view in views if view.role == "primary" and view.state == "up"]
+        primaries = [view.name for view in views if view.role == "primary" and view.state == "up"]
         lost, missing = losses.lost_rows(tenure, at_ns), losses.potential_losses(at_ns)
         rows = losses.acknowledged_count(at_ns) - (lost.least if lost else 0)
-        is_split = len(serving) > 1 and tenure.node in serving
-        filled = []
+        is_split = len(primaries) > 1 and tenure.node in primaries
+        complete_views = []
         for view in views:
             if view.name == tenure.node and view.role == "replica":
                 view = dataclasses.replace(
@@ -37,22 +37,26 @@ class ServerViewBuilder:
             elif view.name == tenure.node:
                 view = self._with_primary_rows(view, rows, tenure.confirmed.count_until(at_ns) * is_split)
             elif view.role == "primary":
-                own = losses.acknowledged_count(at_ns) - tenure.confirmed.count_until(at_ns)
-                view = self._with_primary_rows(view, own, lost.least if lost and view.state == "up" else 0)
+                own_rows = losses.acknowledged_count(at_ns) - tenure.confirmed.count_until(at_ns)
+                view = self._with_primary_rows(view, own_rows, lost.least if lost and view.state == "up" else 0)
             else:
-                view = self._with_replica_rows(self._with_upstream(view, serving, at_ns), rows, missing.get(view.name))
-            filled.append(view)
-        return tuple(_with_consistent_lsn(view, filled) for view in filled)
+                view = self._with_replica_rows(
+                    self._with_upstream(view, primaries, at_ns), rows, missing.get(view.name)
+                )
+            complete_views.append(view)
+        return tuple(_with_consistent_lsn(view, complete_views) for view in complete_views)
 
     def is_fault_active(self, at_ns: int) -> bool:
         return self.record.fault_ns <= at_ns < self.recovered_ns
 
     def _build_base_view(self, node: str, at_ns: int) -> ServerView:
         """Return a view with the node's role, state and WAL positions."""
-        record, state = self.record, self.losses.observe(node, at_ns)
+        record, observation = self.record, self.losses.observe(node, at_ns)
         faulted = node == record.victim and self.is_fault_active(at_ns)
-        stopped = faulted and (record.harm.state != "up" or record.by_steps)
-        sample = self.losses.last_sample(node, record.fault_ns) if stopped else state.sample if state else None
+        stopped = faulted and (record.harm.state != "up" or record.is_builtin_failover)
+        sample = (
+            self.losses.last_sample(node, record.fault_ns) if stopped else observation.sample if observation else None
+        )
         sample = sample or self.losses.last_sample(node, at_ns)
         if stopped or at_ns < record.fault_ns:
             is_primary = node == record.old
@@ -76,7 +80,7 @@ class ServerViewBuilder:
             return dataclasses.replace(view, state="dead", caption="dead and fenced")
         if stopped or (faulted and record.harm.cuts == "everything"):
             return dataclasses.replace(view, state=record.harm.state, cut_off=record.harm.cuts == "everything")
-        if sample is not None and (state is None or (is_primary and self._stopped_before_promotion(node, at_ns))):
+        if sample is not None and (observation is None or (is_primary and self._stopped_before_promotion(node, at_ns))):
             return dataclasses.replace(view, state="dead", caption="unresponsive")
         return view
 
@@ -100,41 +104,44 @@ class ServerViewBuilder:
         claims = (claim for claim in self.record.claims if claim.node == node)
         return any(claim.from_ns - _CLAIM_INTERVAL_NS <= at_ns <= claim.to_ns + _CLAIM_INTERVAL_NS for claim in claims)
 
-    def _with_upstream(self, view: ServerView, serving: list[str], at_ns: int) -> ServerView:
+    def _with_upstream(self, view: ServerView, primaries: list[str], at_ns: int) -> ServerView:
         """Add the replica's upstream node, and whether WAL is streaming from it."""
         record, tenure = self.record, self.losses.tenure_at(at_ns)
-        state, first = self.losses.observe(view.name, at_ns), tenure is self.losses.tenures[0]
+        observation, is_first_tenure = self.losses.observe(view.name, at_ns), tenure is self.losses.tenures[0]
         follows: str | None = tenure.node
-        if state is not None:
-            streaming = state.sample.streams
-            if not first and not (streaming and tenure.is_followed_by(state.sample)):
-                rivals = (other for other in self.losses.tenures if other.node in serving and other is not tenure)
+        if observation is not None:
+            streaming = observation.sample.streams
+            if not is_first_tenure and not (streaming and tenure.is_followed_by(observation.sample)):
+                other_tenures = (
+                    other for other in self.losses.tenures if other.node in primaries and other is not tenure
+                )
                 follows = next(
-                    (other.node for other in rivals if streaming and other.is_followed_by(state.sample)), None
+                    (other.node for other in other_tenures if streaming and other.is_followed_by(observation.sample)),
+                    None,
                 )
         else:
-            streaming = not first or at_ns < record.held_ns.get(view.name, NEVER_NS)
+            streaming = not is_first_tenure or at_ns < record.held_back_ns.get(view.name, NEVER_NS)
             since_ns = record.back_ns if view.name == record.old else record.follow_ns
             if view.name == record.old and at_ns < since_ns and view.state == "up":
                 return dataclasses.replace(view, caption=_DEMOTED_CAPTION)
-            if len(serving) > 1:
+            if len(primaries) > 1:
                 return dataclasses.replace(view, caption="upstream not recorded")
-            if not first and at_ns < since_ns < NEVER_NS:
+            if not is_first_tenure and at_ns < since_ns < NEVER_NS:
                 follows = None
-        cut = self.is_fault_active(at_ns) and record.harm.cuts and record.victim in (view.name, follows)
+        is_link_cut = self.is_fault_active(at_ns) and record.harm.cuts and record.victim in (view.name, follows)
         return dataclasses.replace(
-            view, follows=follows, wire="whole" if streaming and follows in serving and not cut else "cut"
+            view, follows=follows, wire="whole" if streaming and follows in primaries and not is_link_cut else "cut"
         )
 
-    def _with_primary_rows(self, view: ServerView, rows: int, alone: int) -> ServerView:
+    def _with_primary_rows(self, view: ServerView, rows: int, diverged_rows: int) -> ServerView:
         holds: RichText = ()
         if self.record.estimated:
             holds = (
-                (failure_span(_format_approximate_rows(alone)), " only here")
-                if alone
+                (failure_span(_format_approximate_rows(diverged_rows)), " only here")
+                if diverged_rows
                 else (f"{_format_approximate_rows(rows)} acknowledged",)
             )
-        return dataclasses.replace(view, has=rows, lacks=0, alone=alone, holds=holds)
+        return dataclasses.replace(view, has=rows, lacks=0, alone=diverged_rows, holds=holds)
 
     def _with_replica_rows(self, view: ServerView, rows: int, bounds: RowCountBounds | None) -> ServerView:
         if bounds is None or view.state != "up":
@@ -159,8 +166,10 @@ def _with_consistent_lsn(view: ServerView, views: list[ServerView]) -> ServerVie
     """Raise a primary's LSN to that of its most advanced replica, which may have been sampled later."""
     if view.role != "primary" or view.wal_lsn is None:
         return view
-    sent = [other.wal_lsn or 0 for other in views if other.follows == view.name and other.timeline == view.timeline]
-    return dataclasses.replace(view, wal_lsn=max([view.wal_lsn, *sent]))
+    replica_lsns = [
+        other.wal_lsn or 0 for other in views if other.follows == view.name and other.timeline == view.timeline
+    ]
+    return dataclasses.replace(view, wal_lsn=max([view.wal_lsn, *replica_lsns]))
 
 
 def _format_approximate_rows(rows: int) -> str:
@@ -168,17 +177,17 @@ def _format_approximate_rows(rows: int) -> str:
 
 
 def _recovery_time_ns(record: FailoverRecord) -> int:
-    if record.by_steps:
+    if record.is_builtin_failover:
         return record.back_ns
     if record.harm.state == "up":
         return record.healed_ns
     responses = [sample.t_ns for sample in record.samples.get(record.victim, ())]
-    again = [
+    recovery_times = [
         b
         for a, b in itertools.pairwise(responses)
         if b > record.fault_ns and b - max(a, record.fault_ns) > _OUTAGE_GAP_NS
     ]
-    again += [
+    recovery_times += [
         claim.from_ns for claim in record.claims if claim.node == record.victim and claim.from_ns > record.fault_ns
     ]
-    return min([*again, record.back_ns])
+    return min([*recovery_times, record.back_ns])

@@ -68,17 +68,19 @@ def faults(run: Run) -> pd.DataFrame:
 
     workload, arm: str. second: float, when it began, on the time axis of `per_second`. what: str, such as `kill pg1`.
     """
-    timed = tabulate_block_times(run).reset_index()
+    blocks = tabulate_block_times(run).reset_index()
     # An operation during the warm-up, or in the very first moment, is placed at the start.
-    moments = [(max(event.at_ns, timed["from_ns"].min()), event.what, None) for event in run.events_of(UserOperation)]
-    moments += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(Stall)]
+    operations = [
+        (max(event.at_ns, blocks["from_ns"].min()), event.what, None) for event in run.events_of(UserOperation)
+    ]
+    operations += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(Stall)]
     # Trials may run concurrently, so match each trial's fault by block number, not only by time.
     trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedFailoverBlock)]
-    moments_of_trials = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
+    trial_faults = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
     rows = [
-        (block.workload, block.arm, block.begins_s + (at_ns - block.from_ns) / 1e9, what)
-        for block in iter_rows(timed)
-        for at_ns, what, number in (*moments, *moments_of_trials)
+        (block.workload, block.arm, block.begins_s + (at_ns - block.from_ns) / 1e9, description)
+        for block in iter_rows(blocks)
+        for at_ns, description, number in (*operations, *trial_faults)
         if number in (None, block.block) and block.from_ns <= at_ns <= block.to_ns
     ]
     return pd.DataFrame(rows, columns=["workload", "arm", "second", "what"]).astype({"second": float})

@@ -83,12 +83,12 @@ def tabulate_utilisation_percent(run: Run) -> pd.DataFrame:
     cpu = usage[usage["metric"] == "cpu_percent"].groupby(["workload", "arm", "node"])["value"].mean()
     rows = []
     for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
-        used = {node: float(cpu.get((workload, arm, node), np.nan)) for node in ("host", *servers)}
-        known = {f"{node}_cpu_percent": value for node, value in used.items() if not np.isnan(value)}
-        total = sum(value for node, value in used.items() if node != "host" and not np.isnan(value))
+        cpu_by_node = {node: float(cpu.get((workload, arm, node), np.nan)) for node in ("host", *servers)}
+        cpu_columns = {f"{node}_cpu_percent": value for node, value in cpu_by_node.items() if not np.isnan(value)}
+        total = sum(value for node, value in cpu_by_node.items() if node != "host" and not np.isnan(value))
         row: dict[str, Any] = {"workload": workload, "arm": arm}
         row["client_cpu_percent"] = _average_by_duration(blocks, lambda facts: facts.generator_cpu_percent)
-        rows.append(row | {"servers_cpu_percent": total or np.nan, "host_cpu_percent": np.nan} | known)
+        rows.append(row | {"servers_cpu_percent": total or np.nan, "host_cpu_percent": np.nan} | cpu_columns)
     shares = utilisation(run)[["workload", "arm", "throttled_percent", "pool_busy", "wait_share"]]
     return pd.DataFrame(rows, columns=None if rows else ["workload", "arm"]).merge(shares, on=["workload", "arm"])
 
@@ -104,8 +104,8 @@ def _average_by_duration(blocks: list[MeasuredBlock], attribute: Callable[[LoadB
 
 
 def _compute_connection_wait_share(blocks: list[MeasuredBlock]) -> float:
-    latency = sum(block.right_latency_ms for block in blocks)
-    return sum(block.right_wait_ms for block in blocks) / latency if latency else float("nan")
+    latency = sum(block.successful_latency_ms for block in blocks)
+    return sum(block.successful_wait_ms for block in blocks) / latency if latency else float("nan")
 
 
 def littles_law(run: Run) -> pd.DataFrame:
@@ -119,9 +119,9 @@ def littles_law(run: Run) -> pd.DataFrame:
     - deviation_percent (float): how far in_flight is from vus.
     - ok (bool): whether the deviation is within 5 %, or within two standard errors if there are few responses.
 
-    The two sides of the equation come from independent sources, so lost or mistimed requests show up: users from the
-    load's configuration, and time from the full latency of the requests that were due in the measured part. See J. D.
-    C. Little, "A Proof for the Queuing Formula L = λW", Operations Research 9 (1961).
+    The check reveals lost or mistimed requests, because its inputs are independent. The number of users comes from the
+    load's configuration, and the time from the full latency of the requests that were due in the measured part.
+    See J. D. C. Little, "A Proof for the Queuing Formula L = λW", Operations Research 9 (1961).
     """
     rows = []
     for workload, arm, all_blocks in group_blocks_by_workload_and_arm(run):
@@ -194,23 +194,23 @@ def validity(run: Run) -> list[str]:
     These are the `validity_problems`, an error rate above 1 %, and a workload without a successful response on some
     arm.
     """
-    problems, failing = validity_problems(run), find_error_rate_problems(run)
+    problems, error_rate_problems = validity_problems(run), find_error_rate_problems(run)
     for row in iter_rows(headline(run)):
-        where = f"{row.workload}, {row.arm}"
+        load_name = f"{row.workload}, {row.arm}"
         blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
-        # If a server hangs, all users send their request during the warm-up, so none of their errors is counted.
+        # If a server hangs, all users send their request during the warm-up, so no error falls in the measured part.
         if (
             not row.requests_per_s
             and row.requests == row.errors
             and (row.errors or offered_load.has_too_many_errors(blocks))
         ):
-            problems.append(f"{where}: no successful response was measured{describe_first_error(blocks)}")
+            problems.append(f"{load_name}: no successful response was measured{describe_first_error(blocks)}")
         elif not row.requests_per_s or not row.requests:
             problems.append(
-                f"{where}: requests take longer than the blocks in which they are measured; make the blocks longer"
+                f"{load_name}: requests take longer than the blocks in which they are measured; make the blocks longer"
             )
-        elif (row.workload, row.arm) in failing:
-            problems.append(failing[row.workload, row.arm])
+        elif (row.workload, row.arm) in error_rate_problems:
+            problems.append(error_rate_problems[row.workload, row.arm])
     return problems + interleaved_time_slices.describe_failures(run)
 
 

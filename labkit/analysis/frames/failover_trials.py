@@ -48,19 +48,22 @@ def trials(run: Run) -> pd.DataFrame:
 
 
 def summarize_trials_by_settings(
-    trials: pd.DataFrame, key: list[str], more: Callable[[pd.DataFrame], dict[str, Any]]
+    trials: pd.DataFrame, key: list[str], summarize_extra: Callable[[pd.DataFrame], dict[str, Any]]
 ) -> pd.DataFrame:
-    """Return one row per value of the `key` columns, with the results of `summarize_data_loss` and of `more`."""
+    """Return one row per value of the `key` columns, combining `summarize_data_loss` and `summarize_extra`."""
     groups = trials.groupby(key, sort=False)
     return pd.DataFrame(
-        [dict(zip(key, names, strict=True)) | summarize_data_loss(group) | more(group) for names, group in groups]
+        [
+            dict(zip(key, names, strict=True)) | summarize_data_loss(group) | summarize_extra(group)
+            for names, group in groups
+        ]
     )
 
 
 def summarize_data_loss(trials: pd.DataFrame) -> dict[str, Any]:
     """Summarize the data loss of some trials.
 
-    - trials, judged, unknown: the number of all trials, of those with a verdict, and of those without.
+    - trials, judged, unknown: the number of all trials, of trials with a verdict, and of trials without one.
     - losing: the number of judged trials that lost acknowledged rows.
     - bound: the exact 95 % upper bound on the fraction of losing trials; about 3/n if none lost rows.
     - lost_p50, lost_min, lost_max: rows lost per losing trial.
@@ -105,8 +108,8 @@ def list_trial_validity_problems(trials: pd.DataFrame) -> list[str]:
     if wrong := int(trials["wrong"].sum()):
         messages.append(f"{format_quantity(wrong, 'row is', 'rows are')} present but should not be")
     if len(unjudged := trials[trials["verdict"] == "unknown"]):
-        distinct = list(dict.fromkeys(unjudged.get("reason", ())))
-        more = [f"{len(distinct) - _MAX_REASONS_SHOWN} more"] * (len(distinct) > _MAX_REASONS_SHOWN)
-        why = f": {'; '.join([*distinct[:_MAX_REASONS_SHOWN], *more])}" if distinct else ""
-        messages.append(f"{format_quantity(len(unjudged), 'trial has', 'trials have')} no verdict{why}")
+        reasons = list(dict.fromkeys(unjudged.get("reason", ())))
+        omitted = [f"{len(reasons) - _MAX_REASONS_SHOWN} more"] * (len(reasons) > _MAX_REASONS_SHOWN)
+        explanation = f": {'; '.join([*reasons[:_MAX_REASONS_SHOWN], *omitted])}" if reasons else ""
+        messages.append(f"{format_quantity(len(unjudged), 'trial has', 'trials have')} no verdict{explanation}")
     return messages

@@ -94,9 +94,9 @@ def disturbances(run: Run) -> list[str]:
         return []
     blocks, total, mean = summary
     others = "other programs" if mean.lab is not None else "other programs, labkit among them,"
-    used = [(others, "used", mean.others or 0.0), ("the hypervisor", "took", mean.stolen or 0.0)]
-    shown = [part for part in used if part[2] >= 0.01] or used[:1]
-    first, *more = [f"{who} {verb} {format_cores(amount)}" for who, verb, amount in shown]
+    consumers = [(others, "used", mean.others or 0.0), ("the hypervisor", "took", mean.stolen or 0.0)]
+    listed = [part for part in consumers if part[2] >= 0.01] or consumers[:1]
+    first, *more = [f"{consumer} {verb} {format_cores(amount)}" for consumer, verb, amount in listed]
     return [
         f"Disturbed: in {blocks} of {format_quantity(total, 'block')} {first} of {format_quantity(mean.cores, 'core')}"
         f"{''.join(f' and {other}' for other in more)}: these results come from a shared machine."
@@ -168,11 +168,11 @@ def _build_cpu_counters_from_samples(run: Run) -> CpuCounters | None:
     if host is None or not run.has("samples"):
         return None
     samples = run.table("samples").sort_values("t_ns", kind="stable").astype({"node": str, "metric": str})
-    blind = any(PROCESS_CPU_SECONDS in reasons for reasons in run.record.not_measured.values())
-    chosen = samples[samples["metric"].isin(checker.COUNTERS)]
+    has_unmeasured_servers = any(PROCESS_CPU_SECONDS in reasons for reasons in run.record.not_measured.values())
+    counter_samples = samples[samples["metric"].isin(checker.COUNTERS)]
     series: dict[tuple[str, str], CounterSeries] = {
         (str(node), str(metric)): (rows["t_ns"].to_numpy(), rows["value"].to_numpy())
-        for (node, metric), rows in chosen.groupby(["node", "metric"], sort=False)
+        for (node, metric), rows in counter_samples.groupby(["node", "metric"], sort=False)
     }
     if (HOST, BUSY) not in series:
         # Older runs have no counters, only the host's CPU usage since the previous sample, in percent of all cores.
@@ -182,4 +182,4 @@ def _build_cpu_counters_from_samples(run: Run) -> CpuCounters | None:
         busy = np.cumsum(seconds * percent["value"].to_numpy() / 100 * host.cores)
         series[HOST, BUSY] = times, busy
         series[HOST, IDLE] = times, np.cumsum(seconds) * host.cores - busy
-    return CpuCounters(series, host.cores, blind=blind)
+    return CpuCounters(series, host.cores, blind=has_unmeasured_servers)

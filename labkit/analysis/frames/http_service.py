@@ -44,9 +44,9 @@ def _mean_latency_parts(run: Run, block: MeasuredBlock) -> dict[str, Any]:
     """Return the mean of each latency part over the timed requests due in the measured part; empty without any."""
     sums, timed = np.zeros(len(LATENCY_PARTS)), 0
     for batch in run.batches("timings", ["start_ns", "latency_ns", *_NS_COLUMNS], block.facts.block):
-        inside = batch[block.facts.due_mask(batch["start_ns"], batch["latency_ns"])]
-        sums += inside[_NS_COLUMNS].sum().to_numpy(dtype=np.float64)
-        timed += len(inside)
+        measured = batch[block.facts.due_mask(batch["start_ns"], batch["latency_ns"])]
+        sums += measured[_NS_COLUMNS].sum().to_numpy(dtype=np.float64)
+        timed += len(measured)
     return dict(zip(_MS_COLUMNS, (sums / timed / 1e6).tolist(), strict=True), timed=timed) if timed else {}
 
 

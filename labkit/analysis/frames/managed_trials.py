@@ -46,7 +46,7 @@ def trials(run: Run) -> pd.DataFrame:
     Times in ms since the fault:
     - silent_ms, written_ms: the start and the end of the outage.
     - detected_ms, elected_ms, promoted_ms: the end of each phase; NaN if the manager's log does not show it.
-    - writable_ms: the new (or else the restarted) primary accepted writes; NaN if there was none, or if not probed.
+    - writable_ms: the new (or else the restarted) primary accepted writes; NaN if none did, or if this was not probed.
     - back_ms: the old primary was back as a replica.
 
     Roles after the fault:
@@ -62,7 +62,7 @@ def trials(run: Run) -> pd.DataFrame:
     if not run.blocks:
         raise RunUnreadable(f"{run.id} has no finished trial: it was interrupted before anything was measured")
     disturbed, arm = disturbed_blocks(run), _build_arm_display_names(run)
-    serves = {kind.fault for kind in run.record.faults if kind.serves}
+    non_fatal_faults = {kind.fault for kind in run.record.faults if kind.serves}
     return pd.DataFrame(
         [
             {name: getattr(block, name) for name in _COPIED_FIELDS}
@@ -70,10 +70,10 @@ def trials(run: Run) -> pd.DataFrame:
             | {name: getattr(block.counts, name, 0) for name in ("kept", "lost", "wrong")}
             | _compute_failover_timings(block)
             | _summarize_split_brain(block)
-            | {"fatal": block.fault not in serves}
+            | {"fatal": block.fault not in non_fatal_faults}
             | {name: _float_or_nan(getattr(block, name)) for name in ("by_itself", "signalled_ms")}
-            | _assess_failover_necessity(block, fatal=block.fault not in serves)
-            | _summarize_new_primary(block, fatal=block.fault not in serves)
+            | _assess_failover_necessity(block, fatal=block.fault not in non_fatal_faults)
+            | _summarize_new_primary(block, fatal=block.fault not in non_fatal_faults)
             | {"timeout_s": run.parameters.get("timeout_s", np.nan), "through": bool(run.parameters.get("through"))}
             for block in run.blocks_of(ManagedFailoverBlock)
         ]
@@ -114,16 +114,25 @@ def _build_arm_display_names(run: Run) -> dict[tuple[str, str], str]:
 
 
 def _compute_failover_timings(block: ManagedFailoverBlock) -> dict[str, float]:
-    begins, ends = block.last_before_ns, block.first_after_ns
-    never = begins is not None and ends is None
-    reached = {phase: [event.at_ns for event in block.phases if event.phase == phase] for phase in PHASES}
-    after = {phase: [at for at in times if at >= block.fault_ns] for phase, times in reached.items()}
+    outage_start_ns, outage_end_ns = block.last_before_ns, block.first_after_ns
+    never_recovered = outage_start_ns is not None and outage_end_ns is None
+    phase_times = {phase: [event.at_ns for event in block.phases if event.phase == phase] for phase in PHASES}
+    phase_times_after_fault = {
+        phase: [at for at in times if at >= block.fault_ns] for phase, times in phase_times.items()
+    }
     return {
-        "rto_ms": np.inf if never else _float_or_nan(block.rto_ms),
-        "watched_ms": np.nan if begins is None else (block.to_ns - begins) / 1e6,
-        "silent_ms": np.nan if begins is None else (begins - block.fault_ns) / 1e6,
-        "written_ms": np.inf if never else np.nan if ends is None else (ends - block.fault_ns) / 1e6,
-        **{f"{phase}_ms": (min(at) - block.fault_ns) / 1e6 if at else np.nan for phase, at in after.items()},
+        "rto_ms": np.inf if never_recovered else _float_or_nan(block.rto_ms),
+        "watched_ms": np.nan if outage_start_ns is None else (block.to_ns - outage_start_ns) / 1e6,
+        "silent_ms": np.nan if outage_start_ns is None else (outage_start_ns - block.fault_ns) / 1e6,
+        "written_ms": np.inf
+        if never_recovered
+        else np.nan
+        if outage_end_ns is None
+        else (outage_end_ns - block.fault_ns) / 1e6,
+        **{
+            f"{phase}_ms": (min(at) - block.fault_ns) / 1e6 if at else np.nan
+            for phase, at in phase_times_after_fault.items()
+        },
         "back_ms": np.nan if block.back_ns is None else (block.back_ns - block.fault_ns) / 1e6,
     }
 
@@ -139,24 +148,25 @@ def _assess_failover_necessity(block: ManagedFailoverBlock, *, fatal: bool) -> d
 
 def _summarize_new_primary(block: ManagedFailoverBlock, *, fatal: bool) -> dict[str, Any]:
     """Return which node was primary after the fault, when it became writable, and how long writers took to find it."""
-    later = [claim for claim in block.claims if claim.from_ns > block.fault_ns]
-    others = [claim for claim in later if claim.node != block.old]
-    failed_over = bool(others or block.false_failover) or block.new not in (None, block.old)
-    restarted = fatal and bool(later) and later[0].node == block.old
-    begins, ends = block.last_before_ns, block.first_after_ns
+    later_claims = [claim for claim in block.claims if claim.from_ns > block.fault_ns]
+    new_primary_claims = [claim for claim in later_claims if claim.node != block.old]
+    failed_over = bool(new_primary_claims or block.false_failover) or block.new not in (None, block.old)
+    restarted = fatal and bool(later_claims) and later_claims[0].node == block.old
+    outage_start_ns, outage_end_ns = block.last_before_ns, block.first_after_ns
     # A writer may commit on the new primary before the client that probes each node does.
     if failed_over:
-        claims, rows = others, [span.from_ns for span in block.acknowledged if span.node != block.old]
+        claims = new_primary_claims
+        acknowledged_ns = [span.from_ns for span in block.acknowledged if span.node != block.old]
     else:
-        claims, rows = later if restarted else [], [] if ends is None else [ends]
-    commits = [claim.committed_ns for claim in claims if claim.committed_ns is not None]
-    writable = min(commits + rows) if commits else np.nan
+        claims, acknowledged_ns = later_claims if restarted else [], [] if outage_end_ns is None else [outage_end_ns]
+    probe_commits_ns = [claim.committed_ns for claim in claims if claim.committed_ns is not None]
+    writable_ns = min(probe_commits_ns + acknowledged_ns) if probe_commits_ns else np.nan
     return {
         "failed_over": failed_over,
         "restarted": restarted,
-        "writable_ms": (writable - block.fault_ns) / 1e6,
-        "client_ms": (_float_or_nan(ends) - writable) / 1e6
-        if _float_or_nan(begins) <= writable <= _float_or_nan(ends)
+        "writable_ms": (writable_ns - block.fault_ns) / 1e6,
+        "client_ms": (_float_or_nan(outage_end_ns) - writable_ns) / 1e6
+        if _float_or_nan(outage_start_ns) <= writable_ns <= _float_or_nan(outage_end_ns)
         else np.nan,
     }
 

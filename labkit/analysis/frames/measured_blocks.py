@@ -51,7 +51,7 @@ class RequestArrays:
     wait_ms: Float32Array
     ok: BoolArray
     due: BoolArray  # True if the request was due in the measured part.
-    came: BoolArray  # True if the request completed in the measured part.
+    completed: BoolArray  # True if the request completed in the measured part.
 
     def successful_ms(self, column: LatencyKind) -> Float32Array:
         """Return a time in ms for each successful request: latency, connection wait, or latency minus that wait."""
@@ -66,9 +66,9 @@ class RequestArrays:
         """The time at which each request was due, in seconds since the end of the warm-up."""
         return self.done_s - self.latency_ms / np.float32(1e3)
 
-    def select(self, chosen: npt.NDArray[Any]) -> RequestArrays:
+    def select(self, selection: npt.NDArray[Any]) -> RequestArrays:
         """Return the requests selected by a mask or an index array."""
-        return RequestArrays(*(column[chosen] for column in vars(self).values()))
+        return RequestArrays(*(column[selection] for column in vars(self).values()))
 
     @classmethod
     def concatenate(cls, rows: Iterable[RequestArrays]) -> RequestArrays:
@@ -102,15 +102,15 @@ def _decode_categorical(column: pd.Series[Any]) -> tuple[npt.NDArray[np.object_]
 class _RequestChunk:
     """The requests of one block within one row group: their location on disk, their number and their time span."""
 
-    place: RowGroupLocation
+    location: RowGroupLocation
     count: int
-    asked_s: float  # due time of the first request, since the end of the warm-up
-    first_s: float  # time of the first response
-    last_s: float  # time of the last response
+    first_due_s: float  # due time of the first request, since the end of the warm-up
+    first_done_s: float  # time of the first response
+    last_done_s: float  # time of the last response
     rows: RequestArrays | None
 
     def begins_s(self, *, asked: bool) -> float:
-        return self.asked_s if asked else self.first_s
+        return self.first_due_s if asked else self.first_done_s
 
 
 @dataclass
@@ -119,13 +119,13 @@ class MeasuredBlock:
 
     facts: LoadBlock
     begins_s: float  # start of the measured part on the arm's time axis
-    answers: float = 0.0  # Throughput counts successful responses, weighted by overlap with the measured part.
-    ended: float = 0.0  # Like `answers`, but also counts requests that were sent and failed.
+    answers: float = 0.0  # successful responses, each weighted by its overlap with the measured part
+    ended: float = 0.0  # responses including errors, weighted in the same way
     requests: int = 0
     errors: Counter[str] = field(default_factory=Counter)  # SQLSTATE -> number of failed requests
     latency_ms: float = 0.0  # the total latency of all requests
-    right_latency_ms: float = 0.0  # the total latency of successful requests
-    right_wait_ms: float = 0.0
+    successful_latency_ms: float = 0.0  # the total latency of successful requests
+    successful_wait_ms: float = 0.0
     fastest_ms: float = np.inf  # the lowest latency of a successful request
     slowest_ms: float = -np.inf
     counts: dict[LatencyKind, BucketCounts] = field(default_factory=dict)  # latency histograms for exact percentiles
@@ -144,15 +144,15 @@ class MeasuredBlock:
         """Return the named attributes of the underlying LoadBlock, for the first columns of a DataFrame row."""
         return {name: getattr(self.facts, name) for name in names}
 
-    def report(self, said: GeneratorSummary) -> None:
+    def report(self, summary: GeneratorSummary) -> None:
         """Take the totals from the summary of a load generator that does not record individual requests."""
-        self.requests, self.errors = said.requests, Counter({UNEXPLAINED: said.errors} if said.errors else {})
+        self.requests, self.errors = summary.requests, Counter({UNEXPLAINED: summary.errors} if summary.errors else {})
         self.answers, self.ended = self.right, self.requests
-        self.latency_ms = _total_from_mean(self.requests, said.turn_ms)
-        self.right_latency_ms = _total_from_mean(self.right, said.mean_ms)
-        self.right_wait_ms = np.nan
-        self.fastest_ms = said.percentiles_ms.get("0", np.nan)
-        self.slowest_ms = said.percentiles_ms.get("100", np.nan)
+        self.latency_ms = _total_from_mean(self.requests, summary.turn_ms)
+        self.successful_latency_ms = _total_from_mean(self.right, summary.mean_ms)
+        self.successful_wait_ms = np.nan
+        self.fastest_ms = summary.percentiles_ms.get("0", np.nan)
+        self.slowest_ms = summary.percentiles_ms.get("100", np.nan)
 
     def rows(self) -> Iterator[RequestArrays]:
         """Yield the block's requests in chunks, in the order they were written. Raises RunUnreadable."""
@@ -168,32 +168,30 @@ class MeasuredBlock:
         also takes all later requests. Raises RunUnreadable.
         """
         last_span = np.inf if count is None else count - 1
-        edges, held = [0.0], 0
+        edges, buffered_rows = [0.0], 0
         for chunk in sorted(self._chunks, key=lambda chunk: chunk.begins_s(asked=asked)):
             span = min(chunk.begins_s(asked=asked) // width_s, last_span)
-            if held + chunk.count > ROWS_PER_PASS and span > edges[-1]:
-                edges, held = [*edges, span], 0
-            held += chunk.count
+            if buffered_rows + chunk.count > ROWS_PER_PASS and span > edges[-1]:
+                edges, buffered_rows = [*edges, span], 0
+            buffered_rows += chunk.count
         for first, end in itertools.pairwise([*edges, np.inf]):
             # A chunk's time span is only float32-accurate, so include one more bin at each end, then filter.
-            near = [
+            overlapping_chunks = [
                 chunk
                 for chunk in self._chunks
-                if chunk.last_s >= (first - 1) * width_s and chunk.begins_s(asked=asked) <= (end + 1) * width_s
+                if chunk.last_done_s >= (first - 1) * width_s and chunk.begins_s(asked=asked) <= (end + 1) * width_s
             ]
             parts = []
-            for rows in map(self._read_chunk, near):
-                when = rows.due_s if asked else rows.done_s
+            for rows in map(self._read_chunk, overlapping_chunks):
+                times_s = rows.due_s if asked else rows.done_s
                 # In float32, a request that was due at the very start may get a slightly negative time.
-                number = np.clip(np.floor(when / np.float32(width_s)), 0, last_span)
-                inside = (number >= first) & (number < end) & (rows.due if asked else rows.came)
-                parts.append((number[inside], rows.select(inside)))
+                number = np.clip(np.floor(times_s / np.float32(width_s)), 0, last_span)
+                selected = (number >= first) & (number < end) & (rows.due if asked else rows.completed)
+                parts.append((number[selected], rows.select(selected)))
             if not any(len(number) for number, _ in parts):
                 continue
-            number, rows = (
-                np.concatenate([part[0] for part in parts]),
-                RequestArrays.concatenate(part[1] for part in parts),
-            )
+            number = np.concatenate([part[0] for part in parts])
+            rows = RequestArrays.concatenate(part[1] for part in parts)
             order = np.argsort(number, kind="stable")
             spans, begins = np.unique(number[order], return_index=True)
             for span, begin, stop in zip(spans, begins, [*begins[1:], len(order)], strict=True):
@@ -202,24 +200,28 @@ class MeasuredBlock:
     def _read_chunk(self, chunk: _RequestChunk) -> RequestArrays:
         if chunk.rows is not None:
             return chunk.rows
-        table = Tables(chunk.place.part.parents[1]).read_row_group_at(chunk.place, _TIME_COLUMNS)
+        table = Tables(chunk.location.part.parents[1]).read_row_group_at(chunk.location, _TIME_COLUMNS)
         return _select_requests(OpsRowGroup(table), self.facts)[0]
 
-    def _take(self, batch: OpsRowGroup, place: RowGroupLocation, *, keep: bool) -> None:
+    def _take(self, batch: OpsRowGroup, location: RowGroupLocation, *, keep: bool) -> None:
         """Add this block's requests from one row group to the totals. With `keep`, also cache the requests."""
         rows, in_block = _select_requests(batch, self.facts)
         self._add_responses(batch)
         if not len(rows.ok):
             return
-        asked_s, first_s, last_s = float(rows.due_s.min()), float(rows.done_s.min()), float(rows.done_s.max())
-        self._chunks.append(_RequestChunk(place, len(rows.ok), asked_s, first_s, last_s, rows if keep else None))
+        first_due_s = float(rows.due_s.min())
+        first_done_s = float(rows.done_s.min())
+        last_done_s = float(rows.done_s.max())
+        self._chunks.append(
+            _RequestChunk(location, len(rows.ok), first_due_s, first_done_s, last_done_s, rows if keep else None)
+        )
         rows, codes = rows.select(rows.due), batch.state_codes[in_block][rows.due]
         self.requests += len(rows.ok)
         self.errors.update(batch.states[codes[~rows.ok]].tolist())
         latency = rows.successful_ms("latency")
         self.latency_ms += float(rows.latency_ms.sum(dtype=np.float64))
-        self.right_latency_ms += float(latency.sum(dtype=np.float64))
-        self.right_wait_ms += float(rows.successful_ms("wait").sum(dtype=np.float64))
+        self.successful_latency_ms += float(latency.sum(dtype=np.float64))
+        self.successful_wait_ms += float(rows.successful_ms("wait").sum(dtype=np.float64))
         if len(latency):
             self.fastest_ms = min(self.fastest_ms, float(latency.min()))
             self.slowest_ms = max(self.slowest_ms, float(latency.max()))
@@ -232,9 +234,9 @@ class MeasuredBlock:
     def _add_responses(self, batch: OpsRowGroup) -> None:
         """Add a row group's responses to the throughput, including requests that span the whole measured part."""
         in_block = batch.block == self.facts.block
-        shares = self.facts.throughput_weights(batch.start_ns[in_block], batch.latency_ns[in_block])
-        self.answers += float(shares[batch.ok[in_block]].sum())
-        self.ended += float(shares[(batch.states != DROPPED)[batch.state_codes[in_block]]].sum())
+        weights = self.facts.throughput_weights(batch.start_ns[in_block], batch.latency_ns[in_block])
+        self.answers += float(weights[batch.ok[in_block]].sum())
+        self.ended += float(weights[(batch.states != DROPPED)[batch.state_codes[in_block]]].sum())
 
     def _drop_cached_rows(self) -> None:
         """Free the cached requests; they are read from disk again when needed."""
@@ -246,15 +248,15 @@ def _total_from_mean(count: int, mean: float | None) -> float:
     return 0.0 if not count else np.nan if mean is None else count * mean
 
 
-def _select_requests(batch: OpsRowGroup, facts: LoadBlock) -> tuple[RequestArrays, BoolArray]:
+def _select_requests(batch: OpsRowGroup, load_block: LoadBlock) -> tuple[RequestArrays, BoolArray]:
     """Return the measured requests of a block among those of a batch, and the mask that selects them."""
     start_ns, latency_ns = batch.start_ns, batch.latency_ns
-    due, completed = facts.due_mask(start_ns, latency_ns), facts.completed_mask(start_ns, latency_ns)
-    selected = (batch.block == facts.block) & (due | completed)
+    due, completed = load_block.due_mask(start_ns, latency_ns), load_block.completed_mask(start_ns, latency_ns)
+    selected = (batch.block == load_block.block) & (due | completed)
     rows = RequestArrays(
-        ((start_ns[selected] + latency_ns[selected] - facts.warm_until_ns) / 1e9).astype(np.float32),
+        ((start_ns[selected] + latency_ns[selected] - load_block.warm_until_ns) / 1e9).astype(np.float32),
         (latency_ns[selected] / 1e6).astype(np.float32),
-        (batch.wait_ns[selected] / (1e6 if facts.has_wait_times else np.nan)).astype(np.float32),
+        (batch.wait_ns[selected] / (1e6 if load_block.has_wait_times else np.nan)).astype(np.float32),
         batch.ok[selected],
         due[selected],
         completed[selected],
@@ -265,19 +267,19 @@ def _select_requests(batch: OpsRowGroup, facts: LoadBlock) -> tuple[RequestArray
 def compute_block_offsets(blocks: Sequence[LoadBlock]) -> list[float]:
     """Return each block's start in seconds, on a time axis that joins the measured parts of its workload and arm."""
     ends: dict[tuple[str, str], float] = {}
-    begins = []
-    for facts in blocks:
-        group = (facts.workload, facts.arm)
-        begins.append(ends.get(group, 0.0))
-        ends[group] = begins[-1] + facts.measured_s
-    return begins
+    offsets = []
+    for block in blocks:
+        group = (block.workload, block.arm)
+        offsets.append(ends.get(group, 0.0))
+        ends[group] = offsets[-1] + block.measured_s
+    return offsets
 
 
 def choose_time_bin_widths(blocks: Sequence[LoadBlock]) -> list[float]:
     """Return each block's time bin width: 1 s, or more if its arm would otherwise exceed `MAX_TIME_BINS` bins."""
-    arms = group_by(blocks, lambda facts: (facts.workload, facts.arm))
-    seconds = {arm: sum(facts.measured_s for facts in arm_blocks) for arm, arm_blocks in arms.items()}
-    return [max(1.0, seconds[facts.workload, facts.arm] / MAX_TIME_BINS) for facts in blocks]
+    arms = group_by(blocks, lambda block: (block.workload, block.arm))
+    seconds = {arm: sum(block.measured_s for block in arm_blocks) for arm, arm_blocks in arms.items()}
+    return [max(1.0, seconds[block.workload, block.arm] / MAX_TIME_BINS) for block in blocks]
 
 
 @cache_per_run
@@ -286,11 +288,11 @@ def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
 
     Raises RunUnreadable if there are none.
     """
-    facts = list_result_blocks(run)
-    if not facts:
+    load_blocks = list_result_blocks(run)
+    if not load_blocks:
         raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
-    has_requests = any(block.reported is None for block in facts)
-    return _read_blocks(facts, run.tables.iter_batches_with_location("ops", _COLUMNS) if has_requests else ())
+    has_requests = any(block.reported is None for block in load_blocks)
+    return _read_blocks(load_blocks, run.tables.iter_batches_with_location("ops", _COLUMNS) if has_requests else ())
 
 
 def list_result_blocks(run: Run) -> list[LoadBlock]:
@@ -308,11 +310,11 @@ def list_intervention_blocks(run: Run) -> list[LoadBlock]:
 
 
 def read_intervention_blocks(run: Run) -> list[MeasuredBlock]:
-    """Read the requests of `intervention_blocks`."""
-    facts = list_intervention_blocks(run)
-    numbers = [block.block for block in facts if block.reported is None]
+    """Read the requests of `list_intervention_blocks`."""
+    load_blocks = list_intervention_blocks(run)
+    numbers = [block.block for block in load_blocks if block.reported is None]
     return _read_blocks(
-        facts,
+        load_blocks,
         (
             row_group
             for number in numbers
@@ -322,51 +324,49 @@ def read_intervention_blocks(run: Run) -> list[MeasuredBlock]:
 
 
 def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
-    """Split one continuous block into segments that serve as rounds.
+    """Split one continuous block into segments that the statistics treat as rounds.
 
-    Each segment carries the factor that widens confidence intervals for autocorrelation; see `batch_means`.
+    Consecutive segments are correlated, so each records a factor that widens confidence intervals; see `batch_means`.
     """
-    slices, width_s = (
-        np.full((2, SEGMENTS * SLICES_PER_SEGMENT), np.nan),
-        block.measured_s / SEGMENTS / SLICES_PER_SEGMENT,
-    )
+    slices = np.full((2, SEGMENTS * SLICES_PER_SEGMENT), np.nan)
+    width_s = block.measured_s / SEGMENTS / SLICES_PER_SEGMENT
     for number, rows in block.spans(width_s, SEGMENTS * SLICES_PER_SEGMENT):
         latency_ms = rows.successful_ms("latency")
         slices[:, number] = len(latency_ms), np.log(latency_ms + 1e-3).mean() if len(latency_ms) else np.nan
-    factor, facts = min(20.0, max(widening_factor(series, SEGMENTS) for series in slices)), block.facts
-    edges = np.linspace(facts.warm_until_ns, facts.to_ns, SEGMENTS + 1).astype(np.int64).tolist()
+    factor, load_block = min(20.0, max(widening_factor(series, SEGMENTS) for series in slices)), block.facts
+    edges = np.linspace(load_block.warm_until_ns, load_block.to_ns, SEGMENTS + 1).astype(np.int64).tolist()
     segments = [
-        facts.changed(
+        load_block.changed(
             round=number,
             warm_until_ns=start,
             to_ns=end,
             widened_by=factor,
-            interrupted=facts.interrupted and end == edges[-1],
+            interrupted=load_block.interrupted and end == edges[-1],
         )
         for number, (start, end) in enumerate(itertools.pairwise(edges))
     ]
     return [
-        _read_blocks([segment], run.tables.iter_batches_with_location("ops", _COLUMNS, facts.block))[0]
+        _read_blocks([segment], run.tables.iter_batches_with_location("ops", _COLUMNS, load_block.block))[0]
         for segment in segments
     ]
 
 
 def _read_blocks(
-    facts: Sequence[LoadBlock], row_groups: Iterable[tuple[RowGroupLocation, pd.DataFrame]]
+    load_blocks: Sequence[LoadBlock], row_groups: Iterable[tuple[RowGroupLocation, pd.DataFrame]]
 ) -> list[MeasuredBlock]:
     blocks = {
         load_block.block: MeasuredBlock(load_block, begins_s)
-        for load_block, begins_s in zip(facts, compute_block_offsets(facts), strict=True)
+        for load_block, begins_s in zip(load_blocks, compute_block_offsets(load_blocks), strict=True)
     }
     for block in blocks.values():
         if block.facts.reported is not None:
             block.report(block.facts.reported)
     keep = True
-    for place, frame in row_groups:
+    for location, frame in row_groups:
         batch = OpsRowGroup(frame)
         # Skip requests of blocks that are not listed, such as one that was interrupted before its measured part.
         for number in blocks.keys() & set(pd.unique(batch.block).tolist()):
-            blocks[number]._take(batch, place, keep=keep)
+            blocks[number]._take(batch, location, keep=keep)
         if keep and sum(block.requests for block in blocks.values()) > MAX_CACHED_ROWS:
             keep = False
             for block in blocks.values():
@@ -387,15 +387,15 @@ def generator_summaries(blocks: Sequence[MeasuredBlock]) -> list[GeneratorSummar
 
 
 def select_latencies_at_ranks(
-    blocks: Sequence[MeasuredBlock], wanted: dict[LatencyKind, npt.NDArray[np.int64]]
+    blocks: Sequence[MeasuredBlock], ranks_by_kind: dict[LatencyKind, npt.NDArray[np.int64]]
 ) -> dict[LatencyKind, Float32Array]:
-    """Return the latencies at the `wanted` ranks (from 0, ascending) among the successful requests of some blocks."""
+    """Return the latencies at the given ranks (from 0, ascending) among the successful requests of some blocks."""
     if sum(block.requests for block in blocks) <= ROWS_PER_PASS:
         pooled = RequestArrays.concatenate(rows for block in blocks for rows in block.rows())
-        return {name: np.partition(pooled.successful_ms(name), ranks)[ranks] for name, ranks in wanted.items()}
+        return {name: np.partition(pooled.successful_ms(name), ranks)[ranks] for name, ranks in ranks_by_kind.items()}
     selectors = {
         name: RankSelector(BucketCounts.merge(block.counts[name] for block in blocks if block.requests), ranks)
-        for name, ranks in wanted.items()
+        for name, ranks in ranks_by_kind.items()
     }
     for rows in (rows for block in blocks for rows in block.rows()):
         for name, selector in selectors.items():
@@ -404,26 +404,28 @@ def select_latencies_at_ranks(
 
 
 def pooled_percentiles(
-    blocks: Sequence[MeasuredBlock], wanted: dict[LatencyKind, Sequence[float]]
+    blocks: Sequence[MeasuredBlock], percents_by_kind: dict[LatencyKind, Sequence[float]]
 ) -> dict[LatencyKind, list[float]]:
     """Return percentiles of the pooled successful requests of some blocks; see `labkit._internal.percentiles`.
 
     A value is NaN if no request succeeded, or if a load generator's summary does not provide it.
     """
-    unknown = {name: [float("nan")] * len(percents) for name, percents in wanted.items()}
+    unknown = {name: [float("nan")] * len(percents) for name, percents in percents_by_kind.items()}
     if summaries := generator_summaries(blocks):
         only_summaries = len(summaries) == len(blocks)  # individual requests and summaries cannot be pooled
         return unknown | (
-            {"latency": percentile_algorithms.percentiles_from_summaries(summaries, wanted["latency"])}
+            {"latency": percentile_algorithms.percentiles_from_summaries(summaries, percents_by_kind["latency"])}
             if only_summaries
             else {}
         )
     count = sum(block.right for block in blocks)
     if not count:
         return unknown
-    waits = all(block.facts.has_wait_times for block in blocks)
+    has_wait_times = all(block.facts.has_wait_times for block in blocks)
     neighbour_ranks = {
-        name: find_neighbour_indices(count, percents) for name, percents in wanted.items() if waits or name == "latency"
+        name: find_neighbour_indices(count, percents)
+        for name, percents in percents_by_kind.items()
+        if has_wait_times or name == "latency"
     }
     latencies = select_latencies_at_ranks(blocks, {name: ranks for name, (ranks, _) in neighbour_ranks.items()})
     return unknown | {

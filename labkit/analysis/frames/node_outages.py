@@ -68,16 +68,20 @@ def find_outages(run: Run) -> list[NodeOutage]:
     """List the outages of nodes that were under load, except the faults of routing trials and injected stalls."""
     loads = [block for block in run.blocks if isinstance(block, LoadBlock)]
     blocks = [block for block in loads if not (isinstance(block, RouteBlock) and block.trouble)]
-    in_turns = {node for result in run.record.interleaved for arm in result.arms.values() for node in arm.nodes}
+    interleaved_nodes = {
+        node for result in run.record.interleaved for arm in result.arms.values() for node in arm.nodes
+    }
     node_outages = []
     for (node, is_injected), spans in group_by(
         _find_unreachable_spans(run) if blocks else (), lambda span: (span.node, _is_injected_outage(run, span))
     ).items():
-        served = [block for block in blocks if node in block.nodes]
-        if down_ns := sum(_measure_downtime_ns(run, block, span) for block in served for span in spans):
-            load_ns = sum(block.to_ns - block.from_ns for block in served)
+        node_blocks = [block for block in blocks if node in block.nodes]
+        if down_ns := sum(_measure_downtime_ns(run, block, span) for block in node_blocks for span in spans):
+            load_ns = sum(block.to_ns - block.from_ns for block in node_blocks)
             node_outages.append(NodeOutage(node, min(down_ns, load_ns) / 1e9, load_ns / 1e9, is_injected))
-        elif node in in_turns and any(_is_between_blocks(blocks, span) and not span.timed_out for span in spans):
+        elif node in interleaved_nodes and any(
+            _is_between_blocks(blocks, span) and not span.timed_out for span in spans
+        ):
             node_outages.append(NodeOutage(node, 0.0, 0.0, is_injected))
     return node_outages
 
@@ -131,13 +135,11 @@ def _measure_downtime_ns(run: Run, block: LoadBlock, span: _UnreachableSpan) -> 
     bins, has_failed, has_served = [np.array([from_ns, to_ns]) // _BIN_NS], False, span.node in block.connections
     for rows in run.batches("ops", ["node", "start_ns", "latency_ns", "outcome"], block.block):
         node_rows = rows[rows["node"] == span.node]
-        done_ns, ok = (
-            (node_rows["start_ns"] + node_rows["latency_ns"]).to_numpy(),
-            (node_rows["outcome"] == "ok").to_numpy(),
-        )
-        inside = (done_ns >= from_ns) & (done_ns <= to_ns)
-        bins.append(np.unique(done_ns[ok & inside] // _BIN_NS))
-        has_failed, has_served = has_failed or bool((inside & ~ok).any()), has_served or bool(ok.any())
+        done_ns = (node_rows["start_ns"] + node_rows["latency_ns"]).to_numpy()
+        ok = (node_rows["outcome"] == "ok").to_numpy()
+        in_span = (done_ns >= from_ns) & (done_ns <= to_ns)
+        bins.append(np.unique(done_ns[ok & in_span] // _BIN_NS))
+        has_failed, has_served = has_failed or bool((in_span & ~ok).any()), has_served or bool(ok.any())
     gap_ns = int(np.diff(np.sort(np.concatenate(bins))).max()) * _BIN_NS
     # If the node is still down at the end of the load, count the outage even if no request failed.
     is_certain = not span.timed_out and (has_failed or span.noticed_ns <= block.to_ns < span.to_ns - _PROBE_TIMEOUT_NS)

@@ -111,7 +111,7 @@ def _average_in_bins(middles: Float64Array, samples: pd.DataFrame | None, reach_
     if samples is None:
         return np.full(len(middles), np.nan)
     times, values, width_s = samples["second"].to_numpy(), samples["value"].to_numpy(), 2 * middles[0]
-    first, end = (np.searchsorted(times, middles + side * _BIN_HALF_WIDTH * width_s) for side in (-1, 1))
+    first, end = (np.searchsorted(times, middles + sign * _BIN_HALF_WIDTH * width_s) for sign in (-1, 1))
     sums = np.concatenate([[0.0], np.cumsum(values)])
     before, after = np.clip(first - 1, 0, None), np.clip(end, None, len(times) - 1)
     nearest = np.where(abs(times[before] - middles) <= abs(times[after] - middles), before, after)

@@ -30,7 +30,7 @@ _MAX_PERCENT_GAP = 1.0  # Summaries can be pooled only if their percentiles are 
 class BucketCounts:
     """A sparse histogram: the number of values in each non-empty bucket. A bucket is at most 0.2 % wide."""
 
-    classes: npt.NDArray[np.uint16]
+    buckets: npt.NDArray[np.uint16]
     counts: npt.NDArray[np.uint32]
 
     @classmethod
@@ -45,12 +45,12 @@ class BucketCounts:
 
     @classmethod
     def _from_dense(cls, dense: npt.NDArray[np.int64]) -> BucketCounts:
-        classes = np.flatnonzero(dense)
-        return cls(classes.astype(np.uint16), dense[classes].astype(np.uint32))
+        buckets = np.flatnonzero(dense)
+        return cls(buckets.astype(np.uint16), dense[buckets].astype(np.uint32))
 
     def to_dense(self) -> npt.NDArray[np.int64]:
         counts = np.zeros(BUCKET_COUNT, np.int64)
-        counts[self.classes] = self.counts
+        counts[self.buckets] = self.counts
         return counts
 
 
@@ -70,10 +70,10 @@ class RankSelector:
         cumulative = np.cumsum(dense)
         self._buckets = np.searchsorted(cumulative, ranks, side="right")
         self._bucket_ranks = ranks - (cumulative[self._buckets] - dense[self._buckets])  # the rank within its bucket
-        chosen, self._row_of_rank = np.unique(self._buckets, return_inverse=True)
+        selected_buckets, self._row_of_rank = np.unique(self._buckets, return_inverse=True)
         self._row_of_bucket = np.full(BUCKET_COUNT, -1, np.intp)
-        self._row_of_bucket[chosen] = np.arange(len(chosen))
-        self._low_bit_counts = np.zeros((len(chosen), _LOW_MASK + 1), np.uint32)
+        self._row_of_bucket[selected_buckets] = np.arange(len(selected_buckets))
+        self._low_bit_counts = np.zeros((len(selected_buckets), _LOW_MASK + 1), np.uint32)
 
     def add(self, values: Float32Array) -> None:
         row = self._row_of_bucket[_assign_buckets(values)]
@@ -93,8 +93,8 @@ class RankSelector:
 def percentiles_from_summaries(reports: Sequence[GeneratorSummary], percents: Sequence[float]) -> list[float]:
     """Return pooled latency percentiles in ms from load generator summaries; NaN where they cannot be derived.
 
-    A single summary provides the percentiles that it lists. Several summaries can be pooled only if each lists at least
-    one percentile per percent. Each is then interpolated linearly to a cumulative distribution, and the weighted mean
+    A single summary provides the percentiles that it lists. Several summaries can be pooled only if their percentiles
+    are at most 1 % apart. Each is then interpolated linearly to a cumulative distribution, and the weighted mean
     of these distributions is inverted.
     """
     summaries = [summary for summary in reports if summary.percentiles_ms]
@@ -110,12 +110,12 @@ def percentiles_from_summaries(reports: Sequence[GeneratorSummary], percents: Se
     return [float(value) for value in np.interp(percents, pooled, times)]
 
 
-def _extract_percentile_curve(report: GeneratorSummary) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
+def _extract_percentile_curve(summary: GeneratorSummary) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
     """Return the listed percents and their latencies, both ascending."""
-    both = np.array(sorted((float(percent), latency) for percent, latency in report.percentiles_ms.items()))
-    return both[:, 0], both[:, 1]
+    points = np.array(sorted((float(percent), latency) for percent, latency in summary.percentiles_ms.items()))
+    return points[:, 0], points[:, 1]
 
 
-def _has_dense_percentiles(report: GeneratorSummary) -> bool:
-    percents, _ = _extract_percentile_curve(report)
+def _has_dense_percentiles(summary: GeneratorSummary) -> bool:
+    percents, _ = _extract_percentile_curve(summary)
     return percents[0] == 0 and percents[-1] == 100 and bool(np.diff(percents).max() <= _MAX_PERCENT_GAP)

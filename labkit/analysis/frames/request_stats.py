@@ -44,8 +44,8 @@ def headline(run: Run) -> pd.DataFrame:
     - mean_ms, p50_ms, p90_ms, p95_ms, p99_ms, max_ms (float): latency of successful requests from the time they were
       due, including the wait for a connection; NaN if none succeeded.
     - errors (int): requests that were rejected or dropped, or had a wrong or unknown result.
-    - service_p50_ms, service_p99_ms (float): latency without the wait for a connection, which is all that a closed
-      workload with one connection per user would see.
+    - service_p50_ms, service_p99_ms (float): latency without the wait for a connection. A closed workload with one
+      connection per user would measure only this time.
     - dropped (int): requests of an open workload that were never sent.
     - offered_per_s (float): the request rate of an open workload; NaN for a closed one.
     """
@@ -89,9 +89,9 @@ def compute_request_stats(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
 
 def _compute_stats_with_pool_waits(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     seconds = sum(block.measured_s for block in blocks)
-    requests, successes, responses = (
-        sum(getattr(block, name) for block in blocks) for name in ("requests", "right", "answers")
-    )
+    requests = sum(block.requests for block in blocks)
+    successes = sum(block.right for block in blocks)
+    responses = sum(block.answers for block in blocks)
     by_kind = pooled_percentiles(blocks, {"latency": [50, 90, 95, 99], "service": [50, 99], "wait": [50, 99]})
     p50, p90, p95, p99 = by_kind["latency"]
     service_p50, service_p99 = by_kind["service"]
@@ -100,7 +100,7 @@ def _compute_stats_with_pool_waits(blocks: Sequence[MeasuredBlock]) -> dict[str,
         "measured_s": seconds,
         "requests": requests,
         "requests_per_s": responses / seconds,
-        "mean_ms": sum(block.right_latency_ms for block in blocks) / successes if successes else np.nan,
+        "mean_ms": sum(block.successful_latency_ms for block in blocks) / successes if successes else np.nan,
         "p50_ms": p50,
         "p90_ms": p90,
         "p95_ms": p95,
@@ -123,7 +123,7 @@ def _mean_offered_rate(blocks: Sequence[MeasuredBlock]) -> float:
 
 def is_open(run: Run) -> bool:
     """Return whether the workload is open: requests arrive at a set rate, so throughput is an input, not a result."""
-    return any(facts.offered_per_s is not None for facts in list_result_blocks(run))
+    return any(block.offered_per_s is not None for block in list_result_blocks(run))
 
 
 def errors(run: Run) -> pd.DataFrame:
@@ -253,11 +253,9 @@ def scripts(run: Run) -> pd.DataFrame:
 
     A request that was never sent belongs to no script. All other frames treat the mix of scripts as one workload.
     """
-    requests, responses, counts = (
-        Counter[_ScriptKey](),
-        defaultdict[_ScriptKey, float](float),
-        dict[_ScriptKey, BucketCounts](),
-    )
+    requests = Counter[_ScriptKey]()
+    responses = defaultdict[_ScriptKey, float](float)
+    counts = dict[_ScriptKey, BucketCounts]()
     for key, due, responded, latency_ms in _read_script_chunks(run):
         requests[key] += due
         responses[key] += responded
@@ -296,6 +294,6 @@ def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Floa
             if script and number in blocks:
                 facts, ok = blocks[number], (rows["outcome"] == "ok").to_numpy()
                 start_ns, latency_ns = rows["start_ns"].to_numpy(), rows["latency_ns"].to_numpy()
-                due, shares = facts.due_mask(start_ns, latency_ns), facts.throughput_weights(start_ns, latency_ns)
+                due, weights = facts.due_mask(start_ns, latency_ns), facts.throughput_weights(start_ns, latency_ns)
                 latency_ms = (latency_ns[due & ok] / 1e6).astype(np.float32)
-                yield (facts.workload, facts.arm, str(script)), int(due.sum()), float(shares[ok].sum()), latency_ms
+                yield (facts.workload, facts.arm, str(script)), int(due.sum()), float(weights[ok].sum()), latency_ms

@@ -67,8 +67,10 @@ def tabulate_requests(run: Run) -> pd.DataFrame:
         second=block_columns["begins_s"] + (rows["start_ns"] - block_columns["from_ns"]) / 1e9,
     )
     frame = frame[list(_COLUMNS)].astype(_COLUMNS).reset_index(drop=True)
-    used = {name: frame[name].cat.remove_unused_categories() for name, kind in _COLUMNS.items() if kind == _TEXT}
-    return frame.assign(**used)
+    categoricals = {
+        name: frame[name].cat.remove_unused_categories() for name, kind in _COLUMNS.items() if kind == _TEXT
+    }
+    return frame.assign(**categoricals)
 
 
 def _is_counted_in_result_table(run: Run, rows: pd.DataFrame, blocks: pd.DataFrame) -> Any:
@@ -92,7 +94,7 @@ def explain_missing_requests(run: Run) -> str:
 def _read_measured_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame | None:
     """Read the measured requests; return None if the run does not store them.
 
-    Columns: block, node, start_ns, latency_ns, outcome, and any label that overrides that of the block.
+    Columns: block, node, start_ns, latency_ns, outcome, and workload or phase if these vary within a block.
     """
     first = run.blocks[0]
     if isinstance(first, LoadBlock):
@@ -106,11 +108,9 @@ def _read_measured_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame | No
 
 def _read_load_requests(run: Run) -> pd.DataFrame:
     ops = run.table("ops", ["block", "node", "start_ns", "latency_ns", "outcome"])
-    start_ns, latency_ns, indexes_by_block = (
-        ops["start_ns"].to_numpy(),
-        ops["latency_ns"].to_numpy(),
-        ops.groupby("block").indices,
-    )
+    start_ns = ops["start_ns"].to_numpy()
+    latency_ns = ops["latency_ns"].to_numpy()
+    indexes_by_block = ops.groupby("block").indices
     due = np.zeros(len(ops), bool)
     for block in list_result_blocks(run):
         if (indexes := indexes_by_block.get(block.block)) is not None:
@@ -147,8 +147,10 @@ def _read_ledger_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
     rows = rows.assign(start_ns=rows["intent_ns"], latency_ns=done_ns - rows["intent_ns"])
     if blocks["fault_ns"].isna().all():
         return rows[(rows["intent_ns"] >= rows["from_ns"]) & ~(done_ns >= rows["to_ns"])]
-    after = ~(done_ns < rows["fault_ns"])
-    return rows.assign(phase=pd.Categorical.from_codes(after.astype(int), pd.Index([BEFORE_FAULT, AFTER_FAULT])))
+    is_after_fault = ~(done_ns < rows["fault_ns"])
+    return rows.assign(
+        phase=pd.Categorical.from_codes(is_after_fault.astype(int), pd.Index([BEFORE_FAULT, AFTER_FAULT]))
+    )
 
 
 def per_second(run: Run) -> pd.DataFrame:

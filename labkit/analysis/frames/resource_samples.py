@@ -73,14 +73,14 @@ def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     )
     times = samples["t_ns"].to_numpy()
     block_index = np.searchsorted(from_ns, times, side="right") - 1
-    samples = samples.assign(place=block_index)
+    samples = samples.assign(block_index=block_index)
     inside = (block_index >= 0) & (times < to_ns[block_index])
-    # On a busy machine the sample at the end of a block may come just too late. Without it a short block has no rate.
+    # On a busy machine a block's last sample may be taken just after its end. A short block needs it to compute a rate.
     late = (block_index >= 0) & ~inside & (times < (to_ns + (to_ns - warm_ns) * _MAX_LATENESS)[block_index])
     inside |= _select_late_samples(samples, inside & (times >= warm_ns[block_index]), late)
-    metrics = _counters_to_rates(samples[inside]).sort_values("place", kind="stable")
-    metrics = metrics[metrics["t_ns"] >= warm_ns[metrics["place"]]]
-    block_index = metrics["place"].to_numpy()
+    metrics = _counters_to_rates(samples[inside]).sort_values("block_index", kind="stable")
+    metrics = metrics[metrics["t_ns"] >= warm_ns[metrics["block_index"]]]
+    block_index = metrics["block_index"].to_numpy()
     facts = pd.DataFrame([{"workload": b.workload, "arm": b.arm, "round": b.round} for b in blocks])
     second = (
         np.array(compute_block_offsets(blocks))[block_index] + (metrics["t_ns"].to_numpy() - warm_ns[block_index]) / 1e9
@@ -92,40 +92,40 @@ def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
 def _select_late_samples(samples: pd.DataFrame, measured: BoolArray, late: BoolArray) -> BoolArray:
     """Select the samples just after a block's end that are needed to compute a rate.
 
-    A rate needs two samples. So for each counter with only one in the block's measured part, select its first late
-    sample.
+    A rate needs two samples. If a counter was sampled only once in the block's measured part, select its first
+    sample after the block.
     """
-    keys = ["place", "node", "metric"]
+    keys = ["block_index", "node", "metric"]
     series = samples.groupby(keys, observed=True, sort=False).ngroup().to_numpy()
-    has_one = np.bincount(series, weights=measured)[series] == 1
-    chosen = np.flatnonzero(late & has_one & samples["metric"].isin(list(_RATES)).to_numpy())
+    has_one_sample = np.bincount(series, weights=measured)[series] == 1
+    candidates = np.flatnonzero(late & has_one_sample & samples["metric"].isin(list(_RATES)).to_numpy())
     selected = np.zeros(len(samples), np.bool_)
-    selected[chosen[np.unique(series[chosen], return_index=True)[1]]] = True
+    selected[candidates[np.unique(series[candidates], return_index=True)[1]]] = True
     return selected
 
 
 def _read_downsampled(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     """Read the samples in time order. For a long run, read in chunks and keep only each series' last sample per bin."""
     spans_s = [
-        min(width_s, facts.measured_s / _MIN_SAMPLES_PER_BLOCK)
-        for facts, width_s in zip(blocks, choose_time_bin_widths(blocks), strict=True)
+        min(width_s, load_block.measured_s / _MIN_SAMPLES_PER_BLOCK)
+        for load_block, width_s in zip(blocks, choose_time_bin_widths(blocks), strict=True)
     ]
     if max(choose_time_bin_widths(blocks)) == 1:
         return run.table("samples", _SAMPLE_COLUMNS).sort_values("t_ns", kind="stable")
-    begins = np.array([facts.from_ns for facts in blocks])
+    starts_ns = np.array([load_block.from_ns for load_block in blocks])
     spans_ns = np.array(spans_s) * 1e9
     codes: dict[str, dict[str, int]] = {"node": {}, "metric": {}}  # name -> integer code, to save memory
-    kept: list[pd.DataFrame] = []
+    batches: list[pd.DataFrame] = []
     for batch in run.batches("samples", _SAMPLE_COLUMNS):
         for column, numbers in codes.items():
             names = [numbers.setdefault(name, len(numbers)) for name in batch[column].cat.categories]
             batch[column] = np.array(names, np.int16)[batch[column].cat.codes]
-        block = np.searchsorted(begins, batch["t_ns"], side="right") - 1
-        span = (batch["t_ns"] - begins[block]) // spans_ns[block]
-        kept.append(batch.assign(block=block.astype(np.int32), span=span.astype(np.int32))[block >= 0])
-        if len(kept) == _MAX_BUFFERED_BATCHES:
-            kept = [_last_sample_per_bin(kept)]
-    samples = _last_sample_per_bin(kept)[list(_SAMPLE_COLUMNS)]
+        block = np.searchsorted(starts_ns, batch["t_ns"], side="right") - 1
+        span = (batch["t_ns"] - starts_ns[block]) // spans_ns[block]
+        batches.append(batch.assign(block=block.astype(np.int32), span=span.astype(np.int32))[block >= 0])
+        if len(batches) == _MAX_BUFFERED_BATCHES:
+            batches = [_last_sample_per_bin(batches)]
+    samples = _last_sample_per_bin(batches)[list(_SAMPLE_COLUMNS)]
     for column, numbers in codes.items():
         samples[column] = pd.Categorical.from_codes(samples[column].to_numpy(), pd.Index(list(numbers)))
     return samples
@@ -137,24 +137,30 @@ def _last_sample_per_bin(samples: Sequence[pd.DataFrame]) -> pd.DataFrame:
 
 
 def _counters_to_rates(samples: pd.DataFrame) -> pd.DataFrame:
-    """Convert counters to rates within each block. The column `place` holds the index of the block."""
+    """Convert counters to rates within each block. The column `block_index` identifies the block."""
     samples = samples.astype({"node": str, "metric": str, "t_ns": float})
     is_counter = samples["metric"].isin(list(_RATES))
     counters = samples[is_counter]
-    before = counters.groupby(["place", "node", "metric"], sort=False)[["t_ns", "value"]].shift()
-    seconds = (counters["t_ns"] - before["t_ns"]) / 1e9
-    change = counters["value"] - before["value"]
+    previous = counters.groupby(["block_index", "node", "metric"], sort=False)[["t_ns", "value"]].shift()
+    seconds = (counters["t_ns"] - previous["t_ns"]) / 1e9
+    change = counters["value"] - previous["value"]
     # Cast to float: if no sample fell into a block, this is an empty text column, which cannot be multiplied.
     factor = counters["metric"].map({name: factor for name, (_, factor) in _RATES.items()}).astype(float)
     rates = counters.assign(
-        t_ns=(counters["t_ns"] + before["t_ns"]) / 2,
+        t_ns=(counters["t_ns"] + previous["t_ns"]) / 2,
         metric=counters["metric"].map({name: rate for name, (rate, _) in _RATES.items()}),
         value=change / seconds * factor,
     )[(change >= 0) & (seconds > 0)]
-    limits = samples[samples["metric"] == "cpu_limit_cores"].groupby(["place", "node"], sort=False)["value"].median()
-    of_limit = rates[rates["metric"] == "cpu_percent"].join(limits.rename("limit"), on=["place", "node"], how="inner")
-    of_limit = of_limit.assign(metric="cpu_percent_of_limit", value=of_limit["value"] / of_limit.pop("limit"))
-    return pd.concat([samples[~is_counter], rates, of_limit])
+    limits = (
+        samples[samples["metric"] == "cpu_limit_cores"].groupby(["block_index", "node"], sort=False)["value"].median()
+    )
+    limit_usage = rates[rates["metric"] == "cpu_percent"].join(
+        limits.rename("limit"), on=["block_index", "node"], how="inner"
+    )
+    limit_usage = limit_usage.assign(
+        metric="cpu_percent_of_limit", value=limit_usage["value"] / limit_usage.pop("limit")
+    )
+    return pd.concat([samples[~is_counter], rates, limit_usage])
 
 
 def _empty_frame() -> pd.DataFrame:
@@ -171,9 +177,9 @@ def disk_space(run: Run) -> pd.DataFrame:
     columns = ["node", "metric", "first", "last"]
     if not run.has("samples"):
         return pd.DataFrame(columns=columns)
-    pieces = (batch[batch["metric"].isin(_DISK_SPACE_METRICS)] for batch in run.batches("samples", _SAMPLE_COLUMNS))
-    chosen = pd.concat([piece.astype({"node": str, "metric": str}) for piece in pieces]).sort_values("t_ns")
-    return chosen.groupby(["node", "metric"])["value"].agg(["first", "last"]).reset_index()[columns]
+    batches = (batch[batch["metric"].isin(_DISK_SPACE_METRICS)] for batch in run.batches("samples", _SAMPLE_COLUMNS))
+    samples = pd.concat([part.astype({"node": str, "metric": str}) for part in batches]).sort_values("t_ns")
+    return samples.groupby(["node", "metric"])["value"].agg(["first", "last"]).reset_index()[columns]
 
 
 def not_measured(run: Run) -> pd.DataFrame:
@@ -193,24 +199,24 @@ def _list_metrics_missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
         return []
     in_docker = run.record.provider == "docker"
     interval_s = max(run.record.sampler.interval_s, _DOCKER_STATS_INTERVAL_S * in_docker)
-    enough_s = _INTERVALS_FOR_A_RATE * interval_s
-    short = {(b.workload, b.arm): b.measured_s for b in list_result_blocks(run) if b.measured_s < enough_s}
-    if not short:
+    min_block_s = _INTERVALS_FOR_A_RATE * interval_s
+    short_blocks = {(b.workload, b.arm): b.measured_s for b in list_result_blocks(run) if b.measured_s < min_block_s}
+    if not short_blocks:
         return []
     source = "samples were taken every"
     if in_docker and interval_s == _DOCKER_STATS_INTERVAL_S:
-        source = "this engine updates docker stats only every"
-    reason = f"{source} {interval_s:g} s, but blocks lasted {max(short.values()):.2g} s"
-    reason += f"; a rate needs blocks of at least {enough_s:.2g} s"
+        source = "this container engine updates `docker stats` only every"
+    reason = f"{source} {interval_s:g} s, but blocks lasted {max(short_blocks.values()):.2g} s"
+    reason += f"; a rate needs blocks of at least {min_block_s:.2g} s"
     sampled = dict.fromkeys(
         (node, _RATES.get(metric, (metric, 1.0))[0])
         for batch in run.batches("samples", ["node", "metric"])
         for node, metric in batch.drop_duplicates().itertuples(index=False)
         if metric not in _DISK_SPACE_METRICS
     )
-    shown = set(resources(run)[["workload", "arm", "node", "metric"]].drop_duplicates().itertuples(index=False))
+    available = set(resources(run)[["workload", "arm", "node", "metric"]].drop_duplicates().itertuples(index=False))
     return [
         {"node": node, "metric": metric, "reason": reason}
         for node, metric in sampled
-        if metric not in _CPU_LIMIT_METRICS and any((*cell, node, metric) not in shown for cell in short)
+        if metric not in _CPU_LIMIT_METRICS and any((*cell, node, metric) not in available for cell in short_blocks)
     ]

@@ -30,10 +30,10 @@ def trials(run: Run) -> pd.DataFrame:
         if block.trouble is None or block.through is None:
             continue
         impact = block.through.model_dump()
-        watched_ns = 0 if block.back_ns is None else block.to_ns - block.back_ns
+        observed_ns = 0 if block.back_ns is None else block.to_ns - block.back_ns
         impact |= {"misled": np.nan if impact["misled"] is None else impact["misled"]}
         even_s = np.inf if impact["even_s"] is None else impact["even_s"]
-        impact |= {"even_s": even_s if watched_ns > _MIN_OBSERVATION_NS else np.nan}
+        impact |= {"even_s": even_s if observed_ns > _MIN_OBSERVATION_NS else np.nan}
         names = {"trouble": block.kind, "route": block.arm, "trial": block.round, "block": block.block}
         rows.append(names | {"disturbed": bool(block.disturbed)} | impact)
     columns = ["trouble", "route", "trial", "block", "disturbed", "requests", "errors", "hanging", "bad_s"]

@@ -92,17 +92,17 @@ def _set_title(ax: Axes, title: str, hint: str, line_chars: int) -> None:
 def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
     """Draw each bar below its label and value, so that long labels do not shorten it. Return the legend."""
     _set_title(ax, chart.title, chart.hint, line_chars)
-    for place, bar in enumerate(chart.bars):
+    for index, bar in enumerate(chart.bars):
         value, low, high = (formatting.finite_or_none(number) for number in (bar.value, bar.low, bar.high))
         left = 0.0
         for part in bar.parts or [Segment(bar.label, value or 0.0, tone=bar.tone)]:
-            ax.barh(place, part.value, 0.36, left, color=COLOURS[part.tone], edgecolor="white", linewidth=0.5)
+            ax.barh(index, part.value, 0.36, left, color=COLOURS[part.tone], edgecolor="white", linewidth=0.5)
             left += part.value
         if low is not None and high is not None:
-            ax.plot([low, high], [place, place], color="black", linewidth=1, marker="|")
+            ax.plot([low, high], [index, index], color="black", linewidth=1, marker="|")
         label = ": ".join(filter(None, [bar.label, bar.text or formatting.format_number(bar.value)]))
         label += f" ({bar.small})" if bar.small else ""
-        ax.text(0, place - 0.22, textwrap.fill(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
+        ax.text(0, index - 0.22, textwrap.fill(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
     ax.set(xlim=(0, chart.scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
     ax.set_axis_off()
     return {part.name: Patch(color=COLOURS[part.tone]) for bar in chart.bars for part in bar.parts}
@@ -113,24 +113,24 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
     _set_title(ax, f"Change from {chart.sides[0]} to {chart.sides[1]}", "", line_chars)
     scale = chart.scale()
     handles: dict[str, Artist] = {}
-    for place, row in enumerate(chart.rows):
+    for index, row in enumerate(chart.rows):
         colour = COLOURS[choose_row_colour(row)]
         if row.low is not None and row.high is not None:
             limits = [row.low, row.high]
-            (handles["95 % CI"],) = ax.plot(limits, [place] * 2, color=colour, lw=8, alpha=0.4, solid_capstyle="butt")
+            (handles["95 % CI"],) = ax.plot(limits, [index] * 2, color=colour, lw=8, alpha=0.4, solid_capstyle="butt")
         if row.rounds:
             unit = "batch of turns" if row.interleaved else chart.unit
             rounds = np.clip(row.rounds, scale.low, scale.high)
-            handles[f"one {unit}"] = ax.scatter(rounds, [place] * len(rounds), 9, "black", alpha=0.5, clip_on=False)
+            handles[f"one {unit}"] = ax.scatter(rounds, [index] * len(rounds), 9, "black", alpha=0.5, clip_on=False)
         if row.change is not None:
-            ax.plot(row.change, place, color=colour, marker="|", markersize=14, markeredgewidth=2.5)
+            ax.plot(row.change, index, color=colour, marker="|", markersize=14, markeredgewidth=2.5)
         interval = f" ({formatting.format_row_interval(row)})" if formatting.format_row_interval(row) else ""
         values = (
             f"{formatting.format_number(row.before)} → {formatting.format_number(row.value)}, "
             f"{formatting.format_relative_change(row.change)}{interval}"
         )
         label = textwrap.fill(f"{get_metric_title(row.measure)}: {row.label}", line_chars * 9 // 8) + f"\n{values}"
-        ax.text(scale.low, place - 0.2, label, va="bottom", size=_SMALL_PT, bbox={"color": "white", "pad": 0})
+        ax.text(scale.low, index - 0.2, label, va="bottom", size=_SMALL_PT, bbox={"color": "white", "pad": 0})
     ax.axvline(0, color="black", linewidth=0.8, zorder=1)
     ax.set_xticks(scale.ticks(6), map(format_change_tick, scale.ticks(6)))
     ax.set(xlim=(scale.low, scale.high), ylim=(len(chart.rows) - 0.7, -0.75), yticks=[])
@@ -186,8 +186,8 @@ def _draw_annotation(mark: Annotation, ax: Axes, *, extends_left: bool) -> None:
         ax.axvline(mark.x, color=colour, linestyle="--", linewidth=1)
     else:
         ax.axvspan(mark.x, mark.until, color=colour, alpha=0.15, linewidth=0)
-    offset, side = ((-3, -2), "right") if extends_left else ((3, -2), "left")
-    ax.annotate(mark.text, (mark.x, 1), offset, xycoords=("data", "axes fraction"), ha=side, va="top", **text)
+    offset, alignment = ((-3, -2), "right") if extends_left else ((3, -2), "left")
+    ax.annotate(mark.text, (mark.x, 1), offset, xycoords=("data", "axes fraction"), ha=alignment, va="top", **text)
 
 
 def _draw_labels(ax: Axes, labels: Iterable[tuple[float, float, str]], line_chars: int) -> None:

@@ -84,9 +84,13 @@ def side_by_side(
     """
     names = list(_DEFAULT if metrics is None else [metrics] if isinstance(metrics, str) else metrics)
     columns = _select_columns(runs, workload, arm)
-    given = np.array(ax if axes is None else axes, dtype=object)
-    _check_arguments(names, columns, None if ax is None and axes is None else given)
-    grid = _create_axes_grid(len(names), len(columns)) if ax is None and axes is None else given.reshape(len(names), -1)
+    given_axes = np.array(ax if axes is None else axes, dtype=object)
+    _check_arguments(names, columns, None if ax is None and axes is None else given_axes)
+    grid = (
+        _create_axes_grid(len(names), len(columns))
+        if ax is None and axes is None
+        else given_axes.reshape(len(names), -1)
+    )
     with style_context():
         for number, (name, row) in enumerate(zip(names, grid, strict=True)):
             _draw_row(_METRICS[name], columns, row, is_first=number == 0)
@@ -129,17 +133,17 @@ def _select_columns(
         loads = dict(list(request_table.per_second(run).groupby(["workload", "arm"], sort=False)))
         if not loads:
             raise BadInput(f"runs: {run.id} has no requests over time: {request_table.explain_missing_requests(run)}")
-        chosen = [
+        selected_loads = [
             (name, arm_name)
             for name, arm_name in loads
             if workload in ("", name) and arm in ("", arm_name, arm_label(str(arm_name)))
         ]
-        if not chosen:
+        if not selected_loads:
             available = "; ".join(f"workload={name!r}, arm={arm_name!r}" for name, arm_name in loads)
             raise BadInput(f"runs: {run.id} has no such workload and arm; it has {available}")
-        for name, arm_name in chosen:
+        for name, arm_name in selected_loads:
             load_name = f"{name}, {arm_label(str(arm_name))}"
-            heading = load_name if not title else title if len(chosen) == 1 else f"{title}: {load_name}"
+            heading = load_name if not title else title if len(selected_loads) == 1 else f"{title}: {load_name}"
             columns.append(_FigureColumn(heading, run, loads[name, arm_name], {"workload": name, "arm": arm_name}))
     return columns
 
@@ -147,8 +151,8 @@ def _select_columns(
 def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axes: Any) -> None:
     problems = ["metrics: the list is empty"] * (not names) + ["runs: there is no run"] * (not columns)
     for name in (name for name in names if name not in _METRICS):
-        near = difflib.get_close_matches(str(name).lower(), _METRICS, n=1)
-        hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(_METRICS)}"
+        suggestions = difflib.get_close_matches(str(name).lower(), _METRICS, n=1)
+        hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"there are: {', '.join(_METRICS)}"
         problems.append(f"metrics: {name!r} is not a metric; {hint}")
     needed = len(names), len(columns)
     if axes is not None and (axes.size != needed[0] * needed[1] or (axes.ndim == 2 and axes.shape != needed)):
@@ -211,10 +215,10 @@ def _collect_metric_lines(metric: _PlottedMetric, column: _FigureColumn) -> dict
     lines = {}
     if metric.columns[0] in NODE_METRICS:
         nodes = column.resources.groupby("node", sort=False)
-        for place, (node, rows) in enumerate(nodes):
+        for index, (node, rows) in enumerate(nodes):
             # The nodes' markers alternate along the lines, so that nodes with equal values all stay visible.
             step = max(1, len(rows) // _MARKERS_PER_ROW)
-            marks = {"marker": _MARKERS[place % len(_MARKERS)], "markevery": (place * step, nodes.ngroups * step)}
+            marks = {"marker": _MARKERS[index % len(_MARKERS)], "markevery": (index * step, nodes.ngroups * step)}
             style = node_style(str(node)) | marks | {"markersize": 5, "clip_on": False}
             lines[str(node)] = rows["second"], rows[list(metric.columns)].sum(axis=1, min_count=1), style
     else:
@@ -242,10 +246,10 @@ def _mark_faults(ax: Axes, faults: pd.DataFrame, *, with_labels: bool) -> None:
         return
     # Labels that would overlap are joined.
     groups = (faults["second"].diff() > ax.get_xlim()[1] / 25).cumsum()
-    for _, near in faults.groupby(groups):
+    for _, group in faults.groupby(groups):
         ax.annotate(
-            "\n".join(wrap_text(what, 18) for what in near["what"]),
-            (near["second"].iloc[0], 0.97),
+            "\n".join(wrap_text(description, 18) for description in group["what"]),
+            (group["second"].iloc[0], 0.97),
             (-2, 0),
             xycoords=("data", "axes fraction"),
             textcoords="offset points",

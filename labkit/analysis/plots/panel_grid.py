@@ -71,16 +71,12 @@ class Panel:
 
 
 def beside(
-    frame: pd.DataFrame,
-    panels: Panel | Sequence[Panel],
-    missing: pd.DataFrame | None = None,
-    *,
-    columns: str = "arm",
+    frame: pd.DataFrame, panels: Panel | Sequence[Panel], missing: pd.DataFrame | None = None, *, columns: str = "arm"
 ) -> Sheet:
     """Draw a row of plots per workload and panel, with one plot per arm (or value of `columns`) on a shared y axis.
 
-    `frame` has the columns workload and arm, and run where `columns` is "run". `missing` is the frame
-    `not_measured`.
+    `frame` needs the columns workload and arm, and also run if `columns` is "run". `missing` is the result of
+    `frames.not_measured`.
     """
     panels = [panels] if isinstance(panels, Panel) else list(panels)
     names = sort_arms(frame[columns]) or ["nothing was measured"]
@@ -130,9 +126,9 @@ def _count_grid_columns(names: Sequence[str]) -> int:
 
 
 def _draw_row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, str], columns: str) -> None:
-    columns_beside = _count_grid_columns(list(titles))
+    column_count = _count_grid_columns(list(titles))
     axes = band.subplots(
-        _count_grid_rows(list(titles)), columns_beside, sharey=True, sharex=True, squeeze=False
+        _count_grid_rows(list(titles)), column_count, sharey=True, sharex=True, squeeze=False
     ).flatten()
     for ax in axes[len(titles) :]:
         ax.set_axis_off()
@@ -144,8 +140,8 @@ def _draw_row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, 
             panel.draw(selected, ax)
         else:
             draw_message(ax, "no sample in these rounds")
-    for place, ax in enumerate(axes):
-        if place % columns_beside:
+    for index, ax in enumerate(axes):
+        if index % column_count:
             ax.set_ylabel("")
             ax.get_tightbbox = functools.partial(_bbox_without_ticks, ax)
 
@@ -155,8 +151,8 @@ def _bbox_without_ticks(ax: Axes, renderer: Any = None, **_: Any) -> BboxBase:
 
     Measuring them is the slowest part of the layout, and they need no more room than those of the panel to the left.
     """
-    panel, beside = ax.get_window_extent(renderer), _TICK_OVERHANG_IN * ax.figure.dpi
-    left_and_right = Bbox.from_extents(panel.x0 - beside, panel.y0, panel.x1 + beside, panel.y1)
+    panel, overhang = ax.get_window_extent(renderer), _TICK_OVERHANG_IN * ax.figure.dpi
+    left_and_right = Bbox.from_extents(panel.x0 - overhang, panel.y0, panel.x1 + overhang, panel.y1)
     return Bbox.union([left_and_right, ax.title.get_window_extent(renderer)])
 
 

@@ -104,16 +104,18 @@ def draw_pool_connections(frame: pd.DataFrame, ax: Axes) -> Axes:
 def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw the cumulative distribution of latency. `frame`: the `ecdf` rows of one workload and arm."""
     colour = arm_colour(frame["arm"].iloc[0])
-    # A handful of very fast requests would squeeze all others into a corner: the curve begins at 0.2 %.
+    # Start at 0.2 %: a few very fast requests would stretch the axis and compress the rest of the curve.
     frame = frame[frame["share"] >= 0.002]
     ax.plot(frame["latency_ms"], frame["share"], color=colour)
     marks = [float(frame.loc[np.isclose(frame["share"], q), "latency_ms"].iloc[0]) for q in (0.5, 0.99)]
     ax.plot(marks, [0.5, 0.99], "o", color=colour, markersize=5)
     # The percentiles go in the title: in a narrow panel a label could cover the curve.
-    words = "\n".join(f"p{q} {format_measurement(value)} ms" for q, value in zip((50, 99), marks, strict=True))
-    ax.set_title(f"{ax.get_title()}\n{words}".strip(), color=darken_for_text(colour))
-    drawn = [other.dataLim for other in ax.get_shared_x_axes().get_siblings(ax) if other.has_data()]
-    decades = np.log10(max(limits.x1 for limits in drawn) / min(limits.x0 for limits in drawn))
+    percentile_labels = "\n".join(
+        f"p{q} {format_measurement(value)} ms" for q, value in zip((50, 99), marks, strict=True)
+    )
+    ax.set_title(f"{ax.get_title()}\n{percentile_labels}".strip(), color=darken_for_text(colour))
+    data_limits = [other.dataLim for other in ax.get_shared_x_axes().get_siblings(ax) if other.has_data()]
+    decades = np.log10(max(limits.x1 for limits in data_limits) / min(limits.x0 for limits in data_limits))
     spec = ax.get_subplotspec()
     narrow = spec is not None and spec.get_gridspec().ncols > 2
     set_log_axis(ax, "x", PLAIN_FORMATTER, (1,) if decades >= (1 if narrow else 2) else (1, 2, 5))
@@ -125,7 +127,7 @@ def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
 
 
 def _make_grouped_line_drawer(
-    key: str, unit: str, *, scale: float = 1.0, short: Callable[[str], str] = str
+    key: str, unit: str, *, scale: float = 1.0, format_label: Callable[[str], str] = str
 ) -> DrawFunction:
     """Return a function that draws a line per node or per metric. A node's line is the sum of its metrics."""
 
@@ -135,7 +137,7 @@ def _make_grouped_line_drawer(
         values["value"] /= scale
         for i, (name, line) in enumerate(sorted(values.groupby(key), key=lambda item: _legend_sort_key(str(item[0])))):
             style = node_style(str(name)) if key == "node" else node_style(f"pg{i + 1}")
-            _draw_line(line, ax, "value", short(str(name)), **style)
+            _draw_line(line, ax, "value", format_label(str(name)), **style)
         return _finish_axes(frame, ax, unit)
 
     return draw_panel
@@ -212,7 +214,7 @@ The first five draw `per_second`. The others draw `resources`, including a servi
 LOAD = Panel(
     "load average of the host",
     _make_grouped_line_drawer(
-        "metric", "runnable tasks", short={"load1": "1 min", "load5": "5 min", "load15": "15 min"}.__getitem__
+        "metric", "runnable tasks", format_label={"load1": "1 min", "load5": "5 min", "load15": "15 min"}.__getitem__
     ),
     ("load1", "load5", "load15"),
     "host",

@@ -103,8 +103,10 @@ def _compute_luminance(colour: str) -> float:
 
 def sort_arms(arms: Iterable[str]) -> list[str]:
     """Return the distinct arms in the order that all figures use: standard arms first, then others as given."""
-    known = list(_ARM_COLOURS)
-    return sorted(dict.fromkeys(arms), key=lambda arm: known.index(arm) if arm in known else len(known))
+    standard_arms = list(_ARM_COLOURS)
+    return sorted(
+        dict.fromkeys(arms), key=lambda arm: standard_arms.index(arm) if arm in standard_arms else len(standard_arms)
+    )
 
 
 def node_style(node: str) -> dict[str, Any]:
@@ -168,11 +170,11 @@ def draw_message(ax: Axes, text: str) -> None:
     ax.text(0.5, 0.5, wrap_text(text, 68), ha="center", va="center", color=GREY, transform=ax.transAxes)
 
 
-def make_message_figure(words: str) -> Sheet:
+def make_message_figure(message: str) -> Sheet:
     """Return a Sheet that contains only a message, such as why there is nothing to draw."""
     with new_figure(0.8) as sheet:
-        draw_message(sheet.subplots(), words)
-    sheet.alt = words
+        draw_message(sheet.subplots(), message)
+    sheet.alt = message
     return sheet
 
 
@@ -184,12 +186,12 @@ def make_count_tick_formatter() -> Formatter:
     return EngFormatter(sep="")
 
 
-def set_log_axis(ax: Axes, axis: Literal["x", "y"], words: Formatter, steps: tuple[int, ...] = (1, 2, 5)) -> None:
-    """Make an axis logarithmic, with ticks at `steps` in each decade and labels from the formatter `words`."""
+def set_log_axis(ax: Axes, axis: Literal["x", "y"], formatter: Formatter, steps: tuple[int, ...] = (1, 2, 5)) -> None:
+    """Make an axis logarithmic, with ticks at `steps` in each decade and labels from `formatter`."""
     (ax.set_xscale if axis == "x" else ax.set_yscale)("log")
     scale = ax.xaxis if axis == "x" else ax.yaxis
     scale.set_major_locator(LogLocator(subs=steps))
-    scale.set_major_formatter(words)
+    scale.set_major_formatter(formatter)
     scale.set_minor_formatter(NullFormatter())
 
 

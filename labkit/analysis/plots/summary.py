@@ -36,18 +36,18 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
     """
     arms = sort_arms(frame["arm"])
     top = 0.0
-    for place, arm in enumerate(arms):
+    for index, arm in enumerate(arms):
         rates = frame.loc[frame["arm"] == arm, "requests_per_s"]
         mean, low, high = (float(limit) for limit in intervals.mean(rates))
-        (bar,) = ax.bar(place, mean, width=0.62, color=arm_colour(arm), label=arm_label(arm))
+        (bar,) = ax.bar(index, mean, width=0.62, color=arm_colour(arm), label=arm_label(arm))
         set_tooltip(
             bar, f"{arm_label(arm)}: {mean:,.0f} requests/s{'' if np.isnan(low) else f' ({low:,.0f} … {high:,.0f})'}"
         )
         if not np.isnan(low):
-            ax.errorbar(place, mean, [[mean - low], [high - mean]], color=BLACK, capsize=5, linewidth=1.2)
-        reach = np.nanmax([mean, high])
-        ax.annotate(f"{mean:,.0f}", (place, reach), (0, 3), textcoords="offset points", ha="center", va="bottom")
-        top = max(top, reach)
+            ax.errorbar(index, mean, [[mean - low], [high - mean]], color=BLACK, capsize=5, linewidth=1.2)
+        bar_top = np.nanmax([mean, high])
+        ax.annotate(f"{mean:,.0f}", (index, bar_top), (0, 3), textcoords="offset points", ha="center", va="bottom")
+        top = max(top, bar_top)
     ax.set_xticks(range(len(arms)), [wrap_arm_label(arm, 12) for arm in arms])
     ax.set_ylim(0, top * 1.18 or 1)
     ax.grid(visible=False, axis="x")
@@ -59,27 +59,27 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
 def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
     """Plot each arm's throughput next to the reference report's. Each workload has its own row and scale."""
     workloads = list(dict.fromkeys(rounds["workload"]))
-    sides = {"this run": rounds} | ({"original report": reference} if len(reference) else {})
-    many = rounds["arm"].nunique() > 2  # With more than two arms, the labels do not fit below the bars.
+    sources = {"this run": rounds} | ({"original report": reference} if len(reference) else {})
+    has_many_arms = rounds["arm"].nunique() > 2  # With more than two arms, the labels do not fit below the bars.
     with new_figure(2.4 * len(workloads)) as sheet:
-        widths = (3, 2)[: len(sides)] if many else None
-        grid = sheet.subplots(len(workloads), len(sides), squeeze=False, width_ratios=widths)
+        widths = (3, 2)[: len(sources)] if has_many_arms else None
+        grid = sheet.subplots(len(workloads), len(sources), squeeze=False, width_ratios=widths)
         for row, workload in zip(grid, workloads, strict=True):
-            for ax, (side, frame) in zip(row, sides.items(), strict=True):
+            for ax, (source, frame) in zip(row, sources.items(), strict=True):
                 rows = frame[frame["workload"] == workload]
-                ax.set_title(f"{workload}, {side}")
+                ax.set_title(f"{workload}, {source}")
                 if len(rows):
                     draw_throughput_bars(rows, ax)
                 else:
                     draw_message(ax, "not measured")
             for ax in row[1:]:
                 ax.set_ylabel("")
-        if many:
+        if has_many_arms:
             sheet.legend(*grid[0, 0].get_legend_handles_labels(), loc="outside upper center", ncols=2)
             for ax in grid.flat:
                 ax.set_xticks([])
-    beside = ", this run beside the original report" if len(reference) else ""
-    sheet.alt = f"Requests per second of each arm for {', '.join(workloads)}{beside}"
+    reference_note = ", this run beside the original report" if len(reference) else ""
+    sheet.alt = f"Requests per second of each arm for {', '.join(workloads)}{reference_note}"
     return sheet
 
 
@@ -93,13 +93,13 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
     `original`: the columns workload, arm, metric and relative, drawn as diamonds.
     """
     labels = []
-    for place, row in enumerate(iter_rows(frame)):
+    for index, row in enumerate(iter_rows(frame)):
         colour = arm_colour(row.arm)
         estimate, low, high = (100 * value for value in (row.relative, row.relative_low, row.relative_high))
         if not np.isnan(low):
-            ax.plot([low, high], [place, place], color=colour, linewidth=2.5, solid_capstyle="butt")
+            ax.plot([low, high], [index, index], color=colour, linewidth=2.5, solid_capstyle="butt")
         label = "this run" if "this run" not in ax.get_legend_handles_labels()[1] and not np.isnan(low) else None
-        (point,) = ax.plot(estimate, place, "o", color=colour, markersize=7, label=label)
+        (point,) = ax.plot(estimate, index, "o", color=colour, markersize=7, label=label)
         set_tooltip(
             point,
             f"{format_percent_one_decimal(row.relative)} "
@@ -107,10 +107,10 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
         )
         labels.append(f"{row.workload}\n{METRIC_LABELS.get(row.metric, row.metric)}")
         if original is not None and len(original):
-            same = filter_rows(original, workload=row.workload, arm=row.arm, metric=row.metric)
-            for value in same["relative"].dropna():
+            reference_rows = filter_rows(original, workload=row.workload, arm=row.arm, metric=row.metric)
+            for value in reference_rows["relative"].dropna():
                 label = _ORIGINAL_LABEL if _ORIGINAL_LABEL not in ax.get_legend_handles_labels()[1] else None
-                ax.plot(100 * value, place, "D", mfc="white", mec=BLACK, markersize=6, label=label)
+                ax.plot(100 * value, index, "D", mfc="white", mec=BLACK, markersize=6, label=label)
     ax.axvline(0, color=BLACK, linewidth=0.8)
     ax.set_yticks(range(len(labels)), labels)
     ax.set_ylim(len(labels) - 0.4, -0.6)
@@ -127,11 +127,11 @@ def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sh
     Each workload and metric has one line. `frame` holds rows of `compare.arms` or `compare.runs`. `original` holds the
     reference report's differences (workload, arm, metric, relative), which are drawn as diamonds.
     """
-    chosen = frame[frame["metric"].isin(list(METRIC_LABELS))]
-    pairs = list(dict.fromkeys(zip(chosen["arm"], chosen["against"], strict=True))) or [("", "nothing")]
-    parts = [filter_rows(chosen, arm=arm, against=against) for arm, against in pairs]
+    rows = frame[frame["metric"].isin(list(METRIC_LABELS))]
+    pairs = list(dict.fromkeys(zip(rows["arm"], rows["against"], strict=True))) or [("", "nothing")]
+    parts = [filter_rows(rows, arm=arm, against=against) for arm, against in pairs]
     against = {arm_label(name) for _, name in pairs}
-    with new_figure(0.5 * len(chosen) + 0.4 * len(pairs) + 0.9) as sheet:
+    with new_figure(0.5 * len(rows) + 0.4 * len(pairs) + 0.9) as sheet:
         panels = sheet.subplots(
             len(pairs), 1, sharex=True, squeeze=False, height_ratios=[len(part) + 0.2 for part in parts]
         )
@@ -146,8 +146,8 @@ def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sh
         panels[-1, 0].set_xlabel(f"difference{base}, % (bar: 95 % CI)")
         if original is not None and len(original):
             _add_legend(sheet, panels[:, 0])
-    what = "; ".join(f"{arm_label(arm)} against {arm_label(name)}" for arm, name in pairs)
-    sheet.alt = f"Differences in percent, with 95 % confidence intervals: {what}"
+    description = "; ".join(f"{arm_label(arm)} against {arm_label(name)}" for arm, name in pairs)
+    sheet.alt = f"Differences in percent, with 95 % confidence intervals: {description}"
     return sheet
 
 

@@ -52,11 +52,11 @@ def build_run_downloads(run: Run, summary: Summary) -> list[Download]:
 
 def build_comparison_downloads(a: Sequence[Run], b: Sequence[Run]) -> list[Download]:
     """Return CSV files of the results of baseline and candidate, and of their differences."""
-    sides = _frame_to_download("headline", "the results of baseline and candidate", compare.pooled(a, b))
-    return sides + _frame_to_download(
+    headline_files = _frame_to_download("headline", "the results of baseline and candidate", compare.pooled(a, b))
+    return headline_files + _frame_to_download(
         "differences", "the differences with their confidence intervals", compare.runs(a, b)
     )
 
 
-def _frame_to_download(name: str, rows: str, frame: pd.DataFrame) -> list[Download]:
-    return [Download(f"{name}.csv", rows, export.to_safe_csv(frame, "%.7g"))] if len(frame) else []
+def _frame_to_download(name: str, description: str, frame: pd.DataFrame) -> list[Download]:
+    return [Download(f"{name}.csv", description, export.to_safe_csv(frame, "%.7g"))] if len(frame) else []

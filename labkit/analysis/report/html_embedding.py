@@ -18,7 +18,7 @@ _LETTER_PX, _BOLD_PX, _PADDING_PX = 7.5, 8.5, 14  # These sizes match the tables
 _SENTENCE_PX = 70  # minimum width of a sentence cell in a text table (class `words`)
 _SENTENCE_CHARS = 30  # longer text counts as a sentence; an estimate with its confidence interval is shorter
 _MAX_WORD_CHARS = 20  # a longer word, such as a path, may break anywhere
-# matplotlib's only style rule would apply to the whole page, so our style sheets have a scoped copy instead.
+# matplotlib's only style rule would apply to the whole page, so remove it. page.css has a scoped copy.
 _REMOVED_SVG_TAGS = ("metadata", "style")
 _SVG_REFERENCE = re.compile(r"""(href=["']|url\()#([^"')]+)""")
 
@@ -36,18 +36,19 @@ def _estimate_table_width(table: str) -> int:
     column_widths: dict[int, float] = {}
     for row in re.findall(r"<tr.*?</tr>", table, re.DOTALL):
         cells = [
-            (kind, _plain_text(inside)) for kind, inside in re.findall(r"<(t[hd])[^>]*>(.*?)</t[hd]>", row, re.DOTALL)
+            (kind, _plain_text(inner_html))
+            for kind, inner_html in re.findall(r"<(t[hd])[^>]*>(.*?)</t[hd]>", row, re.DOTALL)
         ]
         # Count columns from the right: a label that spans rows appears only in the first of them.
         for column, (kind, text) in enumerate(reversed(cells)):
-            needed: float
+            width_px: float
             if is_text_table and kind == "td" and _is_sentence(text) and _longest_word_length(text) > _MAX_WORD_CHARS:
-                needed = _SENTENCE_PX
+                width_px = _SENTENCE_PX
             elif is_text_table or kind == "th":
-                needed = _longest_word_length(text) * (_BOLD_PX if kind == "th" else _LETTER_PX) + _PADDING_PX
+                width_px = _longest_word_length(text) * (_BOLD_PX if kind == "th" else _LETTER_PX) + _PADDING_PX
             else:
-                needed = min(len(text), _SENTENCE_CHARS) * _LETTER_PX + _PADDING_PX
-            column_widths[column] = max(column_widths.get(column, 0.0), needed)
+                width_px = min(len(text), _SENTENCE_CHARS) * _LETTER_PX + _PADDING_PX
+            column_widths[column] = max(column_widths.get(column, 0.0), width_px)
     return round(sum(column_widths.values()))
 
 
@@ -71,8 +72,8 @@ def _longest_word_length(text: str) -> int:
     return max(map(len, text.split()), default=0)
 
 
-def _plain_text(inside: str) -> str:
-    return unescape(re.sub(r"<[^>]*>", "", inside)).strip()
+def _plain_text(markup: str) -> str:
+    return unescape(re.sub(r"<[^>]*>", "", markup)).strip()
 
 
 def min_figure_width(svg: str) -> int:
@@ -92,7 +93,7 @@ def _inline_svg(svg: str, alt: str, prefix: str) -> str:
 
     Ids must be unique in the page, so referenced ids get `prefix` and the others are removed.
     """
-    used = {name for _, name in _SVG_REFERENCE.findall(svg)}
+    referenced_ids = {name for _, name in _SVG_REFERENCE.findall(svg)}
     root = ElementTree.fromstring(svg)
     for element in root.iter():
         for child in [*element]:
@@ -100,7 +101,7 @@ def _inline_svg(svg: str, alt: str, prefix: str) -> str:
             if name in _REMOVED_SVG_TAGS or (name == "title" and element is root):  # aria-label replaces the root title
                 element.remove(child)
         attributes = {_strip_xml_namespace(name): value for name, value in element.attrib.items()}
-        if (element_id := attributes.pop("id", None)) in used:
+        if (element_id := attributes.pop("id", None)) in referenced_ids:
             attributes["id"] = f"{prefix}{element_id}"
         if attributes.get("href", "").startswith("#"):
             attributes["href"] = f"#{prefix}{attributes['href'][1:]}"
@@ -111,5 +112,4 @@ def _inline_svg(svg: str, alt: str, prefix: str) -> str:
 
 
 def _strip_xml_namespace(name: str) -> str:
-    """Strip the XML namespace from a name."""
     return name.rpartition("}")[2]

@@ -34,8 +34,8 @@ _RESERVED_IDS = ("made", "replay", "over-time", "details", "method")  # ids of t
 class FrontMatter:
     """The content of a report that does not come from its notebook.
 
-    `facts` form the first line. `replay` and `over_time` are always visible. `every_metric` is rendered in a section of
-    its own, unless the notebook already has such a chart. `home` is the URL of an index page that links to this one.
+    `facts` form the first line. `replay` and `over_time` are never collapsed. The chart from `every_metric` gets its
+    own section, unless the notebook already has one. `home` is the URL of an index page that links to this one.
     """
 
     answer: Answer | None = None
@@ -54,23 +54,31 @@ class FrontMatter:
 def render_page(notebook: Document, front: FrontMatter) -> str:
     """Render a self-contained HTML page. Its Content-Security-Policy allows only our scripts, and no requests."""
     title, all_sections = render_sections(notebook, without=_CONCLUSION_HEADING if front.answer else "")
-    results = [entry for entry in all_sections if entry.heading not in _METHOD_HEADINGS]
-    if front.every_metric and not any(TABS_OPENING_TAG in part for entry in all_sections for part in entry.parts):
+    results = [page_section for page_section in all_sections if page_section.heading not in _METHOD_HEADINGS]
+    if front.every_metric and not any(
+        TABS_OPENING_TAG in part for page_section in all_sections for part in page_section.parts
+    ):
         results.append(Section(_OVER_TIME, [tag("div.lk", front.every_metric().html())]))
     results += [
-        entry
-        for entry in (_build_notes_section(front.answer), _build_downloads_section(front.downloads))
-        if entry.parts
+        page_section
+        for page_section in (_build_notes_section(front.answer), _build_downloads_section(front.downloads))
+        if page_section.parts
     ]
     method = sorted(
-        (entry for entry in all_sections if entry.heading in _METHOD_HEADINGS),
-        key=lambda entry: _METHOD_HEADINGS.index(entry.heading),
+        (page_section for page_section in all_sections if page_section.heading in _METHOD_HEADINGS),
+        key=lambda page_section: _METHOD_HEADINGS.index(page_section.heading),
     )
     names = _assign_section_ids([*results, *method])
-    anchors = {entry.heading: name for entry, name in zip([*results, *method], names, strict=True)}
-    folded = [_render_collapsed_section(entry, name) for entry, name in zip([*results, *method], names, strict=True)]
+    anchors = {page_section.heading: name for page_section, name in zip([*results, *method], names, strict=True)}
+    collapsed = [
+        _render_collapsed_section(page_section, name)
+        for page_section, name in zip([*results, *method], names, strict=True)
+    ]
     links = [("Replay", "replay")] * bool(front.replay) + [("Over time", "over-time")] * bool(front.over_time)
-    links += [*((entry.heading, anchors[entry.heading]) for entry in results), *[("Method", "method")] * bool(method)]
+    links += [
+        *((page_section.heading, anchors[page_section.heading]) for page_section in results),
+        *[("Method", "method")] * bool(method),
+    ]
     title = front.answer.question if front.answer else title or "labkit"
     main = tag(
         "main",
@@ -81,15 +89,17 @@ def render_page(notebook: Document, front: FrontMatter) -> str:
         else tag("h1", title),
         tag(
             "div.onward",
-            tag("nav", [tag("a", words, href=f"#{name}") for words, name in links]),
+            tag("nav", [tag("a", label, href=f"#{name}") for label, name in links]),
             _render_command(front),
         ),
         _render_replay(front.replay),
         tag("section", _render_group_heading("Over time", "over-time"), tag("div.lk", front.over_time.html()))
         if front.over_time
         else "",
-        tag("section", _render_group_heading("Details", "details"), folded[: len(results)]) if results else "",
-        tag("section", _render_group_heading("Set-up and method", "method"), folded[len(results) :]) if method else "",
+        tag("section", _render_group_heading("Details", "details"), collapsed[: len(results)]) if results else "",
+        tag("section", _render_group_heading("Set-up and method", "method"), collapsed[len(results) :])
+        if method
+        else "",
     )
     return _render_html_document(title, main + tag("footer", front.footer))
 
@@ -97,9 +107,9 @@ def render_page(notebook: Document, front: FrontMatter) -> str:
 def _render_html_document(title: str, body: Markup) -> str:
     css, script = ((_HERE / name).read_text(encoding="utf-8") for name in ("page.css", "page.js"))
     scripts = [script, *([animation.build_animation_script()] if REPLAY_HTML_PREFIX in body else [])]
-    digests = (base64.b64encode(hashlib.sha256(each.encode()).digest()).decode() for each in scripts)
-    allowed = " ".join(f"'sha256-{digest}'" for digest in digests)
-    policy = f"default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src {allowed}"
+    digests = (base64.b64encode(hashlib.sha256(source.encode()).digest()).decode() for source in scripts)
+    script_hashes = " ".join(f"'sha256-{digest}'" for digest in digests)
+    policy = f"default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src {script_hashes}"
     return f"""<!DOCTYPE html>
 <html lang="en">
 <head>
@@ -112,7 +122,7 @@ def _render_html_document(title: str, body: Markup) -> str:
 </head>
 <body>
 {body}
-{"".join(f"<script>{each}</script>" for each in scripts)}
+{"".join(f"<script>{source}</script>" for source in scripts)}
 </body>
 </html>
 """
@@ -147,14 +157,14 @@ def _render_replay(replay: Replay | None) -> Markup:
 
 def _assign_section_ids(page_sections: Sequence[Section]) -> list[str]:
     """Derive a unique HTML id for each section from its heading."""
-    taken = list(_RESERVED_IDS)
+    used_ids = list(_RESERVED_IDS)
     for section in page_sections:
         name = plain = re.sub(r"[^\w-]+", "-", section.heading.lower()).strip("-") or "section"
-        while name in taken:
-            name = f"{plain}-{len(taken)}"
+        while name in used_ids:
+            name = f"{plain}-{len(used_ids)}"
             plain = name
-        taken.append(name)
-    return taken[len(_RESERVED_IDS) :]
+        used_ids.append(name)
+    return used_ids[len(_RESERVED_IDS) :]
 
 
 def _render_permalink(name: str, heading: str) -> Markup:
@@ -184,12 +194,13 @@ def _render_command(front: FrontMatter) -> Markup:
 def _build_notes_section(answer: Answer | None) -> Section:
     """Build the section for the warnings and notes that do not fit on the first screen."""
     notes = [*(f"{warning.phrase}." for warning in answer.doubts[1:]), *answer.notes] if answer else []
-    return Section(_NOTES, [tag("ul", [tag("li", html.render_inline_code(each)) for each in notes])] if notes else [])
+    return Section(_NOTES, [tag("ul", [tag("li", html.render_inline_code(note)) for note in notes])] if notes else [])
 
 
 def _build_downloads_section(downloads: Sequence[Download]) -> Section:
     files = [
-        tag("li", tag("a", each.name, href=each.data_url, download=each.name), f": {each.rows}") for each in downloads
+        tag("li", tag("a", download.name, href=download.data_url, download=download.name), f": {download.rows}")
+        for download in downloads
     ]
-    more = "These files are part of this page. Everything else that was recorded is in the run's directory."
-    return Section(_DATA, [tag("ul", files), tag("p", more)] if files else [])
+    explanation = "These files are part of this page. Everything else that was recorded is in the run's directory."
+    return Section(_DATA, [tag("ul", files), tag("p", explanation)] if files else [])

@@ -17,7 +17,7 @@ _DEADLINE_S = 120
 
 def find_browser() -> str:
     """Return the path of Chromium or Chrome. Raises LabkitError if neither is on PATH."""
-    program = next((found for name in _BROWSERS if (found := shutil.which(name))), None)
+    program = next((path for name in _BROWSERS if (path := shutil.which(name))), None)
     if program is None:
         install = Remedy("install", system="chromium")
         raise LabkitError("a PDF is printed by Chromium or Chrome, and neither is on PATH", remedy=install)
@@ -37,7 +37,7 @@ def print_to_pdf(page: Path) -> Path:
         if hasattr(os, "geteuid") and os.geteuid() == 0:
             options.append("--no-sandbox")  # Chromium refuses to run as root otherwise; the page is our own
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 [program, *options, page.resolve().as_uri()],
                 capture_output=True,
                 text=True,
@@ -47,5 +47,5 @@ def print_to_pdf(page: Path) -> Path:
         except subprocess.TimeoutExpired as error:
             raise LabkitError(f"{program} did not print {page} within {_DEADLINE_S} s") from error
     if not target.exists():
-        raise LabkitError(f"{program} did not print {page}: {done.stderr.strip()[-400:]}")
+        raise LabkitError(f"{program} did not print {page}: {process.stderr.strip()[-400:]}")
     return target

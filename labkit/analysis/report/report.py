@@ -44,7 +44,7 @@ def save_summary_and_report(
     command: str = "",
     judged: ThresholdReport | None = None,
 ) -> Path:
-    """Store a run's summary and write its report. Return the report's path. `command` repeats the run."""
+    """Store a run's summary and write its report. Return the report's path. `command` reproduces the run."""
     run.keep_summary(summary)
     return write_run_report(executed.path, run.page, run, summary, picture, command, judged=judged)
 
@@ -60,14 +60,14 @@ def write_run_report(
     judged: ThresholdReport | None = None,
 ) -> Path:
     """Write a run's report from its executed notebook to `html`. `home` is the URL of an index page of reports."""
-    timed = has_time_series(run)
+    has_requests = has_time_series(run)
     front = FrontMatter(
         answer=judged.applied_to(summary.answer) if judged is not None and summary.answer else summary.answer,
         picture=picture,
         facts=[*filter(None, [run.label]), *_collect_header_facts([run]), *filter(None, [run.record.note])],
         command=command,
-        over_time=build_overview_chart(run) if timed else None,
-        every_metric=(lambda: over_time(run)) if timed else None,
+        over_time=build_overview_chart(run) if has_requests else None,
+        every_metric=(lambda: over_time(run)) if has_requests else None,
         downloads=csv_downloads.build_run_downloads(run, summary),
         footer=f"Recorded with labkit as {run.id} ({run.state})",
         home=home,
@@ -84,16 +84,16 @@ def _load_replay(run: Run) -> Replay | None:
 
 
 def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged: ThresholdReport | None = None) -> Path:
-    """Write the report that compares the runs `b` with the runs `a` next to the last run of `b`. Return its path."""
+    """Write a report that compares the runs `b` with the runs `a`. Store it with `b`'s last run and return its path."""
     notebook, html = b[-1].comparison(a)
-    ids = [",".join(run.id for run in side) for side in (a, b)]
+    ids = [",".join(run.id for run in runs) for runs in (a, b)]
     executed = execute_notebook(build_comparison_notebook(), {"runs_a": [*a], "runs_b": [*b]}, notebook)
     front = FrontMatter(
         answer=answer,
         picture=run_comparison.build_comparison_chart(answer),
         facts=[
             *_collect_header_facts([*a, *b]),
-            *(f"{name} is {_format_short_run_ids(side)}" for name, side in (("A", a), ("B", b))),
+            *(f"{name} is {_format_short_run_ids(runs)}" for name, runs in (("A", a), ("B", b))),
         ],
         command=f"labkit compare {ids[0]} {ids[1]}",
         over_time=over_time(a, b, metrics=_MAIN_METRICS) if all(map(has_time_series, (*a, *b))) else None,
@@ -104,10 +104,10 @@ def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged:
     return export_notebook(executed.path, html, front)
 
 
-def _format_short_run_ids(side: Sequence[Run]) -> str:
+def _format_short_run_ids(runs: Sequence[Run]) -> str:
     """Return the runs' short ids, as `labkit runs` lists them, with their label if they have one."""
-    ids = ", ".join(run.path.name.rpartition("-")[2] for run in side)
-    return f"“{label}” ({ids})" if (label := get_shared_label(side)) else ids
+    ids = ", ".join(run.path.name.rpartition("-")[2] for run in runs)
+    return f"“{label}” ({ids})" if (label := get_shared_label(runs)) else ids
 
 
 def _collect_header_facts(runs: Sequence[Run]) -> list[str]:

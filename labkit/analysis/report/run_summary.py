@@ -71,8 +71,10 @@ def add_run_warnings(run: Run, findings: Findings, answer: Answer) -> Answer:
     """Add the run's outages, validity problems and warnings about the machine to an experiment's Answer."""
     if down := node_outages.describe_down_nodes(run):
         # Describe only injected outages here. The others are listed, with their duration, among the problems.
-        says = " ".join(f"{outage}." for outage in node_outages.find_outages(run) if outage.is_injected) or f"{down}."
-        answer = answer.changed(says=says, adds=answer.heading, short=f"{down}; {answer.short}")
+        conclusion = (
+            " ".join(f"{outage}." for outage in node_outages.find_outages(run) if outage.is_injected) or f"{down}."
+        )
+        answer = answer.changed(says=conclusion, adds=answer.heading, short=f"{down}; {answer.short}")
     has_timings = any(isinstance(row.value, float) for row in answer.rows)  # CPU noise does not affect counts
     updates = {
         "short": paired_changes.truncate_short_summary(answer.short),

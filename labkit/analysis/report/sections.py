@@ -48,7 +48,7 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
 
     The last section is a glossary of the terms used.
     """
-    title, ordered = "", [Section(INTRODUCTION_HEADING)]  # a repeated heading continues its earlier section
+    title, sections = "", [Section(INTRODUCTION_HEADING)]  # a repeated heading continues its earlier section
     cells = [cell for cell in document["cells"] if not _OMITTED_TAGS.intersection(notebook_json.cell_tags(cell))]
     cells = _without_empty_tables(cells)
     texts, glossary = _rewrite_links(
@@ -57,14 +57,14 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
     markdown_texts, embed_svg = iter(texts), html_embedding.make_svg_embedder()
 
     def find_or_create_section(heading: str) -> Section:
-        return next((section for section in ordered if section.heading == heading), None) or Section(heading)
+        return next((section for section in sections if section.heading == heading), None) or Section(heading)
 
     def add_markdown(text: str) -> None:
         for index, part in enumerate(re.split(r"(?m)^## +(.+)$", text)):
             if index % 2:
-                ordered.append(find_or_create_section(part.strip()))
+                sections.append(find_or_create_section(part.strip()))
             elif part.strip():
-                ordered[-1].parts.append(Markup(_markdown(part)))
+                sections[-1].parts.append(Markup(_markdown(part)))
 
     for cell in cells:
         if "parameters" in notebook_json.cell_tags(cell):
@@ -73,18 +73,20 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
                 if cell["cell_type"] == "code"
                 else html.unescape(next(markdown_texts))
             )
-            ordered.insert(-1, listed := find_or_create_section("Parameters"))
+            sections.insert(-1, parameter_section := find_or_create_section("Parameters"))
             lines = re.findall(r"(?m)^\w+ = .+", source)
-            listed.parts.append(_render_collapsed_code("the parameters with their defaults", "\n".join(lines)))
+            parameter_section.parts.append(
+                _render_collapsed_code("the parameters with their defaults", "\n".join(lines))
+            )
         elif cell["cell_type"] == "code":
-            ordered[-1].parts += _render_code_cell(cell, embed_svg)
+            sections[-1].parts += _render_code_cell(cell, embed_svg)
         elif cell["cell_type"] == "markdown":
             text = next(markdown_texts)
             if not title and (first := re.search(r"(?m)^# +(.+)$", text)):
                 title, text = first[1].strip(), text.replace(first[0], "", 1)
             add_markdown(text)
     add_markdown(glossary)
-    unique = {section.heading: section for section in ordered}
+    unique = {section.heading: section for section in sections}
     return title, [section for section in unique.values() if section.parts and section.heading != without]
 
 
@@ -93,7 +95,8 @@ def _without_empty_tables(cells: list[Document]) -> list[Document]:
     kept: list[Document] = []
     for cell in cells:
         outputs = [
-            notebook_json.join_lines(each.get("data", {}).get("text/html", "")) for each in cell.get("outputs", ())
+            notebook_json.join_lines(cell_output.get("data", {}).get("text/html", ""))
+            for cell_output in cell.get("outputs", ())
         ]
         if not outputs or not all(_EMPTY_TABLE.search(output) for output in outputs):
             kept.append(cell)
@@ -125,10 +128,8 @@ def _render_output(output: Document, embed_svg: Callable[[str, str], str]) -> Ma
     if "text/html" in data:
         return _render_html(notebook_json.join_lines(data["text/html"]))
     if "image/svg+xml" in data:
-        svg, alt = (
-            notebook_json.join_lines(data["image/svg+xml"]),
-            output["metadata"].get("image/svg+xml", {}).get("alt", ""),
-        )
+        svg = notebook_json.join_lines(data["image/svg+xml"])
+        alt = output["metadata"].get("image/svg+xml", {}).get("alt", "")
         return tag(
             f"figure.drawn.{'wide' * (html_embedding.min_figure_width(svg) > 400)}",
             Markup(embed_svg(svg, alt)),
@@ -159,20 +160,20 @@ def _rewrite_links(texts: list[str]) -> tuple[list[str], str]:
     A glossary link points to the term's definition in the page, and a link to any other file becomes plain text. Return
     the new texts and a glossary section for the terms used, which is "" if there are none.
     """
-    known, used = read_glossary(), set[str]()
+    glossary, used_terms = read_glossary(), set[str]()
 
     def rewrite_link(link: re.Match[str]) -> str:
-        words, file, heading = link.groups()
-        if not file.endswith(_GLOSSARY) or heading not in known:
-            return words
-        used.add(heading)
-        return f"[{words}](#term-{heading})"
+        label, file, heading = link.groups()
+        if not file.endswith(_GLOSSARY) or heading not in glossary:
+            return label
+        used_terms.add(heading)
+        return f"[{label}](#term-{heading})"
 
     rewritten = [_FILE_LINK.sub(rewrite_link, text) for text in texts]
     lines = [
         f'<a id="term-{anchor}"></a>**{name}**: {definition}'
-        for anchor, (name, definition) in known.items()
-        if anchor in used
+        for anchor, (name, definition) in glossary.items()
+        if anchor in used_terms
     ]
     return rewritten, "\n\n".join(["## Terms", *lines]) if lines else ""
 

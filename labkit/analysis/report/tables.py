@@ -81,9 +81,9 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     """
     labels = FIGURES | (_OPEN_LOOP_FIGURES if frames.is_open(run) else {})
     measured, reference = _filter_arms(frames.headline(run), arms), frames.reference(run)
-    shown, compared = set(measured["arm"]), compare.arms(run)
-    compared = compared[compared["arm"].isin(shown) & compared["against"].isin(shown)]
-    alone = sum({pair.arm, pair.against} <= shown for pair in compare.comparisons(run)) == 1
+    shown_arms, compared = set(measured["arm"]), compare.arms(run)
+    compared = compared[compared["arm"].isin(shown_arms) & compared["against"].isin(shown_arms)]
+    is_only_comparison = sum({pair.arm, pair.against} <= shown_arms for pair in compare.comparisons(run)) == 1
     rounds = frames.rounds(run)
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for workload in dict.fromkeys(measured["workload"]):
@@ -92,7 +92,9 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
         for figure, label in labels.items():
             row = {arm_label(arm): format_measurement(value) for arm, value in by_arm_name[figure].items()}
             for comparison in iter_rows(filter_rows(compared, workload=workload, metric=figure)):
-                row |= _format_difference_cells(comparison, _format_typical_round(run, rounds, comparison), alone=alone)
+                row |= _format_difference_cells(
+                    comparison, _format_typical_round(run, rounds, comparison), alone=is_only_comparison
+                )
             if figure in original:
                 row |= {
                     f"original: {arm_label(arm)}": format_measurement(value) for arm, value in original[figure].items()
@@ -142,26 +144,24 @@ def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> st
     if comparison.metric == "requests_per_s" and (
         rates := get_paired_throughputs(run, comparison.workload, comparison.arm, comparison.against)
     ):
-        return " → ".join(format_measurement(paired_changes.geometric_mean(side)) for side in rates)
-    if run.record.interleaved and comparison.n == 1:  # One round would repeat the arms' own columns.
+        return " → ".join(format_measurement(paired_changes.geometric_mean(values)) for values in rates)
+    if run.record.interleaved and comparison.n == 1:  # With one round, other columns show these values.
         return ""
-    sides = paired_changes.pair_values_by_round(
+    paired_values = paired_changes.pair_values_by_round(
         rounds[rounds["workload"] == comparison.workload], comparison.arm, comparison.against, comparison.metric
     )
-    return " → ".join(format_measurement(paired_changes.geometric_mean(side)) for side in sides)
+    return " → ".join(format_measurement(paired_changes.geometric_mean(values)) for values in paired_values)
 
 
 def _format_difference_cells(comparison: Any, typical: str, *, alone: bool) -> dict[str, str]:
     """Return the cells of one comparison: three columns if it is the only one, else one column named after it."""
-    size, limits = (
-        format_percent_one_decimal(comparison.relative),
-        format_percent_interval(comparison.relative_low, comparison.relative_high),
-    )
+    change = format_percent_one_decimal(comparison.relative)
+    limits = format_percent_interval(comparison.relative_low, comparison.relative_high)
     if alone:
-        return {"typical round": typical, "paired difference": size, "95 % interval": limits}
-    which = f"{arm_label(comparison.arm)} against {arm_label(comparison.against)} (95 % interval)"
-    cell = [f"typical round {typical}"] * bool(typical) + [f"{size} ({limits})"] * (limits != UNKNOWN)
-    return {which: ": ".join(cell) or size}
+        return {"typical round": typical, "paired difference": change, "95 % interval": limits}
+    header = f"{arm_label(comparison.arm)} against {arm_label(comparison.against)} (95 % interval)"
+    cell = [f"typical round {typical}"] * bool(typical) + [f"{change} ({limits})"] * (limits != UNKNOWN)
+    return {header: ": ".join(cell) or change}
 
 
 def turns(run: Run) -> pd.DataFrame:
@@ -187,11 +187,11 @@ def turns(run: Run) -> pd.DataFrame:
 
 def comparisons(run: Run) -> pd.DataFrame:
     """List the pairs of arms that are compared and how they differ, or a placeholder if there are none."""
-    found = compare.comparisons(run)
-    if not found:
+    pairs = compare.comparisons(run)
+    if not pairs:
         return build_placeholder_table("comparisons", "no arms are compared")
     rows = {
-        (arm_label(each.arm), arm_label(each.against)): {"what differs": each.in_words or "nothing"} for each in found
+        (arm_label(pair.arm), arm_label(pair.against)): {"what differs": pair.in_words or "nothing"} for pair in pairs
     }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index").rename_axis(["arm", "against"]))
 
@@ -207,20 +207,22 @@ def two_runs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     rows, names = {}, _name_baseline_and_candidate(a, b)
     for key in (tuple(row) for row in compared[["workload", "arm"]].drop_duplicates().itertuples(index=False)):
         for figure, label in FIGURES.items():
-            row = {name: format_measurement(float(figures.loc[(side, *key), figure])) for side, name in names.items()}
-            for found in iter_rows(filter_rows(compared, workload=key[0], arm=key[1], metric=figure)):
-                row["difference"] = format_percent_one_decimal(found.relative)
-                row["95 % interval"] = format_percent_interval(found.relative_low, found.relative_high)
+            row = {name: format_measurement(float(figures.loc[(group, *key), figure])) for group, name in names.items()}
+            for change in iter_rows(filter_rows(compared, workload=key[0], arm=key[1], metric=figure)):
+                row["difference"] = format_percent_one_decimal(change.relative)
+                row["95 % interval"] = format_percent_interval(change.relative_low, change.relative_high)
             rows[key[0], arm_label(key[1]), label] = row
     return pd.DataFrame.from_dict(rows, orient="index").fillna("")
 
 
 def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """List the parameters that differ between A and B, one per row, or a placeholder if there are none."""
-    found = compare.parameters(a, b)
-    if found.empty:
+    differences = compare.parameters(a, b)
+    if differences.empty:
         return build_placeholder_table("parameters that differ", "none")
-    return TextTable(found.set_index("parameter").rename_axis(None).rename(columns=_name_baseline_and_candidate(a, b)))
+    return TextTable(
+        differences.set_index("parameter").rename_axis(None).rename(columns=_name_baseline_and_candidate(a, b))
+    )
 
 
 def _name_baseline_and_candidate(a: RunGroup, b: RunGroup) -> dict[str, str]:
@@ -232,25 +234,27 @@ def bottleneck(run: Run) -> pd.DataFrame:
 
     There is one row per workload and arm.
     """
-    tried, in_arms = interventions(run), more_connections(run)
-    columns = list(dict.fromkeys(tried["intervention"]))
+    short_round_effects, larger_pools = interventions(run), more_connections(run)
+    columns = list(dict.fromkeys(short_round_effects["intervention"]))
     rows, limits = {}, find_bottleneck(run)
     for row in iter_rows(limits):
         effects = dict.fromkeys(columns, "not tried")
-        for change in iter_rows(filter_rows(tried, workload=row.workload, arm=row.arm)):
+        for change in iter_rows(filter_rows(short_round_effects, workload=row.workload, arm=row.arm)):
             effects[change.intervention] = _format_change(change)
-        if len(in_arms):
-            wider = iter_rows(filter_rows(in_arms, workload=row.workload, arm=row.arm))
+        if len(larger_pools):
+            pool_changes = iter_rows(filter_rows(larger_pools, workload=row.workload, arm=row.arm))
             cells = [
                 f"{format_measurement(change.before)} → {format_measurement(change.after)}: {_format_change(change)}"
-                for change in wider
+                for change in pool_changes
             ]
             effects[_MORE_CONNECTIONS_COLUMN] = "; ".join(cells) or "not measured"
         rows[row.workload, arm_label(row.arm)] = effects | {
             "limit": LIMIT_DESCRIPTIONS[row.limit],
             "because": row.reason,
         }
-    was_tried = run.parameters.get("interventions_s") != 0 or len(in_arms) or (limits["limit"] != UNKNOWN_LIMIT).any()
+    was_tried = (
+        run.parameters.get("interventions_s") != 0 or len(larger_pools) or (limits["limit"] != UNKNOWN_LIMIT).any()
+    )
     return (TextTable if was_tried else OmittedTable)(pd.DataFrame.from_dict(rows, orient="index"))
 
 
@@ -293,37 +297,37 @@ _CPU_CONSUMERS = {
 
 def littles_law(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     """Check Little's law (users = throughput × mean latency) by workload and arm, optionally only for `arms`."""
-    found = _filter_arms(frames.littles_law(run), arms)
-    if found.empty:
+    results = _filter_arms(frames.littles_law(run), arms)
+    if results.empty:
         return OmittedTable(build_placeholder_table("users", "open-loop workload: there is no fixed number of users"))
     columns = {
-        "users": found["vus"].map(format_measurement),
-        "answers/s": found["answers_per_s"].map(format_measurement),
-        "mean time, s": found["mean_s"].map(format_measurement),
-        "answers/s × mean time": found["in_flight"].map(format_measurement),
-        "deviation": (found["deviation_percent"] / 100).map(format_percent_one_decimal),
-        f"within {MAX_DEVIATION_PERCENT:g} %": found["ok"].map({True: "yes", False: "no"}),
+        "users": results["vus"].map(format_measurement),
+        "answers/s": results["answers_per_s"].map(format_measurement),
+        "mean time, s": results["mean_s"].map(format_measurement),
+        "answers/s × mean time": results["in_flight"].map(format_measurement),
+        "deviation": (results["deviation_percent"] / 100).map(format_percent_one_decimal),
+        f"within {MAX_DEVIATION_PERCENT:g} %": results["ok"].map({True: "yes", False: "no"}),
     }
-    return by_arm(found, columns)
+    return by_arm(results, columns)
 
 
 def errors(run: Run) -> pd.DataFrame:
     """Tabulate failed requests by SQLSTATE, or return a placeholder if there were none."""
-    found = frames.errors(run)
-    if found.empty:
+    failures = frames.errors(run)
+    if failures.empty:
         return OmittedTable(build_placeholder_table("errors", "none"))
-    return TextTable(by_arm(found, {name: found[name] for name in ("sqlstate", "requests", "message")}))
+    return TextTable(by_arm(failures, {name: failures[name] for name in ("sqlstate", "requests", "message")}))
 
 
 def disk_space(run: Run) -> pd.DataFrame:
     """Tabulate each server's disk usage in MiB at the first and the last sample."""
-    found = frames.disk_space(run)
-    words = {"data_directory_bytes": "data directory", "pg_wal_bytes": "of it pg_wal"}
+    sizes = frames.disk_space(run)
+    labels = {"data_directory_bytes": "data directory", "pg_wal_bytes": "of it pg_wal"}
     columns = {
-        f"{words[str(metric)]}, {moment}, MiB": rows.set_index("node")[moment].map(
+        f"{labels[str(metric)]}, {moment}, MiB": rows.set_index("node")[moment].map(
             lambda size: format_measurement(size / MIB)
         )
-        for metric, rows in found.groupby("metric")
+        for metric, rows in sizes.groupby("metric")
         for moment in ("first", "last")
     }
     return pd.DataFrame(columns).rename_axis(None) if columns else build_placeholder_table("servers", "not measured")
@@ -350,9 +354,9 @@ def conditions(run: Run) -> pd.DataFrame:
 def conditions_of(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """Tabulate `conditions` for all runs of A and B, one column per run: A, or A 1, A 2 … for several runs."""
     columns = {
-        f"{side} {place}" if len(runs) > 1 else side: pd.Series(_collect_run_conditions(run))
-        for side, runs in compare.pair_display_names_with_runs(a, b)
-        for place, run in enumerate(runs, start=1)
+        f"{group_name} {number}" if len(runs) > 1 else group_name: pd.Series(_collect_run_conditions(run))
+        for group_name, runs in compare.pair_display_names_with_runs(a, b)
+        for number, run in enumerate(runs, start=1)
     }
     facts = list(dict.fromkeys(name for column in columns.values() for name in column.index))
     return TextTable(columns, index=facts).fillna(UNKNOWN)
@@ -362,11 +366,17 @@ def _describe_checksums(run: Run) -> str:
     """Describe which of a run's files have checksums. Older runs have them only for their tables, or not at all."""
     if completeness.lacks_digests(run):
         return "none: the run was recorded before labkit stored checksums"
-    files, more = format_quantity(len(run.record.digests or {}), "file"), ("events.jsonl", "run.json")
-    lacking = [
-        name for name, checksum in zip(more, (run.record.events, run.record.seal), strict=True) if checksum is None
+    files, record_files = format_quantity(len(run.record.digests or {}), "file"), ("events.jsonl", "run.json")
+    without_checksum = [
+        name
+        for name, checksum in zip(record_files, (run.record.events, run.record.seal), strict=True)
+        if checksum is None
     ]
-    return f"of {files}; none of {', '.join(lacking)}" if lacking else f"of {files}, {' and '.join(more)}"
+    return (
+        f"of {files}; none of {', '.join(without_checksum)}"
+        if without_checksum
+        else f"of {files}, {' and '.join(record_files)}"
+    )
 
 
 def _collect_run_conditions(run: Run) -> dict[str, str]:

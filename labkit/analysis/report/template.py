@@ -67,13 +67,13 @@ def execute_notebook(notebook: dict[str, Any], parameters: Mapping[str, Any], ou
     Raises the LabkitError that a cell raised, and RunError for any other exception in a cell. The notebook is written
     in both cases, with the traceback in the cell that failed.
     """
-    cells = CellExecutor([run for value in parameters.values() for run in as_runs(value)])
+    executor = CellExecutor([run for value in parameters.values() for run in as_runs(value)])
     _inject_parameters(notebook["cells"], parameters)
     try:
         for cell in notebook["cells"]:
-            cells.execute(cell)
+            executor.execute(cell)
     except Exception as error:
-        if cells.failed is None:
+        if executor.failed is None:
             raise
         remedies = []
         with contextlib.suppress(OSError, RunError):  # If writing fails too, report the cell's error.
@@ -82,8 +82,8 @@ def execute_notebook(notebook: dict[str, Any], parameters: Mapping[str, Any], ou
         if isinstance(error, LabkitError):
             error.remedies = (*error.remedies, *remedies)
             raise
-        reason = f"cell {cells.number} of the report: {type(error).__name__}: {error}"
-        traceback = [] if remedies else cells.failed["traceback"]
+        reason = f"cell {executor.number} of the report: {type(error).__name__}: {error}"
+        traceback = [] if remedies else executor.failed["traceback"]
         raise RunError("\n".join([reason, *traceback]), remedy=remedies) from error
     notebook_json.write_notebook(notebook, output)
     return ExecutedNotebook(notebook, output, notebook_json.find_displayed_run(notebook))
@@ -107,8 +107,8 @@ def _inject_parameters(cells: list[NotebookCell], parameters: Mapping[str, Any])
     plain = {name: ",".join(str(run.path) for run in as_runs(value)) or value for name, value in parameters.items()}
     source = "".join(["# Parameters\n", *(f"{name} = {value!r}\n" for name, value in plain.items())])
     code = [index for index, cell in enumerate(cells) if cell["cell_type"] == "code"]
-    place = next((index + 1 for index in code if "parameters" in notebook_json.cell_tags(cells[index])), code[0])
-    cells.insert(place, _build_cell("injected-parameters", "code", source, "injected-parameters"))
+    position = next((index + 1 for index in code if "parameters" in notebook_json.cell_tags(cells[index])), code[0])
+    cells.insert(position, _build_cell("injected-parameters", "code", source, "injected-parameters"))
 
 
 def as_runs(value: object) -> list[Run]:
@@ -122,7 +122,7 @@ class CellExecutor:
 
     As in Jupyter, a cell's outputs are its stdout and its last value. `failed` is the error output of the cell that
     raised, if any. A variable that refers to one of the `opened` runs is rebound to the caller's Run object. With
-    `as_images`, a chart is output as in a notebook instead of as HTML.
+    `as_images`, charts are output as images instead of HTML.
     """
 
     def __init__(
@@ -151,7 +151,7 @@ class CellExecutor:
                     notebook_json.join_lines(cell["source"]).lstrip("\n"), f"<cell {self.number}>"
                 )
                 if self._as_images and isinstance(value, Chart):
-                    results = [{"output_type": "display_data", **asdict(each)} for each in value.outputs()]
+                    results = [{"output_type": "display_data", **asdict(output)} for output in value.outputs()]
                 elif value is not None:
                     results = [
                         {"output_type": "execute_result", "execution_count": self.number, **_build_display_data(value)}
@@ -162,7 +162,7 @@ class CellExecutor:
             raise
         finally:
             stream = printed.getvalue() and {"output_type": "stream", "name": "stdout", "text": printed.getvalue()}
-            cell.update(execution_count=self.number, outputs=[each for each in (stream, *results) if each])
+            cell.update(execution_count=self.number, outputs=[output for output in (stream, *results) if output])
 
     def _evaluate_source(self, source: str, name: str) -> object:
         self._variables["In"].append(source)
@@ -172,8 +172,8 @@ class CellExecutor:
         exec(compile(tree, name, "exec", dont_inherit=True), self._variables)
         # DataFrames are cached per Run object. Reuse the caller's, so that the requests are read only once.
         for variable, value in self._variables.items():
-            if same := [self._opened.get(run.path, run) for run in as_runs(value)]:
-                self._variables[variable] = same[0] if isinstance(value, Run) else same
+            if opened_runs := [self._opened.get(run.path, run) for run in as_runs(value)]:
+                self._variables[variable] = opened_runs[0] if isinstance(value, Run) else opened_runs
         if not isinstance(last, ast.Expr):
             return None
         value = eval(compile(ast.Expression(last.value), name, "eval", dont_inherit=True), self._variables)
@@ -193,11 +193,11 @@ def _build_display_data(value: Any) -> dict[str, Any]:
     bundle = value._repr_mimebundle_() if hasattr(value, "_repr_mimebundle_") else {}
     data, metadata = bundle if isinstance(bundle, tuple) else (bundle or {}, {})
     for kind, method in _REPRESENTATIONS.items():
-        if kind not in data and hasattr(type(value), method) and (found := getattr(value, method)()):
-            data[kind] = found
+        if kind not in data and hasattr(type(value), method) and (rendered := getattr(value, method)()):
+            data[kind] = rendered
     if "text/plain" not in data:
-        words: list[str] = []
+        text_parts: list[str] = []
         if hasattr(type(value), "_repr_pretty_"):
-            value._repr_pretty_(SimpleNamespace(text=words.append), False)
-        data["text/plain"] = "".join(words) or repr(value)
+            value._repr_pretty_(SimpleNamespace(text=text_parts.append), False)
+        data["text/plain"] = "".join(text_parts) or repr(value)
     return {"data": data, "metadata": metadata}

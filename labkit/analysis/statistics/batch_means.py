@@ -16,8 +16,8 @@ _MAX_CORRELATION = 0.97  # at a correlation of 1, no interval would be wide enou
 _SAFETY_MARGIN = 0.5  # standard errors added to the correlation, because a few slices often underestimate it
 
 
-def widening_factor(slices: npt.ArrayLike, pieces: int) -> float:
-    """Return the factor (at least 1) by which to widen an interval over `pieces` segments, given a value per slice.
+def widening_factor(slices: npt.ArrayLike, segments: int) -> float:
+    """Return the factor (at least 1) by which to widen a t interval over the segments, given a value per slice.
 
     The factor is the true standard error divided by the one estimated from the segments, assuming that the slices
     follow an AR(1) process. Slices without a finite value are skipped.
@@ -25,15 +25,15 @@ def widening_factor(slices: npt.ArrayLike, pieces: int) -> float:
     values = np.asarray(slices, dtype=np.float64)
     values = values[np.isfinite(values)]
     n = len(values)
-    if n < pieces or np.ptp(values) <= 1e-9 * np.abs(values).max():
+    if n < segments or np.ptp(values) <= 1e-9 * np.abs(values).max():
         return 1.0
     indexes = np.arange(n)
     correlations = _estimate_correlation(values) ** np.abs(indexes[:, None] - indexes)
-    member = (indexes * pieces // n == np.arange(pieces)[:, None]).astype(np.float64)
-    means = member / member.sum(axis=1, keepdims=True)
+    membership = (indexes * segments // n == np.arange(segments)[:, None]).astype(np.float64)
+    means = membership / membership.sum(axis=1, keepdims=True)
     covariance = means @ correlations @ means.T
     true_variance = covariance.mean()
-    estimated_variance = (np.trace(covariance) - pieces * true_variance) / (pieces - 1) / pieces
+    estimated_variance = (np.trace(covariance) - segments * true_variance) / (segments - 1) / segments
     return max(1.0, float(np.sqrt(true_variance / estimated_variance)))
 
 

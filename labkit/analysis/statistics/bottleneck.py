@@ -1,7 +1,7 @@
 """Bottleneck analysis by intervention: change one setting, measure again, and see whether throughput rises.
 
-Utilisation alone never decides. The measured rounds are followed by short rounds, each of which changes one setting or
-nothing, in alternating order. The verdict is:
+High utilisation alone never identifies a bottleneck. Instead, short rounds follow the measured rounds. Each changes one
+setting, or none as a control, in alternating order. The verdict is:
 
 - If a change raises throughput (its confidence interval is above zero), that resource was the limit.
 - If every interval ends below a gain of 10 % and the machine's CPU was saturated, that CPU was the limit.
@@ -162,24 +162,22 @@ def bottleneck(run: Run) -> pd.DataFrame:
     Columns (str): workload, arm, reason, and limit, which is offered, pool, users, client, servers, host or unknown.
     The other columns give the utilisation of CPUs and connections, which by itself does not identify the limit.
     """
-    tried, in_arms = interventions(run), more_connections(run)
-    tried_in, measured_in = (
-        group_by(list_intervention_blocks(run), _workload_and_arm),
-        group_by(list_result_blocks(run), _workload_and_arm),
-    )
+    short_round_effects, pool_effects = interventions(run), more_connections(run)
+    short_blocks_by_arm = group_by(list_intervention_blocks(run), _workload_and_arm)
+    measured_blocks_by_arm = group_by(list_result_blocks(run), _workload_and_arm)
     rows = []
-    for (workload, arm), blocks in measured_in.items():
-        short_blocks = tried_in.get((workload, arm), [])
-        larger_pools = list(iter_rows(filter_rows(in_arms.dropna(subset=["low"]), workload=workload, arm=arm)))
+    for (workload, arm), blocks in measured_blocks_by_arm.items():
+        short_blocks = short_blocks_by_arm.get((workload, arm), [])
+        larger_pools = list(iter_rows(filter_rows(pool_effects.dropna(subset=["low"]), workload=workload, arm=arm)))
         evidence = {
             "while it was measured": _blocks_with_same_load(blocks, short_blocks),
             "while more connections were measured": [
-                b for row in larger_pools for b in measured_in[workload, row.other]
+                b for row in larger_pools for b in measured_blocks_by_arm[workload, row.other]
             ],
             "in the short rounds afterwards": short_blocks,
         }
         changes = _collect_intervention_effects(
-            list(iter_rows(filter_rows(tried, workload=workload, arm=arm))), larger_pools
+            list(iter_rows(filter_rows(short_round_effects, workload=workload, arm=arm))), larger_pools
         )
         limit, reason = _identify_bottleneck(run, evidence, bool(short_blocks), changes)
         rows.append({"workload": workload, "arm": arm, "limit": limit, "reason": reason})
@@ -192,10 +190,10 @@ def _workload_and_arm(block: LoadBlock) -> tuple[str, str]:
 
 
 def _blocks_with_same_load(measured: Sequence[LoadBlock], short: Sequence[LoadBlock]) -> list[LoadBlock]:
-    """Return the measured blocks with the same load as the unchanged short rounds, or all of them if none matches."""
+    """Return the measured blocks with the same load as the short control rounds, or all of them if none matches."""
     unchanged = [block for block in short if block.intervention == "nothing"]
-    same = [block for block in measured if any(_has_same_load(block, other) for other in unchanged)]
-    return same or list(measured)
+    matching = [block for block in measured if any(_has_same_load(block, other) for other in unchanged)]
+    return matching or list(measured)
 
 
 def _has_same_load(one: LoadBlock, other: LoadBlock) -> bool:
@@ -208,7 +206,7 @@ class _InterventionEffect:
     """One intervention and its effect on throughput, as fractions, measured in `n` short or regular rounds."""
 
     limit: str
-    words: str
+    description: str
     relative: float
     low: float
     high: float
@@ -224,21 +222,21 @@ class _InterventionEffect:
                 f" {format_percent_one_decimal(self.relative)} ({format_percent_interval(self.low, self.high)}{rounds})"
             )
         )
-        return f"{self.words}{known}"
+        return f"{self.description}{known}"
 
     @property
     def rounds(self) -> str:
         return format_quantity(self.n, f"{self.kind} round")
 
     @property
-    def raised(self) -> str:
+    def gain_description(self) -> str:
         """The description of a change that raised throughput, with its confidence interval."""
         limits = f"95 % interval {format_percent_interval(self.low, self.high)}, {self.rounds}"
-        return f"{self.words} ({format_percent_one_decimal(self.relative)}, {limits})"
+        return f"{self.description} ({format_percent_one_decimal(self.relative)}, {limits})"
 
 
 def _collect_intervention_effects(short: Sequence[Any], larger_pools: Sequence[Any]) -> list[_InterventionEffect]:
-    """Collect the changes from short rounds and from arms with more connections. A doubling is listed only once."""
+    """Collect the effects from short rounds and from arms with more connections. Doubled connections count once."""
     changes = [
         _InterventionEffect("pool", _describe_connections(row), row.relative, row.low, row.high, row.n, "measured")
         for row in larger_pools
@@ -256,12 +254,15 @@ def _describe_connections(row: Any) -> str:
 
 
 def _identify_bottleneck(
-    run: Run, evidence: Mapping[str, Sequence[LoadBlock]], tried: bool, changes: Sequence[_InterventionEffect]
+    run: Run,
+    evidence: Mapping[str, Sequence[LoadBlock]],
+    has_short_rounds: bool,
+    changes: Sequence[_InterventionEffect],
 ) -> tuple[str, str]:
     """Return the limit and the reason for it.
 
-    `evidence` maps a phrase such as `while it was measured` to the blocks of that period. Its first entry holds the
-    blocks whose limit is sought.
+    `evidence` maps a phrase such as `while it was measured` to the blocks of that period. The limit is identified for
+    the blocks of its first entry.
     """
     measured = next(iter(evidence.values()))
     if down := node_outages.describe_down_nodes(run, [node for block in measured for node in block.nodes]):
@@ -271,29 +272,29 @@ def _identify_bottleneck(
     if reason := offered_load.explain_load_limit(measured):
         return "offered", reason
     usage = pooled_cpu_usage(run, measured)
-    for when, blocks in evidence.items():
+    for period, blocks in evidence.items():
         period_usage = pooled_cpu_usage(run, blocks)
         if period_usage is not None and period_usage.disturbed:
             return (
                 UNKNOWN,
                 f"other programs used {format_cores(period_usage.taken)} of "
-                f"{format_quantity(period_usage.cores, 'core')} {when}",
+                f"{format_quantity(period_usage.cores, 'core')} {period}",
             )
-    if raised := sorted(
+    if gains := sorted(
         (change for change in changes if classify_gain(change.low, change.high) == "gain"),
         key=lambda change: -change.low,
     ):
         busy = "" if usage is None else f", with {_describe_cpu_usage(usage)} busy"
-        return raised[0].limit, f"{join_with_and(change.raised for change in raised)} raised throughput{busy}"
-    if not tried:
+        return gains[0].limit, f"{join_with_and(change.gain_description for change in gains)} raised throughput{busy}"
+    if not has_short_rounds:
         return UNKNOWN, _explain_missing_interventions(run, "nothing but connections" if changes else "nothing")
     if not changes:
         return UNKNOWN, "no intervention was possible, or there is no baseline to compare it with"
     if without_interval := [change for change in changes if np.isnan(change.low)]:
-        few = [change for change in without_interval if change.n < intervals.MIN_ROUNDS]
+        with_few_rounds = [change for change in without_interval if change.n < intervals.MIN_ROUNDS]
         no_variance = "a short round had no successful response, or all gave the same result"
-        why = "too few short rounds for an interval" if few else no_variance
-        return UNKNOWN, f"{why} ({', '.join(map(str, few or without_interval))})"
+        why = "too few short rounds for an interval" if with_few_rounds else no_variance
+        return UNKNOWN, f"{why} ({', '.join(map(str, with_few_rounds or without_interval))})"
     gain = f"{100 * MIN_RELEVANT_GAIN:.0f} %"
     is_inconclusive = any(classify_gain(change.low, change.high) == "nothing" for change in changes)
     details = (
@@ -307,8 +308,8 @@ def _identify_bottleneck(
     if usage is None:
         return UNKNOWN, f"this machine's CPU usage is unknown, and {details}"
     if not usage.is_saturated:
-        elsewhere = "" if usage.servers else ", the servers' CPU was not measured"
-        return UNKNOWN, f"only {_describe_cpu_usage(usage)} were busy{elsewhere}; {details}"
+        servers_note = "" if usage.servers else ", the servers' CPU was not measured"
+        return UNKNOWN, f"only {_describe_cpu_usage(usage)} were busy{servers_note}; {details}"
     return UNKNOWN if is_inconclusive else "host", f"{_describe_cpu_usage(usage)} were busy, and {details}"
 
 
@@ -317,14 +318,14 @@ def classify_gain(low: float, high: float) -> Literal["gain", "no gain", "nothin
     return "gain" if low > 0 else "no gain" if high < MIN_RELEVANT_GAIN else "nothing"
 
 
-def _explain_missing_interventions(run: Run, what: str) -> str:
+def _explain_missing_interventions(run: Run, changed: str) -> str:
     if "interventions_s" not in run.parameters:
-        return f"{what} was changed to find the bottleneck"
+        return f"{changed} was changed to find the bottleneck"
     if not run.parameter("interventions_s", float):
-        return f"{what} was changed to find the bottleneck, as `interventions_s` was 0"
+        return f"{changed} was changed to find the bottleneck, as `interventions_s` was 0"
     if run.state != "complete" and not list_intervention_blocks(run):
         return "the run did not reach the short rounds that identify the bottleneck"
-    return f"{what} was changed here to find the bottleneck; raise `interventions_s`"
+    return f"{changed} was changed here to find the bottleneck; raise `interventions_s`"
 
 
 def _describe_cpu_usage(usage: HostCpu) -> str:

@@ -77,18 +77,18 @@ def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDi
     records = [run.record for run in (*a, *b)]
     nodes = [name for name in records[0].configured if all(name in record.configured for record in records)]
 
-    def compare_values(thing: str, values: Sequence[str]) -> list[ServerDifference]:
-        sides = (tuple(dict.fromkeys(side)) for side in (values[: len(a)], values[len(a) :]))
-        return [ServerDifference(thing, *sides)] if len(set(values)) > 1 else []
+    def compare_values(property_name: str, values: Sequence[str]) -> list[ServerDifference]:
+        distinct_values = (tuple(dict.fromkeys(group)) for group in (values[: len(a)], values[len(a) :]))
+        return [ServerDifference(property_name, *distinct_values)] if len(set(values)) > 1 else []
 
-    def compare_nodes(thing: str, value: Callable[[ServerConfiguration], str]) -> Iterator[ServerDifference]:
+    def compare_nodes(property_name: str, value: Callable[[ServerConfiguration], str]) -> Iterator[ServerDifference]:
         """Yield the differences in one property, grouping nodes that agree. If all agree, name no node."""
-        where: dict[ServerDifference, list[str]] = {}
+        nodes_by_difference: dict[ServerDifference, list[str]] = {}
         for node in nodes:
-            for difference in compare_values(thing, [value(record.configured[node]) for record in records]):
-                where.setdefault(difference, []).append(node)
-        for difference, names in where.items():
-            yield difference if names == nodes else difference._replace(thing=f"{thing} on {', '.join(names)}")
+            for difference in compare_values(property_name, [value(record.configured[node]) for record in records]):
+                nodes_by_difference.setdefault(difference, []).append(node)
+        for difference, names in nodes_by_difference.items():
+            yield difference if names == nodes else difference._replace(thing=f"{property_name} on {', '.join(names)}")
 
     result: list[ServerDifference] = []
     for name in (name for name in records[0].scripts if all(name in record.scripts for record in records)):
@@ -129,14 +129,12 @@ def have_server_details(runs: Sequence[Run]) -> bool:
 def accept_single_runs(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function that compares two lists of runs, so that it also accepts a single Run for either."""
 
-    def wrap_single_run(given: Any) -> Any:
-        return [given] if isinstance(given, Run) else given
+    def wrap_single_run(argument: Any) -> Any:
+        return [argument] if isinstance(argument, Run) else argument
 
     @functools.wraps(function)
-    def call_with_run_lists(*args: P.args, **by_name: P.kwargs) -> R:
-        return function(
-            *map(wrap_single_run, args), **{name: wrap_single_run(value) for name, value in by_name.items()}
-        )
+    def call_with_run_lists(*args: P.args, **kwargs: P.kwargs) -> R:
+        return function(*map(wrap_single_run, args), **{name: wrap_single_run(value) for name, value in kwargs.items()})
 
     return call_with_run_lists
 
@@ -148,8 +146,8 @@ def _compare_metrics(
     ratio: Callable[[Any, Any], intervals.Interval],
 ) -> list[dict[str, Any]]:
     """Compare `after` with `before`, one row per metric. Each element holds the blocks of one round or one run."""
-    parts = [[compute_request_stats(unit) for unit in side] for side in (before, after)]
-    pooled = [compute_request_stats([block for unit in side for block in unit]) for side in (before, after)]
+    parts = [[compute_request_stats(unit) for unit in group] for group in (before, after)]
+    pooled = [compute_request_stats([block for unit in group for block in unit]) for group in (before, after)]
     n = min(len(before), len(after))
     rows = []
     for metric in metrics:
@@ -157,7 +155,7 @@ def _compare_metrics(
         relative = [float(limit) - 1 for limit in ratio(*values)]
         if n < MIN_SAMPLES_FOR_INTERVAL:
             relative[0] = np.nan  # a change without a confidence interval would mislead
-        baseline, other = (float(side[metric]) for side in pooled)
+        baseline, other = (float(group[metric]) for group in pooled)
         fields = [baseline, other, other - baseline, *(baseline * limit for limit in relative[1:]), *relative, n]
         rows.append({"metric": metric} | dict(zip(COMPARISON_COLUMNS, fields, strict=True)))
     return rows
@@ -167,7 +165,7 @@ def paired(
     before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock], metrics: Sequence[str] = METRICS
 ) -> list[dict[str, Any]]:
     """Compare the blocks `after` with `before`, pairwise. Return one dict per metric, with the columns of `arms`."""
-    units_before, units_after = ([[block] for block in side] for side in (before, after))
+    units_before, units_after = ([[block] for block in blocks] for blocks in (before, after))
     factor = max((block.facts.widening for block in (*before, *after)), default=1.0)
     return _compare_metrics(
         units_before, units_after, metrics, lambda a, b: intervals.widen_interval(intervals.paired_ratio(a, b), factor)
@@ -194,8 +192,8 @@ def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     time slices has only that metric.
     """
     all_rows = _compare_all_arms(run)
-    wanted = all_rows[all_rows["metric"].isin(list(metrics))]
-    return wanted.reset_index(drop=True)
+    selected = all_rows[all_rows["metric"].isin(list(metrics))]
+    return selected.reset_index(drop=True)
 
 
 @cache_frame_per_run
@@ -230,9 +228,9 @@ def _use_interleaved_turns(row: dict[str, Any], before: list[float], after: list
 def _pair_by_round(
     before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock]
 ) -> tuple[list[MeasuredBlock], list[MeasuredBlock]]:
-    by_round = [{block.facts.round: block for block in side} for side in (before, after)]
-    both = [number for number in by_round[0] if number in by_round[1]]
-    return [by_round[0][number] for number in both], [by_round[1][number] for number in both]
+    by_round = [{block.facts.round: block for block in blocks} for blocks in (before, after)]
+    common_rounds = [number for number in by_round[0] if number in by_round[1]]
+    return [by_round[0][number] for number in common_rounds], [by_round[1][number] for number in common_rounds]
 
 
 def sides(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
@@ -261,9 +259,9 @@ def _open_by_names(names: str, opened: Callable[[str], Run]) -> list[Run]:
     ]
 
 
-def get_shared_label(side: RunGroup) -> str:
+def get_shared_label(group: RunGroup) -> str:
     """Return the label that all these runs share, or "" if there is none."""
-    return side[0].label if len({run.label for run in side}) == 1 else ""
+    return group[0].label if len({run.label for run in group}) == 1 else ""
 
 
 def name_baseline_and_candidate(a: RunGroup, b: RunGroup) -> tuple[str, str]:
@@ -278,11 +276,11 @@ def pair_display_names_with_runs(a: RunGroup, b: RunGroup) -> tuple[tuple[str, R
     return (first, a), (second, b)
 
 
-def _find_previous_run(side: RunGroup) -> Run:
-    first = min(run.path.name for run in side)
-    earlier = [path for path in recorded() if path.parent.name == side[0].path.parent.name and path.name < first]
+def _find_previous_run(group: RunGroup) -> Run:
+    first = min(run.path.name for run in group)
+    earlier = [path for path in recorded() if path.parent.name == group[0].path.parent.name and path.name < first]
     if not earlier:
-        raise BadInput(f"there is no run of {side[0].experiment} before {first}; name the runs to compare with")
+        raise BadInput(f"there is no run of {group[0].experiment} before {first}; name the runs to compare with")
     return open_run(earlier[-1])
 
 
@@ -294,7 +292,7 @@ def runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = METRICS) -> pd.DataF
     number of runs in the smaller group; with fewer than three, the result is inconclusive. The intervals come
     from `intervals.unpaired_ratio`.
     """
-    blocks = [_group_blocks_by_arm(side) for side in (a, b)]
+    blocks = [_group_blocks_by_arm(group) for group in (a, b)]
     rows = [
         {"workload": workload, "arm": arm, "against": "run A", **row}
         for workload, arm in _find_common_arms([*a, *b])
@@ -305,9 +303,9 @@ def runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = METRICS) -> pd.DataF
     return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *COMPARISON_COLUMNS])
 
 
-def _group_blocks_by_arm(side: RunGroup) -> dict[tuple[str, str], list[list[MeasuredBlock]]]:
+def _group_blocks_by_arm(group: RunGroup) -> dict[tuple[str, str], list[list[MeasuredBlock]]]:
     blocks_by_arm: dict[tuple[str, str], list[list[MeasuredBlock]]] = {}
-    for run in side:
+    for run in group:
         for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
             blocks_by_arm.setdefault((workload, arm), []).append(blocks)
     return blocks_by_arm
@@ -325,8 +323,8 @@ def pooled(a: RunGroup, b: RunGroup) -> pd.DataFrame:
         [
             {"side": name, "workload": key[0], "arm": key[1]}
             | compute_request_stats([block for run in blocks for block in run])
-            for name, side in (("A", a), ("B", b))
-            for key, blocks in _group_blocks_by_arm(side).items()
+            for name, group in (("A", a), ("B", b))
+            for key, blocks in _group_blocks_by_arm(group).items()
             if key in _find_common_arms([*a, *b])
         ]
     )
@@ -336,20 +334,14 @@ def disturbances(a: RunGroup, b: RunGroup) -> list[str]:
     """Return a warning for each run that other programs disturbed, or for which this is unknown."""
     return [
         f"{name} ({run.id}): {warning[0].lower()}{warning[1:]}"
-        for name, side in pair_display_names_with_runs(a, b)
-        for run in side
+        for name, group in pair_display_names_with_runs(a, b)
+        for run in group
         for warning in (*frames.disturbances(run), *frames.unaccounted(run))
     ]
 
 
 _IGNORED_PARAMETERS = ("run_id", "cluster", "keep_cluster")
-_LEGACY_DEFAULTS = {
-    "within_percent": 0.0,
-    "time_limit_s": 0.0,
-    "comparison": "auto",
-    "turns_s": 0.0,
-    "quota_cpus": 0.0,
-}
+_LEGACY_DEFAULTS = {"within_percent": 0.0, "time_limit_s": 0.0, "comparison": "auto", "turns_s": 0.0, "quota_cpus": 0.0}
 """The effective value of each parameter in runs recorded before the parameter existed."""
 
 
@@ -365,7 +357,7 @@ def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """
     rows = []
     for name in dict.fromkeys(name for run in (*a, *b) for name in run.parameters):
-        values = [list(dict.fromkeys(_parameter_value(run, name) for run in side)) for side in (a, b)]
+        values = [list(dict.fromkeys(_parameter_value(run, name) for run in group)) for group in (a, b)]
         if name not in _IGNORED_PARAMETERS and len({*values[0], *values[1]}) > 1:
             shown = [entry[0] if len(entry) == 1 else " or ".join(map(str, entry)) for entry in values]
             rows.append({"parameter": name, "A": shown[0], "B": shown[1]})
@@ -386,11 +378,11 @@ def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any
     first, second = (
         {
             block.arm: sum(block.connections.values())
-            for run in side
+            for run in group
             for block in run.blocks
             if isinstance(block, LoadBlock)
         }
-        for side in (a, b)
+        for group in (a, b)
     )
     return [
         {"parameter": f"connections of {arm}", "A": first[arm], "B": second[arm]}
@@ -404,7 +396,7 @@ def mixed(a: RunGroup, b: RunGroup) -> list[str]:
     return [
         name
         for name in parameters(a, b)["parameter"]
-        if name != "seed" and any(len({_parameter_value(run, name) for run in side}) > 1 for side in (a, b))
+        if name != "seed" and any(len({_parameter_value(run, name) for run in group}) > 1 for group in (a, b))
     ] + [
         difference.thing
         for difference in list_server_differences(a, b)
@@ -420,12 +412,12 @@ def together(frame_of: Callable[[Run], pd.DataFrame], a: RunGroup, b: RunGroup) 
     one baseline and one candidate run, it may return any frame.
     """
     frames = []
-    for name, side in (("A", a), ("B", b)):
+    for name, group in (("A", a), ("B", b)):
         ends: dict[tuple[str, str], float] = {}
         rounds = 0
-        for run in side:
+        for run in group:
             frame = frame_of(run)
-            if "second" not in frame and len(side) == 1:
+            if "second" not in frame and len(group) == 1:
                 frames.append(frame.assign(run=name))
                 continue
             begins = [ends.get(key, 0.0) for key in zip(frame["workload"], frame["arm"], strict=True)]
@@ -444,8 +436,8 @@ def latencies(a: RunGroup, b: RunGroup) -> pd.DataFrame:
         compute_latency_distribution([block for run in blocks for block in run]).assign(
             workload=key[0], arm=key[1], run=name
         )
-        for name, side in (("A", a), ("B", b))
-        for key, blocks in _group_blocks_by_arm(side).items()
+        for name, group in (("A", a), ("B", b))
+        for key, blocks in _group_blocks_by_arm(group).items()
         if any(block.right for run in blocks for block in run)
     ]
     return pd.concat(curves, ignore_index=True)

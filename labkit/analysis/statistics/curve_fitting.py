@@ -23,8 +23,8 @@ class FitQuality:
 
     - `intervals`: parameter -> its 95 % confidence interval (low, high).
     - `missed`: measured point (a number of users) -> the model's error relative to the geometric mean of the rounds.
-    - `scatter`: the relative error of such a mean that noise between rounds can explain (95 %, simultaneous for all
-      points); 0 with only one round.
+    - `scatter`: the largest relative error that noise between rounds can explain (95 %, simultaneous for all points);
+      0 with only one round.
     """
 
     intervals: dict[str, tuple[float, float]]
@@ -91,20 +91,20 @@ def fit_curve(
         name: (max(float(value - m), 0.0), float(value + m))
         for name, value, m in zip(start, values, margin, strict=True)
     }
-    missed, scatter = _compute_fit_errors(n, np.log(x), np.log(law(n, *values)))
-    return values.tolist(), FitQuality(intervals=limits, missed=missed, scatter=scatter)
+    relative_errors, noise_margin = _compute_fit_errors(n, np.log(x), np.log(law(n, *values)))
+    return values.tolist(), FitQuality(intervals=limits, missed=relative_errors, scatter=noise_margin)
 
 
 def _compute_fit_errors(n: Vector, measured: Vector, predicted: Vector) -> tuple[dict[float, float], float]:
-    """Return `missed` and `scatter` of a fit, given the logarithms of the measured and the predicted values."""
+    """Return the model's relative error at each point, and the error that noise explains. Values are logarithms."""
     levels = np.unique(n)
     means = {float(level): float(measured[n == level].mean()) for level in levels}
-    missed = {level: float(np.expm1(predicted[n == level].mean() - mean)) for level, mean in means.items()}
-    freedom = len(n) - len(levels)
-    if not freedom:
-        return missed, 0.0
-    within = measured - np.array([means[float(level)] for level in n])
+    relative_errors = {level: float(np.expm1(predicted[n == level].mean() - mean)) for level, mean in means.items()}
+    degrees_of_freedom = len(n) - len(levels)
+    if not degrees_of_freedom:
+        return relative_errors, 0.0
+    residuals = measured - np.array([means[float(level)] for level in n])
     min_rounds = min(int((n == level).sum()) for level in levels)
-    error = math.sqrt(float(within @ within) / freedom / min_rounds)
+    error = math.sqrt(float(residuals @ residuals) / degrees_of_freedom / min_rounds)
     quantile = 1 - (1 - CONFIDENCE) / (2 * len(levels))  # Bonferroni correction over all points
-    return missed, float(np.expm1(scipy.special.stdtrit(freedom, quantile) * error))
+    return relative_errors, float(np.expm1(scipy.special.stdtrit(degrees_of_freedom, quantile) * error))

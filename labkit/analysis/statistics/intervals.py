@@ -35,28 +35,28 @@ MIN_ROUNDS_TO_STOP = 6
 EARLY_STOP_WIDENING = 1.1  # Intervals are widened by this factor after early stopping; see `can_stop_early`.
 
 
-def proportion_upper_bound(found: int, trials: int) -> float:
-    """Return the exact one-sided (Clopper–Pearson) upper bound of the proportion found / trials; 1 without trials.
+def proportion_upper_bound(events: int, trials: int) -> float:
+    """Return the exact one-sided (Clopper–Pearson) upper bound of the proportion events / trials; 1 without trials.
 
-    For found = 0 it is 1 − 0.05^(1/n) at 95 %, about 3/n (the rule of three). See C. J. Clopper, E. S. Pearson, "The
+    With no event it is 1 − 0.05^(1/n) at 95 %, about 3/n (the rule of three). See C. J. Clopper, E. S. Pearson, "The
     use of confidence or fiducial limits illustrated in the case of the binomial", Biometrika 26 (1934).
     """
-    if found >= trials:
+    if events >= trials:
         return 1.0
-    return float(scipy.special.betaincinv(found + 1, trials - found, CONFIDENCE))
+    return float(scipy.special.betaincinv(events + 1, trials - events, CONFIDENCE))
 
 
-def proportion_interval(found: float, trials: float) -> tuple[float, float]:
-    """Return the exact two-sided (Clopper–Pearson) interval of the proportion found / trials; (0, 1) without trials.
+def proportion_interval(events: float, trials: float) -> tuple[float, float]:
+    """Return the exact two-sided (Clopper–Pearson) interval of events / trials; (0, 1) without trials.
 
     It assumes that the trials are independent.
     """
-    low = float(scipy.special.betaincinv(found, trials - found + 1, 1 - _QUANTILE)) if found else 0.0
-    high = float(scipy.special.betaincinv(found + 1, trials - found, _QUANTILE)) if found < trials else 1.0
+    low = float(scipy.special.betaincinv(events, trials - events + 1, 1 - _QUANTILE)) if events else 0.0
+    high = float(scipy.special.betaincinv(events + 1, trials - events, _QUANTILE)) if events < trials else 1.0
     return low, high
 
 
-def clustered_proportion_interval(found: Sequence[int], trials: Sequence[int]) -> tuple[float, float]:
+def clustered_proportion_interval(events: Sequence[int], trials: Sequence[int]) -> tuple[float, float]:
     """Return the confidence interval of a pooled proportion when trials within a round are correlated.
 
     The variance between rounds gives an effective sample size, capped at the actual number of trials, which is passed
@@ -64,7 +64,7 @@ def clustered_proportion_interval(found: Sequence[int], trials: Sequence[int]) -
     number of positive counts estimated from survey data", Survey Methodology 24 (1998). A proportion of 0 or 1 has no
     variance and gets the plain interval. Otherwise the limits are NaN if fewer than `MIN_ROUNDS` rounds have trials.
     """
-    counts, sizes = np.asarray(found, dtype=np.float64), np.asarray(trials, dtype=np.float64)
+    counts, sizes = np.asarray(events, dtype=np.float64), np.asarray(trials, dtype=np.float64)
     rounds, total = int((sizes > 0).sum()), float(sizes.sum())
     if not 0 < counts.sum() < total:
         return proportion_interval(float(counts.sum()), total)
@@ -103,10 +103,10 @@ def mean(values: npt.ArrayLike) -> Interval:
     The limits are NaN for fewer than `MIN_ROUNDS` values, for identical values, or if the mean is not positive.
     """
     sample = np.asarray(values, dtype=np.float64)
-    middle = _mean_or_nan(sample)
-    positive = np.where(middle > 0, middle, np.nan)
+    estimate = _mean_or_nan(sample)
+    positive = np.where(estimate > 0, estimate, np.nan)
     factor = np.exp(_nan_if_zero(_t_interval_half_width(sample, _QUANTILE_FOR_MEAN) / positive))
-    return middle, positive / factor, positive * factor
+    return estimate, positive / factor, positive * factor
 
 
 def median(values: npt.ArrayLike) -> Interval:
@@ -153,21 +153,23 @@ def ratios_to_baseline(values: npt.ArrayLike, *, at_once: bool = True) -> Interv
     table = np.asarray(values, dtype=np.float64)
     measured = np.asarray(~np.isnan(table).all(axis=tuple(range(table.ndim - 2))))
     logarithms, (rounds, conditions) = _log_or_nan(table)[..., measured], np.nonzero(measured)
-    by_round, by_condition = (
-        rounds[:, None] == np.arange(len(measured)),
-        conditions[:, None] == np.arange(measured.shape[1]),
-    )
+    by_round = rounds[:, None] == np.arange(len(measured))
+    by_condition = conditions[:, None] == np.arange(measured.shape[1])
     design = np.hstack([by_round, by_condition[:, 1:]]).astype(np.float64)
-    solved = np.linalg.pinv(design)
-    levels = logarithms @ solved.T
-    noise = logarithms - levels @ design.T
-    freedom = len(design) - int(np.linalg.matrix_rank(design))
-    enough = (measured[:, 1:] & measured[:, :1]).sum(axis=0) >= MIN_ROUNDS
-    middle = np.where(enough, levels[..., len(measured) :], np.nan)
-    error = np.sqrt((noise**2).sum(axis=-1, keepdims=True) / max(freedom, 1) * (solved**2).sum(axis=1)[len(measured) :])
-    upper = 1 - (1 - _QUANTILE) / (len(enough) if at_once else 1)
-    half = _nan_if_zero(scipy.special.stdtrit(max(freedom, 1), upper) * error)
-    return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
+    pseudo_inverse = np.linalg.pinv(design)
+    effects = logarithms @ pseudo_inverse.T
+    residuals = logarithms - effects @ design.T
+    degrees_of_freedom = len(design) - int(np.linalg.matrix_rank(design))
+    has_enough_rounds = (measured[:, 1:] & measured[:, :1]).sum(axis=0) >= MIN_ROUNDS
+    estimate = np.where(has_enough_rounds, effects[..., len(measured) :], np.nan)
+    error = np.sqrt(
+        (residuals**2).sum(axis=-1, keepdims=True)
+        / max(degrees_of_freedom, 1)
+        * (pseudo_inverse**2).sum(axis=1)[len(measured) :]
+    )
+    quantile = 1 - (1 - _QUANTILE) / (len(has_enough_rounds) if at_once else 1)
+    half_width = _nan_if_zero(scipy.special.stdtrit(max(degrees_of_freedom, 1), quantile) * error)
+    return np.exp(estimate), np.exp(estimate - half_width), np.exp(estimate + half_width)
 
 
 def geometric_mean(values: npt.ArrayLike) -> Interval:
@@ -177,8 +179,8 @@ def geometric_mean(values: npt.ArrayLike) -> Interval:
     identical values.
     """
     logarithms = _log_or_nan(values)
-    middle, half = _mean_or_nan(logarithms), _nan_if_zero(_t_interval_half_width(logarithms))
-    return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
+    estimate, half_width = _mean_or_nan(logarithms), _nan_if_zero(_t_interval_half_width(logarithms))
+    return np.exp(estimate), np.exp(estimate - half_width), np.exp(estimate + half_width)
 
 
 def unpaired_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
@@ -190,29 +192,29 @@ def unpaired_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
     have zero variance.
     """
     a, b = _log_or_nan(before), _log_or_nan(after)
-    middle = np.asarray(b.mean(axis=-1) - a.mean(axis=-1))
+    estimate = np.asarray(b.mean(axis=-1) - a.mean(axis=-1))
     if min(a.shape[-1], b.shape[-1]) < MIN_ROUNDS:
-        return np.exp(middle), np.full_like(middle, np.nan), np.full_like(middle, np.nan)
-    squared = [_squared_standard_error(side) for side in (a, b)]
-    parts = sum(error**2 / (side.shape[-1] - 1) for error, side in zip(squared, (a, b), strict=True))
-    error = squared[0] + squared[1]
-    freedom = np.divide(error**2, parts, out=np.ones_like(error), where=error > 0)
-    half = _nan_if_zero(scipy.special.stdtrit(freedom, _QUANTILE) * np.sqrt(error))
-    return np.exp(middle), np.exp(middle - half), np.exp(middle + half)
+        return np.exp(estimate), np.full_like(estimate, np.nan), np.full_like(estimate, np.nan)
+    squared_errors = [_squared_standard_error(sample) for sample in (a, b)]
+    parts = sum(error**2 / (sample.shape[-1] - 1) for error, sample in zip(squared_errors, (a, b), strict=True))
+    error = squared_errors[0] + squared_errors[1]
+    degrees_of_freedom = np.divide(error**2, parts, out=np.ones_like(error), where=error > 0)
+    half_width = _nan_if_zero(scipy.special.stdtrit(degrees_of_freedom, _QUANTILE) * np.sqrt(error))
+    return np.exp(estimate), np.exp(estimate - half_width), np.exp(estimate + half_width)
 
 
 def widen_interval(limits: Interval, factor: float) -> Interval:
     """Widen a confidence interval by `factor` on the log scale, to allow for rounds that are not independent."""
-    middle, low, high = limits
+    estimate, low, high = limits
     if factor == 1:
         return limits
-    return middle, middle * (low / middle) ** factor, middle * (high / middle) ** factor
+    return estimate, estimate * (low / estimate) ** factor, estimate * (high / estimate) ** factor
 
 
 def bonferroni_factor(intervals: int, values: int) -> float:
     """Return the Bonferroni widening factor for `intervals` simultaneous t intervals, each of sample size `values`."""
-    alone, shared = scipy.special.stdtrit(values - 1, [_QUANTILE, 1 - (1 - _QUANTILE) / intervals])
-    return float(shared / alone)
+    t_single, t_simultaneous = scipy.special.stdtrit(values - 1, [_QUANTILE, 1 - (1 - _QUANTILE) / intervals])
+    return float(t_simultaneous / t_single)
 
 
 def early_stopping_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
@@ -223,7 +225,7 @@ def early_stopping_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interva
 def can_stop_early(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -> npt.NDArray[np.bool_]:
     """Return whether paired rounds may stop: the half-width of their confidence interval is at most `within`.
 
-    The rule uses only the interval's width, never its position, so it does not wait for a gain. But it stops sooner
+    The rule uses only the interval's width, never its position, so it is not biased towards a gain. But it stops sooner
     when rounds happen to agree, which makes the t interval too narrow. Therefore it requires `MIN_ROUNDS_TO_STOP`
     rounds, and the intervals of such a run are widened by `EARLY_STOP_WIDENING`. `python -m benchmarks.stopping`
     measures their coverage.
@@ -231,13 +233,13 @@ def can_stop_early(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -
     _, low, high = early_stopping_ratio(before, after)
     # Check the width both in percentage points, as the summary shows it, and on the log scale.
     # With percentage points alone, a run that shows a loss would stop sooner than one that shows no change.
-    half = np.maximum(high - low, np.log(high / low)) / 2
-    return np.asarray((half <= within) & (np.shape(before)[-1] >= MIN_ROUNDS_TO_STOP))
+    half_width = np.maximum(high - low, np.log(high / low)) / 2
+    return np.asarray((half_width <= within) & (np.shape(before)[-1] >= MIN_ROUNDS_TO_STOP))
 
 
 def _log_or_nan(values: npt.ArrayLike) -> Vector:
-    known = np.asarray(values, dtype=np.float64)
-    return np.log(np.where(known > 0, known, np.nan))
+    sample = np.asarray(values, dtype=np.float64)
+    return np.log(np.where(sample > 0, sample, np.nan))
 
 
 def _mean_or_nan(sample: Vector) -> Vector:
@@ -249,14 +251,14 @@ def _squared_standard_error(sample: Vector) -> Vector:
     return np.asarray(sample.var(axis=-1, ddof=1) / sample.shape[-1])
 
 
-def _t_interval_half_width(sample: Vector, upper: float = _QUANTILE) -> Vector:
+def _t_interval_half_width(sample: Vector, quantile: float = _QUANTILE) -> Vector:
     """Return the half-width of the t interval of the mean along the last axis; NaN below `MIN_ROUNDS` values."""
     n = sample.shape[-1]
     if n < MIN_ROUNDS:
         return np.full(sample.shape[:-1], np.nan)
-    return np.asarray(scipy.special.stdtrit(n - 1, upper) * np.sqrt(_squared_standard_error(sample)))
+    return np.asarray(scipy.special.stdtrit(n - 1, quantile) * np.sqrt(_squared_standard_error(sample)))
 
 
-def _nan_if_zero(half: Vector) -> Vector:
+def _nan_if_zero(half_width: Vector) -> Vector:
     """Replace log-scale half-widths that are effectively zero with NaN, because an estimate is never exact."""
-    return np.where(half > _MIN_HALF_WIDTH, half, np.nan)
+    return np.where(half_width > _MIN_HALF_WIDTH, half_width, np.nan)

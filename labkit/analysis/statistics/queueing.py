@@ -36,9 +36,9 @@ class SteadyState:
     wait_s: float  # the part of latency_s spent waiting for a connection
 
 
-def multi_server_rates(service_s: float, count: int, most: int) -> Vector:
-    """Return the rates of `count` parallel servers with service time `service_s`, for 1 … `most` requests present."""
-    return np.minimum(np.arange(1, most + 1), count) / service_s
+def multi_server_rates(service_s: float, count: int, max_requests: int) -> Vector:
+    """Return the rates of `count` parallel servers with service time `service_s`, for 1 … `max_requests` requests."""
+    return np.minimum(np.arange(1, max_requests + 1), count) / service_s
 
 
 def combine_stations(one: Vector, other: Vector) -> Vector:
@@ -66,8 +66,8 @@ def solve_closed(users: int, think_s: float, rates: Vector) -> SteadyState:
     rate = np.concatenate([[0.0], rates[np.minimum(in_pool[1:], len(rates)) - 1]])
     if think_s:
         # With n requests in the pool, users − n are thinking, so requests arrive at (users − n) / think_s.
-        filling = np.log(users - in_pool[:-1]) - np.log(think_s)
-        probabilities = scipy.special.softmax(np.concatenate([[0.0], np.cumsum(filling - np.log(rate[1:]))]))
+        log_arrival_rates = np.log(users - in_pool[:-1]) - np.log(think_s)
+        probabilities = scipy.special.softmax(np.concatenate([[0.0], np.cumsum(log_arrival_rates - np.log(rate[1:]))]))
     else:
         probabilities = (in_pool == users).astype(np.float64)
     per_s = float(probabilities @ rate)

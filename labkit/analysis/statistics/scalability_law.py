@@ -75,7 +75,7 @@ def throughput_falls(users: Sequence[float], throughput: Sequence[float]) -> boo
     """Return whether throughput at the highest user count is significantly below that at some lower count.
 
     The arguments are as for `fit_usl`. Every user count is compared with the highest, not with the one that happened to
-    perform best, because noise alone always produces a best one.
+    perform best, because noise alone always makes some count look best.
     """
     by_users = {n: [x for at, x in zip(users, throughput, strict=True) if at == n] for n in sorted(set(users))[::-1]}
     table = np.full((max(map(len, by_users.values())), len(by_users)), np.nan)
@@ -119,15 +119,15 @@ def extrapolate_nodes(
     _, lowest, highest = intervals.paired_ratio(few_rates, many_rates)
     if np.isnan(lowest):
         return "a round had no successful response, or all rounds gave the same result: there is no interval"
-    at = np.arange(1, up_to + 1, dtype=np.float64)[:, None]
+    node_counts = np.arange(1, up_to + 1, dtype=np.float64)[:, None]
     # From X(few) and X(many): λ n/X = 1 + σ(n−1) is a line in n.
     u, v = few / np.asarray(few_rates, dtype=np.float64), many / np.asarray(many_rates, dtype=np.float64)
     slope = (v - u) / (many - few)  # σ/λ
     base = u - slope * (few - 1)  # 1/λ
-    per_throughput = base + slope * (at - 1)
+    per_throughput = base + slope * (node_counts - 1)
     if lowest > many / few or (per_throughput <= 0).any():  # σ < 0
         return f"throughput grew superlinearly from {few} to {many} nodes, which the USL cannot explain"
     if highest < 1:  # σ > 1
-        return f"{many} nodes gave less than {few}, which contention alone cannot explain"
-    middle, low, high = intervals.geometric_mean(at / per_throughput)
-    return NodeExtrapolation(at[:, 0], middle, low, high, float(slope.mean() / base.mean()), (few, many))
+        return f"throughput fell from {few} to {many} nodes, which contention alone cannot explain"
+    estimate, low, high = intervals.geometric_mean(node_counts / per_throughput)
+    return NodeExtrapolation(node_counts[:, 0], estimate, low, high, float(slope.mean() / base.mean()), (few, many))

@@ -27,21 +27,21 @@ programs do.
 """
 
 
-def add_cpu_warnings(run: Run, own: Sequence[Caveat]) -> list[Caveat]:
-    """Return the warnings `own`, plus warnings about a CPU quota and about other programs that used the CPU.
+def add_cpu_warnings(run: Run, warnings: Sequence[Caveat]) -> list[Caveat]:
+    """Return `warnings`, extended with warnings about a CPU quota and about other programs that used the CPU.
 
     The warning about other programs comes first if they affected at least half of the measurements.
     """
-    own = [*own, *_warn_about_cpu_quota(run)]
-    if (sharing := summarize_cpu_interference(run)) is None:
-        return own
-    blocks, total, mean = sharing
+    warnings = [*warnings, *_warn_about_cpu_quota(run)]
+    if (interference := summarize_cpu_interference(run)) is None:
+        return warnings
+    blocks, total, mean = interference
     culprit = "Other virtual machines" if (mean.stolen or 0) > (mean.others or 0) else "Other programs"
     when = "" if blocks == total else f" in {blocks} of {total} measurements"
     usage = f"{culprit} used {formatting.format_percent(mean.taken / mean.cores)} of the CPU{when}"
-    doubt = Caveat(phrase=f"{usage}: times and rates may be off", tag="shared CPU")
-    comes_first = 2 * blocks >= total and all(warning.tag != MANUAL_RUN_TAG for warning in own)
-    return [doubt, *own] if comes_first else [*own, doubt]
+    cpu_warning = Caveat(phrase=f"{usage}: times and rates may be off", tag="shared CPU")
+    comes_first = 2 * blocks >= total and all(warning.tag != MANUAL_RUN_TAG for warning in warnings)
+    return [cpu_warning, *warnings] if comes_first else [*warnings, cpu_warning]
 
 
 def _warn_about_cpu_quota(run: Run) -> list[Caveat]:
@@ -63,8 +63,8 @@ def warn_about_noisy_machine(run: Run) -> list[Caveat]:
     """Warn if the machine's speed varied between rounds."""
     if (speed := slowest_relative_speed(run)) >= MIN_STEADY_SPEED:
         return []
-    times = formatting.format_number(1 / speed, 2)
-    return [Caveat(phrase=f"The machine's speed changed by a factor of {times} between rounds", tag="noisy")]
+    factor = formatting.format_number(1 / speed, 2)
+    return [Caveat(phrase=f"The machine's speed changed by a factor of {factor} between rounds", tag="noisy")]
 
 
 def warn_about_too_few_rounds(rounds: int) -> Caveat:
@@ -78,7 +78,7 @@ def warn_about_confounded_arms(run: Run) -> list[Caveat]:
     """Warn about the first comparison whose arms differ in more than one factor."""
     return [
         Caveat(
-            phrase=f"The arms differ in {' and in '.join(what.thing for what in pair.differs)}: the cause is unknown",
+            phrase=f"The arms differ in {' and in '.join(diff.thing for diff in pair.differs)}: the cause is unknown",
             tag=f"{len(pair.differs)} things differ",
         )
         for pair in compare.comparisons(run)

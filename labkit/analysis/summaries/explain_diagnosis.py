@@ -79,23 +79,23 @@ class Explanation(Chart):
     @property
     def is_ratio_known(self) -> bool:
         """Whether the confidence interval shows that the times differ, or that they are about equal."""
-        return _do_times_differ(self.low, self.high) or _are_times_similar(self.low, self.high)
+        return _are_times_different(self.low, self.high) or _are_times_similar(self.low, self.high)
 
     def bars(self) -> BarChart:
         """Return a bar chart of the time on each server, labelled with its scan types and page count."""
-        sides: list[tuple[StatementTimings, str, Tone]] = [
+        servers: list[tuple[StatementTimings, str, Tone]] = [
             (self.measured.primary, "primary", "blue"),
             (self.measured.replica, "replica", "red"),
         ]
         bars = []
-        for side, role, tone in sides:
-            took_ms, small = (
-                _estimate_typical_ms(side.took_ms),
-                f"{list_scan_types(side)}, {format_quantity(side.hit + side.read, 'page')}",
+        for timings, role, tone in servers:
+            took_ms = _estimate_typical_ms(timings.took_ms)
+            details = f"{list_scan_types(timings)}, {format_quantity(timings.hit + timings.read, 'page')}"
+            bars.append(
+                Bar(f"{timings.node}, {role}", took_ms, formatting.format_duration(took_ms), details, tone=tone)
             )
-            bars.append(Bar(f"{side.node}, {role}", took_ms, formatting.format_duration(took_ms), small, tone=tone))
-        turns = format_quantity(len(self.measured.primary.took_ms), "turn")
-        return BarChart(f"Execution time of {self.measured.statement}", bars, f"the fastest of {turns}")
+        executions = format_quantity(len(self.measured.primary.took_ms), "turn")
+        return BarChart(f"Execution time of {self.measured.statement}", bars, f"the fastest of {executions}")
 
     def html(self) -> Markup:
         return tag("div", self.bars().html(), tag("p", tag("b", self.says), " ", self.because))
@@ -109,23 +109,25 @@ def diagnose_replica_slowdown(measured: StatementExplained) -> Explanation:
     primary, replica = measured.primary, measured.replica
     ratio, low, high = _estimate_time_ratio(primary.took_ms, replica.took_ms)
     times = f"{formatting.format_number(ratio, 3)} times as long"
-    says = (
+    conclusion = (
         f"The replica takes {times} ({formatting.format_number(low, 3, math.floor)} "
         f"to {formatting.format_number(high, 3, math.ceil)})."
     )
     evidence: _Evidence = {}
     if replica.cancelled:
-        tries = format_quantity(replica.cancelled + len(replica.took_ms), "execution")
-        evidence["replay conflicts"] = f"Replay conflicts cancelled {replica.cancelled:,} of {tries} on {replica.node}."
-    if math.isnan(low):
-        says = "The timing comparison is inconclusive." if evidence else "Inconclusive."
-        evidence["cannot tell"] = (
-            f"Time allowed only {format_quantity(len(primary.took_ms), 'turn')}; a confidence interval needs six."
+        executions = format_quantity(replica.cancelled + len(replica.took_ms), "execution")
+        evidence["replay conflicts"] = (
+            f"Replay conflicts cancelled {replica.cancelled:,} of {executions} on {replica.node}."
         )
-    elif _do_times_differ(low, high):
+    if math.isnan(low):
+        conclusion = "The timing comparison is inconclusive." if evidence else "Inconclusive."
+        evidence["cannot tell"] = (
+            f"There was time for only {format_quantity(len(primary.took_ms), 'turn')}; a confidence interval needs six."
+        )
+    elif _are_times_different(low, high):
         evidence |= _find_causes(primary, replica, low)
     elif _are_times_similar(low, high):
-        says = f"Both take about as long: the replica takes {ratio:.2f} times as long."
+        conclusion = f"Both take about as long: the replica takes {ratio:.2f} times as long."
         evidence["no difference"] = (
             ""
             if primary.plan == replica.plan
@@ -133,16 +135,18 @@ def diagnose_replica_slowdown(measured: StatementExplained) -> Explanation:
         )
     else:
         evidence["cannot tell"] = "The times vary too much to name a cause."
-    if held_up := "" if "less CPU" in evidence else _describe_cpu_throttling(primary, replica):
-        says, evidence["less CPU"] = f"At best: {says[0].lower()}{says[1:]}", held_up
-    cause, *also = [name for name in evidence if name not in NON_CAUSES] or list(evidence)
-    because = " ".join(filter(None, [*evidence.values(), _describe_cold_start(primary, replica)]))
-    return Explanation(measured, ratio, low, high, cause, says, because, tuple(also), bool(held_up))
+    if throttling := "" if "less CPU" in evidence else _describe_cpu_throttling(primary, replica):
+        conclusion, evidence["less CPU"] = f"At best: {conclusion[0].lower()}{conclusion[1:]}", throttling
+    cause, *other_causes = [name for name in evidence if name not in NON_CAUSES] or list(evidence)
+    explanation = " ".join(filter(None, [*evidence.values(), _describe_cold_start(primary, replica)]))
+    return Explanation(
+        measured, ratio, low, high, cause, conclusion, explanation, tuple(other_causes), bool(throttling)
+    )
 
 
-def list_scan_types(side: StatementTimings) -> str:
+def list_scan_types(timings: StatementTimings) -> str:
     """List the scan types in the plan, such as `Seq Scan`."""
-    kinds = [line.strip().partition(" Scan")[0] + " Scan" for line in side.plan if " Scan" in line]
+    kinds = [line.strip().partition(" Scan")[0] + " Scan" for line in timings.plan if " Scan" in line]
     return " + ".join(dict.fromkeys(kinds)) or "no scan"
 
 
@@ -168,13 +172,13 @@ def _estimate_time_ratio(
     after: tuple[float, ...],
     per_batch: Callable[[tuple[float, ...]], list[float]] = _find_fastest_per_batch,
 ) -> tuple[float, float, float]:
-    middle, low, high = map(float, intervals.paired_ratio(per_batch(before), per_batch(after)))
+    ratio, low, high = map(float, intervals.paired_ratio(per_batch(before), per_batch(after)))
     if len(before) < _BATCHES:
-        return middle, math.nan, math.nan
-    return (middle, middle, middle) if math.isnan(low) else (middle, low, high)  # low is NaN if all ratios are equal.
+        return ratio, math.nan, math.nan
+    return (ratio, ratio, ratio) if math.isnan(low) else (ratio, low, high)  # low is NaN if all ratios are equal.
 
 
-def _do_times_differ(low: float, high: float) -> bool:
+def _are_times_different(low: float, high: float) -> bool:
     return low > _DIFFERENT_FACTOR or high < 1 / _DIFFERENT_FACTOR
 
 
@@ -186,10 +190,12 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
     slow, fast = (replica, primary) if low > 1 else (primary, replica)
     if primary.plan != replica.plan:
         return {"another plan": f"The plans differ: {_describe_plan_difference(primary, replica)}."}
-    pages, others = (side.hit + side.read + side.temporary for side in (slow, fast))
-    if abs(pages - others) > _PAGE_TOLERANCE * max(pages, others):
-        differ = f"{slow.node} handles {format_quantity(pages, 'page')} and {fast.node} {others:,}"
-        return {"cannot tell": f"Cause unknown: the plan is the same, but {differ}. Compare their data and work_mem."}
+    pages, fast_pages = (timings.hit + timings.read + timings.temporary for timings in (slow, fast))
+    if abs(pages - fast_pages) > _PAGE_TOLERANCE * max(pages, fast_pages):
+        page_counts = f"{slow.node} handles {format_quantity(pages, 'page')} and {fast.node} {fast_pages:,}"
+        return {
+            "cannot tell": f"Cause unknown: the plan is the same, but {page_counts}. Compare their data and work_mem."
+        }
     evidence: _Evidence = {}
     if slow.read - fast.read > _PAGE_TOLERANCE * pages:
         fetches = f"{slow.node} fetches {slow.read:,} of its {pages:,} pages from outside shared_buffers"
@@ -205,11 +211,13 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
     if "colder cache" in evidence:
         return evidence
     # Estimate the slowdown that remains after normalising for CPU speed.
-    rest, rest_low, _ = _estimate_time_ratio(_normalise_by_control_time(fast), _normalise_by_control_time(slow), list)
+    remaining_ratio, remaining_low, _ = _estimate_time_ratio(
+        _normalise_by_control_time(fast), _normalise_by_control_time(slow), list
+    )
     same = "the plan and the pages are the same"
-    if not rest_low > (_DIFFERENT_FACTOR if evidence else 1):
+    if not remaining_low > (_DIFFERENT_FACTOR if evidence else 1):
         return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. It may get less CPU."}
-    extra_ms = _estimate_typical_ms(slow.took_ms) * (1 - 1 / rest)
+    extra_ms = _estimate_typical_ms(slow.took_ms) * (1 - 1 / remaining_ratio)
     # Checking a row's visibility is cheaper than generating and counting a row, as the control statement does.
     # So a larger extra cost per row must have another cause.
     if slow is primary or extra_ms > primary.all_visible_rows * _estimate_typical_ms(replica.control_ms) / CONTROL_ROWS:
@@ -229,12 +237,12 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
     return evidence | {"visibility check": f"{lead_in} {_VISIBILITY_NOTE} {cost}"}
 
 
-def _normalise_by_control_time(side: StatementTimings) -> tuple[float, ...]:
+def _normalise_by_control_time(timings: StatementTimings) -> tuple[float, ...]:
     """Divide each batch's fastest time by that of the control statement, which reads no table."""
     return tuple(
         took / control
         for took, control in zip(
-            _find_fastest_per_batch(side.took_ms), _find_fastest_per_batch(side.control_ms), strict=True
+            _find_fastest_per_batch(timings.took_ms), _find_fastest_per_batch(timings.control_ms), strict=True
         )
     )
 
@@ -244,13 +252,13 @@ def _describe_cpu_throttling(primary: StatementTimings, replica: StatementTiming
 
     CPU throttling or contention slows only some executions, so compare means, not minimums.
     """
-    took, took_low, _ = _estimate_time_ratio(primary.took_ms, replica.took_ms, _average_per_batch)
-    cpu, cpu_low, _ = _estimate_time_ratio(primary.control_ms, replica.control_ms, _average_per_batch)
-    if not (took_low > _SIMILAR_FACTOR and cpu_low > _SIMILAR_FACTOR):
+    time_ratio, time_low, _ = _estimate_time_ratio(primary.took_ms, replica.took_ms, _average_per_batch)
+    cpu_ratio, cpu_low, _ = _estimate_time_ratio(primary.control_ms, replica.control_ms, _average_per_batch)
+    if not (time_low > _SIMILAR_FACTOR and cpu_low > _SIMILAR_FACTOR):
         return ""
     times = (
-        f"{formatting.format_number(took, 3)} times as long there, and one that reads "
-        f"no table {formatting.format_number(cpu, 3)} times"
+        f"{formatting.format_number(time_ratio, 3)} times as long there, and one that reads "
+        f"no table {formatting.format_number(cpu_ratio, 3)} times"
     )
     return f"{replica.node} gets less CPU: on average the statement takes {times}."
 
@@ -263,8 +271,10 @@ def _describe_plan_difference(primary: StatementTimings, replica: StatementTimin
 
 
 def _describe_cold_start(primary: StatementTimings, replica: StatementTimings) -> str:
-    """Describe a colder cache on the replica, if any. Only the first execution shows it: later ones find it warm."""
-    more = replica.first_read - replica.read - (primary.first_read - primary.read)
-    if more <= max(_PAGE_TOLERANCE * (replica.hit + replica.read), 10):
+    """Describe a colder cache on the replica, if any. Use the first execution, because it warms the cache."""
+    extra_pages = replica.first_read - replica.read - (primary.first_read - primary.read)
+    if extra_pages <= max(_PAGE_TOLERANCE * (replica.hit + replica.read), 10):
         return ""
-    return f"On its first run, the replica also had to fetch {format_quantity(more, 'page')} more than the primary."
+    return (
+        f"On its first run, the replica also had to fetch {format_quantity(extra_pages, 'page')} more than the primary."
+    )

@@ -60,10 +60,10 @@ def format_abs_percent(share: float, rounding: Rounding = round) -> str:
     return format_number(size, 1 if size < 10 else 2 if size < 100 else 3, rounding)
 
 
-def format_min_to_max(values: Iterable[float], words: Callable[[float], str] = format_number) -> str:
+def format_min_to_max(values: Iterable[float], format_value: Callable[[float], str] = format_number) -> str:
     """Format the minimum and maximum, `0.79 to 1.1`, or one number if both round to the same text."""
     ordered = sorted(values)
-    return " to ".join(dict.fromkeys(words(end) for end in (ordered[0], ordered[-1])))
+    return " to ".join(dict.fromkeys(format_value(end) for end in (ordered[0], ordered[-1])))
 
 
 def format_two_significant_digits(value: float) -> str:

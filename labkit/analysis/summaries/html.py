@@ -87,9 +87,9 @@ def add_no_break_spaces(sentence: str) -> str:
 
 
 def _render_follow_up_card(follow_up: FollowUp, anchor: Callable[[str], str]) -> Markup:
-    place = anchor(follow_up.section) if follow_up.section else ""
-    more = tag("a", "More", href=f"#{place}", title=follow_up.section) if place else ""
+    section_id = anchor(follow_up.section) if follow_up.section else ""
+    link = tag("a", "More", href=f"#{section_id}", title=follow_up.section) if section_id else ""
     command = tag("code", follow_up.command) if follow_up.command else ""
     return tag(
-        "section", tag("b", follow_up.question), tag("p", render_inline_code(follow_up.answer), " ", command, " ", more)
+        "section", tag("b", follow_up.question), tag("p", render_inline_code(follow_up.answer), " ", command, " ", link)
     )

@@ -7,18 +7,18 @@ import textwrap
 TERMINAL_WIDTH = 100
 
 
-def wrap_lines(words: str, width: int, indent: str = "") -> list[str]:
+def wrap_lines(text: str, width: int, indent: str = "") -> list[str]:
     """Wrap text into lines without breaking a percentage, a confidence interval or a hyphenated name."""
     lines = textwrap.wrap(
-        words.replace(" %", "\0%").replace(" … ", "\0…\0"), width, subsequent_indent=indent, break_on_hyphens=False
+        text.replace(" %", "\0%").replace(" … ", "\0…\0"), width, subsequent_indent=indent, break_on_hyphens=False
     )
     return [line.replace("\0", " ") for line in lines]
 
 
-def truncate(words: str, width: int) -> str:
+def truncate(text: str, width: int) -> str:
     """Truncate text to one line of at most `width` characters, at a word boundary: a partial number would mislead."""
-    line = " ".join(words.split())
+    line = " ".join(text.split())
     if len(line) <= width:
         return line
-    before = line[:width].rpartition(" ")[0].rstrip(" ,;:(…")
-    return f"{before if len(before) >= width // 2 else line[: width - 1]}…"
+    prefix = line[:width].rpartition(" ")[0].rstrip(" ,;:(…")
+    return f"{prefix if len(prefix) >= width // 2 else line[: width - 1]}…"

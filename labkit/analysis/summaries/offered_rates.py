@@ -32,20 +32,20 @@ def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedB
     By Little's law, the throughput of closed-loop clients can rise only by the factor by which mean latency falls. A
     larger change must come from a fixed rate, a different traffic share or more clients.
 
-    Very small changes are returned too. A round lasts until its last request ends, so a change in tail latency alone
-    shifts the computed rate slightly.
+    Very small changes are also attributed to the load. A round lasts until its last request ends, so a change in tail
+    latency alone shifts the computed rate slightly.
     """
-    rates, means, tails = ([r for r in rows if r.measure == name] for name in ("requests/s", "mean, ms", "p99, ms"))
+    rates, means, p99_rows = ([r for r in rows if r.measure == name] for name in ("requests/s", "mean, ms", "p99, ms"))
     # Take the bounds over all workloads, because a slow workload delays the others if they share clients.
     min_ratio = min([1.0, *(1 / (1 + row.high) for row in means if row.high is not None)])
     max_ratio = max([1.0, *(1 / (1 + row.low) for row in means if row.low is not None and row.low > -1)])
     unexplained = [row for row in rates if 1 + (row.low or 0) > max_ratio or 1 + (row.high or 0) < min_ratio]
     shortest_ms = min(1000 * block.measured_s * (batch_means.SEGMENTS if block.cut else 1) for block in blocks)
     edge_effect = min(
-        _LARGE_CHANGE, max([0.0, *(ms or 0 for row in tails for ms in (row.before, row.value))]) / shortest_ms
+        _LARGE_CHANGE, max([0.0, *(ms or 0 for row in p99_rows for ms in (row.before, row.value))]) / shortest_ms
     )
-    slight = [row for row in rates if row.shows != "nothing" and abs(row.change or 0) < edge_effect]
+    small_changes = [row for row in rates if row.shows != "nothing" and abs(row.change or 0) < edge_effect]
     return OfferedLoadRows(
-        tuple(rates if all(block.paced for block in blocks) else unexplained + slight),
+        tuple(rates if all(block.paced for block in blocks) else unexplained + small_changes),
         tuple(row for row in unexplained if abs(row.change or 0) > _LARGE_CHANGE),
     )

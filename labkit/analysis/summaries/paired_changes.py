@@ -40,20 +40,20 @@ def build_paired_row(
     widened_by: float = 1.0,
 ) -> KeyFigure:
     """Build a summary row from paired rounds. It shows geometric means, whose ratio equals the reported change."""
-    sides = [np.asarray(side, dtype=np.float64) for side in (before, after)]
-    limits = intervals.widen_interval(intervals.paired_ratio(*sides), widened_by)
-    middle, low, high = (formatting.finite_or_none(float(limit) - 1) for limit in limits)
-    both = (sides[0] > 0) & (sides[1] > 0)
+    samples = [np.asarray(values, dtype=np.float64) for values in (before, after)]
+    limits = intervals.widen_interval(intervals.paired_ratio(*samples), widened_by)
+    change, low, high = (formatting.finite_or_none(float(limit) - 1) for limit in limits)
+    is_positive = (samples[0] > 0) & (samples[1] > 0)
     return KeyFigure(
         label=label,
         measure=measure,
-        before=geometric_mean(sides[0]),
-        value=geometric_mean(sides[1]),
-        change=None if low is None else middle,
+        before=geometric_mean(samples[0]),
+        value=geometric_mean(samples[1]),
+        change=None if low is None else change,
         low=low,
         high=high,
         better=better,
-        rounds=tuple(round(float(ratio) - 1, 4) for ratio in sides[1][both] / sides[0][both]),
+        rounds=tuple(round(float(ratio) - 1, 4) for ratio in samples[1][is_positive] / samples[0][is_positive]),
     )
 
 
@@ -97,7 +97,7 @@ def build_arm_comparison_rows(run: Run, arm: str, against: str, metric: str) -> 
 def format_rate(row: KeyFigure) -> str:
     """Format the row's throughput, such as `13,300/s`.
 
-    Return "" if the change was measured with interleaved arms, because the rate may then contradict the change.
+    Return "" for interleaved arms: their change is measured separately from the rate, so the two may disagree.
     """
     return "" if row.interleaved else f"{formatting.format_number(row.value)}/s"
 
@@ -115,8 +115,8 @@ def pair_values_by_round(
     `blocks` holds the rows of `frames.rounds` for one workload.
     """
     before, after = (blocks[blocks["arm"] == name].groupby("round")[metric].first() for name in (against, arm))
-    both = before.index.intersection(after.index)
-    return before[both], after[both]
+    common_rounds = before.index.intersection(after.index)
+    return before[common_rounds], after[common_rounds]
 
 
 @dataclass(frozen=True)
@@ -129,8 +129,8 @@ class GainVerdict:
     short: str
 
 
-def assess_gain(rows: Sequence[KeyFigure], what: str = "reads", where: str = "on this machine") -> GainVerdict:
-    """Decide whether the rows show an improvement. `what` names the measure in prose: `reads`, `p99 latency`."""
+def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: str = "on this machine") -> GainVerdict:
+    """Decide whether the rows show an improvement. `measure_name` appears in the text: `reads`, `p99 latency`."""
     with_interval = [row for row in rows if row.low is not None and row.high is not None]
     if not rows or len(with_interval) < len(rows):
         n = min((len(row.rounds) for row in rows if row not in with_interval), default=0)
@@ -139,29 +139,27 @@ def assess_gain(rows: Sequence[KeyFigure], what: str = "reads", where: str = "on
     min_gain = min(_get_gain_bounds(row)[0] for row in rows)
     max_gain = max(_get_gain_bounds(row)[1] for row in rows)
     if len(better) == len(rows):
-        summary = _describe_change(rows, what)
+        summary = _describe_change(rows, measure_name)
         return GainVerdict(
             "gain", f"Yes: {summary}.", f"The gain is at least {_format_effect_size(min_gain, math.floor)}.", summary
         )
     if len(worse) == len(rows):
-        summary = _describe_change(rows, what)
+        summary = _describe_change(rows, measure_name)
         return GainVerdict(
             "loss", f"No: {summary}.", f"The loss is at least {_format_effect_size(max_gain, math.floor)}.", summary
         )
     unchanged = [row for row in rows if row.shows == "nothing"]
     if better:
-        summary = f"{_describe_change(better, what)} for {_format_workload_names(better)}"
+        summary = f"{_describe_change(better, measure_name)} for {_format_workload_names(better)}"
         other = (
-            f"{_format_workload_names(worse)}: {_describe_change(worse, what)}"
+            f"{_format_workload_names(worse)}: {_describe_change(worse, measure_name)}"
             if worse
             else f"{_format_workload_names(unchanged)}: no significant difference"
         )
         return GainVerdict("some gain", f"In part: {summary}.", f"For {other}.", summary)
     if worse:
-        summary, rest = (
-            f"{_describe_change(worse, what)} for {_format_workload_names(worse)}",
-            assess_gain(unchanged).short,
-        )
+        summary = f"{_describe_change(worse, measure_name)} for {_format_workload_names(worse)}"
+        rest = assess_gain(unchanged).short
         return GainVerdict("some loss", f"{summary}.", f"For {_format_workload_names(unchanged)}: {rest}.", summary)
     return GainVerdict(
         "nothing" if max_gain >= INCONCLUSIVE_GAIN else "no gain", *describe_no_effect("gain", rows, max_gain, where)
@@ -169,20 +167,20 @@ def assess_gain(rows: Sequence[KeyFigure], what: str = "reads", where: str = "on
 
 
 def describe_no_effect(
-    what: str, rows: Sequence[KeyFigure], most: float, where: str, of: str = ""
+    effect: str, rows: Sequence[KeyFigure], max_effect: float, where: str, of: str = ""
 ) -> tuple[str, str, str]:
     """Return an Answer's headline, detail and short form for rows without a significant effect.
 
-    `what` names the effect, such as "gain". `most` is the largest effect that any of the confidence intervals allows.
+    `effect` is a noun such as "gain". `max_effect` is the largest effect within any of the confidence intervals.
     """
     limits = formatting.format_change_interval(
         min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows)
     )
-    if most >= INCONCLUSIVE_GAIN:
+    if max_effect >= INCONCLUSIVE_GAIN:
         between = limits.replace("…", "and")
         return "Inconclusive.", f"The change{of} is between {between} %.", f"inconclusive ({limits} %)"
-    upper_bound = f"Any {what} {where} is under {_format_effect_size(max(most, 0.001), math.ceil)}."
-    return f"No significant {what}.", upper_bound, f"no significant {what} ({limits} %)"
+    upper_bound = f"Any {effect} {where} is under {_format_effect_size(max(max_effect, 0.001), math.ceil)}."
+    return f"No significant {effect}.", upper_bound, f"no significant {effect} ({limits} %)"
 
 
 def list_changes(rows: Sequence[KeyFigure]) -> str:
@@ -225,11 +223,11 @@ def _format_effect_size(share: float, rounding: formatting.Rounding) -> str:
     return f"{formatting.format_abs_percent(share, rounding)} %"
 
 
-def _describe_change(rows: Sequence[KeyFigure], what: str) -> str:
+def _describe_change(rows: Sequence[KeyFigure], measure_name: str) -> str:
     """Describe rows that changed in one direction: `12 % more reads`, `3 to 7 % lower p99 latency`."""
     sizes = formatting.format_min_to_max((abs(row.change or 0.0) for row in rows), formatting.format_abs_percent)
     up, down = ("more", "fewer") if rows[0].better == "more" else ("higher", "lower")
-    return f"{sizes} % {up if (rows[0].change or 0) > 0 else down} {what}"
+    return f"{sizes} % {up if (rows[0].change or 0) > 0 else down} {measure_name}"
 
 
 def _format_workload_names(rows: Sequence[KeyFigure]) -> str:

@@ -25,10 +25,10 @@ Column = tuple[list[str], str]
 
 def list_all_sentences(answer: Answer) -> Sentences:
     """Return all sentences of an Answer: validity problems, heading, warnings, follow-up questions and notes."""
-    doubts = [f"{doubt.phrase}." for doubt in answer.doubts]
+    warnings = [f"{warning.phrase}." for warning in answer.doubts]
     follow_ups = [f"{item.question} {item.answer}" for item in answer.next]
     return Sentences(
-        [*describe_validity_problems(answer.problems), answer.heading, *doubts, *follow_ups, *answer.notes]
+        [*describe_validity_problems(answer.problems), answer.heading, *warnings, *follow_ups, *answer.notes]
     )
 
 
@@ -42,28 +42,28 @@ def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, 
     head = [question if answer.setup and len(question) <= width else truncate(answer.question, width)]
     head += _format_validity_problems(answer.problems, width)
     head += map(bold, _wrap_heading(answer, width))
-    doubt = wrap_lines(f"! {answer.doubt}.", width, "  ") if answer.doubt else []
+    warning = wrap_lines(f"! {answer.doubt}.", width, "  ") if answer.doubt else []
     rows = render_table(answer.rows, answer.sides, width)
     follow_up = [line for item in answer.next[:1] for line in wrap_lines(f"{item.question} {item.answer}", width)]
     rows_and_note = rows + [
         line for note in formatting.explain_machine_drift(answer.rows) for line in wrap_lines(note, width)
     ]
     layouts = (
-        [head, rows_and_note, doubt + follow_up],
-        [head, rows_and_note, doubt],
-        [head + rows_and_note, doubt],
-        [head + rows_and_note + doubt],
+        [head, rows_and_note, warning + follow_up],
+        [head, rows_and_note, warning],
+        [head + rows_and_note, warning],
+        [head + rows_and_note + warning],
     )
-    for parts in (*layouts, [head + rows + doubt]):
+    for parts in (*layouts, [head + rows + warning]):
         if (rendered := _join_paragraphs(parts)).count("\n") < most:
             return rendered
     header_lines = len(rows) - len(answer.rows)
-    kept = max(0, most - len(head) - len(doubt) - header_lines - 1)
+    kept = max(0, most - len(head) - len(warning) - header_lines - 1)
     rows = render_table(answer.rows[:kept], answer.sides, width)
     left_out = (
-        [f"… and {format_quantity(len(answer.rows) - kept, 'more row')}"] if most > len(head) + len(doubt) else []
+        [f"… and {format_quantity(len(answer.rows) - kept, 'more row')}"] if most > len(head) + len(warning) else []
     )
-    return "\n".join([*head, *rows, *(left_out if answer.rows else ()), *doubt])
+    return "\n".join([*head, *rows, *(left_out if answer.rows else ()), *warning])
 
 
 def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style = str) -> str:
@@ -71,7 +71,7 @@ def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style
     head = wrap_lines(f"{answer.question}  ({answer.setup})" if answer.setup else answer.question, width)
     head += [line for item in describe_validity_problems(answer.problems) for line in wrap_lines(item, width, "  ")]
     head += map(bold, _wrap_heading(answer, width))
-    doubts = [line for doubt in answer.doubts for line in wrap_lines(f"! {doubt.phrase}.", width, "  ")]
+    warnings = [line for warning in answer.doubts for line in wrap_lines(f"! {warning.phrase}.", width, "  ")]
     follow_ups = [line for item in answer.next for line in _format_follow_up(item, width)]
     notes = [
         line
@@ -79,7 +79,7 @@ def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style
         for line in wrap_lines(f"- {note}", width, "  ")
     ]
     return _join_paragraphs(
-        [head, render_table(answer.rows, answer.sides, width, whole=True), doubts, follow_ups, notes]
+        [head, render_table(answer.rows, answer.sides, width, keep_full_cells=True), warnings, follow_ups, notes]
     )
 
 
@@ -113,12 +113,12 @@ def _join_paragraphs(parts: Sequence[Sequence[str]]) -> str:
 
 
 def render_table(
-    rows: Sequence[KeyFigure], sides: tuple[str, str], width: int = TERMINAL_WIDTH, *, whole: bool = False
+    rows: Sequence[KeyFigure], sides: tuple[str, str], width: int = TERMINAL_WIDTH, *, keep_full_cells: bool = False
 ) -> list[str]:
     """Format rows as aligned columns, omitting empty columns.
 
     The confidence intervals are also drawn if the width allows. If the table is still too wide, its cells are
-    truncated, unless `whole` is true.
+    truncated, unless `keep_full_cells` is true.
     """
     label, measure, remark = (["", *(getattr(row, name) for row in rows)] for name in ("label", "measure", "remark"))
     # Add a header to the label column only if that does not widen it.
@@ -149,10 +149,10 @@ def render_table(
             <= width
         ):
             return drawn
-    for cells in () if whole else (remark, before, value, label, measure):
+    for cells in () if keep_full_cells else (remark, before, value, label, measure):
         if (excess := _max_line_width(_align_columns(columns)) - width) > 0:
-            left = max(_MIN_CELL_WIDTH, _max_line_width(cells) - excess)
-            cells[:] = [truncate(cell, left) for cell in cells]
+            cell_width = max(_MIN_CELL_WIDTH, _max_line_width(cells) - excess)
+            cells[:] = [truncate(cell, cell_width) for cell in cells]
     return _align_columns(columns)
 
 
@@ -174,9 +174,9 @@ def _draw_intervals(rows: Sequence[KeyFigure], length: int) -> list[str]:
         for row in rows
     ]
     ends = list(itertools.chain.from_iterable(filter(None, spans)))
-    less, more, margin = -min([-0.01, *ends]), max([0.01, *ends]), _SCALE_HEADER.index("│")
-    zero = min(max(round((length - 1) * less / (less + more)), margin), length - 1 - margin)
-    step = max(less / zero, more / (length - 1 - zero))
+    max_decrease, max_increase, margin = -min([-0.01, *ends]), max([0.01, *ends]), _SCALE_HEADER.index("│")
+    zero = min(max(round((length - 1) * max_decrease / (max_decrease + max_increase)), margin), length - 1 - margin)
+    step = max(max_decrease / zero, max_increase / (length - 1 - zero))
     return [
         " " * (zero - margin) + _SCALE_HEADER,
         *(_draw_interval(span, zero, step, length) if span else "" for span in spans),
@@ -184,16 +184,16 @@ def _draw_intervals(rows: Sequence[KeyFigure], length: int) -> list[str]:
 
 
 def _draw_interval(span: tuple[float, float, float], zero: int, step: float, length: int) -> str:
-    places = [zero + round(share / step) for share in span]
+    positions = [zero + round(share / step) for share in span]
     # An interval that excludes zero must not touch the zero line.
     if span[0] > 0:
-        places = [max(place, zero + 1) for place in places]
+        positions = [max(position, zero + 1) for position in positions]
     if span[2] < 0:
-        places = [min(place, zero - 1) for place in places]
-    low, middle, high = places
+        positions = [min(position, zero - 1) for position in positions]
+    low, middle, high = positions
     if span[0] < 0 < span[2]:  # an interval that includes zero must cross the line
         low, high = min(low, zero - 1), max(high, zero + 1)
-    cells = ["─" if low <= place <= high else " " for place in range(length)]
+    cells = ["─" if low <= position <= high else " " for position in range(length)]
     cells[zero] = "┼" if low <= zero <= high else "│"
     cells[middle] = "●"
     return "".join(cells).rstrip()

@@ -27,21 +27,21 @@ _BOTTLENECK_EVIDENCE = {
     "offered": "All load was served.",
     "pool": "More connections raised throughput.",
     "users": "Halving users raised throughput.",
-    "client": "Adding a generator raised throughput.",
-    "servers": "A higher limit raised throughput.",
+    "client": "Adding a load generator raised throughput.",
+    "servers": "A higher CPU limit raised throughput.",
     "host": "The CPU was saturated, and no other intervention helped.",
 }
 
 
-def inconclusive_on_failure(answer: Callable[[Run], Answer]) -> Callable[[Run], Answer]:
+def inconclusive_on_failure(summarize: Callable[[Run], Answer]) -> Callable[[Run], Answer]:
     """Decorate an experiment's `summarize_run`: the summary is inconclusive if a node was down or requests failed.
 
     Failed requests have no latency and cost the servers nothing, so they can make an arm look better or worse.
     """
 
-    @functools.wraps(answer)
-    def answer_unless_failed(run: Run) -> Answer:
-        result = answer(run)
+    @functools.wraps(summarize)
+    def summarize_unless_failed(run: Run) -> Answer:
+        result = summarize(run)
         rows = tuple(row.changed(change=None, low=None, high=None) for row in result.rows)
         no_verdict = result.changed(says="Inconclusive.", rows=rows, next=(), notes=())
         for _, arm, blocks in group_blocks_by_workload_and_arm(run):
@@ -51,13 +51,13 @@ def inconclusive_on_failure(answer: Callable[[Run], Answer]) -> Callable[[Run], 
                 not sent and offered_load.has_too_many_errors([block.facts for block in blocks])
             ):
                 how_many = f"{failed:,} of {sent:,} requests" if sent else "Requests"
-                adds = f"{how_many} to {arm_with_article(arm)} failed."
-                return no_verdict.changed(adds=adds, short="requests failed")
+                detail = f"{how_many} to {arm_with_article(arm)} failed."
+                return no_verdict.changed(adds=detail, short="requests failed")
         if node_outages.find_outages(run):
             return no_verdict.changed(says="The result is inconclusive.", adds="", short="inconclusive")
         return result
 
-    return answer_unless_failed
+    return summarize_unless_failed
 
 
 def describe_load(run: Run) -> str:
@@ -78,7 +78,7 @@ def build_margin_of_error_question(rows: Sequence[KeyFigure], section: str) -> F
     margin = f"The change is known to about ± {formatting.format_abs_percent(max(widths))} %." if widths else ""
     text = (
         f"{format_quantity(n, 'round')} per arm, interleaved. "
-        f"{margin or f'A confidence interval needs {MIN_ROUNDS} that differ.'}"
+        f"{margin or f'A confidence interval needs {MIN_ROUNDS} with different results.'}"
     )
     if any(row.interleaved for row in rows):
         text = f"The arms alternated in short turns, so the machine's drift cancels out. {margin}".strip()
@@ -113,7 +113,7 @@ def explain_skipped_interleaving(run: Run) -> list[str]:
 def build_bottleneck_question(run: Run, arm: str, question: str, section: str = "What was the bottleneck?") -> FollowUp:
     """Build the follow-up question about an arm's bottleneck.
 
-    A bottleneck is stated only if changing one factor has confirmed it. Otherwise saturated CPU is named as probable.
+    A bottleneck is stated only if an intervention has confirmed it. Otherwise a saturated CPU is only suggested.
     """
     table = bottleneck(run)
     limits = dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
@@ -126,13 +126,11 @@ def build_bottleneck_question(run: Run, arm: str, question: str, section: str = 
         text = f"The bottleneck was {LIMIT_DESCRIPTIONS[kind := kinds.pop()]}. {_BOTTLENECK_EVIDENCE[kind]}"
     else:
         blocks = [block for block in list_result_blocks(run) if block.arm == arm]
-        account, is_healthy = (
-            pooled_cpu_usage(run, blocks),
-            not (node_outages.find_outages(run) or offered_load.has_too_many_errors(blocks)),
-        )
+        usage = pooled_cpu_usage(run, blocks)
+        is_healthy = not (node_outages.find_outages(run) or offered_load.has_too_many_errors(blocks))
         text = "This run does not identify the bottleneck."
-        if is_healthy and account is not None and account.servers and account.is_saturated:
-            text = f"Probably CPU: the machine's {format_quantity(account.cores, 'core was', 'cores were')} busy."
+        if is_healthy and usage is not None and usage.servers and usage.is_saturated:
+            text = f"Probably CPU: the machine's {format_quantity(usage.cores, 'core was', 'cores were')} busy."
     return FollowUp(question=question, answer=text, section=section)
 
 

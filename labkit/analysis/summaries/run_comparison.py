@@ -68,11 +68,11 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         metrics = ["p99_ms"] if any(map(_has_fixed_rate, [*a, *b])) else ["requests_per_s", "p99_ms"]
     by_measure = {_MEASURES[metric]: _build_metric_rows(a, b, metric) for metric in metrics}
     all_rows = [row for rows in by_measure.values() for row in rows]
-    shown = sorted(sorted(all_rows, key=lambda row: row.shows == "nothing")[:MAX_SUMMARY_ROWS], key=all_rows.index)
-    n, sides = min(len(a), len(b)), compare.name_baseline_and_candidate(a, b)
-    (first, _), (second, _) = compare.pair_display_names_with_runs(a, b)
+    shown_rows = sorted(sorted(all_rows, key=lambda row: row.shows == "nothing")[:MAX_SUMMARY_ROWS], key=all_rows.index)
+    n, group_names = min(len(a), len(b)), compare.name_baseline_and_candidate(a, b)
+    (baseline_name, _), (candidate_name, _) = compare.pair_display_names_with_runs(a, b)
     is_same_run = len(a) == len(b) == 1 and bool(compare.explain_duplicate_run(a[0], b[0]))
-    disturbed, errors = [] if is_same_run else _warn_about_shared_cpu(a, b), _warn_about_failed_requests(a, b)
+    cpu_warnings, errors = [] if is_same_run else _warn_about_shared_cpu(a, b), _warn_about_failed_requests(a, b)
     problems = tuple(dict.fromkeys(f"{run.id}: {why}" for run in (*a, *b) for why in run.answer.problems))
     offered = (
         _find_offered_load_rows(a, b)
@@ -97,21 +97,21 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         deciding = {measure: [r for r in rows if r not in offered.undeciding] for measure, rows in by_measure.items()}
         deciding = {measure: rows for measure, rows in deciding.items() if rows} or by_measure
         result = _state_conclusion(
-            deciding, second, disturbed=any(summarize_cpu_interference(run) is not None for run in (*a, *b))
+            deciding, candidate_name, disturbed=any(summarize_cpu_interference(run) is not None for run in (*a, *b))
         )
     return Answer(
-        question=f"Does {second} differ from {first}?",
+        question=f"Does {candidate_name} differ from {baseline_name}?",
         says=result.says,
         adds=result.adds,
         short=paired_changes.truncate_short_summary(result.short),
-        setup=f"{format_quantity(len(a), 'run')} of {first} and {len(b)} of {second}",
-        rows=tuple(shown),
-        sides=sides,
+        setup=f"{format_quantity(len(a), 'run')} of {baseline_name} and {len(b)} of {candidate_name}",
+        rows=tuple(shown_rows),
+        sides=group_names,
         doubts=(
             *errors,
             *[offered_rates.DIFFERENT_LOADS_WARNING] * bool(offered.other_loads),
             *_warn_about_confounders(a, b),
-            *disturbed,
+            *cpu_warnings,
         ),
         next=() if is_same_run else (_build_parameters_follow_up(a, b), _build_precision_follow_up(a, b)),
         notes=() if is_same_run else (*_collect_user_notes(a, b), *compare.disturbances(a, b)),
@@ -137,8 +137,8 @@ def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: RunG
     short = paired_changes.truncate_short_summary(verdict)
     if min(len(a), len(b)) >= MIN_SAMPLES_FOR_INTERVAL or all(row.threshold.of != "change" for row in rows):
         return summary.changed(says=f"{verdict}.", adds="", short=short)
-    assumes = f"That assumes {100 * MIN_RUN_NOISE:g} % noise between runs, or the noise between rounds if larger."
-    return summary.changed(says=f"{verdict}.", adds=assumes, short=short)
+    assumption = f"That assumes {100 * MIN_RUN_NOISE:g} % noise between runs, or the noise between rounds if larger."
+    return summary.changed(says=f"{verdict}.", adds=assumption, short=short)
 
 
 def build_comparison_chart(summary: Answer) -> Chart | None:
@@ -148,7 +148,7 @@ def build_comparison_chart(summary: Answer) -> Chart | None:
         return ChangeChart(rows, summary.sides, "run")
     bars: dict[str, list[Bar]] = {}
     for row in rows:
-        first, second = (f"{row.label}: {side}" for side in summary.sides)
+        first, second = (f"{row.label}: {group_name}" for group_name in summary.sides)
         pair = [Bar(first, row.before, tone="grey"), Bar(second, row.value)]
         bars.setdefault(row.measure, []).extend(pair)
     return SideBySide([BarChart(measure, pairs) for measure, pairs in bars.items()]) if bars else None
@@ -168,27 +168,28 @@ def _find_offered_load_rows(a: RunGroup, b: RunGroup) -> offered_rates.OfferedLo
 
 def _collect_user_notes(a: RunGroup, b: RunGroup) -> list[str]:
     """Return the users' notes on the runs, without duplicates."""
-    sides = compare.pair_display_names_with_runs(a, b)
-    notes = (f"Note on {name}: {run.record.note}" for name, side in sides for run in side if run.record.note)
+    groups = compare.pair_display_names_with_runs(a, b)
+    notes = (f"Note on {name}: {run.record.note}" for name, runs in groups for run in runs if run.record.note)
     return list(dict.fromkeys(notes))
 
 
 def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]:
     """Build the rows of one metric. They show geometric means of the runs, whose ratio equals the reported change."""
-    sides = [
+    values_by_group = [
         [
             {
                 (load, arm): compute_request_stats(blocks)[metric]
                 for load, arm, blocks in group_blocks_by_workload_and_arm(run)
             }
-            for run in s
+            for run in group
         ]
-        for s in (a, b)
+        for group in (a, b)
     ]
     rows = []
     for diff in iter_rows(compare.runs(a, b, [metric])):
         before, value = (
-            paired_changes.geometric_mean([run[diff.workload, diff.arm] for run in side]) for side in sides
+            paired_changes.geometric_mean([run[diff.workload, diff.arm] for run in group_values])
+            for group_values in values_by_group
         )
         low, high = formatting.finite_or_none(diff.relative_low), formatting.finite_or_none(diff.relative_high)
         rows.append(
@@ -207,12 +208,12 @@ def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]
 
 
 def _state_conclusion(
-    by_measure: dict[_MetricWording, list[KeyFigure]], side: str, *, disturbed: bool
+    by_measure: dict[_MetricWording, list[KeyFigure]], candidate: str, *, disturbed: bool
 ) -> _ComparisonConclusion:
     """State what the confidence intervals show.
 
-    Unlike rounds, runs are not paired, so other programs' CPU use can cause or hide any difference. If that CPU use is
-    merely unknown, as with attached servers on this machine, the result only gets a warning.
+    Unlike rounds, runs are not paired, so other programs' CPU use can cause or hide any difference. The result is then
+    inconclusive. If that CPU use is unknown, as with attached servers on this machine, the result only gets a warning.
     """
     differences = [text for measure, rows in by_measure.items() if (text := _describe_difference(measure, rows))]
     if disturbed:
@@ -221,7 +222,7 @@ def _state_conclusion(
     if differences:
         first, *more = differences
         return _ComparisonConclusion(
-            f"{side} has {first}.", f"{side} has {more[0]}." if more else "", f"{side}: {first}"
+            f"{candidate} has {first}.", f"{candidate} has {more[0]}." if more else "", f"{candidate}: {first}"
         )
     measure, rows = next(iter(by_measure.items()))
     limits = [limit for row in rows for limit in (row.low, row.high) if limit is not None]
@@ -237,22 +238,22 @@ def _state_conclusion(
 
 def _describe_difference(measure: _MetricWording, rows: Sequence[KeyFigure]) -> str:
     """Describe significant changes, such as `18 to 22 % higher throughput in 2 of 4 loads`; empty if none is."""
-    moved = [row.change for row in rows if row.shows != "nothing" and row.change is not None]
-    if not moved:
+    changes = [row.change for row in rows if row.shows != "nothing" and row.change is not None]
+    if not changes:
         return ""
-    up, loads = sum(change > 0 for change in moved), format_quantity(len(rows), "load")
-    if 0 < up < len(moved):
-        return f"{measure.up} {measure.noun} in {up} of {loads}, {measure.down} in {len(moved) - up}"
-    sizes = formatting.format_min_to_max(map(abs, moved), formatting.format_abs_percent)
-    where = "" if len(moved) == len(rows) else f" in {len(moved)} of {loads}"
-    return f"{sizes} % {measure.up if up else measure.down} {measure.noun}{where}"
+    increases, loads = sum(change > 0 for change in changes), format_quantity(len(rows), "load")
+    if 0 < increases < len(changes):
+        return f"{measure.up} {measure.noun} in {increases} of {loads}, {measure.down} in {len(changes) - increases}"
+    sizes = formatting.format_min_to_max(map(abs, changes), formatting.format_abs_percent)
+    where = "" if len(changes) == len(rows) else f" in {len(changes)} of {loads}"
+    return f"{sizes} % {measure.up if increases else measure.down} {measure.noun}{where}"
 
 
 def _warn_about_failed_requests(a: RunGroup, b: RunGroup) -> list[Caveat]:
     """Warn about failed requests. They have no latency, so a run with many failures can look faster."""
     warnings = []
-    for name, side in compare.pair_display_names_with_runs(a, b):
-        loads = [load for run in side for load in iter_rows(frames.headline(run)) if load.requests]
+    for name, runs in compare.pair_display_names_with_runs(a, b):
+        loads = [load for run in runs for load in iter_rows(frames.headline(run)) if load.requests]
         if (worst := max((load.errors / load.requests for load in loads), default=0.0)) > ERROR_LIMIT:
             share = formatting.format_percent(worst, math.ceil)
             phrase = f"Up to {share} of the requests of {name} failed: latency excludes them"
@@ -285,9 +286,11 @@ def _warn_about_confounders(a: RunGroup, b: RunGroup) -> list[Caveat]:
 
 def _list_differing_parameters(a: RunGroup, b: RunGroup) -> list[str]:
     rows = [row for row in iter_rows(compare.parameters(a, b)) if row.parameter != "seed"]
-    places = {name: place for place, name in enumerate(_LOAD_PARAMETERS)}
+    priorities = {name: priority for priority, name in enumerate(_LOAD_PARAMETERS)}
     # List parameters that an earlier release did not record last: they may not differ at all.
-    rows.sort(key=lambda row: (row.A is None or row.B is None, places.get(row.parameter.split()[0], len(places))))
+    rows.sort(
+        key=lambda row: (row.A is None or row.B is None, priorities.get(row.parameter.split()[0], len(priorities)))
+    )
     return [f"{row.parameter} ({_format_parameter(row.A)} → {_format_parameter(row.B)})" for row in rows]
 
 
@@ -302,16 +305,20 @@ def _list_names(names: Sequence[str]) -> str:
 
 
 def _build_parameters_follow_up(a: RunGroup, b: RunGroup) -> FollowUp:
-    same = "No parameter differs. A difference would come from the machine, or from another version of the software."
+    no_difference = (
+        "No parameter differs. A difference would come from the machine, or from another version of the software."
+    )
     if all(run.experiment == IMPORTED for run in (*a, *b)):
         is_noted = all(run.record.label or run.record.note for run in (*a, *b))
-        same = "Imported runs record no settings." + (
+        no_difference = "Imported runs record no settings." + (
             "" if is_noted else " Add a label or a note to record the change."
         )
     elif compare.have_server_details([*a, *b]):
-        same = "No parameter differs, nor any setting or index that labkit records. The data or machine may differ."
+        no_difference = (
+            "No parameter differs, nor any setting or index that labkit records. The data or machine may differ."
+        )
     differing = _list_differing_parameters(a, b)
-    return FollowUp(question="What was changed?", answer=f"{_list_names(differing)}." if differing else same)
+    return FollowUp(question="What was changed?", answer=f"{_list_names(differing)}." if differing else no_difference)
 
 
 def _describe_run_counts(a: RunGroup, b: RunGroup) -> str:
@@ -327,7 +334,7 @@ def _build_precision_follow_up(a: RunGroup, b: RunGroup) -> FollowUp:
         text = f"{_describe_run_counts(a, b)}. Each run is one value, so the intervals include the noise between runs."
         return FollowUp(question="How sure is this?", answer=text)
     text = (
-        "Runs with the same parameters differ too. Estimating that noise "
+        "Even runs with the same parameters differ. Estimating that noise "
         f"takes {MIN_SAMPLES_FOR_INTERVAL} runs of each."
     )
     return FollowUp(question="Why more runs?", answer=text, command="labkit compare A1,A2,A3 B1,B2,B3")

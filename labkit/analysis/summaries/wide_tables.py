@@ -28,12 +28,14 @@ def fit_to_width(table: pd.DataFrame, width: int = TERMINAL_WIDTH) -> str:
     """Format the whole table within `width`. Headers and long cells are wrapped; nothing is truncated."""
     if max(map(len, (text := table.to_string()).splitlines())) <= width:
         return text
-    names = _make_index_columns(table)
-    room = max(width - _sum_column_widths(names), _MIN_WRAP_WIDTH + len(_GAP))
-    columns = [_make_column(str(head), [*map(str, cells)], room - len(_GAP)) for head, cells in table.items()]
+    index_columns = _make_index_columns(table)
+    available_width = max(width - _sum_column_widths(index_columns), _MIN_WRAP_WIDTH + len(_GAP))
+    columns = [
+        _make_column(str(head), [*map(str, cells)], available_width - len(_GAP)) for head, cells in table.items()
+    ]
     return "\n\n".join(
-        _format_block(names, block, str(table.columns.name or "") * (not place))
-        for place, block in enumerate(_split_into_blocks(columns, room))
+        _format_block(index_columns, block, str(table.columns.name or "") * (not index))
+        for index, block in enumerate(_split_into_blocks(columns, available_width))
     )
 
 
@@ -55,21 +57,21 @@ def _sum_column_widths(columns: Sequence[_TextColumn]) -> int:
     return sum(column.width + len(_GAP) for column in columns)
 
 
-def _split_into_blocks(columns: Sequence[_TextColumn], room: int) -> list[list[_TextColumn]]:
-    """Split the columns into blocks that fit `room`, keeping related columns together where possible."""
+def _split_into_blocks(columns: Sequence[_TextColumn], available_width: int) -> list[list[_TextColumn]]:
+    """Split the columns into blocks that fit `available_width`, keeping related columns together where possible."""
     groups: list[list[_TextColumn]] = []
     for column in columns:
         if (
             groups
             and _are_headers_related(column.head, groups[-1][-1].head)
-            and _sum_column_widths([*groups[-1], column]) <= room
+            and _sum_column_widths([*groups[-1], column]) <= available_width
         ):
             groups[-1].append(column)
         else:
             groups.append([column])
     blocks: list[list[_TextColumn]] = []
     for group in groups:
-        if blocks and _sum_column_widths([*blocks[-1], *group]) <= room:
+        if blocks and _sum_column_widths([*blocks[-1], *group]) <= available_width:
             blocks[-1] += group
         else:
             blocks.append(group)
@@ -80,17 +82,19 @@ def _are_headers_related(head: str, before: str) -> bool:
     return head.startswith(_DEPENDENT_PREFIXES) or (":" in head and head.partition(":")[0] == before.partition(":")[0])
 
 
-def _format_block(names: Sequence[_TextColumn], block: Sequence[_TextColumn], title: str) -> str:
+def _format_block(index_columns: Sequence[_TextColumn], block: Sequence[_TextColumn], title: str) -> str:
     """Format one block without its empty rows. Repeated index labels are omitted, as pandas does."""
-    columns = [*names, *block]
+    columns = [*index_columns, *block]
     lines = [title] * bool(title) + _format_row(columns, [column.head for column in columns], head=True)
-    above: list[str] = []
+    previous_labels: list[str] = []
     for cells in zip(*(column.cells for column in columns), strict=True):
-        named, values = list(cells[: len(names)]), cells[len(names) :]
+        labels, values = list(cells[: len(index_columns)]), cells[len(index_columns) :]
         if any(values):
-            same = len([*itertools.takewhile(bool, (a == b for a, b in zip(named[:-1], above, strict=False)))])
-            lines += _format_row(columns, [""] * same + [*named[same:], *values])
-            above = named
+            repeated_count = len(
+                [*itertools.takewhile(bool, (a == b for a, b in zip(labels[:-1], previous_labels, strict=False)))]
+            )
+            lines += _format_row(columns, [""] * repeated_count + [*labels[repeated_count:], *values])
+            previous_labels = labels
     return "\n".join(lines)
 
 

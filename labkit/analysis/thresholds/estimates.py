@@ -58,21 +58,21 @@ def estimate_mean(value: float, rounds: Values, unit: str = "rounds") -> Estimat
     known = [result for result in rounds if math.isfinite(result)]
     if len(known) < MIN_ROUNDS:
         return _make_unbounded_estimate(value, unit)
-    middle, low, high = map(float, intervals.mean(known))
+    mean, low, high = map(float, intervals.mean(known))
     if math.isnan(low):
         return Estimate(value, 0.0, math.inf, f"the {unit} are identical, so their noise is unknown")
-    return Estimate(value, low * min(1, value / middle), high * max(1, value / middle))
+    return Estimate(value, low * min(1, value / mean), high * max(1, value / mean))
 
 
-def estimate_throughput(answers: Values, seconds: Values) -> Estimate:
+def estimate_throughput(responses: Values, seconds: Values) -> Estimate:
     """Estimate responses per second.
 
     At a constant offered rate all rounds have the same count, which gives no t interval. The interval is then ± one
     response per round.
     """
-    value = sum(answers) / sum(seconds)
-    estimate = estimate_mean(value, [count / time for count, time in zip(answers, seconds, strict=True)])
-    if estimate.why and len(answers) >= MIN_ROUNDS:
+    value = sum(responses) / sum(seconds)
+    estimate = estimate_mean(value, [count / time for count, time in zip(responses, seconds, strict=True)])
+    if estimate.why and len(responses) >= MIN_ROUNDS:
         return Estimate(value, max(0.0, value - 1 / min(seconds)), value + 1 / min(seconds))
     return estimate
 
@@ -81,29 +81,29 @@ def estimate_percentile(
     percent: float,
     rounds: Values,
     counts: Sequence[int],
-    pooled: Callable[[Values], Values],
-    slower: Callable[[float], Sequence[int]] | None,
+    pooled_percentiles: Callable[[Values], Values],
+    count_slower: Callable[[float], Sequence[int]] | None,
 ) -> Estimate:
     """Estimate a latency percentile.
 
-    `rounds` holds each round's percentile, and `counts` its number of requests. `pooled` returns percentiles over all
-    rounds. `slower`, if available, returns for each round how many requests exceeded a given latency.
+    `rounds` holds each round's percentile, and `counts` its number of requests. `pooled_percentiles` covers all rounds.
+    `count_slower`, if available, returns for each round how many requests exceeded a given latency.
 
-    The result covers two intervals. The first is that of the rounds' percentiles, which is too narrow if a single round
+    The result spans two intervals. The first comes from the rounds' percentiles, and is too narrow if a single round
     produces the tail. The second is derived from the interval of the proportion of slower requests: R. S. Woodruff,
     "Confidence intervals for medians and other position measures", Journal of the American Statistical Association 47
     (1952).
     """
-    (value,) = pooled([percent])
+    (value,) = pooled_percentiles([percent])
     if sum(count > 0 for count in counts) < MIN_ROUNDS or math.isnan(value):
         return _make_unbounded_estimate(value)
     estimate = estimate_mean(value, rounds)
-    low, high = (value, value) if estimate.why and slower else (estimate.low, estimate.high)
+    low, high = (value, value) if estimate.why and count_slower else (estimate.low, estimate.high)
     if percent >= 90 and value > 0:
         high = value * (high / value) ** _TAIL_STRETCH
-    if slower:
-        min_share, max_share = intervals.clustered_proportion_interval(slower(value), counts)
-        below, above = pooled([100 * (1 - max_share), 100 * (1 - min_share)])
+    if count_slower:
+        min_share, max_share = intervals.clustered_proportion_interval(count_slower(value), counts)
+        below, above = pooled_percentiles([100 * (1 - max_share), 100 * (1 - min_share)])
         low, high = min(low, below), max(high, above)
     # With too few requests, even the slowest one may be below the true percentile.
     if sum(counts) < (needed := intervals.count_trials_needed(1 - percent / 100)):
@@ -111,22 +111,22 @@ def estimate_percentile(
     return Estimate(value, low, high)
 
 
-def estimate_proportion(found: Sequence[int], counts: Sequence[int]) -> Estimate:
+def estimate_proportion(events: Sequence[int], counts: Sequence[int]) -> Estimate:
     """Estimate a proportion of requests. Errors come in bursts, so the interval uses the variance between rounds."""
     if not sum(counts):
         return Estimate(math.nan, 0.0, 1.0, "there were no requests")
-    value = sum(found) / sum(counts)
-    low, high = intervals.clustered_proportion_interval(found, counts)
+    value = sum(events) / sum(counts)
+    low, high = intervals.clustered_proportion_interval(events, counts)
     return _make_unbounded_estimate(value, high=1.0) if math.isnan(low) else Estimate(value, low, high)
 
 
-def _ratio_to_change(limits: intervals.Interval, enough: bool, unit: str) -> Estimate:
-    middle, low, high = (float(limit) - 1 for limit in limits)
-    if not enough:
-        return _make_unbounded_estimate(middle, unit, -1.0)
+def _ratio_to_change(limits: intervals.Interval, has_enough_values: bool, unit: str) -> Estimate:
+    change, low, high = (float(limit) - 1 for limit in limits)
+    if not has_enough_values:
+        return _make_unbounded_estimate(change, unit, -1.0)
     if math.isnan(low):
-        return Estimate(middle, -1.0, math.inf, f"the {unit} are identical, or one has no value")
-    return Estimate(middle, low, high)
+        return Estimate(change, -1.0, math.inf, f"the {unit} are identical, or one has no value")
+    return Estimate(change, low, high)
 
 
 def estimate_paired_change(before: Values, after: Values) -> Estimate:
@@ -137,7 +137,9 @@ def estimate_paired_change(before: Values, after: Values) -> Estimate:
 def estimate_unpaired_change(before: Values, after: Values, unit: str) -> Estimate:
     """Estimate after ÷ before − 1 from unpaired runs or trials."""
     return _ratio_to_change(
-        intervals.unpaired_ratio(before, after), min(len(before), len(after)) >= MIN_ROUNDS, f"{unit} per side"
+        intervals.unpaired_ratio(before, after),
+        min(len(before), len(after)) >= MIN_ROUNDS,
+        f"{unit} each of baseline and candidate",
     )
 
 
@@ -148,17 +150,19 @@ def estimate_change_from_few_runs(before: Sequence[Values], after: Sequence[Valu
     `MIN_RUN_NOISE`.
     """
     with np.errstate(divide="ignore", invalid="ignore"):
-        sides = [[np.log(np.asarray(rounds, np.float64)) for rounds in side] for side in (before, after)]
-    runs = [rounds for side in sides for rounds in side]
+        groups = [[np.log(np.asarray(rounds, np.float64)) for rounds in group] for group in (before, after)]
+    runs = [rounds for group in groups for rounds in group]
     if not all(np.isfinite(rounds).all() for rounds in runs):
         return Estimate(math.nan, -1.0, math.inf, "a round has no value")
-    levels = [np.array([rounds.mean() for rounds in side]) for side in sides]
-    middle = float(levels[1].mean() - levels[0].mean())
+    run_means = [np.array([rounds.mean() for rounds in group]) for group in groups]
+    log_ratio = float(run_means[1].mean() - run_means[0].mean())
     if min(map(len, runs)) < MIN_ROUNDS:
-        return _make_unbounded_estimate(math.expm1(middle), low=-1.0)
-    freedom = sum(len(rounds) - 1 for rounds in runs)
-    within = sum(rounds.var() * len(rounds) for rounds in runs) / freedom
-    between = max(within, MIN_RUN_NOISE**2, *(side.var(ddof=1) for side in levels if len(side) > 1))
-    squared = sum((between + within / len(rounds)) / len(side) ** 2 for side in sides for rounds in side)
-    half = float(scipy.special.stdtrit(freedom, 1 - _TAIL_PROBABILITY)) * math.sqrt(squared)
-    return Estimate(math.expm1(middle), math.expm1(middle - half), math.expm1(middle + half))
+        return _make_unbounded_estimate(math.expm1(log_ratio), low=-1.0)
+    degrees_of_freedom = sum(len(rounds) - 1 for rounds in runs)
+    round_variance = sum(rounds.var() * len(rounds) for rounds in runs) / degrees_of_freedom
+    run_variance = max(round_variance, MIN_RUN_NOISE**2, *(group.var(ddof=1) for group in run_means if len(group) > 1))
+    squared_error = sum(
+        (run_variance + round_variance / len(rounds)) / len(group) ** 2 for group in groups for rounds in group
+    )
+    half_width = float(scipy.special.stdtrit(degrees_of_freedom, 1 - _TAIL_PROBABILITY)) * math.sqrt(squared_error)
+    return Estimate(math.expm1(log_ratio), math.expm1(log_ratio - half_width), math.expm1(log_ratio + half_width))

@@ -34,10 +34,10 @@ def decide_verdict(threshold: Threshold, estimate: Estimate) -> ThresholdVerdict
 
     Otherwise return `cannot tell`.
     """
-    inside = threshold.allows(estimate.low), threshold.allows(estimate.high)
-    if all(inside):
+    limits_allowed = threshold.allows(estimate.low), threshold.allows(estimate.high)
+    if all(limits_allowed):
         return "held"
-    return "cannot tell" if any(inside) or estimate.low < threshold.limit < estimate.high else "broken"
+    return "cannot tell" if any(limits_allowed) or estimate.low < threshold.limit < estimate.high else "broken"
 
 
 def evaluate_thresholds(
@@ -54,12 +54,14 @@ def evaluate_thresholds(
             raise error
     if problems := list_unmatched_threshold_errors(thresholds, runs, against):
         raise BadInput(problems, subject="thresholds")
-    excused = {run: _find_waived_problems(thresholds, run) for run in all_runs}
+    waived = {run: _find_waived_problems(thresholds, run) for run in all_runs}
     invalid: list[str] = []
     allowed: list[str] = []
     for run in all_runs:
-        for why in run.answer.problems:
-            (allowed if why in excused[run] else invalid).append(f"{run.id}: {why}" if len(all_runs) > 1 else why)
+        for problem in run.answer.problems:
+            (allowed if problem in waived[run] else invalid).append(
+                f"{run.id}: {problem}" if len(all_runs) > 1 else problem
+            )
     measure = _measure_trials if targets.has_failover_trials(runs[0].experiment) else _measure_loads
     rows = [
         _build_result(threshold, measurement, runs, against, is_valid=not invalid)
@@ -84,13 +86,13 @@ def list_unmatched_threshold_errors(
     experiment = runs[0].experiment
     if not targets.has_failover_trials(experiment) and not targets.repeats_one_load_per_round(experiment):
         return targets.list_unmatched_threshold_errors(thresholds, experiment, None, None)
-    candidates, baselines = _list_measured_subjects(runs), _list_measured_subjects(against)
+    candidates, baselines = _list_measured_targets(runs), _list_measured_targets(against)
     if against:
         return targets.list_unmatched_threshold_errors(
             thresholds,
             experiment,
             candidates,
-            list(_match_subjects(candidates, baselines)),
+            list(_match_targets(candidates, baselines)),
             targets.NO_COUNTERPART_MESSAGE,
         )
     return targets.list_unmatched_threshold_errors(
@@ -98,33 +100,33 @@ def list_unmatched_threshold_errors(
     )
 
 
-def _list_measured_subjects(side: RunGroup) -> list[ThresholdTarget]:
+def _list_measured_targets(runs: RunGroup) -> list[ThresholdTarget]:
     by_run = (
         measurements.group_trials_by_target(run)
         if targets.has_failover_trials(run.experiment)
         else measurements.group_blocks_by_target(run)
-        for run in side
+        for run in runs
     )
-    return list(dict.fromkeys(subject for of_run in by_run for subject in of_run))
+    return list(dict.fromkeys(target for run_targets in by_run for target in run_targets))
 
 
-def _collect_by_subject(
-    of_run: Callable[[Run], Mapping[ThresholdTarget, T]], side: RunGroup
+def _collect_by_target(
+    group_run: Callable[[Run], Mapping[ThresholdTarget, T]], runs: RunGroup
 ) -> dict[ThresholdTarget, list[T]]:
-    by_subject: dict[ThresholdTarget, list[T]] = {}
-    for run in side:
-        for subject, blocks in of_run(run).items():
-            by_subject.setdefault(subject, []).append(blocks)
-    return by_subject
+    by_target: dict[ThresholdTarget, list[T]] = {}
+    for run in runs:
+        for target, blocks in group_run(run).items():
+            by_target.setdefault(target, []).append(blocks)
+    return by_target
 
 
-def _match_subjects(
+def _match_targets(
     candidates: Sequence[ThresholdTarget], baselines: Sequence[ThresholdTarget]
 ) -> dict[ThresholdTarget, ThresholdTarget]:
     """Map each candidate target to its baseline. One candidate and one baseline match even if names differ."""
     if len(candidates) == len(baselines) == 1:
         return {candidates[0]: baselines[0]}
-    return {subject: subject for subject in candidates if subject in baselines}
+    return {target: target for target in candidates if target in baselines}
 
 
 def _match_arms(runs: RunGroup, candidates: Sequence[ThresholdTarget]) -> dict[ThresholdTarget, ThresholdTarget]:
@@ -137,42 +139,40 @@ def _match_arms(runs: RunGroup, candidates: Sequence[ThresholdTarget]) -> dict[T
         for candidate in candidates
         if candidate.names[1] in against
     )
-    return {subject: other for subject, other in pairs if other in candidates}
+    return {target: baseline for target, baseline in pairs if baseline in candidates}
 
 
 def _measure_loads(threshold: Threshold, runs: RunGroup, against: RunGroup) -> Iterator[Measurement]:
-    candidates, baselines = (
-        _collect_by_subject(measurements.group_blocks_by_target, runs),
-        _collect_by_subject(measurements.group_blocks_by_target, against),
-    )
-    baseline_of = _match_subjects(list(candidates), list(baselines)) if against else _match_arms(runs, list(candidates))
-    for subject in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
-        title, blocks = subject.title(list(candidates)), candidates[subject]
+    candidates = _collect_by_target(measurements.group_blocks_by_target, runs)
+    baselines = _collect_by_target(measurements.group_blocks_by_target, against)
+    baseline_of = _match_targets(list(candidates), list(baselines)) if against else _match_arms(runs, list(candidates))
+    for target in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
+        title, blocks = target.title(list(candidates)), candidates[target]
         if threshold.of != "change":
             estimate = measurements.estimate_load_metric(threshold, _choose_observation_units(blocks))
             if threshold.metric != "errors" and estimate.is_too_wide and decide_verdict(threshold, estimate) != "held":
                 estimate = estimate._replace(high=math.inf, why="the rounds differ too much for an upper limit")
-            yield title, _widen_if_unproven(threshold, estimate, blocks), ""
-        elif against and subject in baseline_of:
-            estimate = measurements.estimate_run_change(threshold, baselines[baseline_of[subject]], blocks)
-            yield title, _widen_if_unproven(threshold, estimate, [*baselines[baseline_of[subject]], *blocks]), ""
+            yield title, _widen_if_data_missing(threshold, estimate, blocks), ""
+        elif against and target in baseline_of:
+            estimate = measurements.estimate_run_change(threshold, baselines[baseline_of[target]], blocks)
+            yield title, _widen_if_data_missing(threshold, estimate, [*baselines[baseline_of[target]], *blocks]), ""
         elif against:
             yield title, Estimate(math.nan, -1.0, math.inf, "the baseline has no such measurement"), ""
-        elif subject in baseline_of:
+        elif target in baseline_of:
             estimate = measurements.estimate_arm_change(
-                threshold, candidates[baseline_of[subject]][0], blocks[0], runs[0]
+                threshold, candidates[baseline_of[target]][0], blocks[0], runs[0]
             )
-            estimate = _widen_if_unproven(threshold, estimate, [*candidates[baseline_of[subject]], *blocks])
-            yield title, estimate, f"against {arm_label(baseline_of[subject].names[1])}"
+            estimate = _widen_if_data_missing(threshold, estimate, [*candidates[baseline_of[target]], *blocks])
+            yield title, estimate, f"against {arm_label(baseline_of[target].names[1])}"
 
 
-def _widen_if_unproven(threshold: Threshold, estimate: Estimate, of_runs: Sequence[Blocks]) -> Estimate:
+def _widen_if_data_missing(threshold: Threshold, estimate: Estimate, blocks_by_run: Sequence[Blocks]) -> Estimate:
     """Make the interval unbounded if an imported log lacks data for the metric.
 
     For errors the lower limit is kept, because the errors that were logged did occur.
     """
     metric = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
-    why = next(filter(None, (block.facts.why_undecided(metric) for run in of_runs for block in run)), "")
+    why = next(filter(None, (block.facts.why_undecided(metric) for run in blocks_by_run for block in run)), "")
     if not why:
         return estimate
     if metric == "errors":
@@ -180,30 +180,28 @@ def _widen_if_unproven(threshold: Threshold, estimate: Estimate, of_runs: Sequen
     return estimate._replace(low=-1.0 if threshold.of == "change" else 0.0, high=math.inf, why=why)
 
 
-def _choose_observation_units(of_runs: Sequence[Blocks]) -> Sequence[Blocks]:
+def _choose_observation_units(blocks_by_run: Sequence[Blocks]) -> Sequence[Blocks]:
     """Return the units of observation: whole runs if there are enough of them, otherwise their rounds."""
     return (
-        of_runs
-        if len(of_runs) >= MIN_ROUNDS
-        else [blocks for run in of_runs for blocks in measurements.group_blocks_by_round(run).values()]
+        blocks_by_run
+        if len(blocks_by_run) >= MIN_ROUNDS
+        else [blocks for run in blocks_by_run for blocks in measurements.group_blocks_by_round(run).values()]
     )
 
 
 def _measure_trials(threshold: Threshold, runs: RunGroup, against: RunGroup) -> Iterator[Measurement]:
-    candidates, baselines = (
-        _collect_by_subject(measurements.group_trials_by_target, runs),
-        _collect_by_subject(measurements.group_trials_by_target, against),
-    )
-    baseline_of = _match_subjects(list(candidates), list(baselines))
-    for subject in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
-        title, trials = subject.title(list(candidates)), [trial for run in candidates[subject] for trial in run]
+    candidates = _collect_by_target(measurements.group_trials_by_target, runs)
+    baselines = _collect_by_target(measurements.group_trials_by_target, against)
+    baseline_of = _match_targets(list(candidates), list(baselines))
+    for target in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
+        title, trials = target.title(list(candidates)), [trial for run in candidates[target] for trial in run]
         if threshold.of != "change":
             estimate = measurements.estimate_trial_metric(threshold, trials)
             is_worst = threshold.is_exact and threshold.metric != "losing" and len(trials) > 1
             yield title, estimate, "the worst of " * is_worst + format_quantity(len(trials), "trial")
-        elif subject in baseline_of:
+        elif target in baseline_of:
             before = measurements.outage_durations_ms(
-                [trial for run in baselines[baseline_of[subject]] for trial in run]
+                [trial for run in baselines[baseline_of[target]] for trial in run]
             )
             yield (
                 title,
@@ -236,13 +234,13 @@ def _find_waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]
     if not limits or not targets.repeats_one_load_per_round(run.experiment):
         return set()
     not_waived = set()
-    for subject, blocks in measurements.group_blocks_by_target(run).items():
-        applicable = [limit for limit in limits if subject.is_selected_by(limit)]
+    for target, blocks in measurements.group_blocks_by_target(run).items():
+        applicable = [limit for limit in limits if target.is_selected_by(limit)]
         if not applicable or not all(
             limit.allows(measurements.estimate_load_metric(limit, [blocks]).value) for limit in applicable
         ):
-            not_waived.add(subject.names[:2])
-    return {why for load, why in find_error_rate_problems(run).items() if load not in not_waived}
+            not_waived.add(target.names[:2])
+    return {problem for load, problem in find_error_rate_problems(run).items() if load not in not_waived}
 
 
 def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: RunGroup) -> list[str]:
@@ -252,21 +250,21 @@ def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: RunGroup) -
     """
     held = [row.threshold for row in rows if row.verdict == "held" and row.threshold.of != "change"]
     if targets.has_failover_trials(runs[0].experiment):
-        tried = min(
-            sum(map(len, item)) for item in _collect_by_subject(measurements.group_trials_by_target, runs).values()
+        sample_size = min(
+            sum(map(len, item)) for item in _collect_by_target(measurements.group_trials_by_target, runs).values()
         )
         template = "A threshold that held in {n} may still be violated in up to {share} of failovers."
-        n, is_relevant = format_quantity(tried, "trial"), any(item.is_exact for item in held)
+        n, is_relevant = format_quantity(sample_size, "trial"), any(item.is_exact for item in held)
     else:
-        loads = _collect_by_subject(measurements.group_blocks_by_target, runs).values()
-        tried = min(sum(len(measurements.group_blocks_by_round(blocks)) for blocks in item) for item in loads)
-        template = "{n} can miss stalls or bursts of errors that affect up to {share} of rounds."
-        n, is_relevant = (
-            format_quantity(tried, "round"),
-            any(item.metric in ("errors", "max") or item.percent >= 90 for item in held),
-        )
+        loads = _collect_by_target(measurements.group_blocks_by_target, runs).values()
+        sample_size = min(sum(len(measurements.group_blocks_by_round(blocks)) for blocks in item) for item in loads)
+        template = "With {n}, stalls or bursts of errors in up to {share} of rounds can go unnoticed."
+        n = format_quantity(sample_size, "round")
+        is_relevant = any(item.metric in ("errors", "max") or item.percent >= 90 for item in held)
     return [
-        template.format(n=n, share=formatting.format_percent(intervals.proportion_upper_bound(0, tried), math.ceil))
+        template.format(
+            n=n, share=formatting.format_percent(intervals.proportion_upper_bound(0, sample_size), math.ceil)
+        )
     ] * is_relevant
 
 
@@ -274,14 +272,14 @@ def _collect_warnings(thresholds: Sequence[Threshold], runs: RunGroup, against: 
     notes = []
     if against and (mixed := compare.mixed(against, runs)):
         notes.append(f"Runs within A or B differ in {', '.join(mixed)}: they are not repetitions.")
-    candidates, baselines = _list_measured_subjects(runs), _list_measured_subjects(against)
+    candidates, baselines = _list_measured_targets(runs), _list_measured_targets(against)
     if left_out := [
-        item.title(baselines) for item in baselines if item not in _match_subjects(candidates, baselines).values()
+        item.title(baselines) for item in baselines if item not in _match_targets(candidates, baselines).values()
     ]:
         notes.append(f"Not evaluated, because only the baseline has measurements: {'; '.join(left_out)}.")
     if against and min(len(runs), len(against)) < MIN_ROUNDS and any(item.of == "change" for item in thresholds):
-        assumed = f"{100 * estimates.MIN_RUN_NOISE:g} % at least"
-        notes.append(f"With fewer than {MIN_ROUNDS} runs each, the noise between runs is assumed: {assumed}.")
+        assumed = f"at least {100 * estimates.MIN_RUN_NOISE:g} %"
+        notes.append(f"With fewer than {MIN_ROUNDS} runs each, the noise between runs is assumed to be {assumed}.")
     if any(map(frames.disturbed_blocks, runs)) and any(item.metric != "errors" for item in thresholds):
         notes.append("Other programs used CPU during the run: times and rates may be better without them.")
     return notes

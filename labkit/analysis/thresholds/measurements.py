@@ -32,22 +32,22 @@ def group_blocks_by_target(run: Run) -> dict[ThresholdTarget, list[MeasuredBlock
                 all_blocks[0].facts.workload, all_blocks[0].facts.arm
             ): measured_blocks.split_into_segments(run, all_blocks[0])
         }
-    in_steps = block_timeline.is_sweep(run)
+    is_sweep = block_timeline.is_sweep(run)
     return {
         ThresholdTarget.for_load(workload, arm, vus): step_blocks
         for workload, arm, blocks in measured_blocks.group_blocks_by_workload_and_arm(run)
-        for vus, step_blocks in group_by(blocks, lambda block: block.facts.vus if in_steps else None).items()
+        for vus, step_blocks in group_by(blocks, lambda block: block.facts.vus if is_sweep else None).items()
     }
 
 
 def group_trials_by_target(run: Run) -> dict[ThresholdTarget, list[AuditedBlock]]:
     """Group the run's trials by manager and preset (if any), mode, level and fault."""
 
-    def identify_subject(trial: AuditedBlock) -> ThresholdTarget:
+    def identify_target(trial: AuditedBlock) -> ThresholdTarget:
         manager = (trial.manager, trial.preset) if isinstance(trial, ManagedFailoverBlock) else ()
         return ThresholdTarget((*manager, trial.mode, trial.level, trial.fault))
 
-    return group_by(run.trials, identify_subject)
+    return group_by(run.trials, identify_target)
 
 
 def group_blocks_by_round(blocks: Blocks) -> dict[int, list[MeasuredBlock]]:
@@ -64,16 +64,16 @@ def compute_pooled_metric(threshold: Threshold, blocks: Blocks) -> float:
         return math.nan
     if threshold.metric == "max":
         return max(block.slowest_ms for block in blocks if block.right)
-    return sum(block.right_latency_ms for block in blocks) / successes
+    return sum(block.successful_latency_ms for block in blocks) / successes
 
 
 def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estimate:
     """Estimate the threshold's metric. Each of `units` holds the blocks of one observation: a round or a run."""
-    facts = [block.facts for unit in units for block in unit]
-    if threshold.metric == "errors" and not all(block_facts.has_error_data for block_facts in facts):
+    load_blocks = [block.facts for unit in units for block in unit]
+    if threshold.metric == "errors" and not all(load_block.has_error_data for load_block in load_blocks):
         return Estimate(math.nan, 0.0, math.inf if threshold.is_exact else 1.0, "failed requests were not recorded")
     estimate = _estimate_from_units(threshold, units)
-    if threshold.is_exact and any(block_facts.sample_weight > 1 for block_facts in facts):
+    if threshold.is_exact and any(load_block.sample_weight > 1 for load_block in load_blocks):
         return estimate._replace(high=math.inf, why="the log holds only a sample of the requests")
     # Widen only if the units are single segments. A whole run is independent of others, even if it was segmented.
     estimate = _widen_for_segments(
@@ -124,15 +124,13 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
             sum(int((rows.successful_ms("latency") > ms).sum()) for b in unit for rows in b.rows()) for unit in units
         ]
 
-    counts, has_rows = (
-        [sum(block.right for block in unit) for unit in units],
-        not measured_blocks.generator_summaries(all_blocks),
-    )
+    counts = [sum(block.right for block in unit) for unit in units]
+    has_rows = not measured_blocks.generator_summaries(all_blocks)
     return estimates.estimate_percentile(
         threshold.percent,
         unit_values,
         counts,
-        lambda wanted: _compute_latency_percentiles(all_blocks, wanted),
+        lambda percents: _compute_latency_percentiles(all_blocks, percents),
         count_slower_requests if has_rows else None,
     )
 
@@ -149,10 +147,13 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
             run, candidate.workload, candidate.arm, baseline.arm
         ):
             return estimates.estimate_paired_change(*rates)
-    sides = group_blocks_by_round(before), group_blocks_by_round(after)
-    both = [number for number in sides[0] if number in sides[1]]
+    arms = group_blocks_by_round(before), group_blocks_by_round(after)
+    common_rounds = [number for number in arms[0] if number in arms[1]]
     estimate = estimates.estimate_paired_change(
-        *([compute_pooled_metric(threshold, side[number]) for number in both] for side in sides)
+        *(
+            [compute_pooled_metric(threshold, blocks_by_round[number]) for number in common_rounds]
+            for blocks_by_round in arms
+        )
     )
     return _widen_for_segments(estimate, max(block.facts.widening for block in (*before, *after)), zero=-1.0)
 
@@ -160,37 +161,37 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
 def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Estimate:
     """Estimate the change between two groups of runs. Each element holds the blocks of one run."""
     if min(len(before), len(after)) >= MIN_ROUNDS:
-        a, b = ([compute_pooled_metric(threshold, run) for run in side] for side in (before, after))
+        a, b = ([compute_pooled_metric(threshold, run) for run in group] for group in (before, after))
         return estimates.estimate_unpaired_change(a, b, "runs")
     return estimates.estimate_change_from_few_runs(
-        *([_compute_metric_per_round(threshold, run) for run in side] for side in (before, after))
+        *([_compute_metric_per_round(threshold, run) for run in group] for group in (before, after))
     )
 
 
 def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
     """Return the metric of each round. For segments of one recording, inflate the variance for autocorrelation."""
-    values, factor = (
-        [compute_pooled_metric(threshold, item) for item in group_blocks_by_round(run).values()],
-        run[0].facts.widening,
-    )
+    values = [compute_pooled_metric(threshold, item) for item in group_blocks_by_round(run).values()]
+    factor = run[0].facts.widening
     if factor == 1 or not all(item > 0 for item in values):
         return values
-    middle = float(intervals.geometric_mean(values)[0])
-    return [middle * (item / middle) ** factor for item in values]
+    mean = float(intervals.geometric_mean(values)[0])
+    return [mean * (item / mean) ** factor for item in values]
 
 
-def outage_durations_ms(audited: Sequence[AuditedBlock]) -> list[float]:
-    """Return each trial's outage in ms: inf if no row was acknowledged after the fault, NaN if none ever was."""
-    never = (math.nan if trial.last_before_ns is None else math.inf for trial in audited)
-    return [unknown if trial.rto_ms is None else trial.rto_ms for trial, unknown in zip(audited, never, strict=True)]
+def outage_durations_ms(trials: Sequence[AuditedBlock]) -> list[float]:
+    """Return each trial's outage in ms: inf if no row was acknowledged after the fault, NaN if none was at any time."""
+    fallbacks = (math.nan if trial.last_before_ns is None else math.inf for trial in trials)
+    return [
+        fallback if trial.rto_ms is None else trial.rto_ms for trial, fallback in zip(trials, fallbacks, strict=True)
+    ]
 
 
-def estimate_trial_metric(threshold: Threshold, audited: Sequence[AuditedBlock]) -> Estimate:
-    """Estimate the threshold's metric over trials. The interval allows any value for a trial with an unknown result."""
+def estimate_trial_metric(threshold: Threshold, trials: Sequence[AuditedBlock]) -> Estimate:
+    """Estimate the threshold's metric over trials. A trial with an unknown result may have had any value."""
     values = (
-        outage_durations_ms(audited)
+        outage_durations_ms(trials)
         if threshold.metric in ("outage", "mean outage")
-        else [_count_lost_rows(trial) for trial in audited]
+        else [_count_lost_rows(trial) for trial in trials]
     )
     known = [value for value in values if not math.isnan(value)]
     unknown = len(values) - len(known)
@@ -199,10 +200,8 @@ def estimate_trial_metric(threshold: Threshold, audited: Sequence[AuditedBlock])
         losing = sum(value > 0 for value in known)
         if threshold.is_exact:
             return Estimate(losing, losing, losing + unknown, why)
-        low, high = (
-            intervals.proportion_interval(losing, len(values))[0],
-            intervals.proportion_interval(losing + unknown, len(values))[1],
-        )
+        low = intervals.proportion_interval(losing, len(values))[0]
+        high = intervals.proportion_interval(losing + unknown, len(values))[1]
         if not why and not losing and 0 < threshold.limit < high:
             why = f"this limit needs {intervals.count_trials_needed(threshold.limit):,} trials without a loss"
         return Estimate(losing / len(values), low, high, why)

@@ -86,21 +86,21 @@ def _parse_threshold(given: object) -> Threshold:
         raise BadInput("write a metric, < or >, and a limit, all in quotes: 'p99 < 50 ms'")
     metric_name, comparison, sign, digits, unit = (part.strip() for part in match.groups())
     metric, percent = _parse_metric(metric_name)
-    number, subject_names = _parse_number(digits), tuple(filter(None, map(str.strip, names.split(","))))
+    number, target_names = _parse_number(digits), tuple(filter(None, map(str.strip, names.split(","))))
     if sign:
         if unit != "%":
             raise BadInput("a limit with a sign is a change, in percent: +20 % or -5 %")
         if metric in ("max", "errors", "lost", "losing", "outage"):
-            other = "use mean outage" if metric == "outage" else "specify a limit without a sign"
-            raise BadInput(f"a change of {metric_name} has no confidence interval, so it cannot be evaluated; {other}")
+            hint = "use mean outage" if metric == "outage" else "specify a limit without a sign"
+            raise BadInput(f"a change of {metric_name} has no confidence interval, so it cannot be evaluated; {hint}")
         if sign == "-" and number >= 100:
             raise BadInput("a metric cannot fall by 100 % or more")
         threshold = Threshold(
-            text, subject_names, metric, percent, comparison, float(sign + "1") * number / 100, "change"
+            text, target_names, metric, percent, comparison, float(sign + "1") * number / 100, "change"
         )
     else:
         limit, of = _parse_limit(metric, number, unit, in_ms=metric_name.endswith("_ms"))
-        threshold = Threshold(text, subject_names, metric, percent, comparison, limit, of)
+        threshold = Threshold(text, target_names, metric, percent, comparison, limit, of)
     return _check_comparison(threshold)
 
 

@@ -135,14 +135,21 @@ class ThresholdReport:
         return {"passed": self.passed, "rows": rows, "problems": list(self.problems), "notes": list(self.notes)}
 
     def __repr__(self) -> str:
-        subjects, figures = (max(len(getattr(row, name)) for row in self.rows) for name in ("subject", "measured"))
-        verdicts = max(len(row.verdict) for row in self.rows)
-        lines, last = [f"Thresholds. {self.heading}"], None
+        subject_width, value_width = (
+            max(len(getattr(row, name)) for row in self.rows) for name in ("subject", "measured")
+        )
+        verdict_width = max(len(row.verdict) for row in self.rows)
+        lines, previous_threshold = [f"Thresholds. {self.heading}"], None
         for row in self.rows:
-            lines += [f"  {row.threshold.text}"] * (row.threshold is not last)
-            cells = row.verdict.ljust(verdicts), row.subject.ljust(subjects), row.measured.ljust(figures), row.remark
+            lines += [f"  {row.threshold.text}"] * (row.threshold is not previous_threshold)
+            cells = (
+                row.verdict.ljust(verdict_width),
+                row.subject.ljust(subject_width),
+                row.measured.ljust(value_width),
+                row.remark,
+            )
             lines.append(f"    {'  '.join(cells)}".rstrip())
-            last = row.threshold
+            previous_threshold = row.threshold
         lines += [*(f"  Not valid: {why}." for why in self.problems), *(f"  {note}" for note in self.notes)]
         return escape_controls("\n".join(lines))
 

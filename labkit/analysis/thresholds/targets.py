@@ -1,4 +1,4 @@
-"""The targets of thresholds (a workload on an arm, or one kind of trial), and checks that each threshold has one."""
+"""The targets of thresholds (a workload on an arm, or one kind of trial), and a check for unmatched thresholds."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from labkit.analysis.thresholds.parser import TRIAL_METRICS, Threshold, format_p
 from labkit.results.schema import BLOCKS, AuditedBlock, Block, LoadBlock, RouteBlock
 
 _MAX_NAMES_SHOWN = 12
-_NO_BASELINE_MESSAGE = "this run has no baseline for it; for a change between runs use `labkit compare`"
+_NO_BASELINE_MESSAGE = "this run has no baseline arm to compare with; for a change between runs use `labkit compare`"
 NO_COUNTERPART_MESSAGE = "measured in only the baseline or the candidate, so there is no change to evaluate"
 
 
@@ -38,10 +38,10 @@ class ThresholdTarget:
         aliases = [*self.names, *map(arm_label, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
         return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
 
-    def title(self, among: Sequence[ThresholdTarget]) -> str:
+    def title(self, all_targets: Sequence[ThresholdTarget]) -> str:
         """Join the names that distinguish this target from the others, or all its names if it is the only one."""
-        own = [name for name in self.names if not all(name in other.names for other in among)]
-        return ", ".join(map(arm_label, own or self.names))
+        distinguishing = [name for name in self.names if not all(name in other.names for other in all_targets)]
+        return ", ".join(map(arm_label, distinguishing or self.names))
 
 
 def has_failover_trials(experiment: str) -> bool:
@@ -60,13 +60,13 @@ def repeats_one_load_per_round(experiment: str) -> bool:
 def list_unmatched_threshold_errors(
     thresholds: Sequence[Threshold],
     experiment: str,
-    subjects: Sequence[ThresholdTarget] | None,
+    targets: Sequence[ThresholdTarget] | None,
     compared: Sequence[ThresholdTarget] | None,
-    uncompared: str = _NO_BASELINE_MESSAGE,
+    no_baseline_message: str = _NO_BASELINE_MESSAGE,
 ) -> list[str]:
     """Return an error message for each threshold that applies to nothing.
 
-    `compared` lists the targets that have a baseline. Pass None for `subjects` or `compared` if they are not known
+    `compared` lists the targets that have a baseline. Pass None for `targets` or `compared` if they are not known
     yet.
     """
 
@@ -78,13 +78,16 @@ def list_unmatched_threshold_errors(
         )
 
     problems = (
-        (threshold, _explain_mismatch(threshold, experiment, subjects) or uncompared * lacks_baseline(threshold))
+        (
+            threshold,
+            _explain_mismatch(threshold, experiment, targets) or no_baseline_message * lacks_baseline(threshold),
+        )
         for threshold in thresholds
     )
     return [format_problem(threshold.text, problem) for threshold, problem in problems if problem]
 
 
-def _explain_mismatch(threshold: Threshold, experiment: str, subjects: Sequence[ThresholdTarget] | None) -> str:
+def _explain_mismatch(threshold: Threshold, experiment: str, targets: Sequence[ThresholdTarget] | None) -> str:
     if not has_failover_trials(experiment) and not repeats_one_load_per_round(experiment):
         supported = ", ".join(name for name in BLOCKS if has_failover_trials(name) or repeats_one_load_per_round(name))
         return f"{experiment} takes no thresholds; these experiments do: {supported}"
@@ -95,8 +98,8 @@ def _explain_mismatch(threshold: Threshold, experiment: str, subjects: Sequence[
             else "requests/s, mean, percentiles, max and errors"
         )
         return f"{experiment} has no such metric; it has {metrics}"
-    if subjects is not None and not any(subject.is_selected_by(threshold) for subject in subjects):
-        names = [*dict.fromkeys(arm_label(name) for subject in subjects for name in subject.names)]
+    if targets is not None and not any(target.is_selected_by(threshold) for target in targets):
+        names = [*dict.fromkeys(arm_label(name) for target in targets for name in target.names)]
         available = ", ".join(names[:_MAX_NAMES_SHOWN]) + " and more" * (len(names) > _MAX_NAMES_SHOWN)
         return f"no measurement is named {' and '.join(threshold.names)}; there are: {available}"
     return ""
