@@ -174,7 +174,7 @@ def was_started_by_user(name: str, provider: ProviderName) -> bool:
 
 @runtime_checkable
 class _HasStopTime(Protocol):
-    def ended_at(self) -> float: ...
+    def read_exit_time(self) -> float: ...
 
 
 def read_last_use_time(name: str, provider: ProviderName) -> float:
@@ -190,7 +190,7 @@ def read_last_use_time(name: str, provider: ProviderName) -> float:
             activity_files += [node.data / "global" / "pg_control", *(node.data / "pg_wal").iterdir()]
     existing = cluster_provider.find(name)
     stop_times = (
-        [node.control.ended_at() for node in existing.nodes if isinstance(node.control, _HasStopTime)]
+        [node.control.read_exit_time() for node in existing.nodes if isinstance(node.control, _HasStopTime)]
         if existing
         else []
     )

@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,7 +25,7 @@ from labkit.clusters.providers.docker.provider import IMAGE_VARIABLE, ComposePro
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
-from labkit.ha import cluster_leases
+from labkit.ha import cluster_leases, up_down
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"docker-{os.getpid()}"
@@ -157,6 +158,17 @@ def test_container_file_reads_and_directory_listings_are_not_served_from_a_stale
     docker(*shell, "printf ABCDEF >sample; rm link")
     assert control.read_file("sample", 2, 3) == b"CDE"
     assert "link" not in control.list_files(".")
+
+
+def test_last_use_of_a_cluster_includes_a_stop_that_labkit_did_not_make(containers: Cluster) -> None:
+    """`labkit down --older-than` must not purge a cluster that ran until a recent reboot."""
+    running_at = time.time()
+    docker("stop", f"{NAME}-pg2")
+    try:
+        assert up_down.read_last_use_time(NAME, "docker") > running_at
+    finally:
+        containers.node("pg2").control.start()
+        containers.wait_streaming(60)
 
 
 def test_a_removed_container_is_noticed_and_recreated_on_its_data(containers: Cluster) -> None:
