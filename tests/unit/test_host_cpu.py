@@ -10,6 +10,7 @@ import sys
 from types import SimpleNamespace
 
 import numpy as np
+import psutil
 import pytest
 from fix_records import a_host_cpu
 from fix_runs import SECOND, MakeRun
@@ -19,7 +20,9 @@ from hypothesis import strategies as st
 from labkit.analysis import frames
 from labkit.analysis.report import tables
 from labkit.analysis.summaries import caveats
+from labkit.clusters.providers.embedded.resource_usage import UsageMeter
 from labkit.clusters.system import procfs
+from labkit.clusters.waiting import wait_until
 from labkit.metrics.host_probes import (
     CpuSpeedProbe,
     HostProbe,
@@ -248,6 +251,15 @@ def test_labkit_cpu_includes_child_processes_and_survives_their_exit() -> None:
         child.wait()
     # The child is now a generator, so its further CPU time does not count as labkit's.
     assert used() == pytest.approx(without, abs=0.1)
+
+
+def test_exited_server_has_no_usage_even_before_its_parent_reaps_it() -> None:
+    with subprocess.Popen(["sleep", "60"]) as child:
+        meter = UsageMeter(psutil.Process(child.pid))
+        meter.process.kill()
+        wait_until(lambda: meter.process.status() == psutil.STATUS_ZOMBIE, 10, "the process to exit")
+        with pytest.raises(psutil.NoSuchProcess):
+            meter.read()
 
 
 def test_contention_on_the_same_core_lowers_measured_cpu_speed_but_not_cpu_shares() -> None:

@@ -51,7 +51,11 @@ class UsageMeter:
 
     def read(self) -> ResourceUsage:
         """Return the usage so far. Raises psutil.NoSuchProcess if the postmaster has exited."""
-        return self._read_from_proc() if procfs.AVAILABLE else self._read_from_psutil()
+        usage = self._read_from_proc() if procfs.AVAILABLE else self._read_from_psutil()
+        # Until its parent reaps it, an exited postmaster can still be read, and would seem to use no memory.
+        if self.process.status() == psutil.STATUS_ZOMBIE:
+            raise psutil.NoSuchProcess(self.process.pid)
+        return usage
 
     def _read_from_proc(self) -> ResourceUsage:
         pid = self.process.pid
