@@ -1,17 +1,17 @@
-# The lab's commands. `make report` and `make test` need Linux or macOS, Python 3.11 or later, and make; no more.
+# `make help` lists the targets. `make report` and `make test` need only Linux or macOS, Python 3.11 or later, and make.
 
 PYTHON ?= python3
 VENV   ?= .venv
 BIN    := $(VENV)/bin
-# uv installs packages in a fifth of pip's time. Where the machine has none, .venv gets its own.
+# uv installs packages in a fifth of pip's time. If uv is not on the PATH, it is installed into .venv.
 UV     := $(or $(shell command -v uv 2>/dev/null),$(BIN)/uv)
 
-# Processes that run tests: they wait for servers half of the time, so two more than there are cores.
+# Number of pytest workers: the core count plus two, because tests spend half of their time waiting for servers.
 WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 
 PYTEST   = $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --max-worker-restart 0
 
-# Earlier releases ran tests in two parts. `alone`, those that measure time, is now `make bench-speed`.
+# For compatibility with earlier releases: PARTS=alone, the timing tests, now runs `make bench-speed`.
 PARTS ?= together
 ALONE    = $(if $(filter alone,$(PARTS)),bench-speed)
 TOGETHER = $(if $(filter together,$(PARTS)),$(PYTEST),@true)
@@ -19,10 +19,10 @@ TOGETHER = $(if $(filter together,$(PARTS)),$(PYTEST),@true)
 # What `make coverage` measures, as arguments of pytest; empty means all tests.
 TESTS ?=
 
-# Every process reads labkit and its tests as bytecode, which is written once, also where the environment says not to.
+# Always cache bytecode, so that the many test processes do not each recompile labkit and its tests.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Parameters of `make report`, by the names that the course used; empty leaves the value of configs/experiments/report.yaml.
+# Parameters of `make report`, named as in the original course. If empty, the value comes from configs/experiments/report.yaml.
 USERS    ?=
 VUS      ?=
 DURATION ?=
@@ -42,18 +42,18 @@ help:
 	@echo "make coverage   which lines the tests run, in subprocesses too; writes build/coverage/html   (TESTS=tests/unit: only these)"
 	@echo "make walks    random walks over clusters that look for states in which a failover goes wrong   (WALKS=1000 SEED=1)"
 	@echo "make check    ruff, mypy, generated files, import contracts, notebook rules"
-	@echo "make generated   write what follows from declarations: parameter cells, the map of lessons, lists and tables"
+	@echo "make generated   update the generated parameter cells, lists and tables in code, notebooks and docs"
 	@echo "make bench    labkit's load generator beside pgbench and other clients, and over HTTP beside wrk, k6 and others"
 	@echo "make bench-speed   check labkit's limits on speed, CPU and memory; needs a quiet machine"
 	@echo "make sample NAME=failover   record a small run for data/sample; docs/run_format.md lists them"
-	@echo "make release NAME=0.4.0   write down what a release offers, and keep small things that it stored   (COMMIT=HEAD)"
+	@echo "make release NAME=0.4.0   record a release's public interface and sample files for the compatibility tests   (COMMIT=HEAD)"
 	@echo "make evidence   record the measurements that the manual quotes; takes over an hour, and can be interrupted   (STEPS='envoy matrix': only these)"
 	@echo "make clean    stop the clusters, delete them, .venv and caches; runs in data/runs stay"
 
 report: install
 	$(BIN)/labkit run read-scaling -f configs/experiments/report.yaml $(PARAMS)
 
-# Older engines report a little less often than once a second: it takes longer to get eight points of every metric.
+# Older Docker engines report statistics less than once a second, so eight samples of every metric need a longer run.
 docker-report: DURATION := $(or $(DURATION),12)
 docker-report: install
 	$(BIN)/labkit run read-scaling -f configs/experiments/report.yaml -p provider=docker $(PARAMS)
@@ -67,7 +67,7 @@ site: $(VENV)/.installed-site
 unit: install-dev
 	$(PYTEST) -q -m 'not long and not needs' tests/unit tests/notebooks/test_notebook_conventions.py
 
-# Naming the files spares every worker the import of all others.
+# List the test files explicitly, so that the workers do not import all the others.
 test: install-dev $(ALONE)
 	$(TOGETHER) -m quick $$(grep -Eo '^tests/(cluster|notebooks)/[^:]*' tests/quick.txt | uniq) tests/unit
 
@@ -84,7 +84,7 @@ coverage: install-dev
 	$(BIN)/coverage html --quiet --directory build/coverage/html
 	$(BIN)/coverage report
 
-# Each walk is drawn from the seed and its number. It mostly waits: four of them keep a core busy.
+# Each random walk is determined by the seed and its number. Walks mostly wait, so run four per core.
 walks: install-dev
 	PYTHONPATH=tests $(BIN)/python -m walks $(or $(WALKS),100) --seed $(or $(SEED),1) --workers $$((4 * $$(getconf _NPROCESSORS_ONLN)))
 
@@ -106,7 +106,7 @@ bench: install-dev
 bench-speed: install-dev
 	PYTHONPATH=tests $(BIN)/python -m pytest benchmarks/speed
 
-# NAME is that of a file in configs/experiments/sample; INSTEAD the id of the sample that it takes the place of.
+# NAME is a preset in configs/experiments/sample. INSTEAD is the id of the sample run to replace.
 sample: install-dev
 	$(BIN)/python -m benchmarks.samples $(NAME) $(if $(INSTEAD),--instead $(INSTEAD))
 
@@ -128,7 +128,7 @@ $(BIN)/python:
 	  { echo "labkit needs Python 3.11 or later; $(PYTHON) is older. Try: make PYTHON=python3.12 $(MAKECMDGOALS)"; exit 2; }
 	@$(PYTHON) -m venv $(VENV)
 
-# An environment that uv made has no pip.
+# A virtual environment created by uv has no pip, so install pip first.
 $(BIN)/uv: | $(BIN)/python
 	@$(BIN)/python -c 'import pip' 2>/dev/null || $(BIN)/python -m ensurepip >/dev/null
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
@@ -137,10 +137,10 @@ $(VENV)/.installed: PACKAGES = .
 $(VENV)/.installed-site: PACKAGES = .[site]
 $(VENV)/.installed-dev: PACKAGES = .[dev,bench,distributed,patroni,site]
 
-# What is installed for tests or for the site brings labkit itself too.
+# The dev and site installations include labkit itself, so they also touch .installed.
 $(VENV)/.installed $(VENV)/.installed-site $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(BIN)/python $(UV)
 	@echo "Installing labkit and what it needs into $(VENV): about half a minute, longer on a slow network."
-	@# labkit 0.2 was installed under that name, and has the same files.
+	@# Version 0.2 used the distribution name `labkit`, and its files would conflict.
 	@VIRTUAL_ENV=$(VENV) $(UV) pip uninstall --quiet labkit
 	@VIRTUAL_ENV=$(VENV) $(UV) pip install --quiet -c constraints.txt -e '$(PACKAGES)'
 	@touch $(VENV)/.installed $@

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import click
 
-from benchmarks.samples import command
+from benchmarks.samples import build_labkit_command
 from labkit._internal import files, paths
 from labkit.analysis import export
 from labkit.analysis.statistics import compare
@@ -28,12 +28,12 @@ from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.results.store import RunStore
 
 DEBIAN_15 = Path("/usr/lib/postgresql/15/bin")
-"""The version that all cluster managers can run, where Debian's packages have them."""
+"""Debian's PostgreSQL 15, the only version for which all HA managers are installed."""
 
 
 @dataclass(frozen=True)
 class Step:
-    """An experiment with a preset and changes to it, or a module of benchmarks/; minutes as on 2 cores."""
+    """One measurement: an experiment with a preset and overrides, or a benchmark module. `minutes` is for 2 cores."""
 
     name: str
     minutes: int
@@ -43,20 +43,25 @@ class Step:
     environment: Mapping[str, str] = field(default_factory=dict)
     module: str = ""
     options: str = ""
-    """Of the module."""
+    """The module's command-line options."""
 
     @property
-    def words(self) -> list[str]:
-        """For `labkit`, or for Python."""
+    def arguments(self) -> list[str]:
+        """The command-line arguments: for `labkit` if the step is an experiment, otherwise for Python."""
         if self.module:
             return ["-m", self.module, *self.options.split()]
         preset = ["-f", f"configs/experiments/{self.preset}.yaml"] if self.preset else []
-        return ["run", self.experiment, *preset, *(w for each in self.changes.items() for w in ("-p", "=".join(each)))]
+        return [
+            "run",
+            self.experiment,
+            *preset,
+            *(w for override in self.changes.items() for w in ("-p", "=".join(override))),
+        ]
 
 
-_ON_15 = {"LABKIT_PG_BIN": str(DEBIAN_15)} if DEBIAN_15.exists() else {}
+_POSTGRES_15_ENV = {"LABKIT_PG_BIN": str(DEBIAN_15)} if DEBIAN_15.exists() else {}
 _POSTGRES_19 = Path("/opt/labkit-postgres-19.0/bin")  # installed by .ci/postgres-19; otherwise set LABKIT_PG_BIN
-_ON_19 = {"LABKIT_PG_BIN": str(_POSTGRES_19)} if _POSTGRES_19.exists() else {}
+_POSTGRES_19_ENV = {"LABKIT_PG_BIN": str(_POSTGRES_19)} if _POSTGRES_19.exists() else {}
 # Many short rounds, because the speed of a virtual machine changes within minutes.
 _READ_SCALING = {"duration_s": "30", "rounds": "20", "warmup_s": "0.5"}
 # With 200 users, a request is shorter than the warm-up.
@@ -87,9 +92,12 @@ STEPS = (
     Step("kills-with-lag", 2, "durability-matrix", changes=_KILLS_WITH_LAG),
     *(Step(name, 1, "read-consistency", "own_writes", changes) for name, changes in OWN_WRITES.items()),
     Step("read-policies", 3, "read-consistency", "sample/read-consistency"),
-    *(Step(name, 1, "read-consistency", "wait_for_lsn", changes, _ON_19) for name, changes in WAIT_FOR_LSN.items()),
-    Step("wait-for-lsn-no-pause", 1, "read-consistency", "wait_for_lsn", _NO_POLLING_PAUSE, _ON_19),
-    Step("managers", 12, "managed-failover", "sample/managed-failover", _MANAGERS, _ON_15),
+    *(
+        Step(name, 1, "read-consistency", "wait_for_lsn", changes, _POSTGRES_19_ENV)
+        for name, changes in WAIT_FOR_LSN.items()
+    ),
+    Step("wait-for-lsn-no-pause", 1, "read-consistency", "wait_for_lsn", _NO_POLLING_PAUSE, _POSTGRES_19_ENV),
+    Step("managers", 12, "managed-failover", "sample/managed-failover", _MANAGERS, _POSTGRES_15_ENV),
     Step("routing", 20, "routing", "routing", {"trials": "8", "rounds": "16"}),
     Step("load-generators", 2, module="benchmarks.load", options="--rounds 5 --seconds 1"),
     Step("scripts-beside-pgbench", 2, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),
@@ -98,95 +106,97 @@ STEPS = (
 )
 
 
-class Notes:
-    """What was done: step -> its run, if it is an experiment, and when."""
+class CompletedSteps:
+    """The completed steps, stored in steps.json with their time and, for an experiment, the run id."""
 
     def __init__(self, folder: Path) -> None:
         self.folder, self._file = folder, folder / "steps.json"
         folder.mkdir(parents=True, exist_ok=True)
-        self.done: dict[str, dict[str, str]] = (
+        self.entries: dict[str, dict[str, str]] = (
             json.loads(self._file.read_text(encoding="utf-8")) if self._file.exists() else {}
         )
 
-    def note(self, step: Step, run: str) -> None:
-        self.done[step.name] = {"run": run, "at": datetime.now(UTC).isoformat(timespec="seconds")}
-        files.write_atomically(self._file, json.dumps(self.done, indent=1))
+    def add(self, step: Step, run: str) -> None:
+        self.entries[step.name] = {"run": run, "at": datetime.now(UTC).isoformat(timespec="seconds")}
+        files.write_atomically(self._file, json.dumps(self.entries, indent=1))
 
 
-def do(step: Step, notes: Notes) -> None:
-    """Do a step; what it prints is shown and kept. Raises ClickException if it fails, or leaves something out."""
-    words = [*step.words, *_to_resume(step)]
-    click.echo(f"\n{step.name}: {'python' if step.module else 'labkit'} {shlex.join(words)}")
-    line = [sys.executable, *words] if step.module else command(*words)
-    with (notes.folder / f"{step.name}.txt").open("w", encoding="utf-8") as kept:
-        process = subprocess.Popen(line, env=os.environ | step.environment, stdout=subprocess.PIPE, text=True)
+def run_step(step: Step, completed: CompletedSteps) -> None:
+    """Run a step, printing and saving its output. Raises ClickException if it fails or skips part of its work."""
+    arguments = [*step.arguments, *_resume_arguments(step)]
+    click.echo(f"\n{step.name}: {'python' if step.module else 'labkit'} {shlex.join(arguments)}")
+    command_line = [sys.executable, *arguments] if step.module else build_labkit_command(*arguments)
+    with (completed.folder / f"{step.name}.txt").open("w", encoding="utf-8") as output_file:
+        process = subprocess.Popen(command_line, env=os.environ | step.environment, stdout=subprocess.PIPE, text=True)
         assert process.stdout is not None
-        for said in process.stdout:
-            click.echo(said, nl=False)
-            kept.write(said)
-        code = process.wait()
-    if code == 1 and step.experiment and _is_complete(step, notes):
-        click.echo(f"{step.name} is recorded, and not valid: its report says why. To record it again, name it.")
-    elif code:
-        raise click.ClickException(f"{step.name} ended with {code}")
+        for line in process.stdout:
+            click.echo(line, nl=False)
+            output_file.write(line)
+        exit_code = process.wait()
+    if exit_code == 1 and step.experiment and _is_complete(step, completed):
+        click.echo(f"{step.name} is recorded but invalid; see its report. Pass its name to record it again.")
+    elif exit_code:
+        raise click.ClickException(f"{step.name} ended with {exit_code}")
     if not step.experiment:
-        notes.note(step, "")
+        completed.add(step, "")
         return
     run = RunStore(paths.runs_folder()).latest(step.experiment)
     if run.record.left_out:
-        left_out = "; ".join(f"{each.what} ({each.reason})" for each in run.record.left_out)
-        raise click.ClickException(f"{step.name} did not try {left_out}")
-    notes.note(step, run.id)
+        left_out = "; ".join(f"{item.what} ({item.reason})" for item in run.record.left_out)
+        raise click.ClickException(f"{step.name} skipped {left_out}")
+    completed.add(step, run.id)
     if step.experiment == "read-scaling":
-        compare.arms(run).to_csv(notes.folder / f"{step.name}-comparisons.csv", index=False)
+        compare.arms(run).to_csv(completed.folder / f"{step.name}-comparisons.csv", index=False)
     for table in export.list_csv_formats(run):
         try:
-            export.export_run(run, table, notes.folder / f"{step.name}-{table}.csv")
+            export.export_run(run, table, completed.folder / f"{step.name}-{table}.csv")
         except (LabkitError, OSError) as error:
             click.echo(f"{error}; `labkit export {run.id} --format {table}` writes its table", err=True)
 
 
-def _is_complete(step: Step, notes: Notes) -> bool:
-    """Whether the newest run of its experiment ended, and is that of no other step."""
+def _is_complete(step: Step, completed: CompletedSteps) -> bool:
+    """Return whether the experiment's newest run is complete and does not belong to an earlier step."""
     last = RunStore(paths.runs_folder()).latest(step.experiment)
-    return last.status == "complete" and last.id not in {known["run"] for known in notes.done.values()}
+    return last.status == "complete" and last.id not in {entry["run"] for entry in completed.entries.values()}
 
 
-def _to_resume(step: Step) -> list[str]:
-    """The newest run of the experiment that was cut off, can go on, and was asked for the same."""
+def _resume_arguments(step: Step) -> list[str]:
+    """Return the arguments that resume the newest interrupted run with the same parameters, if there is one."""
     if not step.experiment:
         return []
-    kind = EXPERIMENTS[step.experiment].parameters
+    parameter_class = EXPERIMENTS[step.experiment].parameters
     preset = paths.configs_folder() / "experiments" / f"{step.preset}.yaml" if step.preset else None
-    asked = kind.load(preset, step.changes).as_dict()
-    if "resume" not in asked:
+    parameters = parameter_class.load(preset, step.changes).as_dict()
+    if "resume" not in parameters:
         return []
     store = RunStore(paths.runs_folder())
     for path in reversed([path for path in store.paths() if path.parent.name == step.experiment]):
         run = store.open(path)
-        if run.status not in ("measured", "complete") and run.parameters | {"resume": ""} == asked:
+        if run.status not in ("measured", "complete") and run.parameters | {"resume": ""} == parameters:
             return ["-p", f"resume={run.id}"]
     return []
 
 
 @click.command(epilog=f"Steps: {', '.join(step.name for step in STEPS)}")
 @click.argument("names", nargs=-1, metavar="[STEP]...")
-@click.option("--list", "only_list", is_flag=True, help="Only say what there is to do, and how long it takes.")
+@click.option("--list", "only_list", is_flag=True, help="Only list the steps and their durations.")
 def main(names: tuple[str, ...], only_list: bool) -> None:
-    """Record every STEP that is not recorded yet, or those that are named, again."""
+    """Record the named STEPs again. Without arguments, record all steps that are not recorded yet."""
     if unknown := set(names) - {step.name for step in STEPS}:
         raise click.BadParameter(f"there is no step {', '.join(sorted(unknown))}")
-    notes = Notes(paths.data_folder() / "evidence")
-    left = [step for step in STEPS if step.name in names or (not names and step.name not in notes.done)]
+    completed = CompletedSteps(paths.data_folder() / "evidence")
+    pending = [step for step in STEPS if step.name in names or (not names and step.name not in completed.entries)]
     for step in STEPS:
-        known = notes.done.get(step.name)
-        state = f"about {step.minutes} min" if step in left else f"recorded {known['at'] if known else 'never'}"
+        entry = completed.entries.get(step.name)
+        state = f"about {step.minutes} min" if step in pending else f"recorded {entry['at'] if entry else 'never'}"
         click.echo(f"{step.name:<24} {state}")
-    click.echo(f"{len(left)} of {len(STEPS)} steps to do, about {sum(step.minutes for step in left) / 60:.1f} hours")
+    click.echo(
+        f"{len(pending)} of {len(STEPS)} steps to do, about {sum(step.minutes for step in pending) / 60:.1f} hours"
+    )
     failed = []
-    for step in [] if only_list else left:
+    for step in [] if only_list else pending:
         try:
-            do(step, notes)
+            run_step(step, completed)
         except click.ClickException as error:
             click.echo(error.message, err=True)
             failed.append(error.message)

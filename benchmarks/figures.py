@@ -1,4 +1,4 @@
-"""Draw the manual's figures of an experiment again, from a recorded run: `python -m benchmarks.figures RUN`."""
+"""Regenerate an experiment's figure in docs/ from a recorded run: `python -m benchmarks.figures RUN`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -14,55 +13,53 @@ import click
 import labkit
 from labkit._internal import paths
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
-from labkit.analysis.plots.style import Sheet, style_context
+from labkit.analysis.plots.style import style_context
 from labkit.analysis.report.pdf import find_browser
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run
 
-_DPI = 200  # twice what a page needs, for sharp screens
-FIGURES: dict[str, dict[str, Callable[[Run], Sheet]]] = {
-    "read-scaling": {
-        "differences": lambda run: labkit.plots.differences(
-            with_workload_labels(run, compare.arms(run)),
-            with_workload_labels(run, labkit.tables.original_differences(run)),
-        )
-    },
-}
-"""Experiment -> name of the figure in docs/ -> what draws it."""
-REPORT = "report"
-"""The picture in docs/reports.md: the first screen of a failover's report."""
-_SCREEN = "1100,598"  # down to the end of the cards
+_DPI = 200  # twice the displayed resolution, for high-density screens
+DIFFERENCES_IMAGE = "differences"
+"""The name of the chart in docs/ that shows the differences between the arms of a read-scaling run."""
+REPORT_IMAGE = "report"
+"""The name of the image in docs/reports.md: the first screen of a failover report."""
+_WINDOW_SIZE = "1100,598"  # tall enough for the summary cards
 
 
-def first_screen(run: Run, picture: Path) -> None:
-    """Draw the report of a run, and take a picture of its top with Chromium."""
+def screenshot_report(run: Run, picture: Path) -> None:
+    """Render a run's report, and take a screenshot of its first screen with Chromium."""
     with tempfile.TemporaryDirectory(prefix="labkit-") as folder:
         page = Path(folder) / "report.html"
         subprocess.run([Path(sys.executable).with_name("labkit"), "report", str(run.path), "-o", str(page)], check=True)
-        options = ["--headless", "--hide-scrollbars", "--force-device-scale-factor=2", f"--window-size={_SCREEN}"]
+        options = ["--headless", "--hide-scrollbars", "--force-device-scale-factor=2", f"--window-size={_WINDOW_SIZE}"]
         if os.geteuid() == 0:
-            options.append("--no-sandbox")  # it refuses to run as root otherwise
-        places = [f"--user-data-dir={folder}/profile", f"--screenshot={picture}", page.as_uri()]
-        subprocess.run([find_browser(), *options, *places], check=True, capture_output=True, timeout=120)
+            options.append("--no-sandbox")  # Chromium refuses to run as root otherwise
+        path_arguments = [f"--user-data-dir={folder}/profile", f"--screenshot={picture}", page.as_uri()]
+        subprocess.run([find_browser(), *options, *path_arguments], check=True, capture_output=True, timeout=120)
+
+
+def save_differences_chart(run: Run, picture: Path) -> None:
+    """Plot the differences between a read-scaling run's arms, next to those of the original report."""
+    with style_context():
+        measured = with_workload_labels(run, compare.arms(run))
+        original = with_workload_labels(run, labkit.tables.original_differences(run))
+        labkit.plots.differences(measured, original).savefig(picture, dpi=_DPI)
 
 
 @click.command()
 @click.argument("run_name", metavar="RUN")
 def main(run_name: str) -> None:
-    """Draw the pictures that docs/ has of RUN's experiment. That of reports.md shows the failover 3c6e03."""
+    """Regenerate the image in docs/ for RUN's experiment. The one in reports.md shows the failover run 3c6e03."""
     run = labkit.open_run(run_name)
     if run.experiment == "failover":
-        path = paths.docs_folder() / f"{REPORT}.png"
-        first_screen(run, path)
-        click.echo(path)
-        return
-    if run.experiment not in FIGURES:
+        path = paths.docs_folder() / f"{REPORT_IMAGE}.png"
+        screenshot_report(run, path)
+    elif run.experiment == "read-scaling":
+        path = paths.docs_folder() / f"{DIFFERENCES_IMAGE}.png"
+        save_differences_chart(run, path)
+    else:
         raise click.BadParameter(f"docs/ has no figure of {run.experiment}")
-    for name, draw in FIGURES[run.experiment].items():
-        path = paths.project_folder() / "docs" / f"{name}.png"
-        with style_context():
-            draw(run).savefig(path, dpi=_DPI)
-        click.echo(path)
+    click.echo(path)
 
 
 if __name__ == "__main__":

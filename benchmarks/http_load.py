@@ -1,8 +1,8 @@
-"""`make bench`, the part over HTTP: labkit's load generator beside wrk, hey, k6 and Locust.
+"""The HTTP part of `make bench`: compare labkit's load generator with wrk, hey, k6 and Locust.
 
-On three endpoints: a bare one, which costs so little that the generators show what they can do; the same with a delay,
-which knows how long it took, so that it shows whose latencies are right; and labkit's service over one embedded server.
-Prints tables of medians and ranges for each; writes JSON and a figure.
+There are three endpoints. `bare` is a stub server so cheap that the generator is the bottleneck. `delayed` is the same
+stub with a known delay, which shows whose latencies are accurate. `service` is labkit's HTTP service on one embedded
+server. Prints the median, minimum and maximum for each, and writes JSON and a chart.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from pathlib import Path
 
 import click
 
-from benchmarks import bare, http_contenders, rounds
-from benchmarks.http_contenders import PERCENTS, HttpJob
-from benchmarks.rounds import LABKIT, Found, Panel, Round, Spread, shown, spread
+from benchmarks import harness, http_clients, stub_http_server
+from benchmarks.harness import LABKIT, ChartPanel, Measurement, Round, Spread, compute_spread, format_spread
+from benchmarks.http_clients import PERCENTILES, HttpJob
 from labkit._internal import paths
 from labkit.clusters import providers
 from labkit.clusters.providers.interface import ClusterSpec
@@ -31,7 +31,7 @@ DELAY_MS = 50.0
 
 
 @contextlib.contextmanager
-def _service(seed: int) -> Iterator[str]:
+def _run_labkit_service(seed: int) -> Iterator[str]:
     provider = providers.get_provider("embedded")
     cluster = provider.up(ClusterSpec(name="bench", replicas=0))
     try:
@@ -43,86 +43,114 @@ def _service(seed: int) -> Iterator[str]:
 
 
 ENDPOINTS: dict[str, Callable[[int], contextlib.AbstractContextManager[str]]] = {
-    "bare": bare.running,
-    "delayed": lambda seed: bare.running(seed, DELAY_MS),
-    "service": _service,
+    "bare": stub_http_server.run_server,
+    "delayed": lambda seed: stub_http_server.run_server(seed, DELAY_MS),
+    "service": _run_labkit_service,
 }
 
 
-def _contend(endpoint: str, job: HttpJob, name: str) -> Found:
-    """One contender; after it, an endpoint that knows says how long its answers took."""
-    found = http_contenders.run(name, job)
+def _measure_client(endpoint: str, job: HttpJob, name: str) -> Measurement:
+    """Run one load generator. For the `delayed` endpoint, add the server's true response times to the result."""
+    result = http_clients.run_client(name, job)
     if endpoint != "delayed":
-        return found
-    return found | {f"taken_p{q}_ms": taken for q, taken in zip(PERCENTS, bare.taken(job.url, *PERCENTS), strict=True)}
+        return result
+    return result | {
+        f"taken_p{q}_ms": true_ms
+        for q, true_ms in zip(
+            PERCENTILES, stub_http_server.fetch_response_time_percentiles(job.url, *PERCENTILES), strict=True
+        )
+    }
 
 
-def latency_is_times(measured: Sequence[Round], name: str, percent: int) -> Spread:
-    """labkit's percentile as a multiple of a contender's, round by round; for wrk corrected as wrk corrects its own."""
+def latency_ratio(measured: Sequence[Round], name: str, percent: int) -> Spread:
+    """Return the per-round ratio of labkit's latency percentile to another client's.
+
+    wrk corrects its latencies for coordinated omission, so it is compared with labkit's corrected latencies.
+    """
     key = f"p{percent}_ms"
-    own = f"corrected_{key}" if name == "wrk" else key
-    return spread([each[LABKIT][own] / each[name][key] for each in measured])
+    labkit_key = f"corrected_{key}" if name == "wrk" else key
+    return compute_spread([round_[LABKIT][labkit_key] / round_[name][key] for round_ in measured])
 
 
-def table(measured: Sequence[Round]) -> str:
-    """What every contender measured, then labkit's figures as multiples of the others'."""
-    rate, cost = (rounds.figures(measured, of) for of in (rounds.per_second, rounds.cpu_us))
+def format_tables(measured: Sequence[Round]) -> str:
+    """Format each client's measurements, and then labkit's ratios to the other clients, as Markdown tables."""
+    rate, cost = (
+        harness.summarize_by_client(measured, metric) for metric in (harness.requests_per_s, harness.cpu_us_per_request)
+    )
     lines = [
         "| generator | requests/s | CPU per request | p50, ms | p90, ms | p99, ms |",
         "|---|---:|---:|---:|---:|---:|",
     ]
     for name in rate:
-        latency = [spread([each[name][f"p{q}_ms"] for each in measured]) for q in PERCENTS]
-        cells = [LABELS[name], shown(rate[name]), shown(cost[name], 1, " µs"), *(shown(each, 2) for each in latency)]
+        latency = [compute_spread([round_[name][f"p{q}_ms"] for round_ in measured]) for q in PERCENTILES]
+        cells = [
+            LABELS[name],
+            format_spread(rate[name]),
+            format_spread(cost[name], 1, " µs"),
+            *(format_spread(summary, 2) for summary in latency),
+        ]
         lines.append(f"| {' | '.join(cells)} |")
-    lines += ["", "| labkit's is times that of | requests/s | CPU per request | p50 | p90 | p99 |", lines[1]]
-    faster, dearer = (rounds.labkit_is_times(measured, of) for of in (rounds.per_second, rounds.cpu_us))
+    lines += ["", "| labkit as a multiple of | requests/s | CPU per request | p50 | p90 | p99 |", lines[1]]
+    rate_ratios, cpu_ratios = (
+        harness.summarize_labkit_ratios(measured, metric)
+        for metric in (harness.requests_per_s, harness.cpu_us_per_request)
+    )
     for name in (name for name in rate if name != LABKIT):
-        latency = [latency_is_times(measured, name, q) for q in PERCENTS]
-        cells = [LABELS[name], *(shown(each, 2) for each in (faster[name], dearer[name], *latency))]
+        latency = [latency_ratio(measured, name, q) for q in PERCENTILES]
+        cells = [
+            LABELS[name],
+            *(format_spread(summary, 2) for summary in (rate_ratios[name], cpu_ratios[name], *latency)),
+        ]
         lines.append(f"| {' | '.join(cells)} |")
-    if f"taken_p{PERCENTS[0]}_ms" in measured[0][LABKIT]:
-        lines += ["", "| latency is times what the endpoint took | p50 | p90 | p99 |", "|---|---:|---:|---:|"]
+    if f"taken_p{PERCENTILES[0]}_ms" in measured[0][LABKIT]:
+        lines += ["", "| reported ÷ true latency | p50 | p90 | p99 |", "|---|---:|---:|---:|"]
         for name in rate:
-            right = [
-                spread([each[name][f"p{q}_ms"] / each[name][f"taken_p{q}_ms"] for each in measured]) for q in PERCENTS
+            accuracy = [
+                compute_spread([round_[name][f"p{q}_ms"] / round_[name][f"taken_p{q}_ms"] for round_ in measured])
+                for q in PERCENTILES
             ]
-            lines.append(f"| {LABELS[name]} | {' | '.join(shown(each, 3) for each in right)} |")
+            lines.append(f"| {LABELS[name]} | {' | '.join(format_spread(summary, 3) for summary in accuracy)} |")
     return "\n".join(lines)
 
 
 @click.command()
 @click.option("--rounds", "count", default=5, show_default=True)
-@click.option("--seconds", default=5.0, show_default=True, help="measured seconds of each contender in each round")
+@click.option("--seconds", default=5.0, show_default=True, help="measured seconds per client and round")
 @click.option("--users", default=100, show_default=True, help="virtual users, each with a connection")
-@click.option("--only", multiple=True, type=click.Choice(list(LABELS)), help="labkit and these (default: all)")
+@click.option("--only", multiple=True, type=click.Choice(list(LABELS)), help="compare labkit with these clients only")
 @click.option("--endpoint", "endpoints", multiple=True, type=click.Choice(list(ENDPOINTS)), help="default: all")
 @click.option("--out", type=click.Path(path_type=Path), help="folder for http.json and http_….svg")
 def main(
     count: int, seconds: float, users: int, only: tuple[str, ...], endpoints: tuple[str, ...], out: Path | None
 ) -> None:
     """Benchmark load generators over HTTP."""
-    wanted = [name for name in LABELS if name == LABKIT or not only or name in only]
-    names = [name for name in wanted if name == LABKIT or not http_contenders.missing(name)]
-    if left_out := [LABELS[name] for name in wanted if name not in names]:
+    selected = [name for name in LABELS if name == LABKIT or not only or name in only]
+    names = [name for name in selected if name == LABKIT or not http_clients.is_missing(name)]
+    if left_out := [LABELS[name] for name in selected if name not in names]:
         print(f"not installed, left out: {', '.join(left_out)}\n")
     out = out or paths.data_folder() / "bench"
     out.mkdir(parents=True, exist_ok=True)
     seed = dataset.DatasetSpec(1).seed
-    found: dict[str, list[Round]] = {}
+    results: dict[str, list[Round]] = {}
     for endpoint in endpoints or ENDPOINTS:
         with ENDPOINTS[endpoint](seed) as url:
             job = HttpJob(url, seed, users, seconds)
-            found[endpoint] = rounds.interleaved(names, count, functools.partial(_contend, endpoint, job))
+            results[endpoint] = harness.run_interleaved_rounds(
+                names, count, functools.partial(_measure_client, endpoint, job)
+            )
         panels = [
-            Panel("requests/s (more is better)", rounds.figures(found[endpoint], rounds.per_second)),
-            Panel("generator's CPU, µs/request (less is better)", rounds.figures(found[endpoint], rounds.cpu_us)),
+            ChartPanel(
+                "requests/s (more is better)", harness.summarize_by_client(results[endpoint], harness.requests_per_s)
+            ),
+            ChartPanel(
+                "generator's CPU, µs/request (less is better)",
+                harness.summarize_by_client(results[endpoint], harness.cpu_us_per_request),
+            ),
         ]
-        rounds.bars(panels, LABELS, out / f"http_{endpoint}.svg")
-        print(
-            f"{endpoint}: {count} rounds of {seconds:g} s, {users} users; median (range)\n\n{table(found[endpoint])}\n"
-        )
-    content = {"facts": rounds.facts() | {"users": users, "seconds": seconds}, "endpoints": found}
+        harness.save_bar_chart(panels, LABELS, out / f"http_{endpoint}.svg")
+        print(f"{endpoint}: {count} rounds of {seconds:g} s, {users} users; median (range)\n")
+        print(f"{format_tables(results[endpoint])}\n")
+    content = {"facts": harness.describe_environment() | {"users": users, "seconds": seconds}, "endpoints": results}
     (out / "http.json").write_text(json.dumps(content, indent=1), encoding="utf-8")
     print(out / "http.json")
 

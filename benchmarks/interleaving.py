@@ -1,8 +1,8 @@
-"""`python -m benchmarks.interleaving`: check comparisons in short turns, and the CPU quota of embedded servers.
+"""`python -m benchmarks.interleaving`: validate interleaved turns and the CPU quota of embedded servers.
 
-control   the primary against itself: how many confidence intervals contain zero
-known     32 against 128 connections, in short turns and in long rounds
-quota     what two replicas gain with a CPU quota per node, on embedded servers and in Docker
+control   A/A test of the primary: how many confidence intervals contain zero
+known     a known difference, 32 against 128 connections, measured in short turns and in long rounds
+quota     the throughput gain from two replicas with a CPU quota per node, on embedded servers and in Docker
 """
 
 from __future__ import annotations
@@ -31,56 +31,58 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.workloads import create_workload
 
-DATA = dataset.DatasetSpec(100_000)
+DATASET = dataset.DatasetSpec(100_000)
 _CLUSTER = "bench-interleaving"
 Rates = Sequence[Sequence[float]]
 """Requests per second of the baseline and of the candidate, in pairs."""
 
 
 @contextlib.contextmanager
-def seeded(provider: ProviderName) -> Iterator[labkit.Cluster]:
+def seeded_cluster(provider: ProviderName) -> Iterator[labkit.Cluster]:
     cluster = labkit.up(_CLUSTER, replicas=2, provider=provider)
     try:
-        dataset.seed(cluster, DATA)
+        dataset.seed(cluster, DATASET)
         dataset.warm_caches(cluster.nodes, is_own=True)
         yield cluster
     finally:
         labkit.down(_CLUSTER, provider=provider, purge=True)
 
 
-def _load(serving: ServingNodes) -> LoadSpec:
+def _build_load_spec(serving: ServingNodes) -> LoadSpec:
     return LoadSpec(
-        create_workload("get-user", DATA), serving.targets, ClosedLoop(1000), 1.5, 0.5, 30, 1, Path("unused")
+        create_workload("get-user", DATASET), serving.targets, ClosedLoop(1000), 1.5, 0.5, 30, 1, Path("unused")
     )
 
 
-def in_turns(arms: Mapping[str, ServingNodes], seconds: float, cpus: float | None = None) -> Rates:
-    loads = {name: _load(serving) for name, serving in arms.items()}
+def measure_in_turns(arms: Mapping[str, ServingNodes], seconds: float, cpus: float | None = None) -> Rates:
+    loads = {name: _build_load_spec(serving) for name, serving in arms.items()}
     result = run_interleaved_loads(InterleavedSpec("get-user", loads, seconds, time.monotonic_ns(), None, cpus))
     if result.skipped or any(arm.errors for arm in result.arms.values()):
         raise click.ClickException(result.skipped or "requests failed")
     return [result.arms[name].rates for name in arms]
 
 
-def in_rounds(arms: Mapping[str, ServingNodes], rounds: int) -> Rates:
+def measure_in_rounds(arms: Mapping[str, ServingNodes], rounds: int) -> Rates:
     rates: dict[str, list[float]] = {name: [] for name in arms}
     for name in itertools.chain.from_iterable(order_in_round(number, arms) for number in range(rounds)):
         with tempfile.TemporaryDirectory() as folder:
-            figures = run_load(replace(_load(arms[name]), part=Path(folder) / "ops.parquet"))
-        rates[name].append(figures.measured / figures.measured_s)
+            stats = run_load(replace(_build_load_spec(arms[name]), part=Path(folder) / "ops.parquet"))
+        rates[name].append(stats.measured / stats.measured_s)
     return list(rates.values())
 
 
-def _cpu_us(node: labkit.Node) -> float:
+def _measure_server_cpu_us(node: labkit.Node) -> float:
     assert isinstance(node.control, SupportsUsageMetrics)
     before = node.control.usage().cpu_s or 0.0
     with tempfile.TemporaryDirectory() as folder:
-        figures = run_load(replace(_load(ServingNodes([node], 4)), duration_s=10, part=Path(folder) / "ops.parquet"))
+        stats = run_load(
+            replace(_build_load_spec(ServingNodes([node], 4)), duration_s=10, part=Path(folder) / "ops.parquet")
+        )
     time.sleep(1.5)  # until docker stats has a newer reading
-    return 1e6 * ((node.control.usage().cpu_s or 0.0) - before) / figures.requests
+    return 1e6 * ((node.control.usage().cpu_s or 0.0) - before) / stats.requests
 
 
-def _ratio(rates: Rates) -> str:
+def _format_ratio(rates: Rates) -> str:
     middle, low, high = intervals.paired_ratio(*rates)
     baseline, candidate = map(statistics.fmean, rates)
     return f"{middle:.3f} (95 % CI {low:.3f} … {high:.3f}); {baseline:,.0f} and {candidate:,.0f} requests/s"
@@ -91,51 +93,56 @@ def main() -> None:
     pass
 
 
-@main.command()
+@main.command("control")
 @click.option("--times", default=20, show_default=True)
-@click.option("--seconds", default=7.0, show_default=True, help="of each arm")
-def control(times: int, seconds: float) -> None:
+@click.option("--seconds", default=7.0, show_default=True, help="measured seconds per arm")
+def run_aa_test(times: int, seconds: float) -> None:
     """Compare the primary with itself."""
-    with seeded("embedded") as cluster:
-        primary, found = ServingNodes([cluster.primary()], 32), []
+    with seeded_cluster("embedded") as cluster:
+        primary, ratios = ServingNodes([cluster.primary()], 32), []
         for _ in range(times):
-            rates = in_turns({"A": primary, "A again": primary}, seconds)
-            found.append(intervals.paired_ratio(*rates))
-            print(_ratio(rates), flush=True)
-    covered = sum(bool(low <= 1 <= high) for _, low, high in found)
-    half_width = statistics.median(50 * float(high - low) for _, low, high in found)
+            rates = measure_in_turns({"A": primary, "A again": primary}, seconds)
+            ratios.append(intervals.paired_ratio(*rates))
+            print(_format_ratio(rates), flush=True)
+    covered = sum(bool(low <= 1 <= high) for _, low, high in ratios)
+    half_width = statistics.median(50 * float(high - low) for _, low, high in ratios)
     print(f"{covered} of {times} intervals contain zero change; median half-width {half_width:.1f} %")
 
 
-@main.command()
-@click.option("--rounds", default=24, show_default=True, help="of 1.5 s")
-def known(rounds: int) -> None:
+@main.command("known")
+@click.option("--rounds", default=24, show_default=True, help="number of 1.5 s rounds")
+def measure_known_difference(rounds: int) -> None:
     """Measure one difference by both methods. Half of the rounds come before the turns, and half after them."""
-    with seeded("embedded") as cluster:
+    with seeded_cluster("embedded") as cluster:
         arms = {str(connections): ServingNodes([cluster.primary()], connections) for connections in (32, 128)}
-        first, turns, last = in_rounds(arms, rounds // 2), in_turns(arms, 14), in_rounds(arms, rounds // 2)
-    print("short turns:", _ratio(turns))
-    print("long rounds:", _ratio([[*before, *after] for before, after in zip(first, last, strict=True)]))
+        first, turns, last = (
+            measure_in_rounds(arms, rounds // 2),
+            measure_in_turns(arms, 14),
+            measure_in_rounds(arms, rounds // 2),
+        )
+    print("short turns:", _format_ratio(turns))
+    print("long rounds:", _format_ratio([[*before, *after] for before, after in zip(first, last, strict=True)]))
 
 
-@main.command()
+@main.command("quota")
 @click.option("--cpus", default=0.25, show_default=True)
-@click.option("--seconds", default=20.0, show_default=True, help="of each arm")
-def quota(cpus: float, seconds: float) -> None:
-    """Let the primary and the replicas of an embedded cluster and of one in Docker take turns together."""
-    with seeded("embedded") as embedded, seeded("docker") as docker:
+@click.option("--seconds", default=20.0, show_default=True, help="measured seconds per arm")
+def compare_cpu_quotas(cpus: float, seconds: float) -> None:
+    """Compare the primary and the replicas of an embedded and a Docker cluster, all in one set of interleaved turns."""
+    with seeded_cluster("embedded") as embedded, seeded_cluster("docker") as docker:
         arms = {}
         for cluster in (embedded, docker):
-            print(f"server CPU per request without a quota, {cluster.provider}: {_cpu_us(cluster.primary()):.0f} µs")
+            cpu_us = _measure_server_cpu_us(cluster.primary())
+            print(f"server CPU per request without a quota, {cluster.provider}: {cpu_us:.0f} µs")
             for node in cluster.nodes:
                 node.limit_cpu(cpus)
             arms[f"{cluster.provider} primary"] = ServingNodes([cluster.primary()], 4)
             arms[f"{cluster.provider} replicas"] = ServingNodes(cluster.replicas(), 8)
-        own_primary, own_replicas, docker_primary, docker_replicas = in_turns(arms, seconds, cpus)
-    print("replicas ÷ primary, embedded:", _ratio([own_primary, own_replicas]))
-    print("replicas ÷ primary, Docker:  ", _ratio([docker_primary, docker_replicas]))
-    print("embedded ÷ Docker, primary:  ", _ratio([docker_primary, own_primary]))
-    print("embedded ÷ Docker, replicas: ", _ratio([docker_replicas, own_replicas]))
+        embedded_primary, embedded_replicas, docker_primary, docker_replicas = measure_in_turns(arms, seconds, cpus)
+    print("replicas ÷ primary, embedded:", _format_ratio([embedded_primary, embedded_replicas]))
+    print("replicas ÷ primary, Docker:  ", _format_ratio([docker_primary, docker_replicas]))
+    print("embedded ÷ Docker, primary:  ", _format_ratio([docker_primary, embedded_primary]))
+    print("embedded ÷ Docker, replicas: ", _format_ratio([docker_replicas, embedded_replicas]))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""`python -m benchmarks.kit`: how soon `labkit.load_test` starts and returns, and what it and its sampler cost."""
+"""Measure the overhead of `labkit.load_test` and of its metrics sampler: `python -m benchmarks.kit`."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ _CLUSTER = "bench-kit"
 VUS, CONNECTIONS = 100, 32
 
 
-def timed(cluster: labkit.Cluster, name: str, seconds: float) -> tuple[float, float, float]:
-    """Run one load test; return the seconds until it started, those after its end, and its requests per second."""
+def time_load_test(cluster: labkit.Cluster, name: str, seconds: float) -> tuple[float, float, float]:
+    """Run one load test. Return its startup seconds, its shutdown seconds and its requests per second."""
     load_test, called_ns = labkit.load_test, time.monotonic_ns()
     run = load_test(cluster, name, vus=VUS, connections=CONNECTIONS, duration_s=seconds)
     returned_ns = time.monotonic_ns()
@@ -36,7 +36,7 @@ def timed(cluster: labkit.Cluster, name: str, seconds: float) -> tuple[float, fl
     return start_s, end_s, block.measured / block.measured_s
 
 
-def bare_rate(cluster: labkit.Cluster, users: int, seconds: float) -> float:
+def measure_generator_alone(cluster: labkit.Cluster, users: int, seconds: float) -> float:
     """Return the requests per second of get-user from the generator alone, without a run or a sampler."""
     load, targets = (
         create_workload("get-user", labkit.DatasetSpec(users)),
@@ -44,15 +44,15 @@ def bare_rate(cluster: labkit.Cluster, users: int, seconds: float) -> float:
     )
     with tempfile.TemporaryDirectory() as folder, GeneratorPool() as generators:
         spec = LoadSpec(load, targets, ClosedLoop(VUS), seconds, 0.5, 30, 1, Path(folder) / "ops" / "part.parquet")
-        (figures,) = generators.load(spec)
-    return figures.measured / figures.measured_s
+        (stats,) = generators.load(spec)
+    return stats.measured / stats.measured_s
 
 
-def sampler_cost(cluster: labkit.Cluster, seconds: float) -> float:
+def measure_sampler_cpu(cluster: labkit.Cluster, seconds: float) -> float:
     """Return the share of a core that one sample per second takes, with 20 idle connections to each node."""
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as opened:
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as connections:
         for node in list(cluster.nodes) * 20:
-            opened.enter_context(node.connect("app"))
+            connections.enter_context(node.connect("app"))
         with Sampler(cluster.nodes, RunStore(Path(folder)).create("sampling", {}), 1.0) as sampler:
             time.sleep(1.5)  # the first sample opens the sampler's connections
             before_s = sampler.summary().cpu_s
@@ -63,20 +63,26 @@ def sampler_cost(cluster: labkit.Cluster, seconds: float) -> float:
 @click.command()
 @click.option("--provider", type=click.Choice(["embedded", "docker"]), default="embedded", show_default=True)
 @click.option("--users", default=1_000_000, show_default=True)
-@click.option("--repeats", default=5, show_default=True, help="Load tests of each workload that are timed.")
+@click.option("--repeats", default=5, show_default=True, help="Timed load tests per workload.")
 @click.option("--pairs", default=20, show_default=True, help="Pairs of loads whose throughput is compared.")
 def main(provider: str, users: int, repeats: int, pairs: int) -> None:
     cluster = labkit.up(_CLUSTER, provider=provider)
     try:
         labkit.seed(cluster, users=users)
         for name in ("get-user", "search-users", "insert", "SELECT 1"):
-            starts, ends, _ = zip(*(timed(cluster, name, 1) for _ in range(repeats)), strict=True)
-            spans = [f"{statistics.median(each):.2f} s (at most {max(each):.2f})" for each in (starts, ends)]
+            starts, ends, _ = zip(*(time_load_test(cluster, name, 1) for _ in range(repeats)), strict=True)
+            spans = [
+                f"{statistics.median(durations):.2f} s (at most {max(durations):.2f})" for durations in (starts, ends)
+            ]
             click.echo(f"{name}: starts after {spans[0]}, returns after {spans[1]}")
-        click.echo(f"sampler: {100 * sampler_cost(cluster, 20):.1f} % of a core")
+        click.echo(f"sampler: {100 * measure_sampler_cpu(cluster, 20):.1f} % of a core")
         rates: dict[str, list[float]] = {"bare": [], "kit": []}
-        for side in (side for pair in range(pairs) for side in order_in_round(pair, rates)):
-            rates[side].append(timed(cluster, "get-user", 1)[2] if side == "kit" else bare_rate(cluster, users, 1))
+        for variant in (variant for pair in range(pairs) for variant in order_in_round(pair, rates)):
+            rates[variant].append(
+                time_load_test(cluster, "get-user", 1)[2]
+                if variant == "kit"
+                else measure_generator_alone(cluster, users, 1)
+            )
         if pairs:
             ratio, low, high = map(float, intervals.paired_ratio(rates["bare"], rates["kit"]))
             click.echo(f"throughput: {ratio:.2f} times the bare generator's (95 % CI {low:.2f} to {high:.2f})")

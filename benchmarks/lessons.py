@@ -1,6 +1,7 @@
-"""The lessons as a student meets them: played in a real JupyterLab in Chromium, by clicking, in their quick version.
+"""Run the short version of the lessons in a real JupyterLab in Chromium, clicking as a student would.
 
-`python -m benchmarks.lessons` plays all of them, `python -m benchmarks.lessons 00 11` two. It fails if a cell does.
+`python -m benchmarks.lessons` runs all lessons, and `python -m benchmarks.lessons 00 11` runs two. It fails if a cell
+fails.
 """
 
 from __future__ import annotations
@@ -18,24 +19,24 @@ from pathlib import Path
 import click
 import yaml
 
-from benchmarks.browser import chromium
-from benchmarks.jupyterlab import JupyterLab, jupyterlab
+from benchmarks.browser import launch_chromium
+from benchmarks.jupyterlab import JupyterLab, launch_jupyterlab
 from labkit._internal import paths
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
 
-CELL_S = 900.0
+CELL_TIMEOUT_S = 900.0
 CLICKS: Mapping[str, Sequence[str]] = {"00": ("pull the plug", "takes over")}
-"""By lesson: the words of what a student clicks in its playground, each as soon as the page offers it."""
-_SET = {"shown", "parameters"}
+"""For each lesson, the labels of the playground buttons to click. Each is clicked as soon as it is enabled."""
+_PARAMETER_TAGS = {"shown", "parameters"}
 """The tags of cells in which parameters are set."""
-_PICTURE = """deep(".jp-OutputArea", "img, svg:not(.chart, .wires), svg.wires:has(path), canvas, .lk")
+_HAS_PICTURE_JS = """deep(".jp-OutputArea", "img, svg:not(.chart, .wires), svg.wires:has(path), canvas, .lk")
     .some(each => each.checkVisibility() && each.getBoundingClientRect().width > 200)"""
 
 
 @dataclass(frozen=True)
-class Played:
-    """What a lesson showed. Seconds count from the click on its first cell, and leave out reading."""
+class LessonMeasurement:
+    """Measurements of one lesson. Times start when its first cell is run, and include no reading time."""
 
     parameters: int
     words: int
@@ -43,72 +44,80 @@ class Played:
     all_s: float
 
 
-def play(lab: JupyterLab, notebook: str, clicks: Sequence[str]) -> Played:
-    """Run the cells one by one. Raises AssertionError for an error in one, and WaitTimeout."""
+def run_lesson(lab: JupyterLab, notebook: str, clicks: Sequence[str]) -> LessonMeasurement:
+    """Run a notebook's cells one by one. Raises AssertionError if a cell fails, or WaitTimeout."""
     lab.open(notebook)
-    cells, left = lab.cells(), list(clicks)
+    cells, pending_clicks = lab.cells(), list(clicks)
     began = time.monotonic()
     first_picture_s: float | None = None
 
-    def is_over(number: int) -> bool:
+    def poll_cell(number: int) -> bool:
         nonlocal first_picture_s
         is_running = lab.cells()[number].is_running
-        if first_picture_s is None and lab.browser.value(_PICTURE):
+        if first_picture_s is None and lab.browser.evaluate(_HAS_PICTURE_JS):
             first_picture_s = time.monotonic() - began
-        if left and lab.offers(left[0]):
-            lab.click(left.pop(0))
+        if pending_clicks and lab.has_clickable(pending_clicks[0]):
+            lab.click(pending_clicks.pop(0))
             return False
-        return not is_running and not (left and "playground(" in cells[number].source)
+        return not is_running and not (pending_clicks and "playground(" in cells[number].source)
 
     for number, cell in enumerate(cells):
         if cell.is_code and cell.source.strip():
-            lab.start(number)
-            wait_until(lambda at=number: is_over(at), CELL_S, f"cell {number} to end", interval_s=0.2)
-            errors = [f"cell {at}: {each.error}" for at, each in enumerate(lab.cells()) if each.error]
+            lab.start_cell(number)
+            wait_until(lambda at=number: poll_cell(at), CELL_TIMEOUT_S, f"cell {number} to end", interval_s=0.2)
+            errors = [
+                f"cell {at}: {checked_cell.error}" for at, checked_cell in enumerate(lab.cells()) if checked_cell.error
+            ]
             assert not errors, errors[0]
-    is_over(0)
-    assert not left, f"nothing offered {left[0]!r}"
+    poll_cell(0)
+    assert not pending_clicks, f"no enabled button has the text {pending_clicks[0]!r}"
     all_s = time.monotonic() - began
-    heads = [cell.source.partition("\n\n")[0] for cell in cells if cell.is_code and _SET & set(cell.tags)]
-    parameters = sum(len(_assigned(head)) for head in heads)
-    return Played(parameters, len(lab.text().split()), first_picture_s, all_s)
+    first_paragraphs = [
+        cell.source.partition("\n\n")[0] for cell in cells if cell.is_code and _PARAMETER_TAGS & set(cell.tags)
+    ]
+    parameters = sum(len(_list_assigned_names(head)) for head in first_paragraphs)
+    return LessonMeasurement(parameters, len(lab.text().split()), first_picture_s, all_s)
 
 
-def _assigned(source: str) -> list[str]:
+def _list_assigned_names(source: str) -> list[str]:
     return [ast.unparse(line.targets[0]) for line in ast.parse(source).body if isinstance(line, ast.Assign)]
 
 
-def _copy(original: Path, own: Path, asked: Mapping[str, object]) -> None:
-    """With the parameters that are `asked`. A lesson from before `quick` gets its experiment's quick.yaml."""
+def _copy_with_parameters(original: Path, target_folder: Path, overrides: Mapping[str, object]) -> None:
+    """Copy a notebook and set parameters in it. An older lesson without `quick` gets its experiment's quick.yaml."""
     document = json.loads(text := original.read_text(encoding="utf-8"))
     experiment = re.search(r'from_notebook\(\\"([a-z-]+)', text)
     for cell in document["cells"]:
-        if cell["cell_type"] == "code" and _SET & set(cell["metadata"].get("tags", [])):
+        if cell["cell_type"] == "code" and _PARAMETER_TAGS & set(cell["metadata"].get("tags", [])):
             lines = "".join(cell["source"]).splitlines()
-            there = _assigned("\n".join(lines))
-            values = dict(asked)
-            if "quick" not in there and experiment:
+            assigned_names = _list_assigned_names("\n".join(lines))
+            values = dict(overrides)
+            if "quick" not in assigned_names and experiment:
                 quick = paths.configs_folder() / "experiments" / "quick" / f"{experiment[1]}.yaml"
                 values = yaml.safe_load(quick.read_text(encoding="utf-8")) | values
             kept = [line for line in lines if line.partition(" =")[0] not in values]
             cell["source"] = "\n".join([*kept, *(f"{name} = {value!r}" for name, value in values.items())])
-    (own / original.name).write_text(json.dumps(document), encoding="utf-8")
+    (target_folder / original.name).write_text(json.dumps(document), encoding="utf-8")
 
 
-def _chosen(folder: Path, named: Sequence[str]) -> Iterator[Path]:
-    for start in named or ["[0-9][0-9]"]:
-        if not (found := sorted(folder.glob(f"{start}*.ipynb"))):
-            raise click.BadParameter(f"{folder} has no notebook whose name begins with {start}")
-        yield from found
+def _find_notebooks(folder: Path, named: Sequence[str]) -> Iterator[Path]:
+    for prefix in named or ["[0-9][0-9]"]:
+        if not (matches := sorted(folder.glob(f"{prefix}*.ipynb"))):
+            raise click.BadParameter(f"{folder} has no notebook whose name begins with {prefix}")
+        yield from matches
 
 
 @click.command(help=__doc__)
 @click.argument("named", nargs=-1, metavar="[LESSON]...")
 @click.option("--folder", type=click.Path(file_okay=False, path_type=Path), help="Take the notebooks from here.")
-@click.option("--screenshots", type=click.Path(file_okay=False, path_type=Path), help="Save each lesson there.")
+@click.option(
+    "--screenshots", type=click.Path(file_okay=False, path_type=Path), help="Save screenshots to this folder."
+)
 @click.option("--dark", is_flag=True, help="Use JupyterLab's dark theme.")
 @click.option("-p", "given", multiple=True, metavar="NAME=VALUE", help="Set a parameter, such as run_id=latest.")
-@click.option("--click", "clicks", multiple=True, metavar="WORDS", help="Click these instead of the usual ones.")
+@click.option(
+    "--click", "clicks", multiple=True, metavar="WORDS", help="Click these buttons instead of the default ones."
+)
 def main(
     named: Sequence[str],
     folder: Path | None,
@@ -117,36 +126,42 @@ def main(
     given: Sequence[str],
     clicks: Sequence[str],
 ) -> None:
-    notebooks = list(_chosen(folder or paths.notebooks_folder(), named))
-    asked = {name: yaml.safe_load(value) for name, _, value in (each.partition("=") for each in given)}
-    place = Path(tempfile.mkdtemp(prefix="labkit-lessons-"))
+    notebooks = list(_find_notebooks(folder or paths.notebooks_folder(), named))
+    overrides = {name: yaml.safe_load(value) for name, _, value in (assignment.partition("=") for assignment in given)}
+    workspace = Path(tempfile.mkdtemp(prefix="labkit-lessons-"))
     failed, total_s = 0, 0.0
     try:
-        place.chmod(0o711)  # root's servers run as another user
-        for made in (place / paths.USER_NOTEBOOKS, place / "browser", *([screenshots] if screenshots else [])):
-            made.mkdir(parents=True, exist_ok=True)
+        workspace.chmod(0o711)  # when run as root, the servers run as another user
+        for new_folder in (
+            workspace / paths.USER_NOTEBOOKS,
+            workspace / "browser",
+            *([screenshots] if screenshots else []),
+        ):
+            new_folder.mkdir(parents=True, exist_ok=True)
         for notebook in notebooks:
-            _copy(notebook, place / paths.USER_NOTEBOOKS, asked)
+            _copy_with_parameters(notebook, workspace / paths.USER_NOTEBOOKS, overrides)
         click.echo(f"{'lesson':<32}{'parameters':>11}{'words':>7}{'first picture':>15}{'in all':>9}")
-        with chromium(place / "browser") as browser, jupyterlab(browser, place) as lab:
+        with launch_chromium(workspace / "browser") as browser, launch_jupyterlab(browser, workspace) as lab:
             for notebook in notebooks:
                 try:
                     has_playground = "labkit.playground(" in notebook.read_text(encoding="utf-8")
-                    usual = CLICKS.get(notebook.name[:2], ()) if has_playground else ()
-                    played = play(lab, notebook.name, clicks or usual)
+                    default_clicks = CLICKS.get(notebook.name[:2], ()) if has_playground else ()
+                    measurement = run_lesson(lab, notebook.name, clicks or default_clicks)
                 except (AssertionError, WaitTimeout) as error:
                     failed += 1
                     click.echo(f"{notebook.stem:<32}failed: {error}")
                 else:
-                    total_s += played.all_s
-                    picture = "none" if played.first_picture_s is None else f"{played.first_picture_s:.0f} s"
-                    figures = f"{played.parameters:>11}{played.words:>7,}{picture:>15}{played.all_s:>7.0f} s"
+                    total_s += measurement.all_s
+                    picture = "none" if measurement.first_picture_s is None else f"{measurement.first_picture_s:.0f} s"
+                    figures = (
+                        f"{measurement.parameters:>11}{measurement.words:>7,}{picture:>15}{measurement.all_s:>7.0f} s"
+                    )
                     click.echo(f"{notebook.stem:<32}{figures}")
                 if screenshots:
-                    lab.theme("dark" if dark else "light")
-                    lab.screenshots(screenshots / notebook.stem)
+                    lab.set_theme("dark" if dark else "light")
+                    lab.save_screenshots(screenshots / notebook.stem)
     finally:
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(workspace, ignore_errors=True)
     click.echo(f"{len(notebooks) - failed} of {len(notebooks)} played, in {total_s / 60:.1f} min")
     if failed:
         raise SystemExit(1)

@@ -1,8 +1,8 @@
-"""What millions of requests cost: memory while they are recorded, bytes on disk, seconds until all figures are drawn.
+"""Measure the memory, disk space and rendering time of a run with millions of requests.
 
-`python -m benchmarks.memory --requests 10_000_000` records synthetic requests through the load generator's own
-recorder, then runs every cell of notebooks/01_read_scaling.ipynb on that run. Each part is a process of its own, whose
-peak memory is read from the kernel. Prints JSON.
+`python -m benchmarks.memory --requests 10_000_000` records synthetic requests with the load generator's recorder, and
+then executes every cell of the run's report. Each phase runs in its own process, whose peak memory is read from the
+kernel. Prints JSON.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ ARMS, WORKLOADS, ROUNDS = ("primary-only", "replicas-round-robin"), ("get-user",
 USERS, SECOND = 1000, 1_000_000_000
 
 
-def record(folder: Path, requests: int) -> dict[str, Any]:
-    """Write a run of that many requests, as 1,000 users at 40,000 requests per second would make them."""
+def record_synthetic_run(folder: Path, requests: int) -> dict[str, Any]:
+    """Write a synthetic run that simulates 1,000 users sending 40,000 requests per second."""
     from labkit.experiments.read_scaling.parameters import ReadScaling
     from labkit.loadgen.generator.records import REQUEST_RECORD_DTYPE, RequestRecorder
     from labkit.results import layout
@@ -35,15 +35,15 @@ def record(folder: Path, requests: int) -> dict[str, Any]:
     blocks: list[LoadBlock] = []
     run = RunStore(folder).create("read-scaling", ReadScaling().as_dict(), provider="embedded", nodes=[])
     order = [(w, r, a) for w in WORKLOADS for r in range(ROUNDS) for a in ARMS]
-    each, now = requests // len(order), SECOND
-    for number, (workload, turn, arm) in enumerate(order):
-        length = each * 25_000
+    block_requests, now = requests // len(order), SECOND
+    for number, (workload, round_number, arm) in enumerate(order):
+        length = block_requests * 25_000
         with run.writer("ops", number) as writer:
             recorder = RequestRecorder(writer, number, ["pg1", "pg2", "pg3"])
             recorder.window = (now, now + length)
             view = np.frombuffer(recorder.buffer, dtype=REQUEST_RECORD_DTYPE)
-            for first in range(0, each, len(view)):
-                n = min(len(view), each - first)
+            for first in range(0, block_requests, len(view)):
+                n = min(len(view), block_requests - first)
                 chunk = view[:n]
                 done = now + first * 25_000 + np.sort(rng.integers(0, n * 25_000, n))
                 chunk["latency_ns"] = rng.gamma(20, USERS * 25_000 / 20, n)
@@ -58,12 +58,12 @@ def record(folder: Path, requests: int) -> dict[str, Any]:
                 block=number,
                 workload=workload,
                 arm=arm,
-                round=turn,
+                round=round_number,
                 from_ns=now,
                 warm_until_ns=now,
                 to_ns=now + length,
-                requests=each,
-                measured=each,
+                requests=block_requests,
+                measured=block_requests,
                 vus=USERS,
                 generator_cpu_percent=60.0,
                 pool_busy_fraction=0.9,
@@ -83,53 +83,59 @@ def record(folder: Path, requests: int) -> dict[str, Any]:
     run.update(blocks=blocks)
     run.mark("complete")
     size = sum(part.stat().st_size for part in layout.list_parts(run.path, "ops"))
-    return {"run": str(run.path), "bytes_per_request": size / (each * len(order)), "requests": each * len(order)}
+    return {
+        "run": str(run.path),
+        "bytes_per_request": size / (block_requests * len(order)),
+        "requests": block_requests * len(order),
+    }
 
 
-def read(folder: Path, _: int) -> dict[str, Any]:
+def render_report(folder: Path, _: int) -> dict[str, Any]:
     """Execute the cells of that run's report, and time each."""
     from labkit.analysis.report import notebook_json
     from labkit.analysis.report.template import CellExecutor
     from labkit.experiments import catalogue
     from labkit.results.store import read_run
 
-    spent: dict[str, float] = {}
+    cpu_s_by_cell: dict[str, float] = {}
 
-    class TimedCells(CellExecutor):
+    class TimedCellExecutor(CellExecutor):
         def execute(self, cell: dict[str, Any]) -> None:
             began = time.process_time()
             super().execute(cell)
             if cell["cell_type"] == "code":
                 last = notebook_json.join_lines(cell["source"]).splitlines()[-1][:60]
-                spent[f"{self.number}: {last}"] = round(time.process_time() - began, 2)
+                cpu_s_by_cell[f"{self.number}: {last}"] = round(time.process_time() - began, 2)
 
     run = read_run(next(folder.glob("*/2*")))
-    cells = TimedCells([run], variables={"run_id": str(run.path)})
+    cells = TimedCellExecutor([run], variables={"run_id": str(run.path)})
     for cell in catalogue.build_report_notebook(run)["cells"]:
         cells.execute(cell)
-    return {"cpu_seconds": round(time.process_time(), 2), "cells": spent}
+    return {"cpu_seconds": round(time.process_time(), 2), "cells": cpu_s_by_cell}
 
 
 @click.command()
 @click.option("--requests", default=10_000_000, show_default=True)
 def main(requests: int) -> None:
-    """Record that many synthetic requests and draw them."""
+    """Record synthetic requests, and render their report."""
     with tempfile.TemporaryDirectory(prefix="labkit-memory-") as folder:
-        found = {part: _in_a_process(part, Path(folder), requests) for part in ("record", "read")}
-    print(json.dumps(found, indent=1))
+        results = {part: _run_in_subprocess(part, Path(folder), requests) for part in ("record", "read")}
+    print(json.dumps(results, indent=1))
 
 
-def _in_a_process(part: str, folder: Path, requests: int) -> dict[str, Any]:
-    words = [sys.executable, "-m", "benchmarks.memory", "--part", part, str(folder), str(requests)]
+def _run_in_subprocess(part: str, folder: Path, requests: int) -> dict[str, Any]:
+    command = [sys.executable, "-m", "benchmarks.memory", "--part", part, str(folder), str(requests)]
     began = time.perf_counter()
-    done = subprocess.run(words, stdout=subprocess.PIPE, check=True)
-    found: dict[str, Any] = json.loads(done.stdout)
-    return found | {"seconds": round(time.perf_counter() - began, 2)}
+    done = subprocess.run(command, stdout=subprocess.PIPE, check=True)
+    results: dict[str, Any] = json.loads(done.stdout)
+    return results | {"seconds": round(time.perf_counter() - began, 2)}
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--part"]:
-        result = {"record": record, "read": read}[sys.argv[2]](Path(sys.argv[3]), int(sys.argv[4]))
+        result = {"record": record_synthetic_run, "read": render_report}[sys.argv[2]](
+            Path(sys.argv[3]), int(sys.argv[4])
+        )
         # Linux counts in KiB, macOS in bytes.
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
         print(json.dumps(result | {"peak_rss_mb": round(peak / 1e6, 1)}))

@@ -1,6 +1,6 @@
 #!/bin/sh
-# A cluster that labkit does not start, to try docs/own_cluster.md#test-your-failover on: etcd, three servers under Patroni, HAProxy, and
-# PgBouncer before that. All listen on loopback, with the password "secret". Not as root.
+# Starts a practice cluster for docs/own_cluster.md#test-your-failover, without labkit: etcd, three servers under Patroni,
+# HAProxy, and PgBouncer in front of HAProxy. All listen on loopback, with the password "secret". Do not run it as root.
 #
 #   benchmarks/own_cluster.sh up FOLDER      needs etcd, patroni, haproxy, pgbouncer and initdb on the PATH
 #   benchmarks/own_cluster.sh down FOLDER

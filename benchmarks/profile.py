@@ -1,8 +1,7 @@
-"""Where a request's client CPU goes: `python -m benchmarks.profile` samples the event loop while it runs.
+"""A sampling profiler for the load generator's CPU per request: `python -m benchmarks.profile`.
 
-A timer interrupts the process every millisecond of CPU and records the line of the load generator that was running; a
-line of Python stands for the libpq and system calls that it makes. Unlike a tracing profiler, this slows
-nothing down.
+A timer interrupts the process after every millisecond of CPU time and records the running line of Python. Time in libpq
+and system calls is charged to the line that calls them. Unlike a tracing profiler, this adds almost no overhead.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.workloads.get_user import GetUserByNumber
 
-# What a line is for, by what it contains; the first match counts.
-KINDS = (
+# (substring, category) pairs that classify a source line. The first match wins.
+LINE_CATEGORIES = (
     ("slot.consume()", "receive (recv)"),
     ("read(fd", "receive (recv)"),
     ("write(fd", "send (send)"),
-    ("data.startswith(", "check the answer"),
+    ("data.startswith(", "check the response"),
     ("next(requests)", "choose parameters"),
     ("shape %", "choose parameters"),
     ("slot.send(", "send (send)"),
@@ -39,20 +38,20 @@ KINDS = (
     ("select(", "wait for sockets (epoll)"),
     ("get()", "take the result from libpq"),
     ("busy()", "take the result from libpq"),
-    ("check(", "check the answer"),
-    ("return result.ntuples", "check the answer"),
-    ("ids[", "check the answer"),
-    ("int(parameters", "check the answer"),
+    ("check(", "check the response"),
+    ("return result.ntuples", "check the response"),
+    ("ids[", "check the response"),
+    ("int(parameters", "check the response"),
     ("next(self._parameters)", "choose parameters"),
     ("yield", "choose parameters"),
     ("pack", "record"),
     ("recorder", "record"),
 )
-_EVERY_S = 0.001
+_SAMPLE_INTERVAL_S = 0.001
 
 
-class Sampler:
-    """Counts (file, line) of the innermost frame of Python."""
+class LineSampler:
+    """A SIGPROF handler that counts samples by the file and line of the innermost Python frame."""
 
     def __init__(self) -> None:
         self.lines: Counter[tuple[str, int]] = Counter()
@@ -61,14 +60,18 @@ class Sampler:
         if frame is not None:
             self.lines[frame.f_code.co_filename, frame.f_lineno or 0] += 1
 
-    def kinds(self) -> Counter[str]:
-        found: Counter[str] = Counter()
+    def count_by_category(self) -> Counter[str]:
+        counts: Counter[str] = Counter()
         for (file, number), count in self.lines.items():
             source = linecache.getline(file, number)
-            store = "/pyarrow/" in file or file.endswith(("store.py", "records.py"))
-            kind = "record" if store else next((k for text, k in KINDS if text in source), "the loop itself")
-            found[kind] += count
-        return found
+            is_recording = "/pyarrow/" in file or file.endswith(("store.py", "records.py"))
+            category = (
+                "record"
+                if is_recording
+                else next((k for text, k in LINE_CATEGORIES if text in source), "the loop itself")
+            )
+            counts[category] += count
+        return counts
 
 
 @click.command()
@@ -81,7 +84,7 @@ def main(seconds: float, users: int, connections: int, rows: int, lines: int) ->
     """Profile the load generator against one embedded server."""
     provider = providers.get_provider("embedded")
     cluster = provider.up(ClusterSpec(name="bench", replicas=0))
-    sampler = Sampler()
+    sampler = LineSampler()
     try:
         data = dataset.DatasetSpec(rows)
         dataset.seed(cluster, data)
@@ -97,7 +100,7 @@ def main(seconds: float, users: int, connections: int, rows: int, lines: int) ->
                 part=Path(folder) / "ops.parquet",
             )
             signal.signal(signal.SIGPROF, sampler)
-            signal.setitimer(signal.ITIMER_PROF, _EVERY_S, _EVERY_S)
+            signal.setitimer(signal.ITIMER_PROF, _SAMPLE_INTERVAL_S, _SAMPLE_INTERVAL_S)
             try:
                 result = run_load(spec)
             finally:
@@ -109,8 +112,8 @@ def main(seconds: float, users: int, connections: int, rows: int, lines: int) ->
     total = sum(sampler.lines.values())
     print(f"{rate:,.0f} requests/s, {cost_us:.1f} µs of CPU each; {total} samples; {host_info.describe_host().cpu}\n")
     print("| what | share | µs per request |\n|---|---:|---:|")
-    for kind, count in sampler.kinds().most_common():
-        print(f"| {kind} | {count / total:.0%} | {cost_us * count / total:.1f} |")
+    for category, count in sampler.count_by_category().most_common():
+        print(f"| {category} | {count / total:.0%} | {cost_us * count / total:.1f} |")
     for (file, number), count in sampler.lines.most_common(lines):
         print(f"{count / total:6.1%}  {Path(file).name}:{number}  {linecache.getline(file, number).strip()}")
 

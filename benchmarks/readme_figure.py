@@ -11,8 +11,8 @@ import click
 
 from labkit._internal import paths
 
-PICTURE = "side_by_side"
-_DPI = 200  # twice what a page needs, for sharp screens
+IMAGE_NAME = "side_by_side"
+_DPI = 200  # twice the displayed resolution, for high-density screens
 
 
 @click.command()
@@ -24,7 +24,7 @@ def main() -> None:
     # The example writes a file of its own into the current folder.
     with tempfile.TemporaryDirectory(prefix="labkit-") as folder, contextlib.chdir(folder):
         exec(compile(example, "README.md", "exec"), variables)
-    path = paths.docs_folder() / f"{PICTURE}.png"
+    path = paths.docs_folder() / f"{IMAGE_NAME}.png"
     variables["figure"].savefig(path, dpi=_DPI)
     click.echo(path)
 

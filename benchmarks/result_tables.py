@@ -7,19 +7,19 @@ With `--keep`, first copy the files that `make evidence` has recorded to data/re
 - `STEP-trials.csv` has a row for each fault, as `labkit export RUN --format trials` writes it. `kept` and `lost` count
   acknowledged rows, and `rto_ms` is the outage. `writable_ms` lasts from the fault until a primary accepts writes, and
   `divided` is true if two nodes acknowledged writes at the same time. For a route, `bad_s` is the time with failed or
-  hanging reads, and `misled` is the share of reads answered by a node that should have been avoided.
+  hanging reads, and `misled` is the share of reads served by a node that should have been avoided.
 - `STEP-comparisons.csv` has the differences between arms, which include those from interleaved turns.
 """
 
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable, Sequence
 
 import click
 import pandas as pd
 
 from benchmarks import evidence
+from generate.markdown import format_table
 from labkit._internal import paths
 from labkit._internal.names import (
     GET_USER,
@@ -50,22 +50,17 @@ _MANAGERS = {
 }
 
 
-def read(name: str, **where: str) -> pd.DataFrame:
+def read_reference_csv(name: str, **where: str) -> pd.DataFrame:
     """Read the rows of data/reference/NAME.csv that have the given values."""
     return filter_rows(pd.read_csv(paths.reference_data_folder() / f"{name}.csv"), **where)
 
 
-def _markdown_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    first, *others = (f"| {' | '.join(row)} |" for row in (header, *rows))
-    return "\n".join([first, "|---" * len(header) + "|", *others])
-
-
 def _format_ratio_as_change(ratio: float, low: float, high: float) -> str:
-    def signed(value: float) -> str:
+    def format_signed_percent(value: float) -> str:
         percent = 100 * (value - 1)
         return f"{percent:+.{1 if abs(percent) < 0.95 else 0}f}".replace("-", "\N{MINUS SIGN}")
 
-    return f"{signed(ratio)} % ({signed(low)} … {signed(high)})"
+    return f"{format_signed_percent(ratio)} % ({format_signed_percent(low)} … {format_signed_percent(high)})"
 
 
 def _format_change(blocks: pd.DataFrame, arm: str, baseline: str, measure: str = "requests_per_s") -> str:
@@ -79,23 +74,23 @@ def _format_throughput(blocks: pd.DataFrame, arm: str) -> str:
 
 
 def _format_share(blocks: pd.DataFrame, count: str, total: str = "") -> str:
-    found, chances = blocks[count].tolist(), blocks[total or f"{count}_chances"].tolist()
-    if not any(found):
+    occurrences, chances = blocks[count].tolist(), blocks[total or f"{count}_chances"].tolist()
+    if not any(occurrences):
         return f"0 of {sum(chances):,}"
-    share = sum(found) / sum(chances)
-    low, high = intervals.clustered_proportion_interval(found, chances)
+    share = sum(occurrences) / sum(chances)
+    low, high = intervals.clustered_proportion_interval(occurrences, chances)
     if low < share / 100:  # it would be printed with many leading zeros
         low = 0
     limits = " … ".join(format_small_percent(limit).removesuffix(" %") for limit in (low, high))
     return f"{format_small_percent(share)} ({limits})"
 
 
-def _format_range(values: pd.Series[float]) -> str:
+def _format_min_max(values: pd.Series[float]) -> str:
     return "–".join(dict.fromkeys(f"{value:,.0f}" for value in (values.min(), values.max())))
 
 
-def shared_cores() -> str:
-    loads = [read("read-scaling-blocks", workload=workload) for workload in _WORKLOADS]
+def shared_cores_table() -> str:
+    loads = [read_reference_csv("read-scaling-blocks", workload=workload) for workload in _WORKLOADS]
     larger_pool = f"{PRIMARY_ONLY}-more-connections"
     rows = (
         ("primary alone, requests/s", *(_format_throughput(blocks, PRIMARY_ONLY) for blocks in loads)),
@@ -105,20 +100,20 @@ def shared_cores() -> str:
             *(_format_change(blocks, larger_pool, PRIMARY_ONLY) for blocks in loads),
         ),
     )
-    return _markdown_table(("", *_WORKLOADS), rows)
+    return format_table(("", *_WORKLOADS), rows)
 
 
-def cpu_quota() -> str:
-    changes = read("report-comparisons", metric="requests_per_s")
+def cpu_quota_table() -> str:
+    changes = read_reference_csv("report-comparisons", metric="requests_per_s")
     rows = (
         (name, _format_ratio_as_change(1 + change, 1 + low, 1 + high))
         for name, change, low, high in changes[["workload", "relative", "relative_low", "relative_high"]].to_numpy()
     )
-    return _markdown_table(("workload", "throughput with two replicas"), rows)
+    return format_table(("workload", "throughput with two replicas"), rows)
 
 
-def service() -> str:
-    loads = [read("service-blocks", workload=workload) for workload in _WORKLOADS]
+def service_table() -> str:
+    loads = [read_reference_csv("service-blocks", workload=workload) for workload in _WORKLOADS]
     two_processes = multiprocess_arm_name(PRIMARY_ONLY)
     pairs = {
         "without the service": (direct_arm_name(PRIMARY_ONLY), PRIMARY_ONLY),
@@ -130,92 +125,107 @@ def service() -> str:
         ("one process and the primary, requests/s", *(_format_throughput(blocks, PRIMARY_ONLY) for blocks in loads)),
         *((name, *(_format_change(blocks, *pair) for blocks in loads)) for name, pair in pairs.items()),
     )
-    return _markdown_table(("", *_WORKLOADS), rows)
+    return format_table(("", *_WORKLOADS), rows)
 
 
-def data_loss() -> str:
+def data_loss_table() -> str:
     rows = []
     for step, state in (("kills", "keep up"), ("kills-with-lag", "0.2 s behind")):
-        for mode, trials in read(f"{step}-trials").groupby("mode"):
+        for mode, trials in read_reference_csv(f"{step}-trials").groupby("mode"):
             lost = trials.loc[trials["lost"] > 0, "lost"]
             low, high = intervals.proportion_interval(len(lost), len(trials))
             share = f"{100 * low:.1f} … {100 * high:.1f} %"
             rows.append(
-                (str(mode), state, f"{len(lost)} of {len(trials)}", share, _format_range(lost) if len(lost) else "–")
+                (str(mode), state, f"{len(lost)} of {len(trials)}", share, _format_min_max(lost) if len(lost) else "–")
             )
     header = ("replication", "replicas", "kills that lost rows", "two-sided 95 % CI", "rows lost in such a kill")
-    return _markdown_table(header, rows)
+    return format_table(header, rows)
 
 
-def own_writes() -> str:
+def own_writes_table() -> str:
     rows = []
     for step in evidence.OWN_WRITES:
-        blocks = read(f"{step}-blocks", policy="round-robin")
+        blocks = read_reference_csv(f"{step}-blocks", policy="round-robin")
         level, mode = blocks.iloc[0][["levels", "mode"]]
         rows.append((mode, f"`{level}`", _format_share(blocks, "first_missed", "first_reads")))
-    return _markdown_table(("replication", "`synchronous_commit`", "first reads that missed the write"), rows)
+    return format_table(("replication", "`synchronous_commit`", "first reads that missed the write"), rows)
 
 
-def read_policies() -> str:
+def read_policies_table() -> str:
     rows = []
-    for policy, blocks in read("read-policies-blocks").groupby("policy", sort=False):
+    for policy, blocks in read_reference_csv("read-policies-blocks").groupby("policy", sort=False):
         steady, blocked = (filter_rows(blocks, scenario=name) for name in ("steady", "replay-held"))
         missed = (_format_share(scenario, "stale_own_write") for scenario in (steady, blocked))
         rows.append((f"`{policy}`", format_small_percent(steady["on_primary"].mean()), *missed))
     header = ("policy", "reads sent to the primary", "missed own write", "missed own write, replay blocked")
-    return _markdown_table(header, rows)
+    return format_table(header, rows)
 
 
-def wait_for_lsn() -> str:
-    def latency(delay_s: float, policy: str) -> str:
+def wait_for_lsn_table() -> str:
+    def format_latency(delay_s: float, policy: str) -> str:
         blocks = wait_for_lsn_results.load_recorded_blocks(wait_for_lsn_results.FEW_SESSIONS, delay_s)
         middle, low, high = wait_for_lsn_results.estimate_with_interval(blocks, policy, "write_read_p50_ms")
         return f"{middle:.2f} ({low:.2f} … {high:.2f})"
 
-    rows = ((f"`{policy}`", latency(0, policy), latency(0.01, policy)) for policy in wait_for_lsn_results.POLICY_LABELS)
-    return _markdown_table(("policy", "replica keeps up, ms", "replica 10 ms behind, ms"), rows)
+    rows = (
+        (f"`{policy}`", format_latency(0, policy), format_latency(0.01, policy))
+        for policy in wait_for_lsn_results.POLICY_LABELS
+    )
+    return format_table(("policy", "replica keeps up, ms", "replica 10 ms behind, ms"), rows)
 
 
-def managers() -> str:
+def ha_managers_table() -> str:
     rows = []
     for (manager, preset), name in _MANAGERS.items():
-        trials = read("managers-trials", manager=manager, preset=preset)
+        trials = read_reference_csv("managers-trials", manager=manager, preset=preset)
         outages = (
-            f"{_format_range(filter_rows(trials, mode='ANY 1', fault=fault)['writable_ms'] / 1e3)} s"
+            f"{_format_min_max(filter_rows(trials, mode='ANY 1', fault=fault)['writable_ms'] / 1e3)} s"
             for fault in ("node-killed", "primary-cut-off")
         )
         lost = filter_rows(trials, mode="async", fault="primary-cut-off")["lost"]
-        rows.append((name, *outages, _format_range(lost)))
+        rows.append((name, *outages, _format_min_max(lost)))
     header = ("manager", "node killed, `ANY 1`", "primary partitioned, `ANY 1`", "rows lost: partitioned, async")
-    return _markdown_table(header, rows)
+    return format_table(header, rows)
 
 
-def routing() -> str:
-    blocks, trials = read("routing-blocks", phase="alike"), read("routing-trials")
+def routing_table() -> str:
+    blocks, trials = read_reference_csv("routing-blocks", phase="alike"), read_reference_csv("routing-trials")
     rows = []
     for route in blocks["arm"].unique():
         means = filter_rows(trials, route=route).groupby("trouble")[["bad_s", "misled"]].mean()
         change = "baseline" if route == "round-robin" else _format_change(blocks, route, "round-robin")
         disrupted = (f"{means['bad_s'][fault]:.2f} s" for fault in ("killed", "paused"))
         rows.append((f"`{route}`", change, *disrupted, f"{100 * means['misled']['behind']:.0f} %"))
-    return _markdown_table(("route", "throughput", "replica killed", "replica hangs", "stale reads"), rows)
+    return format_table(("route", "throughput", "replica killed", "replica hangs", "stale reads"), rows)
 
 
-TABLES = (shared_cores, cpu_quota, service, data_loss, own_writes, read_policies, wait_for_lsn, managers, routing)
+TABLES = (
+    shared_cores_table,
+    cpu_quota_table,
+    service_table,
+    data_loss_table,
+    own_writes_table,
+    read_policies_table,
+    wait_for_lsn_table,
+    ha_managers_table,
+    routing_table,
+)
 
 
-def keep_recorded_files() -> None:
+def copy_evidence_to_reference() -> None:
     """Copy the files that are in data/evidence to data/reference. Raises ClickException if there are none."""
     source, target = paths.data_folder() / "evidence", paths.reference_data_folder()
     recorded = [name for name in FILES if (source / name).exists()]
-    waits = [source / f"{step}-blocks.csv" for step in evidence.WAIT_FOR_LSN]
-    has_all_waits = all(file.exists() for file in waits)
-    if not recorded and not has_all_waits:
+    lsn_wait_files = [source / f"{step}-blocks.csv" for step in evidence.WAIT_FOR_LSN]
+    has_all_lsn_wait_files = all(file.exists() for file in lsn_wait_files)
+    if not recorded and not has_all_lsn_wait_files:
         raise click.ClickException("there is nothing to keep; run `make evidence` first")
     for name in recorded:
         shutil.copyfile(source / name, target / name)
-    if has_all_waits:  # lesson 07 reads these runs from one file
-        pd.concat(map(pd.read_csv, waits)).to_csv(target / wait_for_lsn_results.RECORDED_BLOCKS_FILE, index=False)
+    if has_all_lsn_wait_files:  # lesson 07 reads these runs from one file
+        pd.concat(map(pd.read_csv, lsn_wait_files)).to_csv(
+            target / wait_for_lsn_results.RECORDED_BLOCKS_FILE, index=False
+        )
 
 
 @click.command()
@@ -223,7 +233,7 @@ def keep_recorded_files() -> None:
 def main(keep: bool) -> None:
     """Print the tables as Markdown."""
     if keep:
-        keep_recorded_files()
+        copy_evidence_to_reference()
     click.echo("\n\n".join(table() for table in TABLES))
 
 

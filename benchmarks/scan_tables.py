@@ -1,4 +1,4 @@
-"""The tables on scans in docs/results.md, from the rounds in data/reference: `python -m benchmarks.scan_tables`.
+"""Print the scan tables of docs/results.md from data/reference: `python -m benchmarks.scan_tables`.
 
 `--keep` first copies the rounds that `benchmarks.scans` has recorded to data/reference.
 """
@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import click
 import numpy as np
 import pandas as pd
 
+from generate.markdown import format_table
 from labkit._internal import paths
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.statistics import intervals
@@ -21,74 +22,83 @@ from labkit.analysis.statistics import intervals
 SEQUENTIAL = "Seq Scan"
 SCANS = (SEQUENTIAL, "Bitmap Heap Scan", "Index Scan", "Index Only Scan")
 WARM, COLD = "shared_buffers", "kernel"
-"""Where the pages were when an execution began."""
-FROZEN, NOT_FROZEN, MANY, FRESH, UNMARKED = "frozen", "not frozen", "many commits", "fresh", "unmarked"
-"""All but the last are all-visible, and only the first are frozen. The replica has written no page since fresh rows
-came. Of `MANY` each row has a transaction of its own; else one transaction made all."""
-NARROW = 226
-"""Rows of two integers that fit a page."""
+"""The cache that holds the table's pages when a scan starts."""
+FROZEN, NOT_FROZEN, MANY_COMMITS, FRESH, UNMARKED = "frozen", "not frozen", "many commits", "fresh", "unmarked"
+"""The states of a table's pages. All but `UNMARKED` are all-visible, and only `FROZEN` is frozen. `FRESH` rows arrived
+after the replica last wrote a page. `MANY_COMMITS` has one transaction per row, and the others one in total."""
+NARROW_ROWS_PER_PAGE = 226
+"""The number of rows of two integers that fit in a page."""
 _FILE = "scans.csv"
-_FIGURES = ("primary_ms", "other_ms", "ratio", "low", "high")
-_USUAL = {"other": "replica", "cache": WARM, "scan": SEQUENTIAL, "rows_per_page": NARROW, "pages": FROZEN}
-Differences = Mapping[str, str | int]
-"""From the usual case."""
-CAUSES: dict[str, Differences] = {
+_RESULT_COLUMNS = ("primary_ms", "other_ms", "ratio", "low", "high")
+_DEFAULT_CASE = {
+    "other": "replica",
+    "cache": WARM,
+    "scan": SEQUENTIAL,
+    "rows_per_page": NARROW_ROWS_PER_PAGE,
+    "pages": FROZEN,
+}
+CaseOverrides = Mapping[str, str | int]
+"""The columns in which a case differs from `_DEFAULT_CASE`."""
+CAUSES: dict[str, CaseOverrides] = {
     "frozen rows": {},
     "frozen rows, cold": {"cache": COLD},
     "rows with hint bits": {"pages": NOT_FROZEN},
     "no hint bits: new rows": {"pages": FRESH},
     "no hint bits: cold": {"pages": NOT_FROZEN, "cache": COLD},
-    "no hint bits: cold, a commit for each row": {"pages": MANY, "cache": COLD},
+    "no hint bits: cold, a commit for each row": {"pages": MANY_COMMITS, "cache": COLD},
     "control: no page all-visible": {"pages": UNMARKED},
     "control: the replica, promoted": {"other": "promoted", "pages": NOT_FROZEN},
 }
 
 
-def recorded() -> Path:
+def evidence_csv_path() -> Path:
     return paths.data_folder() / "evidence" / _FILE
 
 
-def cases(file: Path | None = None) -> pd.DataFrame:
-    """A row for each case: its typical times in ms, and their `ratio` from `low` to `high`."""
-    found = pd.read_csv(file or paths.reference_data_folder() / _FILE, dtype={"version": str})
-    figures = []
-    for sides in found[["primary_ms", "other_ms"]].to_numpy():
-        first, second = (np.array(side.split(), dtype=float) for side in sides)
-        typical = (intervals.geometric_mean(side)[0] for side in (first, second))
-        figures.append([float(each) for each in (*typical, *intervals.paired_ratio(first, second))])
-    return found.assign(**dict(zip(_FIGURES, np.array(figures).T, strict=True)))
+def read_cases(file: Path | None = None) -> pd.DataFrame:
+    """Read one row per case, with the geometric mean times in ms, their `ratio`, and its CI from `low` to `high`."""
+    rounds = pd.read_csv(file or paths.reference_data_folder() / _FILE, dtype={"version": str})
+    results = []
+    for time_lists in rounds[["primary_ms", "other_ms"]].to_numpy():
+        primary_ms, other_ms = (np.array(times.split(), dtype=float) for times in time_lists)
+        means = (intervals.geometric_mean(times)[0] for times in (primary_ms, other_ms))
+        results.append([float(value) for value in (*means, *intervals.paired_ratio(primary_ms, other_ms))])
+    return rounds.assign(**dict(zip(_RESULT_COLUMNS, np.array(results).T, strict=True)))
 
 
-def case(every: pd.DataFrame, differences: Differences) -> pd.DataFrame:
-    """Its row of each version."""
-    return filter_rows(every, **{**_USUAL, **differences})
+def select_case(all_cases: pd.DataFrame, overrides: CaseOverrides) -> pd.DataFrame:
+    """Return the rows of one case, one per PostgreSQL version."""
+    return filter_rows(all_cases, **{**_DEFAULT_CASE, **overrides})
 
 
-def _table(every: pd.DataFrame, head: str, rows: Mapping[str, Differences], *, times: bool = False) -> str:
-    versions = [f"PostgreSQL {version}" for version in every["version"].unique()]
-    lines = [f"| {head} | {' | '.join(versions)} |", "|---" * (len(versions) + head.count("|") + 1) + "|"]
-    for name, differences in rows.items():
-        cells = dict.fromkeys(every["version"].unique(), "not measured")
-        for version, first, second, ratio, low, high in case(every, differences)[["version", *_FIGURES]].to_numpy():
+def _format_scan_table(
+    all_cases: pd.DataFrame, label_columns: Sequence[str], rows: Mapping[str, CaseOverrides], *, times: bool = False
+) -> str:
+    versions = [f"PostgreSQL {version}" for version in all_cases["version"].unique()]
+    body = []
+    for name, overrides in rows.items():
+        cells = dict.fromkeys(all_cases["version"].unique(), "not measured")
+        results = select_case(all_cases, overrides)[["version", *_RESULT_COLUMNS]]
+        for version, primary_ms, other_ms, ratio, low, high in results.to_numpy():
             cell = f"{ratio:.2f} ({math.floor(100 * low) / 100:.2f} … {math.ceil(100 * high) / 100:.2f})"
-            cells[version] = f"{first:.1f} → {second:.1f} ms, {cell}" if times else cell
-        lines.append(f"| {name} | {' | '.join(cells.values())} |")
-    return "\n".join(lines)
+            cells[version] = f"{primary_ms:.1f} → {other_ms:.1f} ms, {cell}" if times else cell
+        body.append([name, *cells.values()])
+    return format_table([*label_columns, *versions], body)
 
 
-def tables(every: pd.DataFrame) -> list[str]:
-    """The causes, the other kinds of scans, and wider rows."""
-    states: dict[str, Differences] = {"frozen": {}, "frozen, cold": {"cache": COLD}, "new": {"pages": FRESH}}
-    kinds = {f"{scan} | {name}": {"scan": scan, **state} for scan in SCANS[1:] for name, state in states.items()}
-    widths: dict[str, Differences] = {
+def format_scan_tables(all_cases: pd.DataFrame) -> list[str]:
+    """Format three tables: the causes of slower sequential scans, other scan types, and wider rows."""
+    states: dict[str, CaseOverrides] = {"frozen": {}, "frozen, cold": {"cache": COLD}, "new": {"pages": FRESH}}
+    scan_types = {f"{scan} | {name}": {"scan": scan, **state} for scan in SCANS[1:] for name, state in states.items()}
+    widths: dict[str, CaseOverrides] = {
         f"{rows} | {name}": {"rows_per_page": rows, "cache": cache}
-        for rows in every["rows_per_page"].unique()[1:]
+        for rows in all_cases["rows_per_page"].unique()[1:]
         for name, cache in (("frozen", WARM), ("frozen, cold", COLD))
     }
     return [
-        _table(every, "sequential scan", CAUSES, times=True),
-        _table(every, "scan | rows", kinds),
-        _table(every, "rows per page | rows", widths),
+        _format_scan_table(all_cases, ["sequential scan"], CAUSES, times=True),
+        _format_scan_table(all_cases, ["scan", "rows"], scan_types),
+        _format_scan_table(all_cases, ["rows per page", "rows"], widths),
     ]
 
 
@@ -96,11 +106,11 @@ def tables(every: pd.DataFrame) -> list[str]:
 @click.option("--keep", is_flag=True, help="First copy the rounds in data/evidence to data/reference.")
 def main(keep: bool) -> None:
     """Print the tables as Markdown."""
-    if keep and not recorded().exists():
+    if keep and not evidence_csv_path().exists():
         raise click.ClickException("record them first: python -m benchmarks.evidence scans")
     if keep:
-        shutil.copyfile(recorded(), paths.reference_data_folder() / _FILE)
-    click.echo("\n\n".join(tables(cases())))
+        shutil.copyfile(evidence_csv_path(), paths.reference_data_folder() / _FILE)
+    click.echo("\n\n".join(format_scan_tables(read_cases())))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""`python -m benchmarks.scripts`: labkit beside `pgbench -M prepared -j 1` on pgbench's built-in scripts and a join.
+"""Compare labkit with `pgbench -M prepared -j 1` on pgbench's built-in scripts and a join.
 
-Both run the same script in turn on one server, with as many users as connections or at a rate, and record every
-request. What each did in the measured seconds is taken from its record; pg_stat_statements says whether labkit sent as
-many as it counts.
+In `python -m benchmarks.scripts`, both alternately run the same script on one server, with one user per connection or
+at a fixed rate. Both log every request, and the results come from those logs. labkit's request count is checked against
+pg_stat_statements.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from pathlib import Path
 import click
 import numpy as np
 
-from benchmarks import rounds
-from benchmarks.contenders import PERCENTILES, WARMUP_S, Job, latencies
-from benchmarks.load import BEFORE, run_pgbench, versions
-from benchmarks.rounds import Found, Round, shown
+from benchmarks import harness
+from benchmarks.harness import Measurement, Round, format_spread
+from benchmarks.load import BEFORE_OPTION, run_pgbench, start_labkit_versions
+from benchmarks.sql_clients import PERCENTILES, WARMUP_S, Job, summarize_latencies
 from labkit._internal import paths
 from labkit.clusters import providers
 from labkit.clusters.node import Node
@@ -37,57 +37,67 @@ WHERE a.aid >= :aid ORDER BY a.aid LIMIT 20;
 -- expect rows=20
 """,
 }
-_CALLS = "SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query LIKE 'SELECT %abalance%pgbench_accounts%'"
-_TRIED = 10  # labkit runs a statement a few times before a load, to see whether the server takes it
+_COUNT_CALLS_SQL = (
+    "SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query LIKE 'SELECT %abalance%pgbench_accounts%'"
+)
+_MAX_VALIDATION_CALLS = 10  # labkit runs a statement a few times before a load, to validate it
 
 
-def pgbench(job: Job, binaries: str) -> Found:
-    """What pgbench logged in its last seconds; its CPU is that of the whole run, shared out."""
+def measure_pgbench(job: Job, binaries: str) -> Measurement:
+    """Measure pgbench from the last `job.seconds` of its log. Its CPU time is prorated from the whole run."""
     with tempfile.TemporaryDirectory() as folder:
         options = ["-T", round(job.seconds + WARMUP_S), "-l", f"--log-prefix={folder}/log"]
         _, cpu_s = run_pgbench(job, binaries, job.statement, *options, *(["-R", job.rate] if job.rate else []))
         (log,) = Path(folder).iterdir()
         rows = np.loadtxt(log, ndmin=2)
-    # Its time begins before its connections are open, and that takes a while on a busy machine.
+    # pgbench's -T includes connection setup, which is slow on a busy machine.
     if len(rows) < 2 or np.ptp(ended_s := rows[:, 4] + rows[:, 5] / 1e6) < job.seconds / 2:
         raise click.ClickException("pgbench spent most of its time connecting; give it more --seconds")
-    inside = ended_s > ended_s.max() - job.seconds
-    late_ms = rows[inside, 6] / 1e3 if job.rate else [0.0]  # its latency has this schedule lag in it, as labkit's has
-    found = {"seconds": float(np.ptp(ended_s[inside])), "cpu_s": float(cpu_s * inside.mean())}
-    return found | latencies(rows[inside, 2] / 1e3, late_ms)
+    in_window = ended_s > ended_s.max() - job.seconds
+    late_ms = rows[in_window, 6] / 1e3 if job.rate else [0.0]  # schedule lag; both clients count it as latency
+    result = {"seconds": float(np.ptp(ended_s[in_window])), "cpu_s": float(cpu_s * in_window.mean())}
+    return result | summarize_latencies(rows[in_window, 2] / 1e3, late_ms)
 
 
-def labkit(run: Callable[[Job], Found], job: Job, server: Node) -> Found:
+def measure_labkit(run: Callable[[Job], Measurement], job: Job, server: Node) -> Measurement:
     with server.session() as connection:
-        ((earlier,),) = connection.execute(_CALLS)
-        found = run(job)
-        ((calls,),) = connection.execute(_CALLS)
-    if not 0 <= calls - earlier - found["sent"] <= _TRIED:
-        raise click.ClickException(f"{found['sent']} requests, the server counted {calls - earlier}")
-    return found
+        ((calls_before,),) = connection.execute(_COUNT_CALLS_SQL)
+        result = run(job)
+        ((calls,),) = connection.execute(_COUNT_CALLS_SQL)
+    if not 0 <= calls - calls_before - result["sent"] <= _MAX_VALIDATION_CALLS:
+        raise click.ClickException(f"{result['sent']} requests, the server counted {calls - calls_before}")
+    return result
 
 
-def lines(script: str, measured: list[Round], rate: float) -> Iterator[str]:
-    """Rows of the table: each figure of all, and as a multiple of pgbench's, round by round."""
-    yield _line(script, "requests/s", measured, rounds.per_second, 0)
-    yield _line(script, "client CPU, µs", measured, rounds.cpu_us, 1)
+def format_metric_rows(script: str, measured: list[Round], rate: float) -> Iterator[str]:
+    """Yield one table row per metric, with each client's value and its per-round ratio to pgbench."""
+    yield _format_row(script, "requests/s", measured, harness.requests_per_s, 0)
+    yield _format_row(script, "client CPU, µs", measured, harness.cpu_us_per_request, 1)
     for name in ("mean", *(f"p{p}" for p in PERCENTILES)):
-        yield _line(script, f"{name}, ms", measured, itemgetter(f"{name}_ms"), 3)
-    yield _line(script, "requests in flight", measured, lambda f: rounds.per_second(f) * f["mean_ms"] / 1e3, 1)
+        yield _format_row(script, f"{name}, ms", measured, itemgetter(f"{name}_ms"), 3)
+    yield _format_row(
+        script, "requests in flight", measured, lambda f: harness.requests_per_s(f) * f["mean_ms"] / 1e3, 1
+    )
     if rate:
-        yield _line(script, "sent late by, p50, ms", measured, itemgetter("late_ms"), 3)
+        yield _format_row(script, "sent late by, p50, ms", measured, itemgetter("late_ms"), 3)
 
 
-def _line(script: str, title: str, measured: list[Round], of: Callable[[Found], float], decimals: int) -> str:
-    cells = [shown(figure, decimals) for figure in rounds.figures(measured, of).values()]
+def _format_row(
+    script: str, title: str, measured: list[Round], metric: Callable[[Measurement], float], decimals: int
+) -> str:
+    cells = [format_spread(summary, decimals) for summary in harness.summarize_by_client(measured, metric).values()]
     for name in list(measured[0])[:-1]:
-        cells.append(shown(rounds.spread([of(each[name]) / of(each["pgbench"]) for each in measured]), 2))
+        cells.append(
+            format_spread(
+                harness.compute_spread([metric(round_[name]) / metric(round_["pgbench"]) for round_ in measured]), 2
+            )
+        )
     return f"| {script} | {title} | {' | '.join(cells)} |"
 
 
 @contextlib.contextmanager
-def _embedded(scale: int) -> Iterator[tuple[Node, str]]:
-    """A server with pgbench's tables, and the folder of its programs."""
+def _start_embedded_server(scale: int) -> Iterator[tuple[Node, str]]:
+    """Start an embedded server with pgbench's tables. Yield the server and the folder of its binaries."""
     provider, settings = providers.get_provider("embedded"), {"shared_preload_libraries": "pg_stat_statements"}
     cluster = provider.up(ClusterSpec(name="bench-scripts", replicas=0, settings=settings))
     try:
@@ -101,15 +111,15 @@ def _embedded(scale: int) -> Iterator[tuple[Node, str]]:
 
 @click.command()
 @click.option("--rounds", "count", default=7, show_default=True)
-@click.option("--seconds", default=4.0, show_default=True, help="measured seconds of each in each round")
+@click.option("--seconds", default=4.0, show_default=True, help="measured seconds per client and round")
 @click.option("--connections", default=16, show_default=True)
-@click.option("--scale", default=10, show_default=True, help="of the embedded server's tables")
+@click.option("--scale", default=10, show_default=True, help="pgbench scale factor for the embedded server")
 @click.option("--script", "scripts", multiple=True, type=click.Choice(list(SCRIPTS)), help="default: pgbench's own")
-@click.option("--rate", default=0.0, help="requests a second (default: as many as are answered)")
-@click.option("--server", help="a server of yours with pgbench's tables and pg_stat_statements; password in PGPASSWORD")
+@click.option("--rate", default=0.0, help="requests per second (default: closed loop)")
+@click.option("--server", help="your own server, with pgbench's tables and pg_stat_statements; password in PGPASSWORD")
 @click.option("--programs", default="/usr/bin", show_default=True, help="with --server: the folder of pgbench")
 @click.option("--out", type=click.Path(path_type=Path), help="folder for scripts.json")
-@BEFORE
+@BEFORE_OPTION
 def main(
     count: int,
     seconds: float,
@@ -126,27 +136,28 @@ def main(
     out, names = out or paths.data_folder() / "bench", ["labkit", *(["before"] if before else []), "pgbench"]
     out.mkdir(parents=True, exist_ok=True)
     columns = [*names, *(f"{name} / pgbench" for name in names[:-1])]
-    table, kept = [f"| script | | {' | '.join(columns)} |", "|---|---|" + "---:|" * len(columns)], {}
-    given = contextlib.nullcontext((AttachedNode("pg1", server), programs)) if server else _embedded(scale)
-    with given as (node, binaries), versions("labkit_script", before) as own:
+    table, rounds_by_script = [f"| script | | {' | '.join(columns)} |", "|---|---|" + "---:|" * len(columns)], {}
+    server_context = (
+        contextlib.nullcontext((AttachedNode("pg1", server), programs)) if server else _start_embedded_server(scale)
+    )
+    with server_context as (node, binaries), start_labkit_versions("labkit_script", before) as labkit_runners:
         if not (scale := pgbench_tables.read_scale_factor(node) or 0):
-            raise click.ClickException("the server has no tables of pgbench; make them with pgbench -i")
+            raise click.ClickException("the server has no pgbench tables; create them with pgbench -i")
         with node.session() as connection:
             version, tls = connection.info.parameter_status("server_version"), connection.pgconn.ssl_in_use
-        for script in scripts or (
-            ["join"] if server else PGBENCH_BUILTIN_SCRIPTS
-        ):  # nothing writes to yours unless it is named
+        # On the user's own server, scripts that write run only if --script names them.
+        for script in scripts or (["join"] if server else PGBENCH_BUILTIN_SCRIPTS):
             job = Job(node.conninfo("app"), SCRIPTS[script], scale, 1, connections, connections, seconds, rate=rate)
 
-            def run(name: str, job: Job = job) -> Found:
+            def run(name: str, job: Job = job) -> Measurement:
                 if name == "pgbench":
-                    return pgbench(job, binaries)
-                return labkit(own[name], job, node)
+                    return measure_pgbench(job, binaries)
+                return measure_labkit(labkit_runners[name], job, node)
 
-            kept[script] = rounds.interleaved(names, count, run)
-            table += lines(script, kept[script], rate)
+            rounds_by_script[script] = harness.run_interleaved_rounds(names, count, run)
+            table += format_metric_rows(script, rounds_by_script[script], rate)
     facts = {"postgresql": version, "tls": bool(tls), "connections": connections, "scale": scale, "rate": rate}
-    content = {"facts": rounds.facts() | facts, "rounds": kept}
+    content = {"facts": harness.describe_environment() | facts, "rounds": rounds_by_script}
     (out / "scripts.json").write_text(json.dumps(content, indent=1), encoding="utf-8")
     print(
         f"{count} rounds of {seconds:g} s, {connections} connections{' with TLS' * tls}, scale {scale}; median (range)"

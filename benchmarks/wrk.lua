@@ -1,4 +1,4 @@
--- What wrk measured, as JSON on the last line. Without a function `request` every request is the same, made once.
+-- Prints wrk's results as JSON on the last line. There is no `request` function, so wrk builds one request and reuses it.
 done = function(summary, latency, requests)
   local failed = summary.errors
   io.write(string.format(

@@ -1,1 +1,1 @@
-"""Writes what follows from labkit's declarations into code, notebooks and pages: `make generated`."""
+"""Code generation for `make generated`: updates code, notebooks and docs from labkit's declarations."""

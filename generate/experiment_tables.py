@@ -7,9 +7,9 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import get_args
 
-from generate.declared import experiments
-from generate.markdown import listed, table
-from generate.marks import Texts
+from generate.declarations import load_experiments
+from generate.markdown import format_table, join_words
+from generate.regions import Renderers
 from labkit._internal.names import ReadScenario, RouteFault
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.parameters import Parameters
@@ -61,8 +61,11 @@ _READ_SCENARIOS: Mapping[ReadScenario, str] = {
 
 
 def _tabulate_experiments() -> str:
-    rows = [(f"[{each.name}](#{each.name})", each.question, each.duration) for each in experiments()]
-    return table(("experiment", "question", "takes about"), rows)
+    rows = [
+        (f"[{experiment.name}](#{experiment.name})", experiment.question, experiment.duration)
+        for experiment in load_experiments()
+    ]
+    return format_table(("experiment", "question", "takes about"), rows)
 
 
 def _describe_parameter(parameters: type[Parameters], name: str) -> tuple[str, str, str]:
@@ -79,7 +82,7 @@ def _describe_parameter(parameters: type[Parameters], name: str) -> tuple[str, s
 
 
 def _tabulate_parameters(parameters: type[Parameters], names: Iterable[str]) -> str:
-    return table(("parameter", "default", "meaning"), [_describe_parameter(parameters, name) for name in names])
+    return format_table(("parameter", "default", "meaning"), [_describe_parameter(parameters, name) for name in names])
 
 
 def _tabulate_own_parameters(experiment: Experiment) -> str:
@@ -95,7 +98,7 @@ def _tabulate_faults(effects: Iterable[tuple[str, str]]) -> str:
     names: dict[str, list[str]] = {}
     for name, effect in effects:
         names.setdefault(effect, []).append(f"`{name}`")
-    return table(("fault", "effect"), [(listed(aliases, "or"), effect) for effect, aliases in names.items()])
+    return format_table(("fault", "effect"), [(join_words(aliases, "or"), effect) for effect, aliases in names.items()])
 
 
 def _describe_primary_fault(fault: PrimaryFault) -> str:
@@ -104,11 +107,14 @@ def _describe_primary_fault(fault: PrimaryFault) -> str:
     return _INJECTIONS[fault.does]
 
 
-TEXTS: Texts = {
+RENDERERS: Renderers = {
     "experiments": _tabulate_experiments,
     "common parameters": lambda: _tabulate_parameters(ReadScaling, _COMMON),
     "read load parameters": lambda: _tabulate_parameters(ReadScaling, _READ_LOAD),
-    **{f"parameters of {each.name}": functools.partial(_tabulate_own_parameters, each) for each in experiments()},
+    **{
+        f"parameters of {experiment.name}": functools.partial(_tabulate_own_parameters, experiment)
+        for experiment in load_experiments()
+    },
     "primary faults": lambda: _tabulate_faults((fault, _describe_primary_fault(fault)) for fault in FAULTS),
     "managed faults": lambda: _tabulate_faults(
         (str(ManagedFault.parse(name)), kind.does) for name, kind in FAULT_TYPES.items()

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
 
 _CLUSTER: pytest.StashKey[TemporaryCluster] = pytest.StashKey()
-_USED = pytest.StashKey[bool]()
+_USED_SINCE_RESET = pytest.StashKey[bool]()
 """Whether a test has used `postgres_cluster` since the last reset."""
-_CLEAN = pytest.StashKey[bool]()
+_STARTED_CLEAN = pytest.StashKey[bool]()
 """Whether the current test started with a freshly reset cluster, or before any cluster existed."""
 _SNAPSHOT_SCOPE = pytest.StashKey[object]()
 """The session, module, class or test whose code is running. A snapshot lives as long as its scope."""
@@ -45,7 +45,7 @@ def postgres_session_cluster(pytestconfig: pytest.Config) -> Iterator[TemporaryC
     with labkit.cluster(replicas, settings=settings) as cluster:
         cluster.snapshot()
         pytestconfig.stash[_CLUSTER] = cluster
-        redact_logs(pytestconfig, _passwords())
+        redact_logs(pytestconfig, _get_cluster_passwords())
         yield cluster
         del pytestconfig.stash[_CLUSTER]
 
@@ -53,27 +53,27 @@ def postgres_session_cluster(pytestconfig: pytest.Config) -> Iterator[TemporaryC
 @pytest.fixture
 def postgres_cluster(postgres_session_cluster: TemporaryCluster, pytestconfig: pytest.Config) -> TemporaryCluster:
     """Provide a PostgreSQL primary and its replicas, reset for this test, to kill, partition or fail over."""
-    if not pytestconfig.stash[_CLEAN]:  # requested late, through `getfixturevalue`
+    if not pytestconfig.stash[_STARTED_CLEAN]:  # requested late, through `getfixturevalue`
         postgres_session_cluster.reset()
-    pytestconfig.stash[_USED] = True
+    pytestconfig.stash[_USED_SINCE_RESET] = True
     return postgres_session_cluster
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Reset the cluster before the test's fixtures run: a later reset would close their connections.
 
-    They must not see the faults of earlier tests either.
+    The reset also keeps faults that earlier tests injected from affecting those fixtures.
     """
     stash = item.config.stash
-    stash[_CLEAN] = _CLUSTER not in stash
+    stash[_STARTED_CLEAN] = _CLUSTER not in stash
     _set_snapshot_scope(item.config, item)
     uses_cluster = _uses_cluster(item)
     if _CLUSTER in stash:
         dropped_snapshots = stash[_CLUSTER]._snapshots.keep_only([None, *item.listchain()[:-1]])
-        if dropped_snapshots or uses_cluster or stash.get(_USED, False):
+        if dropped_snapshots or uses_cluster or stash.get(_USED_SINCE_RESET, False):
             stash[_CLUSTER].reset()
-            stash[_CLEAN] = True
-    stash[_USED] = uses_cluster
+            stash[_STARTED_CLEAN] = True
+    stash[_USED_SINCE_RESET] = uses_cluster
 
 
 def _uses_cluster(item: pytest.Item) -> bool:
@@ -104,11 +104,11 @@ def _set_snapshot_scope(config: pytest.Config, scope: object) -> None:
 
 def _read_options(config: pytest.Config) -> tuple[int, dict[str, str]]:
     """Return the replica count and settings from pytest's configuration. Fails the test, listing all format errors."""
-    replicas, settings = str(_option(config, "labkit_replicas")), _option(config, "labkit_settings")
+    replicas, settings = str(_read_raw_option(config, "labkit_replicas")), _read_raw_option(config, "labkit_settings")
     if isinstance(settings, dict):
         settings = [f"{name} = {value}" for name, value in settings.items()]
-    listed = map(str, settings) if isinstance(settings, list) else str(settings).splitlines()
-    lines = [line for line in listed if line.strip()]
+    raw_lines = map(str, settings) if isinstance(settings, list) else str(settings).splitlines()
+    lines = [line for line in raw_lines if line.strip()]
     problems = [f"labkit_settings: {line!r} is not NAME = VALUE" for line in lines if "=" not in line]
     if not replicas.isdecimal():
         problems.append(f"labkit_replicas: {replicas!r} is not a whole number")
@@ -118,7 +118,7 @@ def _read_options(config: pytest.Config) -> tuple[int, dict[str, str]]:
     return int(replicas), {name.strip(): value.strip().strip("'") for name, value in pairs}
 
 
-def _option(config: pytest.Config, name: str) -> object:
+def _read_raw_option(config: pytest.Config, name: str) -> object:
     """Return an option of any TOML type. In its native TOML tables, pytest 9 accepts only the one declared type."""
     try:
         return config.getini(name)
@@ -133,7 +133,7 @@ def _option(config: pytest.Config, name: str) -> object:
 def pytest_runtest_makereport() -> Generator[None, pluggy.Result[pytest.TestReport], None]:
     """Redact the passwords of temporary clusters from a report: tracebacks show the arguments of driver calls."""
     outcome = yield
-    if passwords := _passwords():
+    if passwords := _get_cluster_passwords():
         from pytest_labkit.redaction import redact_report
 
         redact_report(outcome.get_result(), passwords)
@@ -142,12 +142,12 @@ def pytest_runtest_makereport() -> Generator[None, pluggy.Result[pytest.TestRepo
 @pytest.hookimpl(tryfirst=True)
 def pytest_warning_recorded(warning_message: warnings.WarningMessage) -> None:
     """Redact the passwords of temporary clusters from the warnings summary."""
-    if passwords := _passwords():
+    if passwords := _get_cluster_passwords():
         from pytest_labkit.redaction import redact
 
         if (redacted := redact(message := str(warning_message.message), passwords)) != message:
             warning_message.message = redacted
 
 
-def _passwords() -> Collection[str]:
+def _get_cluster_passwords() -> Collection[str]:
     return getattr(sys.modules.get("labkit.ha.temporary.factory"), "passwords", ())

@@ -16,18 +16,20 @@ _WORD = re.compile(rf"[\w-]{{{_MIN_FRAGMENT_LENGTH},}}", re.ASCII)
 
 def redact(value: Any, passwords: Collection[str]) -> Any:
     """Replace each password with *** in a string, or in the strings within a list, tuple or traceback."""
-    known, full_password = "\n".join(passwords), re.compile("|".join(map(re.escape, passwords)))
+    joined_passwords, full_password = "\n".join(passwords), re.compile("|".join(map(re.escape, passwords)))
 
-    def redacted(value: Any) -> Any:
+    def redact_value(value: Any) -> Any:
         if isinstance(value, str):
-            return _WORD.sub(lambda word: "***" if word[0] in known else word[0], full_password.sub("***", value))
+            return _WORD.sub(
+                lambda word: "***" if word[0] in joined_passwords else word[0], full_password.sub("***", value)
+            )
         if type(value) in (list, tuple):
-            return type(value)(map(redacted, value))
+            return type(value)(map(redact_value, value))
         if type(value).__module__.startswith("_pytest._code"):  # the parts of a traceback
-            vars(value).update({name: redacted(part) for name, part in vars(value).items()})
+            vars(value).update({name: redact_value(part) for name, part in vars(value).items()})
         return value
 
-    return redacted(value)
+    return redact_value(value)
 
 
 def redact_report(report: pytest.TestReport, passwords: Collection[str]) -> None:

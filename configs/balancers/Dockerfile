@@ -1,6 +1,6 @@
 # HAProxy, PgBouncer, Pgpool-II and psql, as Debian has them. docker-compose.yaml runs one of them in each container.
 #
-# BASE is any image of Debian, or of a system derived from it. Packages that it has already are taken as they are.
+# BASE is any image of Debian, or of a system derived from it. Packages that it already has are not reinstalled.
 ARG BASE=debian:trixie-slim
 FROM ${BASE}
 RUN for program in haproxy pgbouncer pgpool psql; do command -v $program || missing=$program; done; \

@@ -1,7 +1,7 @@
 # The experiment of the original report at full size: a million users, 1,000 virtual users, five minutes of each
 # load on each arm, searches for users that do not exist. The original gave every node a pool of its own: its two
 # arms are the first and the last here, `connections` to each node. They differ in their nodes and in their
-# connections, so the two arms between them are measured too: each comparison is then of one thing. About 50 minutes.
+# connections, so the two arms between them are measured too: each comparison then varies one factor. About 50 minutes.
 #   labkit run read-scaling -f configs/experiments/original.yaml
 #   papermill notebooks/01_read_scaling.ipynb out.ipynb -f configs/experiments/original.yaml
 provider: embedded

@@ -1,7 +1,7 @@
 # The experiment of the original report as it was: through an HTTP service, a million users, 1,000 virtual users, five
 # minutes of each load on the primary alone and on two replicas round-robin, searches for users that do not exist. The
-# connections to the databases are held equal, and the same load also goes through two processes of the service, and past
-# it. About an hour and a half.
+# arms have equally many database connections. The same load is also sent through two service processes, and directly
+# to the database. About an hour and a half.
 #   labkit run service -f configs/experiments/original_service.yaml
 #   papermill notebooks/08_through_a_service.ipynb out.ipynb -f configs/experiments/original_service.yaml
 provider: embedded

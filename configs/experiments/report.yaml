@@ -1,4 +1,4 @@
-# What `make report` measures. On 2 cores the page is there within two minutes.
+# The preset for `make report`. On 2 cores the report is ready within two minutes.
 #   labkit run read-scaling -f configs/experiments/report.yaml
 arms: primary-only,replicas-round-robin
 # Continuous load on each arm, for the charts and the absolute figures.

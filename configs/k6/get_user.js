@@ -1,10 +1,10 @@
-// One random user by id, as the original's test of its service did: 1,000 virtual users for five minutes.
+// Fetches random users by id, like the original report's load test: 1,000 virtual users for five minutes.
 //
 //   labkit service            starts a service, and prints its address
 //   k6 run -e URL=http://127.0.0.1:8000 -e VUS=1000 -e DURATION_S=300 --summary-export summary.json get_user.js
 //   labkit import k6 summary.json
 //
-// load.js lists what else can be set. Of the dataset: USERS, how many there are, 1000000; SEED, 20230604.
+// USERS (default 1000000) and SEED (default 20230604) describe the dataset. load.js lists the other variables.
 
 import crypto from 'k6/crypto';
 import { ask, setting } from './load.js';

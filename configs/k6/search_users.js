@@ -1,4 +1,4 @@
-// Users whose names begin with two prefixes that hardly any name begins with, as in the original's test of its service.
+// Searches users by two name prefixes that almost never match, like the original report's load test.
 //
 //   labkit service            starts a service, and prints its address
 //   k6 run -e URL=http://127.0.0.1:8000 -e VUS=1000 -e DURATION_S=300 --summary-export summary.json search_users.js

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Makes the passwords of a cluster in containers, as a libpq password file; keeps those that exist.
+# Creates the passwords of a Docker cluster, as a libpq password file. Existing passwords are kept.
 #   sh configs/postgresql/passwords.sh [FILE]
-# FILE.d/labkit_app has the one that the HTTP service needs.
+# FILE.d/labkit_app holds only the password that the HTTP service needs.
 set -eu
 file=${1:-$(dirname "$0")/../../data/docker/lab/passwords}
 umask 077

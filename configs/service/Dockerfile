@@ -1,7 +1,7 @@
 # The HTTP service alone: no notebooks, no servers. docker-compose.yaml builds it from the project's folder.
 #
 # BASE is any image with Python 3.11 or later and pip. Packages that it has already, in the versions of constraints.txt,
-# are taken as they are; the others come from wherever its pip is configured to look.
+# are not reinstalled. The others come from the index that its pip is configured to use.
 ARG BASE=python:3.13-slim
 FROM ${BASE}
 ENV PYTHONPATH=/opt/labkit

@@ -1,7 +1,7 @@
-"""Do more load generator processes generate more load? `python -m benchmarks.scaling`: 1, 2, … processes in turn.
+"""Measure how throughput scales with load generator processes: `python -m benchmarks.generator_scaling`.
 
-The statement asks the server for next to nothing, so that the servers stay idle and the generator is the limit. Where
-servers and generators share the cores, the host's CPU soon becomes the limit: it is printed too.
+The statement is trivial, so that the generator is the bottleneck rather than the server. When both share the same
+cores, the host's CPU soon becomes the limit, so its usage is printed too.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ INT4_OID = 23
 
 
 @dataclass(frozen=True)
-class Echo:
-    """The cheapest possible request."""
+class EchoWorkload:
+    """A workload with the cheapest possible request: the server returns its parameter."""
 
     statement: ClassVar[str] = "SELECT $1::int4"
     name: ClassVar[str] = "echo"
@@ -52,20 +52,20 @@ class Echo:
 @click.option("--most", default=2, show_default=True, help="largest number of processes")
 @click.option("--connections", default=16, show_default=True)
 def main(rounds: int, seconds: float, most: int, connections: int) -> None:
-    """Measure 1 … MOST generator processes in turn against one embedded server."""
+    """Measure 1 to MOST generator processes against one embedded server, in interleaved rounds."""
     provider = providers.get_provider("embedded")
     cluster = provider.up(ClusterSpec(name="bench", replicas=0))
     counts = list(range(1, most + 1))
     rates: dict[int, list[float]] = {n: [] for n in counts}
-    busy: dict[int, list[float]] = {n: [] for n in counts}
-    hosts: dict[int, list[float]] = {n: [] for n in counts}
+    generator_cpu: dict[int, list[float]] = {n: [] for n in counts}
+    host_cpu: dict[int, list[float]] = {n: [] for n in counts}
     generators = {n: GeneratorPool(n) for n in counts}
     try:
         for r in range(rounds):
             for n in counts if r % 2 == 0 else counts[::-1]:
                 with tempfile.TemporaryDirectory() as folder:
                     spec = LoadSpec(
-                        workload=Echo(),
+                        workload=EchoWorkload(),
                         targets=(Target("pg1", cluster.primary().conninfo("app"), connections),),
                         arrivals=ClosedLoop(connections),
                         duration_s=seconds,
@@ -76,20 +76,20 @@ def main(rounds: int, seconds: float, most: int, connections: int) -> None:
                     )
                     psutil.cpu_percent()
                     result = merge_shard_results(generators[n].load(spec))
-                    hosts[n].append(psutil.cpu_percent())
+                    host_cpu[n].append(psutil.cpu_percent())
                 rates[n].append(result.measured / ((result.to_ns - result.warm_until_ns) / 1e9))
-                busy[n].append(result.generator_cpu_percent)
+                generator_cpu[n].append(result.generator_cpu_percent)
     finally:
-        for each in generators.values():
-            each.close()
+        for pool in generators.values():
+            pool.close()
         provider.down("bench")
-    where = f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f}"
-    print(f"{rounds} rounds of {seconds:g} s, {connections} connections, {where}\n")
-    print("| processes | requests/s | times one | busiest generator | host |\n|---:|---:|---:|---:|---:|")
+    machine = f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f}"
+    print(f"{rounds} rounds of {seconds:g} s, {connections} connections, {machine}\n")
+    print("| processes | requests/s | speedup | busiest generator | host |\n|---:|---:|---:|---:|---:|")
     for n in counts:
         ratio = statistics.median(a / b for a, b in zip(rates[n], rates[1], strict=True))
-        rate, own, host = (statistics.median(values[n]) for values in (rates, busy, hosts))
-        print(f"| {n} | {rate:,.0f} | {ratio:.2f} | {own:.0f} % of a core | {host:.0f} % of all cores |")
+        rate, generator, host = (statistics.median(values[n]) for values in (rates, generator_cpu, host_cpu))
+        print(f"| {n} | {rate:,.0f} | {ratio:.2f} | {generator:.0f} % of a core | {host:.0f} % of all cores |")
 
 
 if __name__ == "__main__":

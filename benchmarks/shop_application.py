@@ -1,4 +1,7 @@
-"""A shop with a known mix of statements, on a server that initdb and pg_ctl start, and not labkit."""
+"""A sample shop application with a known statement mix, for testing `labkit capture`.
+
+Its server is started with initdb and pg_ctl, independently of labkit.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ import psycopg
 from labkit.clusters.system import binaries, local_ports, server_account
 from labkit.clusters.waiting import wait_until
 
-TABLES = """
+SCHEMA_SQL = """
 CREATE EXTENSION pg_stat_statements;
 CREATE TYPE state AS ENUM ('open', 'paid', 'sent');
 CREATE TABLE customers (id int PRIMARY KEY, email varchar(40) UNIQUE, town text, credit int);
@@ -61,7 +64,10 @@ _TOWNS = ["Zürich", "L'Aquila", 'a:call "b" \\ {c}', "NULL"]
 
 @dataclass(frozen=True)
 class ShopStatement:
-    """`mark` is in its text and in no other's. Values are sent apart if it `binds`, else within the text."""
+    """One statement of the mix. `mark` is a substring that occurs in no other statement.
+
+    If `binds` is true, its values are sent as bind parameters. Otherwise they are literals in the SQL text.
+    """
 
     mark: str
     weight: int
@@ -71,30 +77,32 @@ class ShopStatement:
     binds: bool = True
 
 
-def _customer(rng: Random) -> tuple[int]:
+def _random_customer(rng: Random) -> tuple[int]:
     return (rng.randint(1, 1000),)
 
 
-def _days(rng: Random) -> tuple[date, date]:
+def _random_date_range(rng: Random) -> tuple[date, date]:
     first = date(2024, 1, 1) + timedelta(rng.randrange(350))
     return first, first + timedelta(3)
 
 
-def _by_email(rng: Random) -> tuple[str]:
+def _random_email(rng: Random) -> tuple[str]:
     return (f"c{rng.randint(1, 1000)}@example.org",)
 
 
 MIX = (
-    ShopStatement("by_id", 35, False, "SELECT email AS by_id FROM customers WHERE id = %s", _customer),
-    ShopStatement("by_email", 20, False, "SELECT id AS by_email FROM customers WHERE email = %s", _by_email, False),
+    ShopStatement("by_id", 35, False, "SELECT email AS by_id FROM customers WHERE id = %s", _random_customer),
+    ShopStatement("by_email", 20, False, "SELECT id AS by_email FROM customers WHERE email = %s", _random_email, False),
     ShopStatement(
         "of_view",
         12,
         False,
         "SELECT day AS of_view -- the newest; it's enough\n\tFROM bought\nWHERE buyer = %s\nORDER BY 1 DESC LIMIT 3",
-        _customer,
+        _random_customer,
     ),
-    ShopStatement("of_days", 8, False, "SELECT id AS of_days FROM orders WHERE day BETWEEN %s AND %s", _days),
+    ShopStatement(
+        "of_days", 8, False, "SELECT id AS of_days FROM orders WHERE day BETWEEN %s AND %s", _random_date_range
+    ),
     ShopStatement(
         "in_town",
         6,
@@ -115,7 +123,7 @@ MIX = (
         6,
         True,
         "UPDATE customers SET credit = credit + %s WHERE id = %s",
-        lambda rng: (rng.randint(-9, 9), *_customer(rng)),
+        lambda rng: (rng.randint(-9, 9), *_random_customer(rng)),
         False,
     ),
     ShopStatement(
@@ -123,10 +131,12 @@ MIX = (
         4,
         True,
         "INSERT INTO visits (id, customer, page) VALUES (%s, %s, %s)",
-        lambda rng: (rng.getrandbits(50), *_customer(rng), f"/{rng.randrange(7)}"),
+        lambda rng: (rng.getrandbits(50), *_random_customer(rng), f"/{rng.randrange(7)}"),
     ),
-    ShopStatement("locked", 3, True, "SELECT credit AS locked FROM customers WHERE id = %s FOR UPDATE", _customer),
-    ShopStatement("ticket(", 1, True, "SELECT ticket(id) FROM customers WHERE id = %s", _customer),
+    ShopStatement(
+        "locked", 3, True, "SELECT credit AS locked FROM customers WHERE id = %s FOR UPDATE", _random_customer
+    ),
+    ShopStatement("ticket(", 1, True, "SELECT ticket(id) FROM customers WHERE id = %s", _random_customer),
 )
 """The weights add up to 100."""
 
@@ -145,35 +155,38 @@ class Shop:
             cursor = connection.execute(text.encode())
             return cursor.fetchall() if cursor.description else []
 
-    def sell(self, hundreds: int, port: int = 0) -> None:
-        """Send each statement exactly as often as its weight says, in random order."""
+    def send_mix(self, hundreds: int, port: int = 0) -> None:
+        """Send `hundreds` × 100 statements in random order, each exactly in proportion to its weight."""
         rng = Random()
-        calls = [each for each in MIX for _ in range(each.weight * hundreds)]
+        calls = [statement for statement in MIX for _ in range(statement.weight * hundreds)]
         rng.shuffle(calls)
         with psycopg.connect(self.uri("app", port=port), autocommit=True, prepare_threshold=None) as connection:
-            for each in calls:
-                cursor = connection.cursor() if each.binds else psycopg.ClientCursor(connection)
-                cursor.execute(each.sql.encode(), each.values(rng))
+            for statement in calls:
+                cursor = connection.cursor() if statement.binds else psycopg.ClientCursor(connection)
+                cursor.execute(statement.sql.encode(), statement.values(rng))
 
-    def counted(self) -> dict[str, tuple[int, int]]:
-        """Calls and rows of each statement of the mix, as the server has counted them."""
+    def read_statement_stats(self) -> dict[str, tuple[int, int]]:
+        """Return the calls and rows of each statement in the mix, from pg_stat_statements."""
         rows = self.sql("SELECT query, calls, rows FROM pg_stat_statements WHERE query !~* '^EXPLAIN'")
-        mine = {each.mark: [row for row in rows if each.mark in str(row[0])] for each in MIX}
-        return {mark: (sum(int(str(r[1])) for r in of), sum(int(str(r[2])) for r in of)) for mark, of in mine.items()}
+        rows_by_mark = {statement.mark: [row for row in rows if statement.mark in str(row[0])] for statement in MIX}
+        return {
+            mark: (sum(int(str(r[1])) for r in matches), sum(int(str(r[2])) for r in matches))
+            for mark, matches in rows_by_mark.items()
+        }
 
     @contextlib.contextmanager
-    def logged(self, into: Path) -> Iterator[list[Path]]:
-        """What the server logs meanwhile, in a file for each format."""
+    def capture_logs(self, into: Path) -> Iterator[list[Path]]:
+        """Copy what the server logs during the `with` block to `into`, one file per log format. Yields the paths."""
         logs = sorted((self.folder / "data" / "log").iterdir())
-        self._flush(logs)
+        self._wait_for_log_flush(logs)
         sizes = [log.stat().st_size for log in logs]
         yield [into / log.name for log in logs]
-        self._flush(logs)
+        self._wait_for_log_flush(logs)
         for log, size in zip(logs, sizes, strict=True):
             (into / log.name).write_bytes(log.read_bytes()[size:])
 
-    def _flush(self, logs: list[Path]) -> None:
-        """The logger is a process of its own."""
+    def _wait_for_log_flush(self, logs: list[Path]) -> None:
+        """Wait until the logging collector, a separate process, has written all earlier messages."""
         mark = os.urandom(8).hex()
         self.sql(f"SET application_name = '{mark}'")
 
@@ -185,8 +198,8 @@ class Shop:
         wait_until(lambda: all(map(has_mark, logs)), 30, "the log")
 
     @contextlib.contextmanager
-    def pooled(self) -> Iterator[int]:
-        """The port of a PgBouncer that gives a server's connection for one transaction."""
+    def run_pgbouncer(self) -> Iterator[int]:
+        """Start PgBouncer in transaction pooling mode, and yield its port."""
         (port,) = local_ports.find_free_ports(1, 0, ["pgbouncer"])
         (self.folder / "users").write_text('"app" ""\n"watcher" ""\n', encoding="utf-8")
         (self.folder / "pgbouncer.ini").write_text(
@@ -194,9 +207,9 @@ class Shop:
             f"listen_port = {port}\nunix_socket_dir =\nauth_type = trust\nauth_file = users\npool_mode = transaction\n",
             encoding="utf-8",
         )
-        words = [shutil.which("pgbouncer") or "/usr/sbin/pgbouncer", "-q", "pgbouncer.ini"]
+        arguments = [shutil.which("pgbouncer") or "/usr/sbin/pgbouncer", "-q", "pgbouncer.ini"]
         options = server_account.choose_server_account().process_options
-        with subprocess.Popen(words, cwd=self.folder, stdin=subprocess.DEVNULL, **options) as pooler:
+        with subprocess.Popen(arguments, cwd=self.folder, stdin=subprocess.DEVNULL, **options) as pooler:
             try:
                 ping = self.uri("app", port=port).encode()
                 wait_until(lambda: psycopg.pq.PGconn.ping(ping) == psycopg.pq.Ping.OK, 30, "PgBouncer")
@@ -207,17 +220,17 @@ class Shop:
 
 @contextlib.contextmanager
 def open_shop(programs: Path | None = None) -> Iterator[Shop]:
-    """With the PostgreSQL in that folder, or with labkit's own."""
+    """Start a server with the shop's tables, from the binaries in `programs` or else from labkit's own."""
     owner = server_account.choose_server_account()
     programs = programs or server_account.ensure_accessible_binaries(binaries.find_binaries(), owner).folder
     version = binaries.read_postgres_version(programs)
     formats = "stderr,csvlog" + ",jsonlog" * (int(version.split(".")[0]) >= 15)
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as made, owner.user_name_environment() as variables:
-        folder, (port,) = Path(made), local_ports.find_free_ports(1, 0, ["shop"])
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as temporary, owner.user_name_environment() as variables:
+        folder, (port,) = Path(temporary), local_ports.find_free_ports(1, 0, ["shop"])
         owner.chown(folder)
 
-        def run(program: str, *words: str) -> None:
-            command = [str(programs / program), "-D", "data", *words]
+        def run(program: str, *arguments: str) -> None:
+            command = [str(programs / program), "-D", "data", *arguments]
             options = {"cwd": folder, "env": os.environ | variables, **owner.process_options}
             subprocess.run(command, check=True, timeout=120, stdout=subprocess.DEVNULL, **options)
 
@@ -227,20 +240,20 @@ def open_shop(programs: Path | None = None) -> Iterator[Shop]:
         run("pg_ctl", "-l", "started.log", "start")
         try:
             shop = Shop(folder, port, version)
-            shop.sql(TABLES)
+            shop.sql(SCHEMA_SQL)
             yield shop
         finally:
             run("pg_ctl", "-m", "immediate", "stop")
 
 
-def pgbench(workload: Path, uri: str, transactions: int, *options: str) -> None:
-    """Run a captured workload, as its summary says. Raises RuntimeError with pgbench's words."""
+def replay_with_pgbench(workload: Path, uri: str, transactions: int, *options: str) -> None:
+    """Run a captured workload with pgbench, as its summary suggests. Raises RuntimeError if pgbench fails."""
     program = binaries.find_binaries().folder / "pgbench"
     scripts = (workload / "weights.txt").read_text(encoding="utf-8").split()
-    words = [str(program), "-n", "-t", str(transactions), *options, *scripts, uri]
+    arguments = [str(program), "-n", "-t", str(transactions), *options, *scripts, uri]
     environment = os.environ | {"PGCLIENTENCODING": "UTF8"}
     done = subprocess.run(
-        words, cwd=workload, env=environment, capture_output=True, text=True, timeout=300, check=False
+        arguments, cwd=workload, env=environment, capture_output=True, text=True, timeout=300, check=False
     )
     if done.returncode:
         raise RuntimeError(done.stderr)

@@ -1,7 +1,7 @@
-"""Measure the memory and time of `labkit import`: `python -m benchmarks.imports [--rows 2000000]`.
+"""Measure the memory and time of `labkit import`: `python -m benchmarks.log_import [--rows 2000000]`.
 
-Writes a log in each format, imports it in a process of its own with the report, and prints that process's peak
-resident memory.
+Writes a log in each format, imports it and renders the report in a subprocess, and prints that process's peak resident
+memory.
 """
 
 from __future__ import annotations
@@ -25,37 +25,42 @@ _JMETER_HEADER = (
 )
 
 
-def _requests(rows: int) -> Iterator[tuple[int, int, int]]:
+def _generate_requests(rows: int) -> Iterator[tuple[int, int, int]]:
     """Yield the number, the start and the latency of each request, in ms."""
     rng = random.Random(1)
     return ((number, _EPOCH_MS + number, int(rng.lognormvariate(3, 0.5))) for number in range(rows))
 
 
-def jmeter_csv(rows: int) -> Iterator[str]:
+def generate_jmeter_csv(rows: int) -> Iterator[str]:
     yield _JMETER_HEADER
-    for n, at, ms in _requests(rows):
-        sample = f"{at},{ms},step {n % 5},200,OK,Users 1-{n % 500},text,true,"
+    for n, start, ms in _generate_requests(rows):
+        sample = f"{start},{ms},step {n % 5},200,OK,Users 1-{n % 500},text,true,"
         yield f"{sample},{900 + n % 97},120,500,500,http://shop.test/items/{n},{ms},0,1\n"
 
 
-def jmeter_xml(rows: int) -> Iterator[str]:
+def generate_jmeter_xml(rows: int) -> Iterator[str]:
     yield '<?xml version="1.0" encoding="UTF-8"?>\n<testResults version="1.2">\n'
-    for n, at, ms in _requests(rows):
-        yield f'<httpSample t="{ms}" ts="{at}" s="true" lb="step {n % 5}" rc="200" rm="OK" tn="Users 1-{n % 500}"/>\n'
+    for n, start, ms in _generate_requests(rows):
+        thread = f"Users 1-{n % 500}"
+        yield f'<httpSample t="{ms}" ts="{start}" s="true" lb="step {n % 5}" rc="200" rm="OK" tn="{thread}"/>\n'
     yield "</testResults>\n"
 
 
-def k6_json(rows: int) -> Iterator[str]:
-    for n, at, ms in _requests(rows):
-        when = time.strftime(f"%Y-%m-%dT%H:%M:%S.{at % 1000:03}Z", time.gmtime(at // 1000))
-        point = {"time": when, "value": ms + n % 1000 / 1000, "tags": {"expected_response": "true", "status": "200"}}
+def generate_k6_json(rows: int) -> Iterator[str]:
+    for n, start, ms in _generate_requests(rows):
+        timestamp = time.strftime(f"%Y-%m-%dT%H:%M:%S.{start % 1000:03}Z", time.gmtime(start // 1000))
+        point = {
+            "time": timestamp,
+            "value": ms + n % 1000 / 1000,
+            "tags": {"expected_response": "true", "status": "200"},
+        }
         yield json.dumps({"metric": "http_req_duration", "type": "Point", "data": point}) + "\n"
 
 
 FORMATS: dict[str, Callable[[int], Iterator[str]]] = {
-    "jmeter-csv": jmeter_csv,
-    "jmeter-xml": jmeter_xml,
-    "k6-json": k6_json,
+    "jmeter-csv": generate_jmeter_csv,
+    "jmeter-xml": generate_jmeter_xml,
+    "k6-json": generate_k6_json,
 }
 
 
@@ -63,7 +68,7 @@ FORMATS: dict[str, Callable[[int], Iterator[str]]] = {
 @click.option("--rows", default=2_000_000, show_default=True)
 @click.argument("formats", nargs=-1, type=click.Choice(list(FORMATS)))
 def main(rows: int, formats: tuple[str, ...]) -> None:
-    """Import a log of each format, or of those that are named."""
+    """Import a synthetic log in each of FORMATS (default: all)."""
     for name in formats or FORMATS:
         with tempfile.TemporaryDirectory() as folder:
             log = Path(folder, "requests.log")

@@ -1,6 +1,7 @@
-"""What the HTTP service holds for minutes: `python -m benchmarks.service_minutes --seconds 300 --services 2`.
+"""Soak test of the HTTP service: `python -m benchmarks.service_soak --seconds 300 --services 2`.
 
-1,000 users on get-user, a million rows, the primary alone; server, services and load generator share this machine.
+1,000 users run get-user against a primary with a million rows. The server, the services and the load generator share
+this machine.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ USERS, CONNECTIONS = 1000, 16
 
 @click.command()
 @click.option("--seconds", default=300.0, show_default=True)
-@click.option("--services", default=1, show_default=True, help="each has its share of the connections and of the users")
+@click.option(
+    "--services", default=1, show_default=True, help="service processes, which split the connections and users"
+)
 @click.option("--rows", default=1_000_000, show_default=True)
 def main(seconds: float, services: int, rows: int) -> None:
     """Print requests per second, errors, CPU per request and memory."""
@@ -37,12 +40,12 @@ def main(seconds: float, services: int, rows: int) -> None:
     try:
         dataset.seed(cluster, data)
         node = cluster.primary()
-        with contextlib.ExitStack() as ends:
-            folder = Path(ends.enter_context(tempfile.TemporaryDirectory()))
+        with contextlib.ExitStack() as stack:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             targets, processes = [], []
             for i in range(services):
                 pool = ServedNode(node.name, node.conninfo("app"), compute_even_share(CONNECTIONS, i, services))
-                service = ends.enter_context(
+                service = stack.enter_context(
                     run_service(ServiceSpec((pool,), acquire_timeout_s=30), folder / f"{i}.log")
                 )
                 targets.append(Target(f"service-{i}", service.url, compute_even_share(USERS, i, services)))
@@ -51,13 +54,13 @@ def main(seconds: float, services: int, rows: int) -> None:
                 GetUser(data), tuple(targets), ClosedLoop(USERS), seconds, 2.0, 30.0, 1, folder / "ops.parquet"
             )
             before_s = sum(sum(process.cpu_times()[:2]) for process in processes)
-            done = run_load(load)
+            stats = run_load(load)
             used_s = sum(sum(process.cpu_times()[:2]) for process in processes) - before_s
             memory = [round(process.memory_info().rss / MIB) for process in processes]
-        measured_s = (done.to_ns - done.warm_until_ns) / 1e9
-        rate, errors = done.measured / measured_s, done.sqlstates or "none"
+        measured_s = (stats.to_ns - stats.warm_until_ns) / 1e9
+        rate, errors = stats.measured / measured_s, stats.sqlstates or "none"
         print(f"{rate:,.0f} requests/s for {measured_s:.0f} s, errors: {errors}")
-        print(f"CPU of the services: {1e6 * used_s / done.requests:.0f} µs per request; memory, MiB: {memory}")
+        print(f"CPU of the services: {1e6 * used_s / stats.requests:.0f} µs per request; memory, MiB: {memory}")
     finally:
         provider.down("service-minutes", purge=True)
 

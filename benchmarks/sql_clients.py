@@ -1,10 +1,11 @@
-"""One client under test, in a process of its own: `python -m benchmarks.contenders NAME`, its jobs on standard input.
+"""The PostgreSQL clients that are benchmarked. `python -m benchmarks.sql_clients NAME` runs one of them.
 
-A job is a line of JSON. It holds a password, and a command line can be read by every user of the machine.
+Jobs are read from standard input, one line of JSON each, because a job contains a password and every user of the
+machine can read a command line.
 
-Every contender sends the same query with the same random user numbers through the same number of connections, checks
-that one row came back, and counts only requests that were answered in the measured seconds. Prints JSON:
-requests, seconds, cpu_s.
+Every client sends the same query for random user numbers through the same number of connections, checks that one row
+came back, and counts only the requests that complete in the measurement window. Each result is printed as JSON with
+requests, seconds and cpu_s.
 """
 
 from __future__ import annotations
@@ -26,33 +27,33 @@ PERCENTILES = (50, 95, 99)
 
 @dataclass(frozen=True)
 class Job:
-    """What to do: users send requests through connections during the warm-up and then for `seconds`."""
+    """The load for one client: `users` share `connections`, for a warm-up and then for `seconds`."""
 
     conninfo: str
-    statement: str  # with $1; or a script
-    rows: int  # for a script: the scale
+    statement: str  # SQL with the parameter $1, or a pgbench script
+    rows: int  # for a script, pgbench's scale factor
     seed: int
     users: int
     connections: int
     seconds: float
     checkout: str = ""
-    """The folder of another version of labkit, to be measured in the place of this one."""
+    """The folder of another labkit version to measure instead of this one."""
     rate: float = 0.0
-    """For a script: requests a second; 0: as many as are answered."""
+    """The target requests per second of a script. 0 means a closed loop."""
     start_s: float = 0.0
-    """When the measured seconds begin, on the monotonic clock; 0: after the warm-up."""
+    """The start of the measurement window on the monotonic clock. 0 means right after the warm-up."""
 
 
-class Meter:
-    """Counts answers inside the measured seconds, and the CPU used meanwhile."""
+class ThroughputMeter:
+    """Counts the responses and the CPU time within the measurement window."""
 
     def __init__(self, seconds: float, start_s: float = 0.0) -> None:
         self._from = start_s or time.monotonic() + WARMUP_S
         self.until = self._from + seconds
         self.requests, self._cpu, self._began = 0, 0.0, 0.0
 
-    def answered(self) -> bool:
-        """Count one answer; False when the time is over."""
+    def count_response(self) -> bool:
+        """Count one response. Return False once the window has ended."""
         now = time.monotonic()
         if now < self._from:
             return True
@@ -73,8 +74,8 @@ class Meter:
         }
 
 
-def labkit(job: Job) -> dict[str, float]:
-    """labkit's event loop, recording everything that a run records."""
+def run_labkit(job: Job) -> dict[str, float]:
+    """Run labkit's load generator, recording every request as a normal run does."""
     from labkit.loadgen.dataset import DatasetSpec
     from labkit.loadgen.generator.arrivals import ClosedLoop
     from labkit.loadgen.generator.engine import run_load
@@ -109,8 +110,8 @@ def labkit(job: Job) -> dict[str, float]:
     }
 
 
-def labkit_script(job: Job) -> dict[str, float]:
-    """labkit on a script, with the percentiles of what it recorded, and how many requests it sent in all."""
+def run_labkit_script(job: Job) -> dict[str, float]:
+    """Run a pgbench script with labkit. The result also has latency percentiles and the total requests `sent`."""
     from labkit.clusters.providers.attach.node import AttachedNode
     from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
     from labkit.loadgen.generator.engine import run_load
@@ -121,13 +122,15 @@ def labkit_script(job: Job) -> dict[str, float]:
     from labkit.results.parquet import Tables
 
     variables = {"scale": job.rows, "random_seed": 1, "default_seed": 1}
-    asked = validation.validate_scripts(
+    validated = validation.validate_scripts(
         [parse_script(job.statement, "script")], [AttachedNode("pg1", job.conninfo)], variables, 30.0
     )
     with tempfile.TemporaryDirectory() as folder:
         result = run_load(
             LoadSpec(
-                workload=ScriptWorkload("script", asked.scripts, (1,), tuple(variables.items()), writing=asked.writes),
+                workload=ScriptWorkload(
+                    "script", validated.scripts, (1,), tuple(variables.items()), writing=validated.writes
+                ),
                 targets=(Target("pg1", job.conninfo, job.connections),),
                 arrivals=OpenLoop(job.rate) if job.rate else ClosedLoop(job.users),
                 duration_s=job.seconds,
@@ -141,69 +144,71 @@ def labkit_script(job: Job) -> dict[str, float]:
         if result.sqlstates:
             raise SystemExit(f"requests failed: {result.problems}")
         ops = Tables(Path(folder)).table("ops")
-    done = ops["start_ns"] + ops["latency_ns"]
-    inside = ops[(done >= result.warm_until_ns) & (done < result.to_ns)]
+    done_ns = ops["start_ns"] + ops["latency_ns"]
+    measured = ops[(done_ns >= result.warm_until_ns) & (done_ns < result.to_ns)]
     seconds = (result.to_ns - result.warm_until_ns) / 1e9
-    found = {"seconds": seconds, "cpu_s": result.generator_cpu_percent / 100 * seconds, "sent": result.requests}
-    return found | latencies(inside["latency_ns"].to_numpy() / 1e6, inside["wait_ns"].to_numpy() / 1e6)
+    totals = {"seconds": seconds, "cpu_s": result.generator_cpu_percent / 100 * seconds, "sent": result.requests}
+    return totals | summarize_latencies(measured["latency_ns"].to_numpy() / 1e6, measured["wait_ns"].to_numpy() / 1e6)
 
 
-def latencies(latency_ms: Any, late_ms: Any) -> dict[str, float]:
-    """Of the requests in the measured seconds; `late_ms`: how long after it was due each was sent."""
+def summarize_latencies(latency_ms: Any, late_ms: Any) -> dict[str, float]:
+    """Summarize the measured requests. `late_ms` is how long after its scheduled time each one was sent."""
     import numpy as np
 
     if not len(latency_ms):
-        raise SystemExit("no request was answered in the measured seconds")
+        raise SystemExit("no request completed in the measurement window")
     percentiles = {f"p{p}_ms": float(np.percentile(latency_ms, p)) for p in PERCENTILES}
     percentiles["mean_ms"] = float(np.mean(latency_ms))
     return {"requests": len(latency_ms), "late_ms": float(np.median(late_ms)), **percentiles}
 
 
-def _asynchronous(job: Job, ask: Callable[[Meter, random.Random], Awaitable[None]], meter: Meter) -> Awaitable[Any]:
-    return asyncio.gather(*(ask(meter, random.Random(user)) for user in range(job.users)))
+def _gather_users(
+    job: Job, run_user: Callable[[ThroughputMeter, random.Random], Awaitable[None]], meter: ThroughputMeter
+) -> Awaitable[Any]:
+    return asyncio.gather(*(run_user(meter, random.Random(user)) for user in range(job.users)))
 
 
-def asyncpg_pool(job: Job) -> dict[str, float]:
-    """asyncpg's pool on uvloop, one task per user."""
+def run_asyncpg_pool(job: Job) -> dict[str, float]:
+    """Run the job with asyncpg's pool on uvloop, one task per user."""
     import asyncpg
     import uvloop
     from psycopg.conninfo import conninfo_to_dict
 
     async def no_reset(_: object) -> None:
-        """Else the pool asks the server once more after every request, which no other contender does."""
+        """Skip the reset query that the pool would send after every request. No other client sends one."""
 
     async def main() -> dict[str, float]:
-        known = conninfo_to_dict(job.conninfo)
+        parameters = conninfo_to_dict(job.conninfo)
         pool = await asyncpg.create_pool(
-            host=known["host"],
-            port=int(known["port"]),
-            user=known["user"],
-            password=known.get("password"),
-            database=known["dbname"],
+            host=parameters["host"],
+            port=int(parameters["port"]),
+            user=parameters["user"],
+            password=parameters.get("password"),
+            database=parameters["dbname"],
             reset=no_reset,
             min_size=job.connections,
             max_size=job.connections,
         )
 
-        async def user(meter: Meter, numbers: random.Random) -> None:
+        async def user(meter: ThroughputMeter, rng: random.Random) -> None:
             while True:
                 async with pool.acquire() as connection:
-                    found = await connection.fetch(job.statement, str(numbers.randrange(job.rows)))
-                if len(found) != 1:
-                    raise SystemExit("wrong answer")
-                if not meter.answered():
+                    rows = await connection.fetch(job.statement, str(rng.randrange(job.rows)))
+                if len(rows) != 1:
+                    raise SystemExit("expected exactly one row")
+                if not meter.count_response():
                     return
 
-        meter = Meter(job.seconds, job.start_s)
-        await _asynchronous(job, user, meter)
+        meter = ThroughputMeter(job.seconds, job.start_s)
+        await _gather_users(job, user, meter)
         await pool.close()
         return meter.result()
 
     return uvloop.run(main())
 
 
-def psycopg_pool(job: Job) -> dict[str, float]:
-    """psycopg's AsyncConnectionPool on uvloop, one task per user."""
+def run_psycopg_pool(job: Job) -> dict[str, float]:
+    """Run the job with psycopg's AsyncConnectionPool on uvloop, one task per user."""
     import uvloop
     from psycopg_pool import AsyncConnectionPool
 
@@ -219,29 +224,29 @@ def psycopg_pool(job: Job) -> dict[str, float]:
         ) as pool:
             await pool.wait()
 
-            async def user(meter: Meter, numbers: random.Random) -> None:
+            async def user(meter: ThroughputMeter, rng: random.Random) -> None:
                 while True:
                     async with pool.connection() as connection:
-                        cursor = await connection.execute(statement, [str(numbers.randrange(job.rows))], binary=True)
-                        found = await cursor.fetchall()
-                    if len(found) != 1:
-                        raise SystemExit("wrong answer")
-                    if not meter.answered():
+                        cursor = await connection.execute(statement, [str(rng.randrange(job.rows))], binary=True)
+                        rows = await cursor.fetchall()
+                    if len(rows) != 1:
+                        raise SystemExit("expected exactly one row")
+                    if not meter.count_response():
                         return
 
-            meter = Meter(job.seconds, job.start_s)
-            await _asynchronous(job, user, meter)
+            meter = ThroughputMeter(job.seconds, job.start_s)
+            await _gather_users(job, user, meter)
             return meter.result()
 
     return uvloop.run(main())
 
 
-def let_users_ask(kind: type[Any], users: int, meter: Meter) -> dict[str, float]:
-    """Let so many users of Locust's work until the meter's time is over. gevent must have patched Python before."""
+def run_locust_users(user_class: type[Any], users: int, meter: ThroughputMeter) -> dict[str, float]:
+    """Run Locust users until the meter's window ends. Call gevent's `monkey.patch_all()` first."""
     import gevent
     from locust.env import Environment
 
-    environment = Environment(user_classes=[kind])
+    environment = Environment(user_classes=[user_class])
     runner = environment.create_local_runner()
     runner.start(users, spawn_rate=users)
     gevent.sleep(meter.until - time.monotonic() + 0.05)
@@ -252,8 +257,8 @@ def let_users_ask(kind: type[Any], users: int, meter: Meter) -> dict[str, float]
     return result
 
 
-def locust_users(job: Job) -> dict[str, float]:
-    """Locust: one greenlet per user, psycopg connections shared through a queue."""
+def run_locust(job: Job) -> dict[str, float]:
+    """Run the job with Locust: one greenlet per user, and psycopg connections shared through a queue."""
     from gevent import monkey
 
     monkey.patch_all()
@@ -262,11 +267,11 @@ def locust_users(job: Job) -> dict[str, float]:
     from locust import User, constant, task
 
     statement = job.statement.replace("$1", "%s::text")
-    free: Queue[psycopg.Connection[Any]] = Queue()
+    idle_connections: Queue[psycopg.Connection[Any]] = Queue()
     for _ in range(job.connections):
-        free.put(psycopg.connect(job.conninfo, autocommit=True, prepare_threshold=0))
-    meter = Meter(job.seconds, job.start_s)
-    numbers = random.Random(job.seed)
+        idle_connections.put(psycopg.connect(job.conninfo, autocommit=True, prepare_threshold=0))
+    meter = ThroughputMeter(job.seconds, job.start_s)
+    rng = random.Random(job.seed)
 
     class Reader(User):
         wait_time = constant(0)
@@ -274,26 +279,32 @@ def locust_users(job: Job) -> dict[str, float]:
         @task
         def get_user(self) -> None:
             began = time.perf_counter()
-            connection = free.get()
-            found = connection.execute(statement, [str(numbers.randrange(job.rows))], binary=True).fetchall()
-            free.put(connection)
+            connection = idle_connections.get()
+            rows = connection.execute(statement, [str(rng.randrange(job.rows))], binary=True).fetchall()
+            idle_connections.put(connection)
             self.environment.events.request.fire(
                 request_type="sql",
                 name="get-user",
                 response_time=1000 * (time.perf_counter() - began),
-                response_length=len(found),
-                exception=None if len(found) == 1 else AssertionError("wrong answer"),
+                response_length=len(rows),
+                exception=None if len(rows) == 1 else AssertionError("expected exactly one row"),
             )
-            meter.answered()
+            meter.count_response()
 
-    return let_users_ask(Reader, job.users, meter)
+    return run_locust_users(Reader, job.users, meter)
 
 
-CONTENDERS = {f.__name__: f for f in (labkit, labkit_script, asyncpg_pool, psycopg_pool, locust_users)}
+CLIENTS = {
+    "labkit": run_labkit,
+    "labkit_script": run_labkit_script,
+    "asyncpg_pool": run_asyncpg_pool,
+    "psycopg_pool": run_psycopg_pool,
+    "locust_users": run_locust,
+}
 
 if __name__ == "__main__":
     for line in sys.stdin:
-        given = Job(**json.loads(line))
-        if given.checkout:
-            sys.path.insert(0, given.checkout)
-        print(json.dumps(CONTENDERS[sys.argv[1]](given)), flush=True)
+        job = Job(**json.loads(line))
+        if job.checkout:
+            sys.path.insert(0, job.checkout)
+        print(json.dumps(CLIENTS[sys.argv[1]](job)), flush=True)

@@ -1,0 +1,88 @@
+"""The generated tables and lists in the manual and in the notebooks' Markdown cells."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from generate import experiment_tables
+from generate.declarations import find_presets, list_lessons, load_experiments
+from generate.markdown import format_table, join_words
+from generate.regions import Renderers, fill_regions
+from labkit.experiments.load_parameters import WorkloadOrScriptParameters
+from labkit.loadgen.routing.balancers.supported import BALANCERS
+from labkit.results import schema
+
+
+def render_page(page: Path) -> str:
+    """Return a page with its generated regions up to date.
+
+    The lesson count is replaced by pattern, because it is in a code block, where a region marker would be visible.
+    """
+    text = fill_regions(page.read_text(encoding="utf-8"), RENDERERS)
+    return re.sub(r"# \d+ lessons\b", f"# {len(list_lessons())} lessons", text)
+
+
+_BLOCK_DESCRIPTIONS = {
+    schema.LoadBlock: "one period of load",
+    schema.RouteBlock: "one period of load on one route",
+    schema.TrialBlock: "one failover trial",
+    schema.ManagedFailoverBlock: "one fault trial on a cluster with an HA manager",
+    schema.ConsistencyBlock: "one period of reads and writes, with one read policy and one scenario",
+    schema.QuorumCommitBlock: "one period of writes, with one replication mode and commit level",
+    schema.StreamingReplicationBlock: "all commits at one synchronous_commit level (events.jsonl has their times)",
+    schema.PromotionAttemptBlock: "one attempt to promote a replica",
+}
+
+
+def _tabulate_block_types() -> str:
+    block_types = dict.fromkeys(experiment.blocks for experiment in load_experiments())
+    rows = [
+        (
+            ", ".join(experiment.name for experiment in load_experiments() if experiment.blocks is block_type),
+            _BLOCK_DESCRIPTIONS[block_type],
+        )
+        for block_type in block_types
+    ]
+    return format_table(("experiment", "a block is"), rows)
+
+
+def _list_sample_commands() -> str:
+    commands = [
+        f"make sample NAME={name}" for experiment in load_experiments() for name in find_presets(experiment, "sample")
+    ]
+    return "\n".join(["```sh", *commands, "```"])
+
+
+def _list_experiments_with_custom_queries() -> str:
+    return join_words(
+        [
+            f"`{experiment.name}`"
+            for experiment in load_experiments()
+            if issubclass(experiment.parameters, WorkloadOrScriptParameters)
+        ]
+    )
+
+
+def _tabulate_balancers() -> str:
+    rows = [
+        (
+            balancer.title,
+            f"`{balancer.name}`",
+            f"`{balancer.package}` ({'Python' if balancer.in_package else 'Debian'})",
+            ".".join(map(str, balancer.oldest)),
+            ", ".join(f"`{mode}`" for mode in balancer.modes),
+        )
+        for balancer in BALANCERS.values()
+    ]
+    return format_table(("balancer", "name", "package", "oldest version", "modes (default first)"), rows)
+
+
+RENDERERS: Renderers = {
+    **experiment_tables.RENDERERS,
+    "balancers": _tabulate_balancers,
+    "any balancer": lambda: join_words([balancer.title for balancer in BALANCERS.values()], "or"),
+    "blocks": _tabulate_block_types,
+    "samples": _list_sample_commands,
+    "experiments on own queries": _list_experiments_with_custom_queries,
+}
