@@ -75,7 +75,7 @@ def main(rounds: int, seconds: float, most: int, connections: int) -> None:
                         part=Path(folder) / "ops.parquet",
                     )
                     psutil.cpu_percent()
-                    result = merge_shard_results(generators[n].load(spec))
+                    result = merge_shard_results(generators[n].run_sharded_load(spec))
                     host_cpu[n].append(psutil.cpu_percent())
                 rates[n].append(result.measured / ((result.to_ns - result.warm_until_ns) / 1e9))
                 generator_cpu[n].append(result.generator_cpu_percent)

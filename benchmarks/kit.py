@@ -44,7 +44,7 @@ def measure_generator_alone(cluster: labkit.Cluster, users: int, seconds: float)
     )
     with tempfile.TemporaryDirectory() as folder, GeneratorPool() as generators:
         spec = LoadSpec(load, targets, ClosedLoop(VUS), seconds, 0.5, 30, 1, Path(folder) / "ops" / "part.parquet")
-        (stats,) = generators.load(spec)
+        (stats,) = generators.run_sharded_load(spec)
     return stats.measured / stats.measured_s
 
 

@@ -63,7 +63,7 @@ def _http_200(body: bytes) -> bytes:
 
 def build_user_response(data: dataset.DatasetSpec) -> bytes:
     """Build the HTTP response with which the real service would return the dataset's first user."""
-    first, second = dataset.generate_names(data).of(0)
+    first, second = dataset.generate_names(data).get_full_name(0)
     user = {
         "id": str(uuid.UUID(bytes=dataset.generate_ids(data)[:16])),
         "first_name": first,

@@ -44,4 +44,4 @@ _SHOWN = (
 
 def __dir__() -> list[str]:
     """The names to begin with; the others of `__all__` work as well. While time is frozen, the loaded ones."""
-    return [name for name in _SHOWN if name in globals() or not _frozen_time.is_frozen()]
+    return [name for name in _SHOWN if name in globals() or not _frozen_time.is_time_frozen()]

@@ -67,7 +67,8 @@ def postgres_19() -> Path:
 
 PROGRAMS: dict[str, Callable[[], object]] = {
     **{
-        name: lambda name=name: managers.get_manager(name).check() for name in ("patroni", "pg_auto_failover", "repmgr")
+        name: lambda name=name: managers.get_manager(name).check_installed()
+        for name in ("patroni", "pg_auto_failover", "repmgr")
     },
     **{name: lambda name=name: balancer(name).check() for name in BALANCERS},
     "docker": docker,

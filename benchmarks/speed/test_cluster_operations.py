@@ -15,7 +15,7 @@ from fix_cli import on_own
 from fix_cluster import MakeCluster, insert, paused
 
 from labkit.clusters.system import processes
-from labkit.ha.failover import FailoverSteps, faults
+from labkit.ha.failover import FailoverSteps, fault_injection
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
@@ -44,7 +44,9 @@ def test_killed_server_acknowledges_no_later_commit_in_either_signal_order(
     processes were signalled last.
     """
     monkeypatch.setattr(
-        processes, "order_for_unbiased_kill", partial(sorted, key=processes.is_wal_sender, reverse=senders_first)
+        processes,
+        "order_with_wal_senders_in_middle",
+        partial(sorted, key=processes.is_wal_sender, reverse=senders_first),
     )
     made = make_cluster(replicas=1)
     old, workload = made.primary(), AppendRows()
@@ -57,7 +59,7 @@ def test_killed_server_acknowledges_no_later_commit_in_either_signal_order(
             write_load.recreate_append_table(made, workload)
             load = write_load.start_writers(made, run, generators, workload, writers=8, timeout_s=5, block=kill)
             load.wait_acknowledged(deadline_s=40)
-            killed = faults.inject(old, "kill")
+            killed = fault_injection.inject_fault(old, "kill")
             load.stop()
             writes = run.table("writes", block=kill)
             sent_later = writes[writes["intent_ns"] > killed.first_ns - run.epoch_ns + COMMIT_NS]
@@ -68,7 +70,7 @@ def test_killed_server_acknowledges_no_later_commit_in_either_signal_order(
 
 
 def test_up_does_not_wait_for_an_old_primary_to_stream(own_cluster):
-    faults.inject(own_cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(own_cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
     began = time.monotonic()
     assert on_own("up").exit_code == 2
@@ -77,7 +79,7 @@ def test_up_does_not_wait_for_an_old_primary_to_stream(own_cluster):
 
 def test_survey_does_not_wait_for_a_wal_segment_that_the_primary_never_wrote(make_cluster):
     cluster = make_cluster(replicas=1)
-    faults.inject(cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(cluster.node("pg1"), "kill")
     with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"))) as steps:
         for step in (steps.survey, steps.decide, steps.preflight, steps.fence):
             step()
@@ -88,7 +90,7 @@ def test_survey_does_not_wait_for_a_wal_segment_that_the_primary_never_wrote(mak
 def test_survey_times_out_on_an_open_session_to_a_frozen_replica(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     with FailureDetector(pg1, [pg2, pg3]) as watch:
-        faults.inject(pg1, "kill")
+        fault_injection.inject_fault(pg1, "kill")
         watch.wait_for_failure(20)
         known = {"sessions": watch.take_sessions(), "primary_lsn": watch.primary_lsn, "replication": watch.replication}
     with paused(pg3), contextlib.closing(FailoverSteps(own_cluster, pg1, **known)) as steps:
@@ -105,7 +107,7 @@ def test_a_failover_does_not_wait_for_a_delayed_replica(own_cluster):
     pg3.configure({"recovery_min_apply_delay": "1h"})
     insert(pg1, 5)
     own_cluster.without("pg3").wait_for_catchup(20)
-    faults.inject(pg1, "pause")
+    fault_injection.inject_fault(pg1, "pause")
     began = time.monotonic()
     assert on_own("failover").exit_code == 0
     assert time.monotonic() - began < 15

@@ -12,7 +12,7 @@ from fix_programs import needs
 
 import labkit
 from labkit.clusters.waiting import wait_until
-from labkit.experiments.cpu_budget.findings import speedup
+from labkit.experiments.cpu_budget.findings import compute_speedups
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the quota needs /proc")
 
@@ -88,4 +88,4 @@ def test_replicas_add_throughput_when_they_add_cpu(docker_name):
     small = {"workload": "select-only", "setup": "1", "vus": 50, "connections": 6, "duration_s": 3, "rounds": 3}
     small |= {"warmup_s": 0.3, "node_cpus": 0.1, "repeat_disturbed": 0, "interventions_s": 0, "budgets": "limited"}
     run = labkit.run("cpu-budget", provider="docker", cluster=docker_name, **small)
-    assert speedup(run).set_index("arm").loc["all-nodes-round-robin", "ratio"] > 1.2
+    assert compute_speedups(run).set_index("arm").loc["all-nodes-round-robin", "ratio"] > 1.2

@@ -23,14 +23,16 @@ def test_the_live_view_costs_less_than_two_percent_of_a_core(tmp_path: Path) -> 
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = RequestRecorder(writer, 0, ["pg1"], keep_fresh=True)
         writes = LiveStatsWriter(path, recorder)
-        view.begin(BlockSchedulePosition(workload="get-user", arm="primary-only", round=0), ClosedLoop(1000), [path])
+        view.begin_block(
+            BlockSchedulePosition(workload="get-user", arm="primary-only", round=0), ClosedLoop(1000), [path]
+        )
         for second in range(1, 121):
             for latency in rng.gamma(20, 1e6, 400).astype(int).tolist() * 10:
                 recorder.add(second * 10**9, 0, latency, 1, "", 0, OK)
             copies = recorder.take_new_records()
             recorder._unseen = [np.tile(copies, 10)]
             began = time.process_time()
-            writes.tick(second * 10**9)
+            writes.write_if_due(second * 10**9)
             view._shown_at = 0.0
             view.update()
             str(shown[-1]._repr_html_())  # type: ignore[attr-defined]

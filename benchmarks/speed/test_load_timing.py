@@ -35,7 +35,9 @@ def test_requests_at_a_low_rate_are_sent_on_schedule(load):
 
 def test_two_processes_begin_together_and_keep_an_even_rate(load):
     with GeneratorPool(processes=2) as generators:
-        first, second = generators.load(replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1))
+        first, second = generators.run_sharded_load(
+            replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1)
+        )
     assert abs(first.from_ns - second.from_ns) < 0.1e9
     due = np.sort(Tables(load.part.parent.parent).table("ops")["start_ns"])
     assert np.median(np.diff(due)) == pytest.approx(2.5e6, rel=0.2)

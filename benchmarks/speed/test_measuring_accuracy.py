@@ -19,7 +19,7 @@ from fix_programs import needs
 from labkit._internal.progress import Progress
 from labkit.analysis.frames import headline, littles_law
 from labkit.analysis.frames.block_stats import blocks
-from labkit.analysis.statistics.intervals import max_count_by_chance
+from labkit.analysis.statistics.intervals import binomial_upper_quantile
 from labkit.clusters.cluster import Cluster
 from labkit.experiments.max_throughput import findings as search_findings
 from labkit.experiments.max_throughput.parameters import MaxThroughput
@@ -134,9 +134,9 @@ def test_comparing_a_server_with_itself_rarely_gives_a_false_positive(lab_data: 
     )
     run = measuring_honestly(p)
     for metric in ("requests_per_s", "p50_ms"):
-        same = findings.self_comparisons(run, metric)
+        same = findings.compare_server_with_itself(run, metric)
         assert len(same) == 8
-        assert same["differs"].sum() <= max_count_by_chance(8, surprise=0.001)
+        assert same["differs"].sum() <= binomial_upper_quantile(8, surprise=0.001)
     figures = headline(run).set_index("arm")
     assert figures.loc[findings.OPEN, "p99_ms"] > 350
     assert figures.loc[findings.CLOSED, "p99_ms"] < 100
@@ -169,7 +169,9 @@ class Slow(Sleeps):
 
 def test_shards_in_other_processes_begin_together_and_keep_every_user_busy(load: LoadSpec) -> None:
     with GeneratorPool(2) as generators:
-        shards = generators.load(replace(load, arrivals=ClosedLoop(7), targets=with_connections(load, 5), duration_s=1))
+        shards = generators.run_sharded_load(
+            replace(load, arrivals=ClosedLoop(7), targets=with_connections(load, 5), duration_s=1)
+        )
     ops, whole = Tables(load.part.parent.parent).table("ops"), merge_shard_results(shards)
     assert abs(shards[0].from_ns - shards[1].from_ns) < 0.2e9
     done = ops["start_ns"] + ops["latency_ns"]

@@ -42,7 +42,7 @@ class _Loader(Loader):
         module.__doc__ = f"The names of {', '.join(_current_modules(module.__name__))}, as an earlier release had them."
         vars(module).update(
             __getattr__=functools.partial(resolve_legacy_name, module.__name__),
-            __dir__=lambda: [] if frozen_time.is_frozen() else _list_names(module.__name__),
+            __dir__=lambda: [] if frozen_time.is_time_frozen() else _list_names(module.__name__),
         )
         # Python is about to bind the module to its name, which today may be that of a function: `labkit.cluster`.
         name = module.__name__.removeprefix("labkit.")

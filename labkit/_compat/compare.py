@@ -13,7 +13,7 @@ _STATISTICS = "labkit.analysis.statistics.compare"  # by its name: `import labki
 
 def __dir__() -> list[str]:
     """List the names, unless that would load pandas: tools such as freezegun inspect every loaded module."""
-    is_harmless = _STATISTICS in sys.modules or ("pandas" in sys.modules and not frozen_time.is_frozen())
+    is_harmless = _STATISTICS in sys.modules or ("pandas" in sys.modules and not frozen_time.is_time_frozen())
     return _public() if is_harmless else []
 
 

@@ -26,7 +26,7 @@ INSTEAD = {
     "conditions": "labkit.tables.conditions_of([a], [b])",
     "more_nodes": "labkit.experiments.concurrency_sweep.findings.extrapolate_to_more_nodes",
     "parse_names": "labkit._internal.sync_replication_setting.Replication.from_setting",
-    "scalability": "labkit.experiments.concurrency_sweep.findings.scalability",
+    "scalability": "labkit.experiments.concurrency_sweep.findings.compute_usl_parameters",
     "upper_bound": "labkit.analysis.statistics.intervals.proportion_upper_bound(0, trials)",
 }
 """The replacement that the warning suggests. For a constant, the warning shows its value instead."""
@@ -44,7 +44,7 @@ def conditions(run: Run, *others: Run) -> pd.DataFrame:
 
 def scalability(run: Run) -> pd.DataFrame:
     """Return the Universal Scalability Law's fit for each arm, with its coefficient of determination as r_squared."""
-    found, blocks, laws = sweep.scalability(run), frames.blocks(run), sweep.fit_usl_per_arm(run)
+    found, blocks, laws = sweep.compute_usl_parameters(run), frames.blocks(run), sweep.fit_usl_per_arm(run)
     explained = []
     for arm in found["arm"]:
         measured = blocks[blocks["arm"] == arm]

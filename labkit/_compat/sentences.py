@@ -10,8 +10,8 @@ import pandas as pd
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
     Sentences,
-    arm_with_article,
     capitalize_first,
+    format_arm_with_article,
     format_percent_interval,
     format_percent_one_decimal,
     format_quantity,
@@ -42,7 +42,9 @@ def of_arms(run: Run, row: Any) -> str:
         things = [what.thing for what in pair.differs]
         if (pair.arm, pair.against) == (row.arm, row.against) and things == [CONNECTIONS]:
             (found,) = pair.differs
-            return difference(row, other=f"{arm_with_article(row.arm)} ({found.after} instead of {found.before})")
+            return difference(
+                row, other=f"{format_arm_with_article(row.arm)} ({found.after} instead of {found.before})"
+            )
     return difference(row)
 
 
@@ -52,7 +54,7 @@ def compared(run: Run) -> Sentences:
     if len(found) > _FEW and all(len(pair.differs) == 1 for pair in found):
         return Sentences([f"{len(found)} comparisons, in each of which one thing differs: they are listed below."])
     return Sentences(
-        f"Compared: {arm_with_article(pair.against)} → {arm_with_article(pair.arm)} "
+        f"Compared: {format_arm_with_article(pair.against)} → {format_arm_with_article(pair.arm)} "
         f"({pair.in_words or 'nothing differs'})."
         for pair in found
     )
@@ -61,8 +63,8 @@ def compared(run: Run) -> Sentences:
 def confounded(run: Run) -> list[str]:
     """Return a sentence for each comparison in which several things differ, as in runs of labkit 0.1."""
     return [
-        f"{len(pair.differs)} things differ between {arm_with_article(pair.arm)} and {arm_with_article(pair.against)} "
-        f"({pair.in_words}), so any of them may be the cause of a difference."
+        f"{len(pair.differs)} things differ between {format_arm_with_article(pair.arm)} and "
+        f"{format_arm_with_article(pair.against)} ({pair.in_words}), so any of them may be the cause of a difference."
         for pair in compare.comparisons(run)
         if len(pair.differs) > 1
     ]
@@ -71,7 +73,7 @@ def confounded(run: Run) -> list[str]:
 def difference(row: Any, other: str = "") -> str:
     """Describe one row of `compare.arms`: the direction, the size and the confidence interval of the difference."""
     return _describe_difference(
-        row, other or arm_with_article(row.arm), arm_with_article(row.against), what_of(row), "round"
+        row, other or format_arm_with_article(row.arm), format_arm_with_article(row.against), what_of(row), "round"
     )
 
 
@@ -115,7 +117,7 @@ def limits(found: pd.DataFrame, where: str = "") -> list[str]:
     """Name the bottleneck and its evidence for the rows of `bottleneck`. Rows with equal results share a sentence."""
     alike: dict[tuple[str, str], list[str]] = {}
     for row in iter_rows(found):
-        alike.setdefault((row.limit, row.reason), []).append(f"{row.workload} on {arm_with_article(row.arm)}")
+        alike.setdefault((row.limit, row.reason), []).append(f"{row.workload} on {format_arm_with_article(row.arm)}")
     return [
         f"What limited {', '.join(cells)}{where}: {LIMIT_DESCRIPTIONS[limit]}; {reason}."
         for (limit, reason), cells in alike.items()
@@ -125,7 +127,7 @@ def limits(found: pd.DataFrame, where: str = "") -> list[str]:
 def piled_up(run: Run) -> list[str]:
     """Warn about open loads whose queue kept growing, so that their latency depends on the run's length."""
     return [
-        f"{capitalize_first(arm_with_article(row.arm))} answered "
+        f"{capitalize_first(format_arm_with_article(row.arm))} answered "
         f"{row.ended_per_s:,.0f} of the {row.offered_per_s:,.0f} "
         f"{row.workload} requests per second that were due: the others piled up, so their latency depends on how long "
         "the run was."

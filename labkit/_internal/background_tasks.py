@@ -8,11 +8,11 @@ _stop_callbacks: list[Callable[[str], object]] = []
 
 
 def register_stop_callback(stop: Callable[[str], object]) -> None:
-    """Register a callback that `stop_all` calls once, with the reason as a sentence."""
+    """Register a callback that `stop_all_tasks` calls once, with the reason as a sentence."""
     _stop_callbacks.append(stop)
 
 
-def stop_all(reason: str = "Stopped, to avoid disturbing the measurement.") -> None:
+def stop_all_tasks(reason: str = "Stopped, to avoid disturbing the measurement.") -> None:
     """Stop all registered tasks, and return when they have ended."""
     while _stop_callbacks:
         _stop_callbacks.pop()(reason)

@@ -13,7 +13,7 @@ def _get_freezegun_ignore_lists() -> list[tuple[str, ...]]:
     return getattr(sys.modules.get("freezegun.api"), "ignore_lists", [])
 
 
-def is_frozen() -> bool:
+def is_time_frozen() -> bool:
     """Return whether freezegun has frozen time.
 
     Lazy imports are unsafe while a freeze starts. freezegun replaces `datetime` with a fake class, and then reads every

@@ -20,14 +20,14 @@ def format_measurement(value: float | None) -> str:
     return f"{value:,.{digits}f}".replace("-", "−")
 
 
-def format_amount(value: float) -> str:
+def format_count_or_median(value: float) -> str:
     """Format a count, or a median of counts: `1`, `1,719`, `6.5`."""
     return f"{value:,.1f}".removesuffix(".0")
 
 
 def format_quantity(value: float, one: str, many: str = "") -> str:
     """Format a count with its noun: `1 row`, `1,719 rows`, `6.5 rows`. `many` is an irregular plural."""
-    number = format_amount(value)
+    number = format_count_or_median(value)
     return f"{number} {one if number == '1' else many or f'{one}s'}"
 
 

@@ -19,7 +19,7 @@ log = logging.getLogger("labkit")
 DELAY_S = 2.0
 _SECONDS_BAR_FORMAT = "{desc}: {percentage:3.0f}%|{bar}| {n:.0f} of {total:.0f} s"
 """A bar that counts seconds needs neither a rate nor an elapsed time."""
-_BETWEEN_LINES_S = 10.0
+_MIN_LINE_INTERVAL_S = 10.0
 _MAX_SILENCE_S = 300.0
 _UPDATE_INTERVAL_S = 0.5
 _IN_REPORT = ContextVar("in_report", default=False)
@@ -35,7 +35,7 @@ def print_notice(text: str) -> None:
     print(text, flush=True)
 
 
-def print_outside_report(text: str) -> None:
+def print_to_stderr(text: str) -> None:
     """Print a message that must stay out of reports. It goes to stderr, and reports capture only stdout."""
     for bar in _active_displays:
         bar.clear()
@@ -59,7 +59,7 @@ def is_executing_report() -> bool:
 
 
 @contextlib.contextmanager
-def report_mode() -> Iterator[None]:
+def mark_report_executing() -> Iterator[None]:
     """Make `is_executing_report()` true inside the with-block."""
     token = _IN_REPORT.set(True)
     try:
@@ -69,7 +69,7 @@ def report_mode() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def show_waiting(label: str, about_s: float) -> Iterator[None]:
+def show_step_in_notebook(label: str, about_s: float) -> Iterator[None]:
     """Show a notebook user the current step and its expected duration: `creating three servers (5 s)`."""
     if not _kernel_accepts_input():
         yield
@@ -243,7 +243,7 @@ class _ProgressLogLines:
         # Measure the rate since the first update, not from zero, because a resumed run starts with many units done.
         first_at, first_done = self._first_update = self._first_update or (now, done)
         quarters, silent_s = int(4 * done / total), now - self._printed_at
-        due = silent_s >= _MAX_SILENCE_S or (quarters > self._quarters and silent_s >= _BETWEEN_LINES_S)
+        due = silent_s >= _MAX_SILENCE_S or (quarters > self._quarters and silent_s >= _MIN_LINE_INTERVAL_S)
         if due and done > first_done:
             self._quarters, self._printed_at = quarters, now
             left_s = (total - done) * (now - first_at) / (done - first_done)

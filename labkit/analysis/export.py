@@ -71,7 +71,7 @@ def write_hlog(run: Run, file: TextIO) -> None:
     for block in read_measured_blocks(run):
         tag = f"{block.facts.workload}.{block.facts.arm}".replace(",", "-").replace(" ", "-")
         begins_s = block.facts.warm_until_ns / 1e9
-        for number, rows in block.spans(HLOG_INTERVAL_S, asked=True):
+        for number, rows in block.iter_time_bins(HLOG_INTERVAL_S, asked=True):
             latency_ns = rows.successful_ms("latency").astype(np.float64) * 1e6
             if not len(latency_ns):
                 continue

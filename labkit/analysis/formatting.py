@@ -12,7 +12,7 @@ import pandas as pd
 
 from labkit._internal import names
 from labkit._internal.number_formatting import UNKNOWN as UNKNOWN
-from labkit._internal.number_formatting import format_amount as format_amount
+from labkit._internal.number_formatting import format_count_or_median as format_count_or_median
 from labkit._internal.number_formatting import format_measurement as format_measurement
 from labkit._internal.number_formatting import format_quantity as format_quantity
 
@@ -159,7 +159,7 @@ def wrap_arm_label(arm: str, width: int) -> str:
     return textwrap.fill(arm_label(arm), width, break_long_words=False, break_on_hyphens=False)
 
 
-def arm_with_article(arm: str) -> str:
+def format_arm_with_article(arm: str) -> str:
     """Return the label of an arm for use in a sentence, such as `the primary alone`."""
     label = _ARM_LABELS.get(arm, "")
     return f"the {label}" if label.startswith(("primary", "replicas")) else arm_label(arm)

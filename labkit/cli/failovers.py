@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, make_text_remedy
 from labkit.cli import error_text, manager_status
@@ -17,7 +18,7 @@ from labkit.cli.options import as_json_option, print_result
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.course.exercises.on_servers.exercise import refuse_during_exercise
+from labkit.course.exercises.on_servers.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import FailoverSteps, Policy, logical_slots, progress_journal, rejoining
 from labkit.ha.managers.managed_cluster import ManagedCluster
@@ -47,7 +48,7 @@ def failover_command(
     with reserve_existing_cluster(name, provider_name) as cluster:
         if isinstance(cluster, ManagedCluster):
             raise cluster.build_role_change_error("failed over")
-        refuse_during_exercise(cluster)
+        reject_exercise_cluster(cluster)
         _run_failover(cluster, old, Policy(max_lag_bytes, accept_data_loss), as_json)
 
 
@@ -170,7 +171,7 @@ def rejoin_command(node: str, keep: Path | None, name: str, provider_name: str, 
             _rejoin_through_manager(cluster, node, as_json)
             return
         cluster.check_owned("changed")
-        refuse_during_exercise(cluster)
+        reject_exercise_cluster(cluster)
         old = cluster.node(node)
         roles = cluster.roles()
         if roles[node] == "primary" and list(roles.values()).count("primary") == 1:
@@ -237,3 +238,6 @@ def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path |
     restored = f" as before the failover (it was {before}, {before.level})" if before != after else ""
     message = f"{node} is a replica of {new.name} ({method}); replication is {after}, {after.level}{restored}"
     print_result(as_json, content | {"discarded_commits": discarded, "kept": str(keep) if keep else None}, message)
+
+
+deprecation.support_legacy_names(__name__)

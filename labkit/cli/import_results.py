@@ -150,7 +150,7 @@ def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence
     click.echo(
         json.dumps(to_json_records(figures), ensure_ascii=False, indent=1)
         if as_json
-        else k6_comparison.format_table(figures).to_string()
+        else k6_comparison.format_k6_comparison_table(figures).to_string()
     )
     for name in (name for name, test in tests.items() if isinstance(test, k6_summary.IterationSummary)):
         remark = "its figures count iterations. Latency is omitted, because an iteration includes the script's sleep"

@@ -9,6 +9,7 @@ import click
 from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from labkit._internal import deprecation
 from labkit._internal.error_text import escape_controls
 from labkit._internal.remedies import Remedy
 from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
@@ -20,7 +21,7 @@ from labkit.clusters.providers import get_provider
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.reservation import mark_as_user_owned
 from labkit.clusters.system import binaries
-from labkit.course.exercises.on_servers.exercise import refuse_during_exercise
+from labkit.course.exercises.on_servers.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import rejoining
 from labkit.ha.managers.managed_cluster import ManagedCluster
@@ -43,7 +44,7 @@ def rebuild_replicas_command(node: str | None, name: str, provider_name: str) ->
     rebuilder = _require_provider_with_rebuild(provider_name)
     with reserve_existing_cluster(name, provider_name) as cluster:
         _check_has_no_manager(cluster, cluster.remedy("rejoin", "makes the manager rejoin a node", node=node or "NODE"))
-        refuse_during_exercise(cluster)
+        reject_exercise_cluster(cluster)
         primary = cluster.source_for(node) if node else cluster.primary()
         for replica_name in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
             target = cluster.node(replica_name)
@@ -83,7 +84,7 @@ def remove_replicas_command(purge: bool, name: str, provider_name: str) -> None:
     rebuilder = _require_provider_with_rebuild(provider_name)
     with reserve_existing_cluster(name, provider_name) as cluster:
         _check_has_no_manager(cluster, cluster.remedy("down", "removes all nodes", purge=True))
-        refuse_during_exercise(cluster)
+        reject_exercise_cluster(cluster)
         primary = cluster.primary()
         others = ", ".join(node.name for node in cluster.nodes if node is not primary) or "no node"
         if not purge:
@@ -146,3 +147,6 @@ def _require_provider_with_rebuild(provider_name: str) -> SupportsReplicaRebuild
     if not isinstance(provider, SupportsReplicaRebuild):
         raise BadInput(f"provider {provider_name} does not own its servers: replicas cannot be added or removed")
     return provider
+
+
+deprecation.support_legacy_names(__name__)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import click
 
+from labkit._internal import deprecation
 from labkit.course.playground.settings import DEFAULT_QUESTS, MANAGERS, QUESTS, SWITCHES, PlaygroundOptions
 
 
@@ -57,3 +58,6 @@ def playground_command(
     from labkit.course.playground.ui.web_server import serve_playground
 
     serve_playground(options, browser=not no_browser, say=click.echo)
+
+
+deprecation.support_legacy_names(__name__)

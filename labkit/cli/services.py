@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 
 import click
 
-from labkit._internal import names
+from labkit._internal import deprecation, names
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
 from labkit.cli.clusters import add_cluster_options, require_cluster
@@ -67,7 +67,7 @@ def service_command(
     cluster = require_cluster(name, provider_name)
     if not any(node.control.running() for node in cluster.nodes):
         raise ClusterError(f"cluster {name} is stopped", remedy=cluster.remedy("up", "starts it"))
-    nodes = resolve_arm(_ARMS[arm], cluster, connections).by_node
+    nodes = resolve_arm(_ARMS[arm], cluster, connections).connections_by_node
     if connections < len(nodes):
         raise BadInput(
             f"connections: {connections} is too few: {arm} has {format_quantity(len(nodes), 'node')}, "
@@ -112,3 +112,6 @@ def _prepare_example_requests(cluster: Cluster, node: Node) -> tuple[str, str]:
     if row is None:
         raise ClusterError("the table `users` is empty", node=node.name)
     return row[0], urlencode({"first_name": row[1], "last_name": row[2]})
+
+
+deprecation.support_legacy_names(__name__)

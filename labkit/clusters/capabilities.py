@@ -92,7 +92,7 @@ class NodeControl(Protocol):
 class Killable(NodeControl, Protocol):
     """A node whose processes labkit can signal. An attached node, by contrast, refuses `kill` and `pause`."""
 
-    def end_orphans(self) -> bool:
+    def kill_orphaned_backends(self) -> bool:
         """Send SIGKILL to backends that have outlived their postmaster; return whether there were any."""
         ...
 

@@ -256,7 +256,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
                 except WaitTimeout as error:
                     if node.control.running() and is_node_replay_paused(node):
                         with node.session() as replica:
-                            low_settings = replay_blockers.find_settings_too_low(node.control, replica)
+                            low_settings = replay_blockers.find_settings_lower_than_pg_control(node.control, replica)
                         error.reason += f": {replay_blockers.describe_replay_pause(low_settings)}"
                         error.remedies = (
                             replay_blockers.make_resume_remedy(low_settings, "lets it follow"),

@@ -86,7 +86,7 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
         with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
             # pg_promote cannot resume replay that paused because a setting, such as max_connections, is too low.
             if sql.is_replay_paused(connection):
-                required = replay_blockers.find_settings_too_low(node.control, connection)
+                required = replay_blockers.find_settings_lower_than_pg_control(node.control, connection)
                 remedy = replay_blockers.make_resume_remedy(required, "lets it be promoted")
                 raise ClusterError(replay_blockers.describe_replay_pause(required), node=node.name, remedy=remedy)
             sql.begin_promotion(connection)

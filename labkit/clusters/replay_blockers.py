@@ -39,7 +39,7 @@ ORDER BY reader.pid
 """
 
 
-def find_settings_too_low(control: NodeControl, connection: sql.Connection) -> dict[str, int]:
+def find_settings_lower_than_pg_control(control: NodeControl, connection: sql.Connection) -> dict[str, int]:
     """Return the replica's settings that are below the values in pg_control, each with its required value.
 
     Return an empty dict if pg_controldata cannot be run.
@@ -78,7 +78,7 @@ def find_settings_too_low_for_pending_wal(
     try:
         text = wal.run_waldump(control, size, sql.read_newest_timeline(connection), (start, end), "--rmgr=XLOG")
     except ClusterError:
-        return find_settings_too_low(primary, connection) if primary else {}
+        return find_settings_lower_than_pg_control(primary, connection) if primary else {}
     changes = {
         name: re.findall(rf"PARAMETER_CHANGE.* {control_name}=(\d+)", text)
         for control_name, name in _REQUIRED_SETTINGS.items()
@@ -102,7 +102,7 @@ def _find_settings_below_required(needed: Mapping[str, int], connection: sql.Con
 def describe_replay_pause(required: Mapping[str, int], *, yet: bool = True) -> str:
     """Return a clause that explains why replay is paused, or with `yet=False`, why it will pause later.
 
-    `required` is the result of `find_settings_too_low`.
+    `required` is the result of `find_settings_lower_than_pg_control`.
     """
     needed = " and ".join(f"{name} = {value}" for name, value in required.items())
     clause = "its WAL replay is paused" if yet else "its WAL replay would pause"

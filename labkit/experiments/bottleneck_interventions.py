@@ -72,7 +72,7 @@ def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
     return (
         not disturbed
         and not offered_load.has_too_many_errors(blocks)
-        and offered_load.explain_load_limit(blocks) is None
+        and offered_load.explain_why_limited_by_offered_load(blocks) is None
     )
 
 
@@ -124,7 +124,7 @@ def _plan_applicable_interventions(
     """Return the planned block for each applicable intervention, starting with the unchanged control."""
     interventions: dict[Intervention, ScheduledBlock[ServingNodes]] = {"nothing": planned}
     doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
-    if all(count <= query_connection_limit(node, provider) for node, count in doubled.by_node):
+    if all(count <= query_connection_limit(node, provider) for node, count in doubled.connections_by_node):
         interventions["connections doubled"] = dataclasses.replace(planned, serving=doubled)
     users = _count_users(planned.when)
     if users >= 2 * reads.generators.shards:

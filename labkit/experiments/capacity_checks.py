@@ -77,7 +77,7 @@ def check_connections(p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes]) -
     problems = find_connection_count_problems(requested, per_arm, p.generators)
     peak: dict[str, tuple[int, Arm, Node]] = {}
     for arm, arm_nodes in arms.items():
-        for node, count in arm_nodes.by_node:
+        for node, count in arm_nodes.connections_by_node:
             if count > peak.get(node.name, (0,))[0]:
                 peak[node.name] = count, arm, node
     for count, arm, node in peak.values():

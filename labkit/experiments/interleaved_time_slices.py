@@ -98,7 +98,7 @@ def _explain_why_not_interleavable(
     if arms[0].load.writes:
         return "the replicas would replay one arm's writes during the other arm's turns"
     arm_nodes = [arm.serving for arm in arms if isinstance(arm.serving, ServingNodes)]
-    needed = sum((Counter(dict(serving.by_node)) for serving in arm_nodes), Counter())
+    needed = sum((Counter(dict(serving.connections_by_node)) for serving in arm_nodes), Counter())
     for node, connections in needed.items() if len(arm_nodes) > 1 else ():
         if connections > (limit := query_connection_limit(node, p.provider)):
             return f"all arms together need {connections} connections to {node.name}, which allows {limit}"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from pydantic import Field
 
-from labkit._internal import paths
+from labkit._internal import deprecation, paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import make_text_remedy
@@ -335,3 +335,6 @@ def read_configured_max_connections() -> int:
         remedy = make_text_remedy("set `max_connections = 300` in that file and in the replicas' configuration")
         raise BadInput(f"{file} does not set max_connections", remedy=remedy)
     return int(match[1])
+
+
+deprecation.support_legacy_names(__name__)

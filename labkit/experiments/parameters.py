@@ -28,7 +28,7 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
-from labkit._internal import input_files
+from labkit._internal import deprecation, input_files
 from labkit._internal.secret_masking import mask_secrets
 from labkit.errors import BadInput, RunError
 from labkit.experiments import notebook_parameters, sensitive_parameters
@@ -50,7 +50,7 @@ def param(default: Any, doc: str, *, low: float | None = None, high: float | Non
     return Field(default, description=doc, ge=low, le=high)
 
 
-def param_like(other: type[Parameters], name: str, default: Any, *, low: float | None = None) -> Any:
+def param_with_new_default(other: type[Parameters], name: str, default: Any, *, low: float | None = None) -> Any:
     """Declare a parameter with the description and limits of `other`'s parameter `name`, but with a new default."""
     field = other.model_fields[name]
     minimum, maximum = _get_field_bounds(field)
@@ -391,3 +391,6 @@ def _get_field_bounds(field: FieldInfo) -> tuple[Any, Any]:
         for name in ("ge", "le")
     )
     return low, high
+
+
+deprecation.support_legacy_names(__name__)

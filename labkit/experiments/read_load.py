@@ -7,7 +7,8 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 
-from labkit._internal.progress import Progress, print_notice, show_waiting
+from labkit._internal import deprecation
+from labkit._internal.progress import Progress, print_notice, show_step_in_notebook
 from labkit.clusters import config_snapshot
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
@@ -84,7 +85,9 @@ def prepare_read_load(
         made() if made else GeneratorPool(p.generators, executor) as generators,
     ):
         if scripts is None:
-            with show_waiting(f"filling a table with {p.users:,} rows", about_s=2 + p.users / _SEED_ROWS_PER_S):
+            with show_step_in_notebook(
+                f"filling a table with {p.users:,} rows", about_s=2 + p.users / _SEED_ROWS_PER_S
+            ):
                 run.update(dataset=dataset.seed(cluster, data))
                 cluster.wait_for_catchup(CATCHUP_TIMEOUT_S)
                 nodes = {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
@@ -123,3 +126,6 @@ def start_measurement(
                 live.close()
     run.update(comparisons=list_comparisons(run.experiment, run.blocks))
     run.mark("measured")
+
+
+deprecation.support_legacy_names(__name__)

@@ -27,7 +27,7 @@ from labkit.results.store import Run
 _HEADLINE_COLUMNS = ["workload", "arm", "requests_per_s", "p99_ms"]
 
 
-def answer(run: Run) -> Answer:
+def build_answer(run: Run) -> Answer:
     """Return the run's summary. If no block finished or a required table is missing, the summary explains that."""
     try:
         return catalogue.build_answer(run)
@@ -43,12 +43,12 @@ def answer(run: Run) -> Answer:
         )
 
 
-def problem(run: Run) -> str | None:
+def explain_failure(run: Run) -> str | None:
     """Return the reason why a run did not pass, or None if it passed."""
     if run.record.problem:
         return run.record.problem
     try:
-        problems = answer(run).problems
+        problems = build_answer(run).problems
     except LabkitError as error:
         problems = (error.reason,)
     return "; ".join([*describe_lost_rows(run), *problems]) or None
@@ -64,16 +64,16 @@ def describe_lost_rows(run: Run) -> list[str]:
     return [f"{format_quantity(sum(lost), 'acknowledged row is', 'acknowledged rows are')} lost {where}"]
 
 
-def text(run: Run) -> str:
+def format_as_text(run: Run) -> str:
     """Return the text for `print(run)`: the run's name, its conclusion, and the reason if it did not pass."""
     try:
-        heading = answer(run).heading
-    except LabkitError:  # `problem` gives the reason below
+        heading = build_answer(run).heading
+    except LabkitError:  # `explain_failure` gives the reason below
         heading = "The run has no summary."
-    return f"{run.label or run.id}: {heading}" + (f"\nNot passed: {why}" if (why := problem(run)) else "")
+    return f"{run.label or run.id}: {heading}" + (f"\nNot passed: {why}" if (why := explain_failure(run)) else "")
 
 
-def report(run: Run, path: str | Path | None) -> Path:
+def write_report(run: Run, path: str | Path | None) -> Path:
     """Render the report to `path`, else into the run's directory, or into the data directory if that is read-only.
 
     A run inside the installed package counts as read-only.
@@ -87,7 +87,7 @@ def report(run: Run, path: str | Path | None) -> Path:
     return catalogue.report(run)
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_figures(run: Run) -> pd.DataFrame:
     """Return the report's figures, one row per workload and arm (and per step of a sweep). Warn if there are none."""
     frame = (
         _compute_figures_or_block_medians(run, tabulate_sweep_steps)
@@ -95,7 +95,7 @@ def table(run: Run) -> pd.DataFrame:
         else _build_experiment_headline(run)
     )
     if frame.empty:
-        warnings.warn(f"{run.id} has no figures: {problem(run)}", stacklevel=4)
+        warnings.warn(f"{run.id} has no figures: {explain_failure(run)}", stacklevel=4)
     if "vus" not in frame:
         users = block_timeline.tabulate_block_times(run).groupby(["workload", "arm"])["vus"].first().to_dict()
         frame["vus"] = [users.get(key, float("nan")) for key in zip(frame["workload"], frame["arm"], strict=True)]
@@ -108,9 +108,9 @@ def table(run: Run) -> pd.DataFrame:
 
 def _build_passed_column(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool:
     """Return the `passed` column. If lost rows are the run's only problem, the arms that lost no rows pass."""
-    if "losing" in rows and rows["losing"].any() and problem(run) == "".join(describe_lost_rows(run)):
+    if "losing" in rows and rows["losing"].any() and explain_failure(run) == "".join(describe_lost_rows(run)):
         return rows["losing"] == 0
-    return problem(run) is None
+    return explain_failure(run) is None
 
 
 def _build_experiment_headline(run: Run) -> pd.DataFrame:
@@ -147,21 +147,21 @@ def headline(run: Run) -> pd.DataFrame:
     return _compute_figures_or_block_medians(run, frames.headline) if is_load else _build_experiment_headline(run)
 
 
-def requests(run: Run) -> pd.DataFrame:
+def tabulate_requests(run: Run) -> pd.DataFrame:
     """Return one row per measured request. Warn if there are none."""
     frame = request_table.tabulate_requests(run)
     _warn_if_empty(run, frame)
     return frame
 
 
-def per_second(run: Run) -> pd.DataFrame:
+def tabulate_per_second(run: Run) -> pd.DataFrame:
     """Return the measured requests aggregated by second. Warn if there are none."""
     frame = request_table.per_second(run)
     _warn_if_empty(run, frame)
     return frame
 
 
-def resources(run: Run) -> pd.DataFrame:
+def tabulate_resources(run: Run) -> pd.DataFrame:
     """Return each node's resource usage during the load. Warn if there are no samples."""
     if (frame := frames.by_node(run)).empty:
         warnings.warn(f"{run.id} has no samples of its nodes during a load", stacklevel=3)
@@ -175,7 +175,7 @@ def plot(run: Run, metrics: str | Sequence[str] | None, options: Mapping[str, An
     return plots.side_by_side(run, metrics, **options)
 
 
-def mime_bundle(run: Run) -> dict[str, Any]:
+def build_mime_bundle(run: Run) -> dict[str, Any]:
     """Return the run's notebook representations, by MIME type."""
     return catalogue.build_mime_bundle(run)
 

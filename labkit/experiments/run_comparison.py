@@ -84,7 +84,7 @@ def compare(
         warnings.warn(message, stacklevel=_find_caller_stacklevel())
     metrics = [name for name in _METRICS if all(name in table and table[name].notna().any() for table in tables)]
     loads = [block for run in all_runs for block in run.blocks if isinstance(block, LoadBlock) and not by_run]
-    factor = max((block.widening for block in loads), default=1.0)
+    factor = max((block.interval_widening_factor for block in loads), default=1.0)
     rows = [
         {"metric": metric, "workload": keys[0][0], "arm": " → ".join(dict.fromkeys(key[1] for key in keys))}
         | ({"vus": keys[0][2]} if block_timeline.is_sweep(all_runs[0]) else {})

@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from labkit._internal import background_tasks, interrupts, paths
+from labkit._internal import background_tasks, deprecation, interrupts, paths
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import print_notice, show_waiting
+from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import connection_reuse, host_info, private_folders, providers, sync_replication
 from labkit.clusters.cluster import Cluster
@@ -65,7 +65,7 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
     A new run is deleted if its servers or its input are rejected before the first block. Raises RunError if another
     process is executing the run.
     """
-    background_tasks.stop_all()
+    background_tasks.stop_all_tasks()
     run = resumed or _create_run(p)
     with run.driven():
         if run.status != "started":
@@ -147,7 +147,7 @@ def run_on_cluster_without_sigterm_handler(
         finally:
             with interrupts.defer_sigterm():
                 save_logs(run, cluster)
-        progress.enter_context(show_waiting("cleaning up", about_s=2 if p.provider == EMBEDDED.name else 5))
+        progress.enter_context(show_step_in_notebook("cleaning up", about_s=2 if p.provider == EMBEDDED.name else 5))
 
 
 def _check_no_ha_manager_interferes(p: ServerParameters) -> None:
@@ -164,10 +164,10 @@ def _check_no_ha_manager_interferes(p: ServerParameters) -> None:
 
 def _show_startup_progress(p: ServerParameters, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
     if not providers.get_provider(p.provider).declared.owns_servers:
-        return show_waiting("connecting to your servers", about_s=2)
+        return show_step_in_notebook("connecting to your servers", about_s=2)
     # "Starting" covers both new servers and servers that an earlier run has left.
     label = f"starting {format_quantity(servers, 'server')}" if servers else "creating new servers"
-    return show_waiting(label, about_s=5 if p.provider == EMBEDDED.name else 15)
+    return show_step_in_notebook(label, about_s=5 if p.provider == EMBEDDED.name else 15)
 
 
 @contextlib.contextmanager
@@ -283,3 +283,6 @@ def preserve_sync_replication(cluster: Cluster) -> Iterator[None]:
     yield
     if all(node.control.running() for node in cluster.nodes):
         cluster.synchronous(original.mode, original.k, original.level)
+
+
+deprecation.support_legacy_names(__name__)

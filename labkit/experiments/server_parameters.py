@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self
 
+from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import ASYNC, Replication
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import (
@@ -89,3 +90,6 @@ def list_required_capabilities(name: str, faults: Sequence[PrimaryFault]) -> dic
     return {
         REQUIRED_CAPABILITY.get(fault.does, SupportsServerControl): f"{name}: {fault}" for fault in reversed(faults)
     }
+
+
+deprecation.support_legacy_names(__name__)

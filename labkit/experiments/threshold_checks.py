@@ -93,7 +93,7 @@ def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerPara
         )
         unit = "rounds" if name == "rounds" else "trials"
         message = f"this threshold is evaluated with a confidence interval, which needs {MIN_ROUNDS} {unit}; {remedy}"
-        problems += [parser.format_problem(item.text, message) for item in thresholds if not item.is_exact]
+        problems += [parser.format_threshold_error(item.text, message) for item in thresholds if not item.is_exact]
     return problems
 
 

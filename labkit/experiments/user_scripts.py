@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from labkit._internal.names import INSERT
-from labkit._internal.progress import print_notice, show_waiting
+from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import stall_diagnosis, table_ownership
 from labkit.clusters.cluster import Cluster
@@ -124,7 +124,7 @@ def _save_scripts_and_create_tables(p: ScriptParameters, run: Run, cluster: Clus
     if setup := _choose_table_source(p, cluster):
         if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
             print_notice(f"creates tables on {cluster.primary().name} and leaves them there: {setup}")
-        with show_waiting("creating the tables", about_s=3):
+        with show_step_in_notebook("creating the tables", about_s=3):
             create_tables(setup, cluster)
 
 
@@ -275,7 +275,9 @@ def _describe_load(p: ScriptParameters, serving: Mapping[Arm, ServingNodes], clu
     for arm, arm_nodes in serving.items():
         is_split = isinstance(arm_nodes, ReadWriteSplit) and len(arm_nodes.nodes) > 1
         writes_note = f"; writes go only to {primary.name}" if is_split else ""
-        targets = ", ".join(f"{count} to {node.name} ({node.host}:{node.port})" for node, count in arm_nodes.by_node)
+        targets = ", ".join(
+            f"{count} to {node.name} ({node.host}:{node.port})" for node, count in arm_nodes.connections_by_node
+        )
         lines.append(f"  {arm}: {targets}{writes_note}")
     if not serving:
         nodes = ", ".join(f"{node.name} ({node.host}:{node.port})" for node in cluster.nodes)

@@ -27,7 +27,7 @@ from labkit.clusters.system import background_agents
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import managers
 from labkit.ha.managers import manager_record as record
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
 from labkit.ha.managers.manager_record import ManagerRecord
 
@@ -123,9 +123,9 @@ def up(
 
 def _build_current_cluster_spec(
     name: str, manager_record: ManagerRecord | None, cluster_state: ClusterState | None
-) -> ManagedSpec:
+) -> ManagedClusterSpec:
     """Return the current specification of a cluster, with the default preset if it has no manager."""
-    spec = ManagedSpec(name, settings=cluster_state.settings if cluster_state else {}, preset=DEFAULT_PRESET)
+    spec = ManagedClusterSpec(name, settings=cluster_state.settings if cluster_state else {}, preset=DEFAULT_PRESET)
     if manager_record is None:
         return spec
     return replace(

@@ -70,12 +70,12 @@ class HostProbe(Probe):
         }
         if procfs.AVAILABLE:
             values["runnable"] = procfs.count_runnable_tasks()
-        values |= self._cpu(psutil.cpu_times())
+        values |= self._compute_cpu_metrics(psutil.cpu_times())
         if "cached_bytes" not in self.not_measured:
             values["cached_bytes"] = memory.cached
         return [(self.node, metric, float(value)) for metric, value in values.items()]
 
-    def _cpu(self, times: Any) -> dict[str, float]:
+    def _compute_cpu_metrics(self, times: Any) -> dict[str, float]:
         """Return the CPU time counters and, except at the first reading, the utilisation since the last one."""
         stolen = getattr(times, "steal", 0.0)
         idle = times.idle + getattr(times, "iowait", 0.0)

@@ -23,7 +23,7 @@ class AnalysisMixin:
     @property
     def answer(self) -> Answer:
         """The run's result, or why it is unknown. Raises RunUnreadable if a file that it needs is damaged."""
-        return analysis_hook.load_implementation().answer(self)
+        return analysis_hook.load_analysis_api().build_answer(self)
 
     @property
     def passed(self) -> bool:
@@ -37,7 +37,7 @@ class AnalysisMixin:
     @property
     def problem(self) -> str | None:
         """The reason why the run did not pass; None if it passed."""
-        return analysis_hook.load_implementation().problem(self)
+        return analysis_hook.load_analysis_api().explain_failure(self)
 
     @property
     def trials(self) -> list[AuditedBlock]:
@@ -54,7 +54,7 @@ class AnalysisMixin:
         an installed labkit, the page goes into `reports/` of the data folder. Raises RunUnreadable if nothing was
         measured, and BadInput if the page cannot be written.
         """
-        return analysis_hook.load_implementation().report(self, path)
+        return analysis_hook.load_analysis_api().write_report(self, path)
 
     def requests(self) -> pd.DataFrame:
         """Return one row per measured request. Exclude the warm-up, and rounds that were discarded and rerun.
@@ -73,7 +73,7 @@ class AnalysisMixin:
         requests the frame is empty, and a warning says what the run has instead. Raises RunUnreadable if a file is
         damaged.
         """
-        return analysis_hook.load_implementation().requests(self)
+        return analysis_hook.load_analysis_api().tabulate_requests(self)
 
     def per_second(self) -> pd.DataFrame:
         """Aggregate `requests()` into one row per workload, arm and second. A long read load uses longer intervals.
@@ -86,7 +86,7 @@ class AnalysisMixin:
 
         The latencies are NaN if no request succeeded. A read load has more columns; see `frames.per_second`.
         """
-        return analysis_hook.load_implementation().per_second(self)
+        return analysis_hook.load_analysis_api().tabulate_per_second(self)
 
     def resources(self) -> pd.DataFrame:
         """Return the resource usage of the nodes and the host: one row per node and interval of `per_second()`.
@@ -104,7 +104,7 @@ class AnalysisMixin:
         A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
         with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.
         """
-        return analysis_hook.load_implementation().resources(self)
+        return analysis_hook.load_analysis_api().tabulate_resources(self)
 
     def plot(
         self, metrics: str | Sequence[str] | None = None, *, ax: Any = None, axes: Any = None, **selection: str
@@ -116,22 +116,22 @@ class AnalysisMixin:
         The arguments are those of `labkit.plots.side_by_side`, which lists the metrics. A run of several workloads or
         arms has a column for each, unless `workload=` and `arm=` select one.
         """
-        return analysis_hook.load_implementation().plot(self, metrics, {"ax": ax, "axes": axes, **selection})
+        return analysis_hook.load_analysis_api().plot(self, metrics, {"ax": ax, "axes": axes, **selection})
 
     def _figures(self) -> pd.DataFrame:
-        return analysis_hook.load_implementation().table(self)
+        return analysis_hook.load_analysis_api().tabulate_figures(self)
 
     def __repr__(self: Any) -> str:
         return f"<Run {self.id}{f' {self.label!r}' * bool(self.label)}: {self.state}>"
 
     def __str__(self) -> str:
-        return analysis_hook.load_implementation().text(self)
+        return analysis_hook.load_analysis_api().format_as_text(self)
 
     def _repr_mimebundle_(self: Any, **_: Any) -> dict[str, Any]:
         return {
-            **analysis_hook.load_implementation().mime_bundle(self),
+            **analysis_hook.load_analysis_api().build_mime_bundle(self),
             RUN_MIME: {"id": self.id, "path": str(self.path)},
         }
 
     def _ipython_display_(self: Any) -> None:
-        analysis_hook.load_implementation().display(self, self._repr_mimebundle_())
+        analysis_hook.load_analysis_api().display(self, self._repr_mimebundle_())

@@ -20,7 +20,7 @@ import numpy as np
 
 from labkit.errors import RunUnreadable
 from labkit.results import layout
-from labkit.results.schema import LAB_KILLED, WRITE_OUTCOMES
+from labkit.results.schema import SQLSTATE_LABKIT_KILLED, WRITE_OUTCOMES
 from labkit.results.store import Run
 
 if TYPE_CHECKING:
@@ -168,7 +168,7 @@ def read_ledger_columns(path: Path) -> tuple[dict[str, Any], int]:
     done_ns[has_outcome] = outcomes["t_ns"][index[has_outcome]]
     outcome = np.full(len(intents), UNKNOWN, dtype=np.int32)
     outcome[has_outcome] = outcomes["kind"][index[has_outcome]]
-    sqlstate = np.full(len(intents), LAB_KILLED.encode(), dtype="S5")
+    sqlstate = np.full(len(intents), SQLSTATE_LABKIT_KILLED.encode(), dtype="S5")
     sqlstate[has_outcome] = outcomes["sqlstate"][index[has_outcome]]
     node = intents["node"].astype(np.int32)
     node[has_outcome] = outcomes["node"][index[has_outcome]]  # behind a pooler, only the response identifies the server
@@ -233,7 +233,7 @@ def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], lis
     return np.frombuffer(content, dtype=_DTYPE, count=len(content) // _DTYPE.itemsize), json.loads(names)
 
 
-def move_to_table(path: Path, run: Run, block: int) -> int:
+def move_ledger_to_table(path: Path, run: Run, block: int) -> int:
     """Move a finished ledger into the run's `writes` table. Return the number of transactions with no outcome."""
     columns, without_outcome = read_ledger_columns(path)
     with run.writer("writes", block) as writer:

@@ -46,7 +46,7 @@ def verify_lines(file: Path, recorded: LinesDigest, *, ended: bool) -> None:
         raise make_damage_error(file, "has lines that were added after the run ended")
 
 
-def hash_record(content: str | bytes) -> str:
+def hash_run_record(content: str | bytes) -> str:
     """Return the digest of the content of run.json, ignoring its formatting and its own `seal` field."""
     fields = json.loads(content)
     fields.pop("seal", None)

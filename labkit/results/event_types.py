@@ -17,9 +17,11 @@ _DECLARED_TYPES = {
 """The event classes that declare a default `kind`, by that kind."""
 
 
-def types_by_kind() -> dict[str, type[Event]]:
+def map_kinds_to_event_classes() -> dict[str, type[Event]]:
     """Return the class of every known event kind."""
-    failures: dict[str, type[Event]] = {step.failed: trial_events.StepFailed for step in failover_steps.TRIAL}
+    failures: dict[str, type[Event]] = {
+        step.failure_event_kind: trial_events.StepFailed for step in failover_steps.TRIAL
+    }
     return (
         _DECLARED_TYPES
         | failures
@@ -33,7 +35,7 @@ def types_by_kind() -> dict[str, type[Event]]:
 
 def get_event_class(kind: str) -> type[Event]:
     """Return the class for an event kind. An unknown kind gets the base class Event, which keeps all fields."""
-    return types_by_kind().get(kind, Event)
+    return map_kinds_to_event_classes().get(kind, Event)
 
 
 def build_event(kind: str, **details: Any) -> Event:

@@ -30,11 +30,11 @@ class StepDefinition:
     needs: tuple[StepDefinition, ...] = ()
 
     @property
-    def failed(self) -> str:
+    def failure_event_kind(self) -> str:
         """The event kind that is recorded when the step fails."""
         return f"{self.name}_failed"
 
-    def missing(self, taken: Container[str]) -> list[str]:
+    def list_missing_prerequisites(self, taken: Container[str]) -> list[str]:
         """Return the names of the prerequisite steps that are not in `taken`."""
         return [step.name for step in self.needs if step.name not in taken]
 

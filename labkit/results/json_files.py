@@ -38,10 +38,10 @@ def read_record(file: Path) -> RunRecord[Any]:
         raise RunUnreadable(reason, remedy=make_text_remedy("update labkit"))
     record_type = get_run_record_class(experiment if isinstance(experiment, str) else "")
     try:
-        parsed = record_type.model_validate_json(sanitize.escape_json(content, file), strict=True)
+        parsed = record_type.model_validate_json(sanitize.escape_control_characters_in_json(content, file), strict=True)
     except ValidationError as error:
         raise RunUnreadable(f"{file} cannot be read as a run: {format_validation_error(error)}") from error
-    if parsed.seal is not None and parsed.seal != digests.hash_record(content):
+    if parsed.seal is not None and parsed.seal != digests.hash_run_record(content):
         raise digests.make_damage_error(file, digests.MISMATCH)
     return parsed
 
@@ -99,7 +99,7 @@ def read_summary(file: Path) -> Summary | None:
     content = _read_bytes(file)
     _parse_object(content, str(file))
     try:
-        return Summary.model_validate_json(sanitize.escape_json(content, file), strict=True)
+        return Summary.model_validate_json(sanitize.escape_control_characters_in_json(content, file), strict=True)
     except ValidationError as error:
         remedy = Remedy("report", "makes it again", run=str(file.parents[1]))
         raise RunUnreadable(f"{file} cannot be read: {format_validation_error(error)}", remedy=remedy) from error
@@ -142,7 +142,7 @@ def _parse_object(content: bytes, where: str) -> dict[str, Any]:
 
 def _parse_event(line: bytes, where: str) -> Event:
     fields = _parse_object(line, where)
-    kind, line = fields.get("kind"), sanitize.escape_json(line, where)
+    kind, line = fields.get("kind"), sanitize.escape_control_characters_in_json(line, where)
     try:
         parsed = get_event_class(kind if isinstance(kind, str) else "").model_validate_json(line, strict=True)
     except ValidationError as error:
@@ -172,7 +172,7 @@ class RunRecordWriter:
             raise RunError(f"{self._file} records the run's parameters; they cannot be changed later", remedy=remedy)
         self._scripts = dict(current.scripts)
         content = current.model_dump_json(indent=1, by_alias=True, exclude_unset=True, exclude={"seal"})
-        current.seal = digests.hash_record(content)
+        current.seal = digests.hash_run_record(content)
         with_digest = f'{content.removesuffix("}").rstrip()},\n "seal": "{current.seal}"\n}}'
         files.write_atomically(self._file, with_digest)
 
@@ -191,11 +191,11 @@ class EventLog:
 
     def read(self) -> list[Event]:
         """Return the events in order. Raises RunUnreadable, or RunDamaged if they differ from those recorded."""
-        if damaged := self.damaged():
+        if damaged := self.find_damage():
             raise damaged[0]
         return read_events(self._file)
 
-    def frame(self) -> pd.DataFrame:
+    def to_dataframe(self) -> pd.DataFrame:
         """Return one row per event: t_ns, kind and its fields. Without events, the frame has only those two columns."""
         import pandas as pd  # imported late: processes that only write runs do not need it
 
@@ -205,15 +205,15 @@ class EventLog:
         return pd.DataFrame([event.as_json() for event in recorded])
 
     @property
-    def is_torn(self) -> bool:
+    def has_truncated_last_event(self) -> bool:
         """Whether the last event was only partly written. Readers skip such an event."""
         return has_truncated_last_line(self._file)
 
     def compute_current_digest(self) -> LinesDigest | None:
         """Return the current length and digest for run.json. If the file is damaged, keep the recorded values."""
-        return self._record.events if self.damaged() else digests.hash_lines(self._file)
+        return self._record.events if self.find_damage() else digests.hash_lines(self._file)
 
-    def damaged(self) -> list[RunDamaged]:
+    def find_damage(self) -> list[RunDamaged]:
         """Return a list with the error if the file differs from what was recorded, else an empty list."""
         if self._record.events is None:
             return []

@@ -16,7 +16,7 @@ SUGGESTED_EXPERIMENT = "read-scaling"
 _MAX_LISTED = 5
 
 
-def list_ids(root: Path, experiment: str | None = None) -> list[str]:
+def list_run_ids(root: Path, experiment: str | None = None) -> list[str]:
     """Return the ids of all runs under `root`, or of one experiment's runs, oldest first."""
     return [f"{p.parent.name}/{p.name}" for p in layout.list_runs(root) if experiment in (None, p.parent.name)]
 
@@ -37,16 +37,18 @@ def find_run_directory(
     if (from_project := paths.project_folder() / text / layout.RECORD).exists():
         return from_project.parent
     if text == layout.LATEST or text.endswith(f"/{layout.LATEST}"):
-        run_ids = list_ids(root, experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))
+        run_ids = list_run_ids(root, experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))
         return root / run_ids[-1] if run_ids else None
     matches = [
-        run_id for run_id in list_ids(root) if text and (text in run_id if parts else _matches_exactly(run_id, text))
+        run_id
+        for run_id in list_run_ids(root)
+        if text and (text in run_id if parts else _matches_exactly(run_id, text))
     ]
     in_experiment = [run_id for run_id in matches if run_id.split("/")[0] == experiment]
     if len(candidates := in_experiment or matches) == 1:
         return root / candidates[0]
     if matches:
-        raise RunNotFound(f"more than one run matches {text!r} in {root}; the matches are:{format_ids(matches)}")
+        raise RunNotFound(f"more than one run matches {text!r} in {root}; the matches are:{format_run_ids(matches)}")
     return None
 
 
@@ -71,9 +73,9 @@ def make_run_not_found_error(
     """
     of_experiment = f" of {experiment}" if experiment else ""
     if own:
-        message = f"there is no run {name!r} in {root}; the newest{of_experiment}:{format_ids(own[-_MAX_LISTED:])}"
+        message = f"there is no run {name!r} in {root}; the newest{of_experiment}:{format_run_ids(own[-_MAX_LISTED:])}"
         return RunNotFound(
-            message + (f"\nand these sample runs:{format_ids(samples)}" if samples else ""),
+            message + (f"\nand these sample runs:{format_run_ids(samples)}" if samples else ""),
             remedy=suggest_numeric_id_remedies(name),
         )
     remedies = [
@@ -82,7 +84,7 @@ def make_run_not_found_error(
     ]
     if not samples:
         return RunNotFound(f"there is no run {name!r} in {root}, nor any other{of_experiment}", remedy=remedies)
-    message = f"there is no run {name!r}; available sample runs{of_experiment}:{format_ids(samples)}"
+    message = f"there is no run {name!r}; available sample runs{of_experiment}:{format_run_ids(samples)}"
     return RunNotFound(f"{message}\nand {root} has no run{of_experiment}", remedy=remedies)
 
 
@@ -97,6 +99,6 @@ def suggest_numeric_id_remedies(name: str) -> list[Remedy]:
     ]
 
 
-def format_ids(ids: Sequence[str]) -> str:
+def format_run_ids(ids: Sequence[str]) -> str:
     """Format run ids as indented lines."""
     return "".join(f"\n  {run_id}" for run_id in ids)

@@ -74,7 +74,7 @@ def check_directory_entry(path: Path) -> None:
         raise RunUnreadable(f"{path} is larger than {_MAX_MIB} MiB, the limit for such a file")
 
 
-def escape_json(content: bytes, where: Path | str) -> bytes:
+def escape_control_characters_in_json(content: bytes, where: Path | str) -> bytes:
     """Return the JSON with control characters in its strings escaped; server messages and logs may contain some.
 
     Raises RunUnreadable if a key or a name field contains one.

@@ -207,16 +207,16 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
 
     def events(self) -> pd.DataFrame:
         """Return one row per event: t_ns, kind and its fields. Without events, the frame has only those two columns."""
-        return self._log.frame()
+        return self._log.to_dataframe()
 
     @property
     def events_are_torn(self) -> bool:
         """Whether the last event was only partly written. Readers skip such an event."""
-        return self._log.is_torn
+        return self._log.has_truncated_last_event
 
     def damaged(self) -> list[RunDamaged]:
         """Return an error for each file that differs from what was recorded; none if the run has no digests."""
-        return [*self.tables.damaged(), *self._log.damaged()]
+        return [*self.tables.damaged(), *self._log.find_damage()]
 
     # --- tables ---------------------------------------------------------------------------------------------------
 
@@ -359,7 +359,7 @@ class RunStore:
 
     def ids(self, experiment: str | None = None) -> list[str]:
         """Return the ids of all runs, or of one experiment's runs, oldest first."""
-        return run_names.list_ids(self.root, experiment)
+        return run_names.list_run_ids(self.root, experiment)
 
     def open(self, name: str | Path, experiment: str | None = None) -> Run:
         """Open a run by id, unique part of an id, directory, or `latest`, optionally within one experiment.

@@ -17,12 +17,12 @@ from labkit.cli import main
 from labkit.clusters import promotion, sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.ha.failover import FailoverSteps, candidates, faults, rejoining, surviving_replicas
+from labkit.ha.failover import FailoverSteps, candidates, fault_injection, rejoining, surviving_replicas
 
 PLACES: dict[str, tuple[Any, str, bool]] = {
     # place: (owner of the patched function, its name, whether the original runs before the signal)
     "survey": (surviving_replicas, "survey_node", True),
-    "survey, one receiver stopped": (faults, "stop_wal_receiver", True),
+    "survey, one receiver stopped": (fault_injection, "stop_wal_receiver", True),
     "decide": (candidates, "choose_candidate", False),
     "preflight": (promotion, "_standby_signal_problems", True),
     "fence, not marked": (EmbeddedServer, "put", False),

@@ -125,7 +125,7 @@ def test_client_write_log_keeps_every_attempt_and_marks_in_flight_writes_after_s
     assert set(_keys(cluster)) <= set(columns["key"].tolist()), "a row without an intent"
     assert 0 <= open_ended <= 4
     words = [columns["sqlstate"][1][code] for code in columns["sqlstate"][0]]
-    assert words.count(client_write_log.LAB_KILLED) == open_ended
+    assert words.count(client_write_log.SQLSTATE_LABKIT_KILLED) == open_ended
 
 
 def _no_writer(connection: sql.Connection) -> bool:
@@ -137,11 +137,11 @@ def _no_writer(connection: sql.Connection) -> bool:
 def test_writers_switch_to_the_node_that_they_are_routed_to(cluster: Cluster, run: Run, begin: Begin) -> None:
     """A replica refuses writes: every refusal there is a plain `fail`, and back on the primary they succeed."""
     load = begin(writers=3, timeout_s=5)
-    load.follow(cluster.replicas()[0])
+    load.route_to(cluster.replicas()[0])
     wait_until(lambda: WRITE_OUTCOMES.index("fail") in _outcomes(load), 30, "a refusal by the replica")
     with pytest.raises(WaitTimeout, match=r"acknowledged .*pg2"):
         load.wait_acknowledged(deadline_s=0.3)
-    load.follow(cluster.primary())
+    load.route_to(cluster.primary())
     load.wait_acknowledged(deadline_s=30)
     load.stop()
     writes = run.table("writes")

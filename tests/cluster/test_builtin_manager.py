@@ -17,15 +17,15 @@ from labkit.clusters.system import background_agents
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import up_down
-from labkit.ha.failover.faults import stop_wal_receiver
+from labkit.ha.failover.fault_injection import stop_wal_receiver
 from labkit.ha.managers import find_managed_cluster, get_manager
 from labkit.ha.managers.builtin.cluster import BuiltinCluster
 from labkit.ha.managers.builtin.watcher import STATUS_FILE
 from labkit.ha.managers.fault_types import ManagedFault
-from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
 
 NAME = "healing"
-SPEC = ManagedSpec(NAME, links=True)
+SPEC = ManagedClusterSpec(NAME, links=True)
 FAILED_OVER_S = 30.0
 HEALTHY_S = 90.0
 
@@ -192,8 +192,8 @@ def test_up_reuses_a_running_managed_cluster_and_accepts_new_failover_timings(cl
     primary = cluster.primary().name
     assert isinstance(find_managed_cluster(NAME), BuiltinCluster)
     with pytest.raises(ClusterError, match=r"2 replicas.* 1;.*relays"):
-        get_manager("labkit").up(ManagedSpec(NAME, replicas=1))
-    up = get_manager("labkit").up(ManagedSpec(NAME, links=True, timings={"patience_ms": 2000}))
+        get_manager("labkit").up(ManagedClusterSpec(NAME, replicas=1))
+    up = get_manager("labkit").up(ManagedClusterSpec(NAME, links=True, timings={"patience_ms": 2000}))
     assert up.primary().name == primary
     with pytest.raises(ClusterError, match="primary already"):
         up.switchover(primary)

@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from benchmarks.evidence import DEBIAN_15
-from benchmarks.shop import MIX, Shop, open_shop, pgbench
+from benchmarks.shop_application import MIX, Shop, open_shop, replay_with_pgbench
 from labkit.cli import main
 
 RESET = "SELECT pg_stat_statements_reset()"
@@ -56,8 +56,8 @@ def matches_mix(found: dict[str, Any]) -> bool:
 
 
 def check_capture_and_replay(shop: Shop, folder: Path) -> None:
-    with shop.logged(folder) as logs:
-        shop.sell(1)
+    with shop.capture_logs(folder) as logs:
+        shop.send_mix(1)
     sources = {"counted": (shop.uri("watcher"), [])} | {log.suffix: (shop.uri("watcher"), [log]) for log in logs}
     sources["without a server"] = "", [logs[-1]]
     for name, (server, log) in sources.items():
@@ -66,8 +66,8 @@ def check_capture_and_replay(shop: Shop, folder: Path) -> None:
     for name in ("counted", ".csv", "without a server"):
         shop.sql(RESET)
         for mode in ("simple", "prepared"):
-            pgbench(folder / name, shop.uri("app"), 400, "-M", mode, f"--random-seed={next(seeds)}")
-        found_nothing = [mark for mark, (calls, rows) in shop.counted().items() if not 0 < calls <= rows]
+            replay_with_pgbench(folder / name, shop.uri("app"), 400, "-M", mode, f"--random-seed={next(seeds)}")
+        found_nothing = [mark for mark, (calls, rows) in shop.read_statement_stats().items() if not 0 < calls <= rows]
         assert found_nothing == (["INTO visits"] if name == "without a server" else [])  # its keys are taken
 
 
@@ -90,13 +90,13 @@ def test_capture_works_on_postgresql_15_and_19(programs: Path, tmp_path: Path) -
 
 @pytest.mark.needs("pgbouncer")
 def test_capture_works_through_pgbouncer(shop: Shop, tmp_path: Path) -> None:
-    with shop.pooled() as port:
-        shop.sell(1, port)
+    with shop.run_pgbouncer() as port:
+        shop.send_mix(1, port)
         assert matches_mix(capture(shop.uri("watcher", port=port), tmp_path / "w"))
 
 
 def test_captured_workload_that_writes_needs_an_explicit_setup(shop: Shop, tmp_path: Path) -> None:
-    shop.sell(1)
+    shop.send_mix(1)
     capture(shop.uri("watcher"), tmp_path / "w")
     words = "run", "read-scaling", "--dry-run", "-p", "provider=attach", "-p", "arms=primary-only"
     words += "-p", f"workload={tmp_path / 'w'}"
@@ -111,10 +111,10 @@ def test_captured_workload_that_writes_needs_an_explicit_setup(shop: Shop, tmp_p
 
 
 def test_capture_sends_only_the_catalog_queries_that_dry_run_lists(shop: Shop, tmp_path: Path) -> None:
-    shop.sell(1)
+    shop.send_mix(1)
 
     def sent(*words: str) -> tuple[dict[str, Any], list[list[str]]]:
-        with shop.logged(tmp_path) as logs:
+        with shop.capture_logs(tmp_path) as logs:
             said = capture(shop.uri("watcher"), tmp_path / "w", *words)
         with logs[0].open(encoding="utf-8", newline="") as file:
             return said, [row for row in csv.reader(file) if row[1] == "watcher"]
@@ -132,7 +132,7 @@ def test_capture_sends_only_the_catalog_queries_that_dry_run_lists(shop: Shop, t
 
 def test_capture_advises_grants_for_hidden_statements_and_tables(shop: Shop, tmp_path: Path) -> None:
     shop.sql("CREATE ROLE clerk LOGIN; GRANT SELECT ON customers TO clerk")
-    shop.sell(1)
+    shop.send_mix(1)
     nothing = labkit(shop.uri("clerk"), "capture", "-o", tmp_path / "w")
     assert nothing.exit_code == 2
     assert "GRANT pg_read_all_stats" in nothing.output
@@ -198,7 +198,7 @@ def test_captured_statements_of_many_kinds_are_runnable_or_listed_as_skipped(
     shop: Shop, tmp_path: Path, from_log: bool
 ) -> None:
     shop.sql(f'DROP VIEW IF EXISTS numbered CASCADE; DROP TABLE IF EXISTS "Odd:one"; {ODD_TABLES}; {RESET}')
-    with shop.logged(tmp_path) as logs, psycopg.connect(shop.uri("app")) as connection:
+    with shop.capture_logs(tmp_path) as logs, psycopg.connect(shop.uri("app")) as connection:
         for sql in READS + WRITES + ONLY_IN_LOGS + NEVER:
             for n in (1, 2, 3):
                 connection.execute(sql.format(n=n).encode())
@@ -213,7 +213,7 @@ def test_captured_statements_of_many_kinds_are_runnable_or_listed_as_skipped(
     shop.sql("CREATE DATABASE copied TEMPLATE postgres", "template1")
     try:
         for mode in ("simple", "prepared"):
-            pgbench(tmp_path / "w", shop.uri("app", "copied"), 150, "-M", mode, "--random-seed=1")
+            replay_with_pgbench(tmp_path / "w", shop.uri("app", "copied"), 150, "-M", mode, "--random-seed=1")
         given = "provider=attach", "arms=primary-only", "setup=none", f"workload={tmp_path / 'w'}"
         tried = labkit(shop.uri("app", "copied"), "run", "read-scaling", "--dry-run", *(f"-p{each}" for each in given))
         assert tried.exit_code == 0, tried.output
@@ -227,9 +227,9 @@ def test_values_from_a_win1251_database_are_preserved(shop: Shop, tmp_path: Path
     server = shop.uri(database="old")
     assert "CREATE EXTENSION" in labkit(server, "capture", "-o", tmp_path / "w").output
     shop.sql("CREATE EXTENSION pg_stat_statements", "old")
-    with shop.logged(tmp_path) as logs:
+    with shop.capture_logs(tmp_path) as logs:
         shop.sql("SELECT * FROM towns WHERE name = 'Київ'", "old")
-        shop.sell(1)
+        shop.send_mix(1)
     for number, log in enumerate([[], *([each] for each in logs)]):
         capture(server, tmp_path / str(number), *log)
         assert "Київ" in (tmp_path / str(number) / "01_select_towns.sql").read_text(encoding="utf-8")
@@ -240,12 +240,12 @@ def test_values_from_a_win1251_database_are_preserved(shop: Shop, tmp_path: Path
 
 def test_captured_bind_parameters_stay_correlated_and_are_sampled_once_per_scan(shop: Shop, tmp_path: Path) -> None:
     sql = "SELECT id FROM customers WHERE email = %s AND id = %s AND town = %s"
-    with shop.logged(tmp_path) as logs, psycopg.connect(shop.uri("app"), autocommit=True) as connection:
+    with shop.capture_logs(tmp_path) as logs, psycopg.connect(shop.uri("app"), autocommit=True) as connection:
         for row in shop.sql("SELECT email, id, town FROM customers LIMIT 60"):
             connection.execute(sql, row)
     capture(shop.uri("watcher"), tmp_path / "w", logs[0], "--most", 1)
     shop.sql(RESET)
-    pgbench(tmp_path / "w", shop.uri("app"), 100, "-M", "prepared")
+    replay_with_pgbench(tmp_path / "w", shop.uri("app"), 100, "-M", "prepared")
     assert shop.sql("SELECT sum(calls), sum(rows) FROM pg_stat_statements WHERE query ~ 'town ='") == [(100, 100)]
     statements = re.findall("(?m)^SELECT.*", (tmp_path / "w" / "01_select_customers.sql").read_text(encoding="utf-8"))
     assert len(statements) == 4  # the planner sees each town
@@ -256,6 +256,6 @@ def test_captured_bind_parameters_stay_correlated_and_are_sampled_once_per_scan(
 def test_capture_with_the_seconds_option_counts_only_the_calls_within_that_window(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shop.sell(2)
-    monkeypatch.setattr("labkit.loadgen.capture.workload_builder.sleep", lambda _: shop.sell(1))
+    shop.send_mix(2)
+    monkeypatch.setattr("labkit.loadgen.capture.workload_builder.sleep", lambda _: shop.send_mix(1))
     assert matches_mix(capture(shop.uri("watcher"), tmp_path / "w", "--seconds", 60))

@@ -36,7 +36,7 @@ def test_cpu_limited_containers_are_measured_on_every_arm(docker_engine: str, la
         run = cpu_budget(CpuBudget.build(small | {"provider": "docker", "cluster": name, "budgets": "limited"}))
     finally:
         get_provider("docker").down(name, purge=True)
-    found = findings.speedup(run)
+    found = findings.compute_speedups(run)
     assert set(found["workload"]) == {"select-only, 0.1 CPU each"}
     assert list(found["arm"]) == [
         "primary-only",

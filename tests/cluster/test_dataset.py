@@ -62,8 +62,8 @@ def test_prefix_search_on_both_names_uses_the_index_and_finds_the_matches(cluste
     spec = dataset.DatasetSpec(20_000, locale, 11)
     dataset.seed(cluster, spec)
     names = dataset.generate_names(spec)
-    first, second = (name[:3] + "%" for name in names.of(4711))
-    everybody = (names.of(i) for i in range(spec.users))
+    first, second = (name[:3] + "%" for name in names.get_full_name(4711))
+    everybody = (names.get_full_name(i) for i in range(spec.users))
     hits = sum(f.startswith(first[:-1]) and s.startswith(second[:-1]) for f, s in everybody)
     with cluster.replicas()[0].connect("app") as connection:
         search = "SELECT id FROM users WHERE first_name LIKE $1 AND second_name LIKE $2"

@@ -44,7 +44,7 @@ def test_shards_on_two_dask_workers_merge_into_one_run(
     uneven = replace(load, arrivals=ClosedLoop(7, think_s=0.1), targets=with_connections(load, 5))
     with GeneratorPool(2, dask_executor) as generators:
         submitted_ns = time.monotonic_ns() - load.epoch_ns
-        shards = generators.load(uneven)
+        shards = generators.run_sharded_load(uneven)
     assert all(shard.from_ns >= submitted_ns + _REMOTE_START_DELAY_NS for shard in shards), (
         "each waits for the common start"
     )

@@ -14,7 +14,7 @@ from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.ha.failover import FailoverSteps, Refused, divergence, faults, offline_state
+from labkit.ha.failover import FailoverSteps, Refused, divergence, fault_injection, offline_state
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -44,7 +44,7 @@ def fork_timeline_twice(cluster: Cluster, *, same_lsn: bool = True, copied: bool
     insert(pg2, 20)
     write_wal(pg2, 2000)
     cluster.without("pg1").without("pg3").wait_for_catchup(20)
-    faults.inject(pg2, "kill")
+    fault_injection.inject_fault(pg2, "kill")
     start(pg3)
     pg3.promote()
 
@@ -67,7 +67,7 @@ def test_node_on_a_diverged_timeline_is_not_promoted_despite_more_wal(own_cluste
     assert run_json("failover", "--old", "pg2")["lost"] is not None
     start(pg2)
     insert(pg3, 5)
-    faults.inject(pg3, "kill")
+    fault_injection.inject_fault(pg3, "kill")
     assert re.search("pg2 .*timeline.*never on", on_own("failover").stderr)
     assert run_json("failover", "--accept-data-loss")["lost"] == {"wal_bytes": 0, "commits": None, "node": "pg3"}
     back = run_json("rejoin", "pg3")
@@ -95,19 +95,19 @@ def test_loss_is_reported_even_if_the_user_names_the_wrong_node_as_the_old_prima
     cluster = make_cluster(replicas=3)
     fork_timeline_twice(cluster)
     insert(cluster.node("pg3"), 5)
-    faults.inject(cluster.node("pg3"), "kill")
+    fault_injection.inject_fault(cluster.node("pg3"), "kill")
     assert "only on pg3" in on_own("failover", "--old", "pg2").stderr
 
 
 def test_commits_on_an_old_primary_after_a_timeline_fork_count_as_loss(own_cluster: Cluster) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
-    faults.stop_wal_receiver(pg3)
+    fault_injection.stop_wal_receiver(pg3)
     own_cluster.without("pg3").wait_for_catchup(20)
     pg2.promote()
     pg3.repoint(pg2)
     pg2.control.stop("fast")
     insert(pg1, 5)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     for old in ("pg1", "pg2"):
         assert "only on pg1" in on_own("failover", "--old", old).stderr
     watched = FailoverSteps(own_cluster, pg1, replication=Replication("off"), timeline=1)
@@ -129,7 +129,7 @@ def test_loss_report_names_the_dead_node_when_two_nodes_were_promoted_manually(o
     pg1.control.stop("fast")
     pg2.promote()
     insert(pg2, 20)
-    faults.inject(pg2, "kill")
+    fault_injection.inject_fault(pg2, "kill")
     pg3.promote()
     assert "pg2" in run_json("failover", "--old", "pg1")["lost"]["node"]
 

@@ -26,7 +26,7 @@ from labkit.errors import BadInput, ClusterError, RunUnreadable
 from labkit.experiments.failover import findings
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.step_summary import StepSummary
-from labkit.ha.failover import Refused, faults
+from labkit.ha.failover import Refused, fault_injection
 from labkit.results import client_write_log
 from labkit.results.schema.trial_events import ReplicasHeldBack
 from labkit.results.store import RunStore
@@ -143,8 +143,8 @@ def test_second_failover_drill_aborts_the_first_and_can_override_a_quorum_refusa
     assert len(running()) == 3
     assert drill.cluster is not None
     drill.write()
-    faults.inject(drill.cluster.node("pg3"), "kill")
-    faults.stop_wal_receiver(drill.cluster.node("pg2"))
+    fault_injection.inject_fault(drill.cluster.node("pg3"), "kill")
+    fault_injection.stop_wal_receiver(drill.cluster.node("pg2"))
     write_wal(drill.cluster.node("pg1"), 1)
     drill.lose_primary()
     drill.survey()
@@ -251,5 +251,5 @@ def test_drill_continues_when_a_replica_dies_before_repoint(drill: FailoverDrill
     for verb in ("write", "lose_primary", "survey", "decide", "preflight", "fence", "promote", "repair", "route"):
         getattr(drill, verb)()
     assert drill.cluster is not None
-    faults.inject(drill.cluster.replicas()[0], "kill")
+    fault_injection.inject_fault(drill.cluster.replicas()[0], "kill")
     assert "has acknowledged" in str(drill.repoint())

@@ -67,7 +67,7 @@ def test_replay_conflicts_are_diagnosed_even_when_many_requests_fail(
         with pytest.raises(ReplayConflict, match="3 times"):
             labkit.explain(towns, "SELECT count(*), pg_sleep(20) FROM towns", seconds=0.001)
     assert summarize_run(run).next[0].answer.startswith("Replay conflicts cancelled")
-    assert "replay conflicts" in set(findings.explain_results_table(run)["cause"])
+    assert "replay conflicts" in set(findings.tabulate_slowdown_causes(run)["cause"])
 
 
 def test_lock_timeout_is_a_replay_conflict_only_if_the_primary_is_not_locked(towns: Cluster) -> None:
@@ -89,6 +89,6 @@ def test_explain_accepts_connection_strings_and_reflects_replica_settings(towns:
     wait_until(lambda: replica.settings(["work_mem"]) == {"work_mem": "64kB"}, 20, "the settings")
     found = labkit.explain(f"{replica.url} {primary.url}", "SELECT * FROM towns WHERE id > 0", seconds=0.2)
     assert found.measured.primary.plan != found.measured.replica.plan
-    with pytest.raises(BadInput, match="lead to 1 and 0"):
+    with pytest.raises(BadInput, match="primaries: 1, replicas: 0"):
         labkit.explain(str(primary.url), "SELECT 1")
     assert [len(times) for times in time_concurrent_cpu_query(towns.nodes, 2, 0.001, 30)] == [1, 1]

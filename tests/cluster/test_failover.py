@@ -19,7 +19,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers import get_provider
 from labkit.errors import BadInput
-from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, readback, rejoining, unreplicated_rows
+from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection, readback, rejoining, unreplicated_rows
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.ha.failover.fault_spec import Injection
 from labkit.ha.failover.offline_state import read_last_lsn
@@ -64,7 +64,7 @@ def test_a_partitioned_replica_and_a_partitioned_and_fenced_primary_rejoin(conta
     cluster.wait_for_catchup()
     assert cluster.partitioned() == {behind.name}
     assert rows(fresh) == 2
-    faults.inject(old, "isolate")
+    fault_injection.inject_fault(old, "isolate")
     assert cluster.failover(old=old, accept_data_loss=True) is fresh
     cluster.rejoin(behind)
     assert rejoining.rejoin(cluster, old, fresh) == "pg_rewind"  # unlike cluster.rejoin, with no heal before it
@@ -92,9 +92,9 @@ def test_a_failover_reads_the_files_of_frozen_and_killed_containers(containers: 
     options = ("--name", cluster.name, "--provider", "docker")
     old, (requested, new) = cluster.primary(), cluster.replicas()
     for node in (requested, new):
-        faults.stop_wal_receiver(node)
+        fault_injection.stop_wal_receiver(node)
     write_wal(old, 1_000)
-    faults.inject(old, "pause")
+    fault_injection.inject_fault(old, "pause")
     refused = invoke("failover", "--max-lag-bytes", "100000", *options)
     assert refused.exit_code == 2
     assert "WAL behind" in refused.stderr
@@ -103,7 +103,7 @@ def test_a_failover_reads_the_files_of_frozen_and_killed_containers(containers: 
     cluster.wait_for_catchup(30)
 
     old.kill()
-    faults.inject(requested, "pause")
+    fault_injection.inject_fault(requested, "pause")
     assert isinstance(requested.control, SupportsOfflineFileAccess)
     requested.control.put("promote", "")
     done = invoke("failover", *options)
@@ -117,7 +117,7 @@ def test_a_failover_reads_the_files_of_frozen_and_killed_containers(containers: 
 
 def test_an_embedded_server_cannot_be_isolated(processes: Cluster) -> None:
     with pytest.raises(BadInput, match="isolate needs"):
-        faults.inject(processes.primary(), "isolate")
+        fault_injection.inject_fault(processes.primary(), "isolate")
 
 
 @pytest.mark.parametrize("fault", ["kill", "postmaster", "pause", "switchover"])
@@ -139,7 +139,7 @@ def check_failover_under_load(
     with load:
         load.wait_acknowledged(deadline_s=40)
         with FailureDetector(old) as watch:
-            faults.inject(old, fault)
+            fault_injection.inject_fault(old, fault)
             watch.wait_for_failure(deadline_s=20)
         failover = FailoverSteps(
             cluster,
@@ -152,7 +152,7 @@ def check_failover_under_load(
             step()
         new = failover.promote()
         failover.repair()
-        failover.route(load.follow)
+        failover.route(load.route_to)
         assert failover.decision is not None
         others = [
             readback.ReplicaSnapshot(cluster.node(s.name), s.received, deadline_s=20)
@@ -202,16 +202,16 @@ def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
     with load:
         load.wait_acknowledged(deadline_s=40)
         for node in cluster.replicas():
-            faults.stop_wal_receiver(node)
+            fault_injection.stop_wal_receiver(node)
         load.wait_acknowledged(100, deadline_s=30)  # rows that no replica receives
-        faults.inject(old, "kill")
+        fault_injection.inject_fault(old, "kill")
         with (
             contextlib.closing(FailoverSteps(cluster, old, Policy(max_lag_bytes=0), primary_lsn=2**40)) as refused,
             pytest.raises(Refused, match=r"max_lag_bytes.*accept_data_loss=True"),
         ):
             refused.run()
         failover = FailoverSteps(cluster, old)
-        new = failover.run(on_promoted=load.follow)
+        new = failover.run(on_promoted=load.route_to)
         failover.close()
     keys, _ = readback.read_primary_rows(new)
     found = audit.audit_writes(run.table("writes"), keys)

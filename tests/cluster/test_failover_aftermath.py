@@ -16,7 +16,7 @@ from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import FailoverSteps, Policy, faults
+from labkit.ha.failover import FailoverSteps, Policy, fault_injection
 
 
 def replication(cluster: Cluster, node: str) -> str:
@@ -53,7 +53,7 @@ def test_rejoin_restores_sync_replication_on_a_pair_even_after_a_lost_disk(make_
     """The new primary is asynchronous while alone, and synchronous again once the old primary rejoins."""
     cluster = make_cluster(replicas=1)
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.inject(cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
     write_wal(cluster.primary(), 1)
     assert replication(cluster, "pg2") == "async"
@@ -61,7 +61,7 @@ def test_rejoin_restores_sync_replication_on_a_pair_even_after_a_lost_disk(make_
     assert replication(cluster, "pg2") == "ANY 1"
     cluster.wait_streaming(20)
 
-    faults.inject(cluster.node("pg2"), "kill")
+    fault_injection.inject_fault(cluster.node("pg2"), "kill")
     control = cluster.node("pg2").control
     assert isinstance(control, SupportsOfflineFileAccess)
     shutil.rmtree(control.data)
@@ -77,7 +77,7 @@ def test_rejoin_restores_sync_replication_on_a_pair_even_after_a_lost_disk(make_
 
 
 def test_up_after_a_failover_starts_the_old_primary_and_advises_rejoin(own_cluster: Cluster) -> None:
-    faults.inject(own_cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(own_cluster.node("pg1"), "kill")
     done = on_own("failover").output
     assert all(f"{rule} pg2" in done for rule in ("labkit", "Patroni", "pg_auto_failover", "repmgr"))
     assert "pg3 streams" in done
@@ -99,7 +99,7 @@ def test_up_after_a_failover_starts_the_old_primary_and_advises_rejoin(own_clust
 
 def test_failover_from_a_healthy_node_is_refused(own_cluster: Cluster) -> None:
     pid = own_cluster.node("pg1").control.describe()["pid"]
-    faults.inject(own_cluster.node("pg3"), "kill")
+    fault_injection.inject_fault(own_cluster.node("pg3"), "kill")
     for arguments, message in [
         ((), "pg1 is primary"),
         (("--old", "pg1"), "as primary"),
@@ -117,8 +117,8 @@ def test_failover_under_any_2_of_3_succeeds_with_one_replica_down_which_later_re
 ) -> None:
     cluster = make_cluster(replicas=3)
     cluster.synchronous("ANY", 2, "on", deadline_s=20)
-    faults.inject(cluster.node("pg3"), "kill")
-    faults.inject(cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(cluster.node("pg3"), "kill")
+    fault_injection.inject_fault(cluster.node("pg1"), "kill")
     done = on_own("failover", "--old", "pg1")
     assert done.exit_code == 0, done.output
     assert "pg3 does not respond; `labkit rejoin pg3 --name own`" in done.output
@@ -136,10 +136,10 @@ def test_replica_lag_is_read_from_the_wal_of_a_frozen_or_killed_primary(make_clu
     options = ("--name", cluster.name, "--provider", cluster.provider)
     pg1 = cluster.node("pg1")
     for node in cluster.replicas():
-        faults.stop_wal_receiver(node)
+        fault_injection.stop_wal_receiver(node)
     write_wal(cluster.primary(), 1_000)
     for fault in ("pause", "kill"):
-        faults.inject(pg1, fault)
+        fault_injection.inject_fault(pg1, fault)
         done = invoke("failover", "--max-lag-bytes", "100000", *options)
         assert done.exit_code == 2
         assert "WAL behind" in done.stderr
@@ -149,7 +149,7 @@ def test_replica_lag_is_read_from_the_wal_of_a_frozen_or_killed_primary(make_clu
             pg1.control.resume()
             cluster.wait_streaming(20)  # a refused failover leaves them following their primary
             for node in cluster.replicas():
-                faults.stop_wal_receiver(node)
+                fault_injection.stop_wal_receiver(node)
             write_wal(cluster.primary(), 1_000)
     done = invoke("failover", *options)
     assert done.exit_code == 0, done.output
@@ -163,7 +163,7 @@ def test_rejoin_caps_the_sync_quorum_at_the_number_of_streaming_replicas(own_clu
     cluster.synchronous("ANY", 2, "on", deadline_s=20)
     with cluster.node("pg2").session() as paused:
         paused.execute("SELECT pg_wal_replay_pause()")
-    faults.inject(cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(cluster.node("pg1"), "kill")
     assert re.search("pg2 .*replay is paused", on_own("failover").output)
     assert "replication is ANY 1, on" in on_own("rejoin", "pg1").output
     with cluster.primary().session() as connection:
@@ -182,14 +182,14 @@ def test_a_replica_with_more_wal_than_the_new_primary_does_not_hang_the_failover
     """Neither repointing nor the new primary's commits wait for that replica, and a rejoin is advised."""
     cluster = own_cluster
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.stop_wal_receiver(cluster.node("pg2"))
+    fault_injection.stop_wal_receiver(cluster.node("pg2"))
     write_wal(cluster.primary(), 300)
     with cluster.primary().session() as connection:
         written = connection.execute("SELECT pg_current_wal_flush_lsn()").fetchone()
     received = "SELECT pg_last_wal_receive_lsn() >= %s::pg_lsn"
     with cluster.node("pg3").session() as replica:
         wait_until(lambda: replica.execute(received, written).fetchone() == (True,), 20, "pg3 to have it")
-    faults.inject(cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(cluster.node("pg1"), "kill")
     policy = Policy(accept_data_loss=True, priorities={"pg3": 0})
     with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"), policy)) as steps:
         assert steps.run().name == "pg2"
@@ -207,7 +207,7 @@ def test_a_replica_with_more_wal_than_the_new_primary_does_not_hang_the_failover
 
 def test_fenced_primary_restarts_as_a_replica_and_up_advises_failover(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
-    faults.inject(cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(cluster.node("pg1"), "kill")
     with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"))) as steps:
         for step in (steps.survey, steps.decide, steps.preflight, steps.fence):
             step()

@@ -27,7 +27,7 @@ from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import processes
-from labkit.ha.failover import FailoverSteps, Policy, faults, progress_journal
+from labkit.ha.failover import FailoverSteps, Policy, fault_injection, progress_journal
 from labkit.results.event_types import build_event
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -90,7 +90,7 @@ def test_failover_interrupted_after_any_step_can_be_resumed(own_cluster: Cluster
     """The same failover is interrupted once after each step, and the last attempt completes it."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.inject(old, "kill")
+    fault_injection.inject_fault(old, "kill")
     for last in STEPS:
 
         def interrupt(kind: str, _last: str = last, **details: object) -> None:
@@ -129,7 +129,7 @@ def test_failover_killed_inside_any_step_is_reported_by_status_and_resumed(
     """The same failover gets SIGINT or SIGTERM, and then SIGKILL, at each place. The last attempt completes it."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.inject(old, "kill")
+    fault_injection.inject_fault(old, "kill")
     interrupts = itertools.cycle((signal.SIGINT, signal.SIGTERM))
     for place in failover_cut_off.PLACES:
         if place == PAUSED:
@@ -161,9 +161,9 @@ def test_rejoin_killed_at_any_point_can_be_repeated_and_restores_sync_replicatio
     """Only the old primary's files record the synchronous replication setting, and a rejoin replaces them."""
     cluster = make_cluster(replicas=1)
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.stop_wal_receiver(cluster.node("pg2"))
+    fault_injection.stop_wal_receiver(cluster.node("pg2"))
     write_wal(cluster.node("pg1"), 1)  # without WAL of its own there is nothing to rewind
-    faults.inject(cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
     for place in failover_cut_off.REJOIN_PLACES:
         interrupt_at(place, signal.SIGKILL)
@@ -183,7 +183,7 @@ def test_purge_after_a_killed_failover_leaves_no_process_file_or_journal(
     own_cluster: Cluster, interrupt_at: InterruptAt, place: str
 ) -> None:
     """No journal may remain, because a new cluster of the same name would take it for its own."""
-    faults.inject(own_cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(own_cluster.node("pg1"), "kill")
     interrupt_at(place, signal.SIGKILL)
     done = on_own("down", "--purge")
     assert "removed" in done.output
@@ -202,7 +202,7 @@ def test_replicas_reconnect_to_an_unpaused_primary_after_a_killed_or_refused_fai
     cluster, old = own_cluster, own_cluster.node("pg1")
     control = old.control
     assert isinstance(control, Killable)
-    faults.inject(old, "pause")
+    fault_injection.inject_fault(old, "pause")
     interrupt_at(PAUSED, signal.SIGKILL)
     assert cluster.node("pg2").settings(["primary_conninfo"]) == {"primary_conninfo": ""}
     control.resume()
@@ -213,7 +213,7 @@ def test_replicas_reconnect_to_an_unpaused_primary_after_a_killed_or_refused_fai
     cluster.wait_streaming(20)
     assert cluster.primary() is old
 
-    faults.inject(old, "pause")
+    fault_injection.inject_fault(old, "pause")
     interrupt_at(PAUSED, signal.SIGKILL)
     for node in (cluster.node("pg2"), cluster.node("pg3")):
         with node.session() as connection:
@@ -232,7 +232,7 @@ def test_resumed_failover_remembers_the_sync_replication_setting(own_cluster: Cl
     """Without hold_writes the new primary waits for no replica for a while, although commits waited for one before."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.inject(old, "kill")
+    fault_injection.inject_fault(old, "kill")
 
     def interrupt(kind: str, **details: object) -> None:
         del details
@@ -252,7 +252,7 @@ def test_resumed_failover_remembers_the_sync_replication_setting(own_cluster: Cl
 def test_resumed_failover_leaves_behind_a_replica_whose_replay_is_paused(own_cluster: Cluster) -> None:
     """The paused replica already streams from the new primary, and its WAL receiver cannot be stopped."""
     cluster, old = own_cluster, own_cluster.node("pg1")
-    faults.inject(old, "kill")
+    fault_injection.inject_fault(old, "kill")
 
     def interrupt(kind: str, **details: object) -> None:
         del details

@@ -16,7 +16,7 @@ from fix_cluster import break_promotion, commits, insert, lose_disk, restart, ro
 from labkit.clusters import sql
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
-from labkit.ha.failover import FailoverSteps, Policy, Refused, faults
+from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection
 from labkit.ha.failover.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -130,7 +130,7 @@ def test_commits_acknowledged_by_a_standby_outside_the_cluster_are_reported_as_l
     pg1.sql("CREATE TABLE acknowledged (id serial)")
     own_cluster.synchronous("ANY 1")
     own_cluster.wait_for_catchup()
-    faults.stop_wal_receiver(pg2)
+    fault_injection.stop_wal_receiver(pg2)
     commit(pg1, 5)
     pg1.kill()
     pg3.kill()
@@ -182,7 +182,7 @@ def blocking_reader(cluster, replica, fault="kill"):
         with primary.session() as connection:
             end = sql.flush_wal(connection)
         wait_until(lambda: all(node.lsn().received >= end for node in cluster.replicas()), 20, "all WAL to arrive")
-        faults.inject(primary, fault)
+        fault_injection.inject_fault(primary, fault)
         yield reader.info.backend_pid
 
 
@@ -277,7 +277,9 @@ def test_failover_interrupted_after_a_candidate_crash_resumes_with_the_next_repl
     pg1, pg2, pg3 = own_cluster.nodes
     break_promotion(pg2)
     pg1.stop()
-    interrupted = mock.patch("labkit.ha.failover.fencing.withdraw_crashed_candidate", side_effect=KeyboardInterrupt)
+    interrupted = mock.patch(
+        "labkit.ha.failover.fencing.keep_crashed_candidate_as_replica", side_effect=KeyboardInterrupt
+    )
     with interrupted, pytest.raises(KeyboardInterrupt):
         own_cluster.failover()
     wait_until(lambda: not pg2.control.running(), 20, "pg2 to end")
@@ -293,7 +295,7 @@ def test_a_switchover_warns_of_a_candidate_that_crashed(own_cluster, caplog):
 def test_failover_after_a_candidate_crash_refuses_a_replica_that_would_lose_commits(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY 1")
-    faults.stop_wal_receiver(pg3)
+    fault_injection.stop_wal_receiver(pg3)
     insert(pg1, 3)
     break_promotion(pg2)
     pg1.stop()

@@ -13,7 +13,7 @@ from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, offline_state
+from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection, offline_state
 
 
 def files(node: Node) -> SupportsOfflineFileAccess:
@@ -23,7 +23,7 @@ def files(node: Node) -> SupportsOfflineFileAccess:
 
 def hang_with_promote_request(node: Node) -> None:
     """Pause the node and leave the `promote` file that `pg_ctl promote` would write."""
-    faults.inject(node, "pause")
+    fault_injection.inject_fault(node, "pause")
     files(node).put("promote", "")
 
 
@@ -32,7 +32,7 @@ def test_failover_kills_a_hung_replica_that_has_a_promote_request(own_cluster: C
     pg1, pg2, pg3 = cluster.nodes
     insert(pg1)
     cluster.wait_for_catchup(20)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     hang_with_promote_request(pg2)
     done = on_own("failover")
     assert done.exit_code == 0, done.output
@@ -52,11 +52,11 @@ def test_refusal_at_the_fence_step_leaves_the_killed_replica_a_standby(own_clust
     with contextlib.closing(FailoverSteps(own_cluster, pg1, Policy(max_lag_bytes=0))) as steps:
         steps.survey()
         steps.decide()
-        faults.stop_wal_receiver(own_cluster.node("pg3"))
+        fault_injection.stop_wal_receiver(own_cluster.node("pg3"))
         pg1.control.start()
         pg1.wait_ready(30)
         insert(pg1)
-        faults.inject(pg1, "kill")
+        fault_injection.inject_fault(pg1, "kill")
         with pytest.raises(Refused, match="with 1 commit"):
             steps.fence()
     assert not pg2.control.running()
@@ -83,7 +83,7 @@ def begin_a_slow_promotion(cluster: Cluster) -> None:
 def test_failover_kills_a_replica_that_hangs_during_its_promotion(own_cluster: Cluster) -> None:
     begin_a_slow_promotion(own_cluster)
     pg3 = own_cluster.node("pg3")
-    faults.inject(pg3, "pause")
+    fault_injection.inject_fault(pg3, "pause")
     assert offline_state.has_standby_signal(pg3)
     done = on_own("failover")
     assert done.exit_code == 0, done.output

@@ -13,7 +13,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.parameters import Failover
-from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, readback
+from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection, readback
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.results.checkers import audit
@@ -32,10 +32,10 @@ def test_unproven_quorum_is_refused_until_data_loss_is_accepted(own_cluster: Clu
     """With ANY 1 of two replicas, the one that died with the primary may have been the only one with a row."""
     cluster, old = own_cluster, own_cluster.node("pg1")
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.stop_wal_receiver(cluster.node("pg2"))
+    fault_injection.stop_wal_receiver(cluster.node("pg2"))
     write_wal(old, 1)
-    faults.inject(cluster.node("pg3"), "kill")
-    faults.inject(old, "kill")
+    fault_injection.inject_fault(cluster.node("pg3"), "kill")
+    fault_injection.inject_fault(old, "kill")
     done = on_own("failover", "--old", "pg1")
     assert done.exit_code == 2
     assert "quorum cannot" in done.stderr
@@ -54,7 +54,7 @@ def test_a_paused_replica_is_never_promoted(own_cluster: Cluster) -> None:
     for node in cluster.replicas():
         with node.session() as connection:
             connection.execute("SELECT pg_wal_replay_pause()")
-    faults.inject(old, "kill")
+    fault_injection.inject_fault(old, "kill")
     with (
         contextlib.closing(FailoverSteps(cluster, old, Policy(accept_data_loss=True))) as failover,
         pytest.raises(Refused, match="replay is paused"),

@@ -17,7 +17,7 @@ from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha.failover import FailoverSteps, Policy, Refused, faults, fencing
+from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection, fencing
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -33,8 +33,8 @@ def test_missing_final_commit_record_counts_as_a_lost_commit(make_cluster: MakeC
             connection.execute("INSERT INTO kept VALUES (1)")
             connection.execute("SELECT pg_switch_wal()")
             cluster.wait_for_catchup(20)
-            faults.stop_wal_receiver(pg2)
-    faults.inject(pg1, "kill")
+            fault_injection.stop_wal_receiver(pg2)
+    fault_injection.inject_fault(pg1, "kill")
     done = on_own("failover", "--max-lag-bytes", "0")
     assert done.exit_code == 2, done.output
     assert "with 1 commit" in done.stderr
@@ -48,11 +48,11 @@ def test_node_that_missed_a_failover_is_not_eligible(make_cluster: MakeCluster) 
     pg1, pg2 = cluster.nodes
     insert(pg1)
     cluster.wait_for_catchup(20)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     assert on_own("failover").exit_code == 0
     insert(pg2, 20)
     on_own("up")  # starts pg1, which has no upstream
-    faults.inject(pg2, "kill")
+    fault_injection.inject_fault(pg2, "kill")
     refused = on_own("failover")
     assert refused.exit_code == 2, refused.output
     assert "rule 1" in refused.stderr
@@ -79,10 +79,10 @@ def test_outdated_sync_setting_on_one_replica_does_not_prove_a_quorum(make_clust
     insert(pg1)
     cluster.wait_for_catchup(20)
     for node in (pg3, pg4):
-        faults.stop_wal_receiver(node)
+        fault_injection.stop_wal_receiver(node)
     insert(pg1, 5)
     for node in (pg2, pg1):
-        faults.inject(node, "kill")
+        fault_injection.inject_fault(node, "kill")
     done = on_own("failover", "--old", "pg1")
     assert done.exit_code == 2, done.output
     assert "for ANY 1" in done.stderr
@@ -98,9 +98,9 @@ def test_unreplayed_wal_on_disk_counts_when_choosing_the_candidate(own_cluster: 
     own_cluster.wait_for_catchup(20)
     pg3.configure({"recovery_min_apply_delay": "1h"})
     insert(pg1, 3)
-    faults.stop_wal_receiver(pg2)
+    fault_injection.stop_wal_receiver(pg2)
     insert(pg1, 5)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     restart(pg3)
     done = on_own("failover")
     assert done.exit_code == 0, done.output
@@ -112,7 +112,7 @@ def test_stopped_replica_is_not_mistaken_for_the_old_primary(own_cluster: Cluste
     """The real primary hangs meanwhile, and would later resume beside the new one."""
     pg1, pg2, pg3 = own_cluster.nodes
     insert(pg1)
-    faults.inject(pg1, "pause")
+    fault_injection.inject_fault(pg1, "pause")
     pg2.control.stop("fast")
     refused = on_own("failover", "--old", "pg2")
     assert refused.exit_code == 2, refused.output
@@ -134,9 +134,9 @@ def test_loss_is_counted_from_the_newest_wal_when_a_replica_is_mistaken_for_the_
     insert(pg1)
     own_cluster.wait_for_catchup(20)
     for node in (pg2, pg3):
-        faults.stop_wal_receiver(node)
+        fault_injection.stop_wal_receiver(node)
     insert(pg1, 5)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     pg3.control.stop("fast")
     with (
         contextlib.closing(FailoverSteps(own_cluster, pg3, Policy(accept_data_loss=True))) as steps,
@@ -173,7 +173,7 @@ def test_backend_that_outlives_the_postmaster_cannot_acknowledge_a_commit(make_c
     busy = "SELECT FROM pg_stat_activity WHERE state = 'active' AND query LIKE 'WITH kept%'"
     with pg1.connect() as connection:
         wait_until(lambda: connection.execute(busy).fetchone() is not None, 30, "the backend to work")
-    faults.inject(pg1, "postmaster")
+    fault_injection.inject_fault(pg1, "postmaster")
     done = on_own("failover")
     worker.join(60)
     assert done.exit_code == 0, done.output
@@ -204,7 +204,7 @@ def test_primary_that_recovers_before_fencing_is_not_killed(cluster: Cluster) ->
     assert isinstance(pg1.control, Killable)
     pid = pg1.control.describe()["pid"]
     cluster.wait_for_catchup(20)
-    faults.inject(pg1, "pause")
+    fault_injection.inject_fault(pg1, "pause")
     try:
         with contextlib.closing(FailoverSteps(cluster, pg1, Policy(max_lag_bytes=0))) as steps:
             steps.survey()
@@ -228,9 +228,9 @@ def test_lost_commits_are_printed_before_and_after_promotion(make_cluster: MakeC
     pg1, pg2 = cluster.nodes
     insert(pg1)
     cluster.wait_for_catchup(20)
-    faults.stop_wal_receiver(pg2)
+    fault_injection.stop_wal_receiver(pg2)
     insert(pg1, 200)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     done = on_own("failover")
     assert done.exit_code == 0, done.output
     before, after = done.stdout.split("preflight", 1)
@@ -247,7 +247,7 @@ def test_failover_and_commits_do_not_wait_for_a_delayed_replica(own_cluster: Clu
     pg3.configure({"recovery_min_apply_delay": "1h"})
     insert(pg1, 5)
     own_cluster.without("pg3").wait_for_catchup(20)
-    faults.inject(pg1, "pause")
+    fault_injection.inject_fault(pg1, "pause")
     done = on_own("failover", "--json")
     assert done.exit_code == 0, done.output
     assert "recovery_min_apply_delay" in json.loads(done.stdout)["left_behind"]["pg3"]
@@ -267,7 +267,7 @@ def test_replay_paused_by_low_max_connections_advises_alter_system_not_resume(ma
         wait_until(lambda: sql.is_replay_paused(connection), 20, "replay to pause", pg2)
     end = pg1.lsn().furthest
     wait_until(lambda: pg2.lsn().furthest >= end, 20, "the row to be received", pg2)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     done = on_own("failover")
     assert done.exit_code == 2
     assert "pg_wal_replay_resume" not in done.stderr

@@ -14,7 +14,7 @@ from fix_cluster import MakeCluster, commits, insert, lose_disk, rows, write_wal
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.ha.failover import FailoverSteps, Policy, Refused, faults
+from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection
 from labkit.ha.failover.fault_spec import Injection
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -29,12 +29,12 @@ def test_stale_node_is_not_promoted_when_the_disk_of_the_primary_is_lost(make_cl
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     assert on_own("failover").exit_code == 0
     insert(pg2, 20)
     pg1.control.start()
     pg1.wait_ready(30)
-    faults.inject(pg2, "kill")
+    fault_injection.inject_fault(pg2, "kill")
     lose_disk(pg2)
     assert re.search("pg1 .*not known", on_own("failover").stderr)
     assert pg1.role() == "replica"
@@ -48,7 +48,7 @@ def test_commits_acknowledged_after_a_manual_promotion_are_counted_as_lost(own_c
     pg2.promote()
     write_wal(pg2, 100)
     insert(pg1, 20)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     assert json.loads(on_own("failover", "--old", "pg1", "--json").stdout)["lost"]["commits"] == 20
     assert rows(pg2) == 1
 
@@ -60,9 +60,9 @@ def test_corrupt_wal_is_not_mistaken_for_the_end_of_wal(make_cluster: MakeCluste
         ((file, offset),) = connection.execute("SELECT * FROM pg_walfile_name_offset(pg_current_wal_insert_lsn())")
     write_wal(pg1, 50)
     cluster.wait_for_catchup(20)
-    faults.stop_wal_receiver(pg2)
+    fault_injection.stop_wal_receiver(pg2)
     insert(pg1, 20)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     for byte in (b"\xff", b"\0"):
         with (data(pg1) / "pg_wal" / file).open("r+b") as wal:
             wal.seek(offset)
@@ -77,10 +77,10 @@ def test_lost_asynchronous_commits_are_reported_despite_a_proven_quorum(make_clu
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     cluster.wait_for_catchup(20)
-    faults.stop_wal_receiver(pg2)
+    fault_injection.stop_wal_receiver(pg2)
     for _ in range(3):
         write_wal(pg1, 1)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     assert re.search("3 commits: none .*unless", on_own("failover").stdout)
 
 
@@ -89,9 +89,9 @@ def test_refusal_reports_lost_commits_if_only_an_ineligible_replica_has_them(own
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     insert(pg1)
     own_cluster.wait_for_catchup(20)
-    faults.stop_wal_receiver(pg2)
+    fault_injection.stop_wal_receiver(pg2)
     insert(pg1, 5)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     steps = FailoverSteps(own_cluster, pg1, Policy(priorities={"pg3": 0}))
     with contextlib.closing(steps), pytest.raises(Refused, match="with 5 commits"):
         steps.run()
@@ -103,7 +103,7 @@ def test_no_commit_waits_for_a_replica_that_fails_during_the_failover(own_cluste
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     pg1.control.stop("fast")
     with contextlib.closing(FailoverSteps(own_cluster, pg1)) as steps:
-        assert steps.run(lambda _: faults.inject(pg3, fault)) is pg2
+        assert steps.run(lambda _: fault_injection.inject_fault(pg3, fault)) is pg2
     assert list(steps.left_behind) == ["pg3"]
     assert commits(pg2)
 
@@ -114,7 +114,7 @@ def test_replica_whose_wal_was_recycled_does_not_block_the_failover(make_cluster
     pg1, pg2, pg3 = cluster.nodes
     cluster.synchronous("ANY", 1, "remote_apply", deadline_s=20)
     pg2.configure({"synchronous_commit": "remote_write"})
-    faults.stop_wal_receiver(pg3)
+    fault_injection.stop_wal_receiver(pg3)
     with pg1.session() as primary, pg2.session() as replica:
         for _ in range(2):
             primary.execute("SELECT pg_logical_emit_message(true, 'filler', 'x'), pg_switch_wal()")
@@ -122,7 +122,7 @@ def test_replica_whose_wal_was_recycled_does_not_block_the_failover(make_cluster
         insert(pg1)
         cluster.without("pg3").wait_for_catchup(20)
         replica.execute("CHECKPOINT")
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     assert "no longer has; `labkit rejoin pg3" in on_own("failover").stdout
     assert commits(pg2)
     assert "replication is ANY 1, remote_apply" in on_own("rejoin", "pg3").stdout
@@ -138,7 +138,7 @@ def test_failover_is_refused_when_a_quorum_left_lowered_by_a_rejoin_cannot_rule_
     assert "replication is ANY 1" in on_own("rejoin", "pg1").stdout
     insert(pg2, 20)
     for node in (pg1, pg2):
-        faults.inject(node, "kill")
+        fault_injection.inject_fault(node, "kill")
     lose_disk(pg2)
     pg3.control.start()
     pg3.wait_ready(30)
@@ -151,12 +151,12 @@ def test_refused_failover_reconnects_surviving_replicas_to_the_primary(own_clust
     pg1, pg2, _ = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     assert isinstance(pg1.control, Killable)
-    faults.inject(pg1, "pause")
+    fault_injection.inject_fault(pg1, "pause")
     with contextlib.closing(FailoverSteps(own_cluster, pg1)) as steps:
         steps.survey()
         steps.decide()
         steps.preflight()
-        faults.inject(pg2, "kill")
+        fault_injection.inject_fault(pg2, "kill")
         pg1.control.resume()
         with pytest.raises(Refused, match="not dead"):
             steps.fence()

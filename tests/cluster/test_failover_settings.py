@@ -15,7 +15,7 @@ from labkit.clusters.node import Node, explain_why_not_following_primary
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha.failover import faults, offline_state
+from labkit.ha.failover import fault_injection, offline_state
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -29,18 +29,18 @@ def test_sync_setting_is_read_from_the_files_of_a_dead_server(make_each: MakeClu
     """The setting may be in labkit's own file, in that of `--set`, or in that of ALTER SYSTEM."""
     (pg1,) = make_each(replicas=0, settings={"synchronous_standby_names": "ANY 1 (pg2)"}).nodes
     assert sync_setting(pg1) == Replication("ANY", 1, "off")
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     assert offline_state.read_sync_setting(pg1) == Replication("ANY", 1, "off")
     pg1.control.start()
     pg1.wait_ready(30)
     pg1.configure({"synchronous_commit": "remote_write"})
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     assert offline_state.read_sync_setting(pg1) == Replication("ANY", 1, "remote_write")
 
 
 def test_sync_setting_is_unknown_if_the_data_directory_is_lost(make_cluster: MakeCluster) -> None:
     (pg1,) = make_cluster(replicas=0).nodes
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     lose_disk(pg1)
     assert offline_state.read_sync_setting(pg1) is None
 
@@ -63,12 +63,12 @@ def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(
     insert(pg1)
     pg1.configure({"synchronous_commit": None})
     wait_until(lambda: sync_setting(pg1).level == "off", 20, "the reload", pg1)
-    faults.stop_wal_receiver(pg2)
+    fault_injection.stop_wal_receiver(pg2)
     with pg1.session() as connection:
         for n in range(20):
             connection.execute("INSERT INTO kept VALUES (%s)", [n])
         connection.execute("CHECKPOINT")
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     refused = on_own("failover")
     assert refused.exit_code == 2, refused.output
     assert "with 20 commits" in refused.stderr
@@ -82,7 +82,7 @@ def test_rejoin_restores_synchronous_standbys_at_levels_local_and_off(
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
     cluster.synchronous("ANY", 1, level, deadline_s=20)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     assert on_own("failover").exit_code == 0
     assert f"replication is ANY 1, {level}" in on_own("rejoin", "pg1").stdout
     wanted = Replication("ANY", 1, level)
@@ -92,7 +92,7 @@ def test_rejoin_restores_synchronous_standbys_at_levels_local_and_off(
 def test_sync_setting_made_only_on_the_primary_is_restored_after_rejoin(own_cluster: Cluster) -> None:
     pg1 = own_cluster.node("pg1")
     pg1.configure({"synchronous_standby_names": "ANY 1 (pg2, pg3)"})
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     assert on_own("failover").exit_code == 0
     assert "replication is ANY 1, off" in on_own("rejoin", "pg1").stdout
 
@@ -128,7 +128,7 @@ def test_max_connections_increase_in_unreplayed_wal_is_detected_before_fencing(
         restart(pg1)
     insert(pg1)
     start_and_receive(cluster)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     if then == "disk lost":
         lose_disk(pg1)
     with monkeypatch.context() as patch:
@@ -168,7 +168,7 @@ def test_max_connections_increase_that_the_candidate_never_received_allows_promo
     restart(pg2)
     pg1.configure({"max_connections": "310"})
     restart(pg1)
-    faults.inject(pg1, "kill")
+    fault_injection.inject_fault(pg1, "kill")
     done = on_own("failover")
     assert done.exit_code == 0, done.output
     assert commits(pg2)

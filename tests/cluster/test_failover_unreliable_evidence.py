@@ -18,7 +18,7 @@ from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import FailoverSteps, Policy, faults, progress_journal
+from labkit.ha.failover import FailoverSteps, Policy, fault_injection, progress_journal
 from labkit.ha.failover.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -32,11 +32,11 @@ def configure(node: Node, **settings: str) -> None:
 def test_replica_lag_is_read_from_the_wal_of_a_recently_promoted_primary(own_cluster: Cluster) -> None:
     """pg_control still has the previous timeline, because the checkpoint after the promotion has not finished."""
     pg2, pg3 = own_cluster.node("pg2"), own_cluster.node("pg3")
-    faults.inject(own_cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(own_cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
-    faults.stop_wal_receiver(pg3)
+    fault_injection.stop_wal_receiver(pg3)
     write_wal(pg2, 40, record_bytes=MIB)
-    faults.inject(pg2, "kill")
+    fault_injection.inject_fault(pg2, "kill")
     done = on_own("failover", "--old", "pg2")
     assert done.exit_code == 2
     assert "WAL behind" in done.stderr
@@ -48,7 +48,7 @@ def test_async_failover_is_refused_when_a_lost_disk_leaves_the_lag_unknown(
 ) -> None:
     control = own_cluster.node("pg1").control
     assert isinstance(control, SupportsOfflineFileAccess)
-    faults.inject(own_cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(own_cluster.node("pg1"), "kill")
     control.clear()
     refused = on_own("failover")
     assert refused.exit_code == 2
@@ -57,7 +57,7 @@ def test_async_failover_is_refused_when_a_lost_disk_leaves_the_lag_unknown(
     done = on_own("failover", "--accept-data-loss")
     assert done.exit_code == 0, done.output
     assert "pg1 cannot be fenced" in done.output
-    assert "data marked" not in done.output
+    assert "can restart only as a replica" not in done.output
 
 
 def test_stale_sync_setting_on_a_surviving_replica_is_not_trusted(own_cluster: Cluster) -> None:
@@ -68,10 +68,10 @@ def test_stale_sync_setting_on_a_surviving_replica_is_not_trusted(own_cluster: C
     pg2.wait_ready(30)
     with pg2.session() as connection:
         assert str(sync_replication.read_sync_setting(connection)) == "async", "it missed the change"
-    faults.stop_wal_receiver(pg2)
+    fault_injection.stop_wal_receiver(pg2)
     write_wal(pg1, 1)
-    faults.inject(pg1, "kill")
-    faults.inject(pg3, "kill")
+    fault_injection.inject_fault(pg1, "kill")
+    fault_injection.inject_fault(pg3, "kill")
     done = on_own("failover", "--old", "pg1")
     assert done.exit_code == 2
     assert "quorum cannot" in done.stderr
@@ -83,9 +83,9 @@ def test_replica_that_hangs_after_the_primary_fails_is_reported_as_unresponsive(
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     with FailureDetector(pg1, [pg2, pg3]) as watch:
-        faults.stop_wal_receiver(pg2)
+        fault_injection.stop_wal_receiver(pg2)
         write_wal(pg1, 1)
-        faults.inject(pg1, "kill")
+        fault_injection.inject_fault(pg1, "kill")
         watch.wait_for_failure(20)
         sessions, lsn, replication = watch.take_sessions(), watch.primary_lsn, watch.replication
     with paused(pg3):
@@ -102,7 +102,7 @@ def test_hanging_replica_does_not_block_configuration_failover_or_rejoin(make_cl
     pg1, _, pg3, pg4 = cluster.nodes
     with paused(pg4):
         assert set(cluster.synchronous("ANY", 2, "on", deadline_s=30)) == {"pg2", "pg3"}
-        faults.inject(pg1, "kill")
+        fault_injection.inject_fault(pg1, "kill")
         done = on_own("failover", "--old", "pg1")
         assert done.exit_code == 0, done.output
         back = on_own("rejoin", "pg1")
@@ -147,7 +147,7 @@ def test_a_second_rejoin_is_refused_while_one_runs(cluster: Cluster) -> None:
 
 def test_rejoin_reports_the_sync_setting_before_and_after_restoring_it(own_cluster: Cluster) -> None:
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.inject(own_cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(own_cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
     for node in ("pg2", "pg3"):
         configure(own_cluster.node(node), synchronous_standby_names="", synchronous_commit="local")
@@ -167,7 +167,7 @@ def test_up_keeps_the_replica_count_of_an_existing_cluster(make_cluster: MakeClu
 @pytest.fixture
 def to_pg3(own_cluster: Cluster) -> Iterator[FailoverSteps]:
     """A failover whose next step is the fence."""
-    faults.inject(own_cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(own_cluster.node("pg1"), "kill")
     with contextlib.closing(FailoverSteps(own_cluster, "pg1", Policy(to="pg3", accept_data_loss=True))) as steps:
         steps.survey()
         steps.decide()
@@ -191,7 +191,7 @@ def test_slow_fence_does_not_time_out_healthy_connections(to_pg3: FailoverSteps)
 
 def test_timeout_names_the_hanging_new_primary_and_not_a_dead_replica(to_pg3: FailoverSteps) -> None:
     to_pg3.fence()
-    faults.inject(to_pg3.cluster.node("pg2"), "kill")
+    fault_injection.inject_fault(to_pg3.cluster.node("pg2"), "kill")
     with paused(to_pg3.promote()), step_timeout(1), pytest.raises(WaitTimeout, match="pg3: timed out after 1 s"):
         to_pg3.repair()
 

@@ -13,7 +13,7 @@ from labkit._internal.lsn import parse_lsn
 from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover import faults
+from labkit.ha.failover import fault_injection
 
 WAITING = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
@@ -44,7 +44,7 @@ def test_restarted_replica_underreports_received_lsn_and_is_promotable_while_pau
     write_wal(primary, 100)
     cluster.wait_for_catchup(20)
     had = replica.lsn().replayed or 0
-    faults.inject(primary, "kill")
+    fault_injection.inject_fault(primary, "kill")
     replica.control.stop()
     replica.control.start()
     replica.wait_ready(30)
@@ -96,7 +96,7 @@ def test_a_replica_shows_a_commit_that_the_primary_still_hides(make_cluster: Mak
 def test_a_clean_stop_sends_everything_only_to_replicas_that_are_connected(own_cluster) -> None:
     """The glossary's entry on switchover: the shutdown checkpoint's LSN distinguishes the two cases."""
     primary, connected, away = own_cluster.nodes
-    faults.stop_wal_receiver(away)
+    fault_injection.stop_wal_receiver(away)
     insert(primary, 5)
     primary.control.stop("fast")
     control_data = primary.control.program("pg_controldata", primary.control.data)

@@ -221,7 +221,9 @@ def test_requests_to_a_paused_node_time_out_and_the_load_recovers(cluster: Clust
 def test_two_generator_processes_share_the_request_rate_and_lose_no_record(load: LoadSpec) -> None:
     """The rate is shared out, the shards run at the same time, and no record is lost."""
     with GeneratorPool(processes=2) as generators:
-        shards = generators.load(replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1))
+        shards = generators.run_sharded_load(
+            replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1)
+        )
     ops = Tables(load.part.parent.parent).table("ops")
     assert len(generators.pids) == len(shards) == 2
     assert [shard.requests for shard in shards] == pytest.approx([300, 300], abs=1)
@@ -294,4 +296,4 @@ def test_load_generator_shard_that_cannot_start_does_not_block_the_others(load: 
             generators.run([nowhere if i == 1 else spec for i, spec in enumerate(load.split(2))])
         assert time.monotonic() - began < 30
         again = replace(load, part=load.part.with_name("again.parquet"), duration_s=0.5)
-        assert len(generators.load(again)) == 2
+        assert len(generators.run_sharded_load(again)) == 2

@@ -14,7 +14,7 @@ from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.waiting import wait_until
 from labkit.experiments.managed_failover import findings, tables
 from labkit.ha.managers.fault_types import ManagedFault
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.repmgr.manager import RepmgrManager
 from labkit.ha.managers.role_monitor import RoleMonitor
 from labkit.loadgen.generator import write_load
@@ -39,7 +39,7 @@ def test_partitioned_primary_without_fencing_causes_split_brain(
     assert block.split_brain.survived[block.old] == 0
     assert block.counts is not None
     assert block.counts.lost >= block.split_brain.acknowledged[block.old]
-    (shown,) = tables.split_brain_counts(run).to_dict("records")
+    (shown,) = tables.tabulate_split_brains(run).to_dict("records")
     assert shown["two acknowledged rows"] == "1 of 1"
     assert "Two primaries" in run.answer.heading
     assert findings.trials(run)["writable_ms"].item() > 0
@@ -49,7 +49,7 @@ def test_partitioned_primary_without_fencing_causes_split_brain(
 @needs("repmgr")
 def test_repmgr_with_fencing_stops_a_partitioned_primary(provider: EmbeddedProvider) -> None:
     try:
-        cluster = RepmgrManager().up(ManagedSpec("fenced", replicas=1, preset="fastest-fenced", links=True))
+        cluster = RepmgrManager().up(ManagedClusterSpec("fenced", replicas=1, preset="fastest-fenced", links=True))
         old = cluster.primary()
         assert old.settings(["wal_sender_timeout"]) == {"wal_sender_timeout": "2s"}
         log = cluster.agents[old.name].log

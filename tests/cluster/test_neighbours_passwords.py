@@ -23,7 +23,7 @@ from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
 from labkit.course.exercises.on_servers import connection_strings
 from labkit.errors import ClusterError
-from labkit.ha.failover import faults
+from labkit.ha.failover import fault_injection
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 
 LISTENER = r"""
@@ -65,7 +65,7 @@ def test_listener_on_the_port_of_a_dead_server_receives_no_password(
     wait_until(lambda: conninfo in replica.settings(["primary_conninfo"])["primary_conninfo"], 30, "the setting")
     startup_checks.start_all_nodes(cluster, 30)
     cluster.wait_streaming(30)
-    faults.inject(dead, "kill")
+    fault_injection.inject_fault(dead, "kill")
     passwords = [str(conninfo_to_dict(dead.conninfo(user))["password"]) for user in ROLE_NAMES]
     command = [sys.executable, "-c", LISTENER, str(dead.port)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, **neighbour.options()) as listener:

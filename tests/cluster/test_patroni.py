@@ -50,14 +50,14 @@ from labkit.ha import up_down
 from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
 from labkit.ha.managers import adoption_rollback, manager_record
 from labkit.ha.managers.fault_types import ManagedFault
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.patroni import deployment, http
 from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.ha.managers.patroni.manager import PatroniManager
 from labkit.loadgen.routing.balancers import balancer
 
 pytestmark = needs("patroni")
-SPEC = ManagedSpec("patroni", preset="fastest")
+SPEC = ManagedClusterSpec("patroni", preset="fastest")
 
 
 @pytest.fixture(scope="module")
@@ -87,12 +87,12 @@ KILLED_UP = """
 import os, signal, sys
 from labkit.ha.managers.patroni import deployment, etcd
 from labkit.ha.managers.patroni.manager import PatroniManager
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 (name,) = sys.argv[1:]
 for owner, step in (etcd.Etcd, "put"), (deployment.PatroniDeployment, "start"):
     if not (child := os.fork()):
         setattr(owner, step, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
-        PatroniManager().up(ManagedSpec(name, preset="fastest"))
+        PatroniManager().up(ManagedClusterSpec(name, preset="fastest"))
         os._exit(0)
     print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
@@ -179,9 +179,9 @@ def test_up_reuses_running_agents_and_rejects_a_different_topology(managed: Patr
         ClusterError,
         match=r"2 replicas.* 1;.*1 member.* 3",
     ):
-        PatroniManager().up(ManagedSpec(SPEC.name, 1, stores=3))
+        PatroniManager().up(ManagedClusterSpec(SPEC.name, 1, stores=3))
     with pytest.raises(BadInput, match="etcd has 1 member or 3, not 2"):
-        PatroniManager().up(ManagedSpec(SPEC.name, stores=2))
+        PatroniManager().up(ManagedClusterSpec(SPEC.name, stores=2))
 
 
 @needs("haproxy")
@@ -347,7 +347,7 @@ def test_failed_adoption_by_patroni_restores_the_unmanaged_cluster(
     try:
         embedded.up(ClusterSpec(name, 1)).synchronous("ANY", 1, "remote_apply")
         with pytest.raises(WaitTimeout, match="not healthy"):
-            PatroniManager().up(ManagedSpec(name, 1))
+            PatroniManager().up(ManagedClusterSpec(name, 1))
         assert PatroniManager().find(name) is None
         again = embedded.up(ClusterSpec(name, 1))
         assert again.primary().name == "pg1"
@@ -386,7 +386,7 @@ def test_interrupted_adoption_by_patroni_restores_the_last_writable_server_as_pr
     try:
         embedded.up(ClusterSpec(name, 1)).synchronous("ANY", 1, "remote_apply")
         with pytest.raises(KeyboardInterrupt):
-            PatroniManager().up(ManagedSpec(name, 1))
+            PatroniManager().up(ManagedClusterSpec(name, 1))
         again = up_down.up(name, 1)
         assert (manager_record.read(name), again.primary().name) == (None, last)
         with again.primary().session() as connection:

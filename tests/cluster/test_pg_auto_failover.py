@@ -25,7 +25,7 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover.candidates import choose_candidate
 from labkit.ha.failover.surviving_replicas import survey_node
 from labkit.ha.managers.fault_types import ManagedFault
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET
 from labkit.ha.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
 from labkit.ha.managers.pg_auto_failover.manager import PgAutoFailoverManager
@@ -33,7 +33,7 @@ from labkit.ha.managers.pg_auto_failover.monitor import EXTENSION
 
 pytestmark = needs("pg_auto_failover")
 NAME = "watched"
-SPEC = ManagedSpec(NAME, preset=FASTEST_PRESET)
+SPEC = ManagedClusterSpec(NAME, preset=FASTEST_PRESET)
 MANAGER = PgAutoFailoverManager()
 FAILOVER_S = 60.0
 """A failover takes ten seconds with these timings on an idle machine."""
@@ -134,7 +134,7 @@ def hold_back(cluster: PgAutoFailoverCluster, nodes: Sequence[Node], records: in
     reached = primary.lsn().flushed or 0
 
     def reported() -> bool:
-        return any(row["name"] == primary.name and row["lsn"] >= reached for row in cluster.monitor.nodes())
+        return any(row["name"] == primary.name and row["lsn"] >= reached for row in cluster.monitor.query_nodes())
 
     wait_until(reported, 10.0, "the monitor to know how far the primary is")
     return reached
@@ -221,5 +221,5 @@ def test_cluster_whose_postgres_lacks_the_extension_is_refused(own_cluster: Clus
     if binaries.has_extension(Path(own_cluster.binaries), EXTENSION):
         pytest.skip("every PostgreSQL that labkit would take here has the extension")
     with pytest.raises(ClusterError, match=r"pgautofailover .* 15"):
-        MANAGER.up(ManagedSpec(own_cluster.name))
+        MANAGER.up(ManagedClusterSpec(own_cluster.name))
     assert own_cluster.primary().name == "pg1"

@@ -11,7 +11,7 @@ from fix_browser import Browser
 from fix_playground import is_gone, served
 from fix_programs import needs
 
-from benchmarks.visitor import Visitor, verb
+from benchmarks.diagram_driver import DiagramDriver, control_selector
 from labkit.clusters.waiting import wait_until
 
 pytestmark = [needs("chromium"), pytest.mark.long, pytest.mark.usefixtures("lab_data")]
@@ -23,20 +23,24 @@ def number(words: str) -> int:
     return int((found[1] or found[2]).replace(",", "")) if found else 0
 
 
-def towards(visitor: Visitor, quest: str) -> Iterator[tuple[str, str]]:
+def towards(visitor: DiagramDriver, quest: str) -> Iterator[tuple[str, str]]:
     """Click the suggested button until a quest is done. Yield each button's verb and argument before the click."""
     done, ready = f"[data-quest={quest}].done", "[data-urged]:not([aria-disabled])"
     click = "[one.dataset.quest, one.dataset.verb, one.dataset.argument]"
     for _ in range(20):
-        found = wait_until(lambda: visitor.each(f"{ready}, {done}", click), 90, f"the next step towards {quest}")
+        found = wait_until(
+            lambda: visitor.evaluate_all(f"{ready}, {done}", click), 90, f"the next step towards {quest}"
+        )
         if found[-1][0]:
             return
         _, name, argument = found[0]
         yield name, argument
-        button = f"{verb(name, argument)}{ready}"
-        if at := visitor.spot(button):
+        button = f"{control_selector(name, argument)}{ready}"
+        if at := visitor.locate(button):
             visitor.browser.drag(at, at)
-        wait_until(lambda button=button: not visitor.each(button, "0") or not visitor.text(".hint") or not at, 60, name)
+        wait_until(
+            lambda button=button: not visitor.evaluate_all(button, "0") or not visitor.text(".hint") or not at, 60, name
+        )
     pytest.fail(f"{quest} is not done: {visitor.text('.header')}")
 
 
@@ -44,46 +48,51 @@ def test_three_quests_complete_in_the_browser_and_match_the_audit(browser: Brows
     with served("--quest", "lose", "--quest", "wait", "--quest", "split") as playground:
         browser.open(str(playground.url), 1360)
         browser.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-reduced-motion", "value": "reduce"}])
-        visitor = Visitor(browser)
-        visitor.sees(".story", "pg1 takes the orders")
+        visitor = DiagramDriver(browser)
+        visitor.wait_for_text(".story", "pg1 takes the orders")
 
         price = dots = -1
         for name, server in towards(visitor, "lose"):
             if name == "promote":
-                visitor.sees(".writers .number[data-tone=bad]")  # the last acknowledgements have arrived
-                price, dots = number(visitor.text(f"{verb(name, server)} .note")), visitor.dots(server)
-        gone = number(visitor.sees(".listing b", "gone"))
+                visitor.wait_for_text(".writers .number[data-tone=bad]")  # the last acknowledgements have arrived
+                price, dots = (
+                    number(visitor.text(f"{control_selector(name, server)} .note")),
+                    visitor.count_row_dots(server),
+                )
+        gone = number(visitor.wait_for_text(".listing b", "gone"))
         assert gone > 0
-        assert number(visitor.sees(".story", "gone")) == gone
+        assert number(visitor.wait_for_text(".story", "gone")) == gone
         assert abs(price - gone) <= 2
         assert dots == price or 40 <= dots < price
-        rows = visitor.each(".listing li", "one.textContent")
+        rows = visitor.evaluate_all(".listing li", "one.textContent")
         assert sum(" bought " in row for row in rows) == min(gone, 40)
         assert "asynchronous" in visitor.text(".moral")
-        assert "11_failover" in visitor.each(".moral a", "one.href")[0]
+        assert "11_failover" in visitor.evaluate_all(".moral a", "one.href")[0]
 
         assert ("confirm", "any") in list(towards(visitor, "wait"))
-        visitor.sees(".story", "Every customer waits")
-        visitor.sees(".writers", "customers wait")
-        assert visitor.sees(".writers .number[data-tone=bad]") == "0"
+        visitor.wait_for_text(".story", "Every customer waits")
+        visitor.wait_for_text(".writers", "customers wait")
+        assert visitor.wait_for_text(".writers .number[data-tone=bad]") == "0"
 
         assert "promote_unfenced" in dict(towards(visitor, "split"))
-        visitor.sees(".story", "Two primaries")
-        assert len(visitor.each(".card[data-role=rival]", "0")) == 2
+        visitor.wait_for_text(".story", "Two primaries")
+        assert len(visitor.evaluate_all(".card[data-role=rival]", "0")) == 2
         assert visitor.text(".count") == "Quests: 3 of 3"
 
         # While paused, all figures refer to the same moment.
         visitor.click(".play")
-        visitor.sees(".clock", "ago")
-        alone = dict(visitor.each("[data-role=rival]", "[one.dataset.server, one.querySelector('.holds').textContent]"))
-        listed = visitor.each(".listing b", "one.textContent")
+        visitor.wait_for_text(".clock", "ago")
+        alone = dict(
+            visitor.evaluate_all("[data-role=rival]", "[one.dataset.server, one.querySelector('.holds').textContent]")
+        )
+        listed = visitor.evaluate_all(".listing b", "one.textContent")
         assert sorted(listed) == [f"Only on {name}: {number(alone[name]):,}" for name in sorted(alone)]
         visitor.click("button.live")
 
-        loser = wait_until(lambda: visitor.each("[data-urged]", "one.dataset.argument"), 60, "a hint")[0]
-        visitor.click(verb("rejoin", loser))
-        assert number(visitor.sees(".story", "gone")) >= number(alone[loser]) > 0
-        assert browser.complaints == []
+        loser = wait_until(lambda: visitor.evaluate_all("[data-urged]", "one.dataset.argument"), 60, "a hint")[0]
+        visitor.click(control_selector("rejoin", loser))
+        assert number(visitor.wait_for_text(".story", "gone")) >= number(alone[loser]) > 0
+        assert browser.console_errors == []
         browser.open("about:blank", 1360)
 
         # Closing its terminal ends the playground.

@@ -30,7 +30,15 @@ from labkit.experiments.read_consistency import findings
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.runner import read_consistency
 from labkit.ha import up_down
-from labkit.ha.failover import FailoverSteps, Policy, faults, readback, rejoining, surviving_replicas, unreplicated_rows
+from labkit.ha.failover import (
+    FailoverSteps,
+    Policy,
+    fault_injection,
+    readback,
+    rejoining,
+    surviving_replicas,
+    unreplicated_rows,
+)
 from labkit.ha.managers.builtin.node_recovery import recover_node
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.sessions.node_connections import NodeConnections, NodeTracker
@@ -236,11 +244,11 @@ def test_failover_keeps_replicated_rows_and_the_old_primary_rejoins(nineteen: Cl
         connection.execute("INSERT INTO appended VALUES (1, 'kept')")
         sql.flush_wal(connection)
         nineteen.wait_for_catchup(30)
-        faults.stop_wal_receiver(new)
+        fault_injection.stop_wal_receiver(new)
         connection.execute("INSERT INTO appended VALUES (2, 'lost')")
         mapped = Path(f"/proc/{connection.info.backend_pid}/maps").read_text(encoding="utf-8")
     has = new.lsn().replayed or 0
-    faults.inject(old, "kill")
+    fault_injection.inject_fault(old, "kill")
     if lacks("pg_waldump"):
         with (
             pytest.raises(LabkitError, match="WAL cannot"),

@@ -20,7 +20,7 @@ from labkit.course.exercises.ui.workspaces import ClusterWorkspace
 def card(lab_data: Path) -> Iterator[ExerciseCardController]:
     assert paths.data_folder().is_relative_to(lab_data)
     yield ExerciseCardController(registry.get_exercise("promote-by-hand").lesson, None, lambda _: None)
-    ClusterWorkspace.end()
+    ClusterWorkspace.delete_cluster()
 
 
 @pytest.mark.long

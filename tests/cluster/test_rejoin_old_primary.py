@@ -14,7 +14,7 @@ from labkit.clusters import sql, timeline_history
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.ha.failover import FailoverSteps, faults, readback, unreplicated_rows
+from labkit.ha.failover import FailoverSteps, fault_injection, readback, unreplicated_rows
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRows
 
@@ -48,13 +48,13 @@ def test_unreplicated_commits_of_the_old_primary_are_found_counted_and_kept(
     cluster = make_cluster(replicas=1)
     old, new = cluster.node("pg1"), cluster.node("pg2")
     write_load.recreate_append_table(cluster, AppendRows())
-    faults.stop_wal_receiver(new)
+    fault_injection.stop_wal_receiver(new)
     began = datetime.now(UTC)
     with old.session() as connection:
         connection.execute("SET synchronous_commit = on")
         for key in range(3):
             connection.execute("INSERT INTO appended VALUES (%s, '')", [key])
-    faults.inject(old, "kill")
+    fault_injection.inject_fault(old, "kill")
     with contextlib.closing(FailoverSteps(cluster)) as failover:
         failover.run()
 
@@ -81,16 +81,16 @@ def test_diverged_old_primary_is_not_a_sync_standby_after_the_next_failover(own_
     """The unreplicated WAL of pg1 is after the first timeline fork and before the second."""
     cluster = own_cluster
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.stop_wal_receiver(cluster.node("pg3"))
+    fault_injection.stop_wal_receiver(cluster.node("pg3"))
     cluster.without("pg3").wait_for_catchup(20)
-    faults.stop_wal_receiver(cluster.node("pg2"))
+    fault_injection.stop_wal_receiver(cluster.node("pg2"))
     write_wal(cluster.node("pg1"), 10)
-    faults.inject(cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
     write_wal(cluster.node("pg2"), 1_000)
     cluster.node("pg1").control.start()
     cluster.node("pg1").wait_ready(20)
-    faults.inject(cluster.node("pg2"), "kill")
+    fault_injection.inject_fault(cluster.node("pg2"), "kill")
     done = on_own("failover", "--old", "pg2")
     assert done.exit_code == 0, done.output
     assert "never had; `labkit rejoin pg1 --name own`" in done.output
@@ -105,7 +105,7 @@ def test_rejoin_takes_a_base_backup_when_the_needed_wal_was_recycled(make_cluste
     """After pg_rewind alone, the node would request the missing WAL forever, and commits would wait for it."""
     cluster = make_cluster(replicas=1)
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
-    faults.inject(cluster.node("pg1"), "kill")
+    fault_injection.inject_fault(cluster.node("pg1"), "kill")
     assert on_own("failover").exit_code == 0
     recycle_wal(cluster.node("pg2"))
     assert "(pg_basebackup); replication is ANY 1, on" in on_own("rejoin", "pg1").output
@@ -118,7 +118,7 @@ def test_rebuild_restores_sync_replication_and_up_tolerates_a_node_without_data(
     cluster = make_cluster(replicas=1)
     cluster.synchronous("ANY", 1, "on", deadline_s=20)
     old, new = cluster.node("pg1"), cluster.node("pg2")
-    faults.inject(old, "kill")
+    fault_injection.inject_fault(old, "kill")
     assert on_own("failover").exit_code == 0
     assert on_own("replicas", "rebuild", "pg1").exit_code == 0
     assert new.settings(["synchronous_standby_names"]) == {"synchronous_standby_names": "ANY 1 (pg1)"}

@@ -22,9 +22,9 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
 from labkit.ha.failover import surviving_replicas
 from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
-from labkit.ha.failover.faults import stop_wal_receiver
+from labkit.ha.failover.fault_injection import stop_wal_receiver
 from labkit.ha.managers.fault_types import ManagedFault
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET
 from labkit.ha.managers.repmgr.cluster import RepmgrCluster
 from labkit.ha.managers.repmgr.manager import EXTENSION, RepmgrManager
@@ -32,7 +32,7 @@ from labkit.ha.managers.repmgr.node_control import DATABASE
 
 pytestmark = needs("repmgr")
 NAME = "watched"
-SPEC = ManagedSpec(NAME, replicas=3, preset=FASTEST_PRESET)
+SPEC = ManagedClusterSpec(NAME, replicas=3, preset=FASTEST_PRESET)
 MANAGER = RepmgrManager()
 FAILOVER_S = 60.0
 """The deadline. With these timings, a failover takes two seconds on an idle machine."""

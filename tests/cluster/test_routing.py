@@ -43,14 +43,14 @@ def wait_for_watcher(monkeypatch: pytest.MonkeyPatch) -> None:
         _, _, route, _ = watching.call_args.args
         with (
             mock.patch.object(replica_watcher, "_UNRESPONSIVE_S", 60),
-            replica_conditions.apply_condition(name, cluster, node, max_lag_bytes),
+            replica_conditions.apply_replica_condition(name, cluster, node, max_lag_bytes),
         ):
             if name == "behind":
                 wait_until(lambda: node.name not in route.read_text(encoding="utf-8"), 60, "the watch to notice")
             yield
 
     monkeypatch.setattr(route_setup, "watch_replicas", watching)
-    monkeypatch.setattr(steady_state, "apply_condition", condition)
+    monkeypatch.setattr(steady_state, "apply_replica_condition", condition)
 
 
 @pytest.fixture

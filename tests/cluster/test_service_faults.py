@@ -131,7 +131,7 @@ def test_service_returns_503_while_no_node_is_up_and_then_recovers(replica: Node
         wait_until(lambda: client.get("/ready").status_code == 503, DEADLINE_S, "the service to notice")
         response = client.get(PATHS[0])
         assert (response.status_code, response.headers["retry-after"]) == (503, "1")
-        assert response.json() == {"message": "no node answers"}
+        assert response.json() == {"message": "no node responds"}
         assert client.get("/health").status_code == 200
         replica.control.start()
         wait_until(lambda: client.get(PATHS[0]).status_code == 200, DEADLINE_S, "a response")

@@ -20,8 +20,8 @@ def test_two_generator_processes_get_correct_responses_and_consistent_timings(se
         spec, workload=SearchUsers(DATA, hit_ratio=0.5), part=tmp_path / "ops" / "searches.parquet", beside=None
     )
     with GeneratorPool(processes=2) as generators:
-        users = generators.load(spec)
-        searches = generators.load(search)
+        users = generators.run_sharded_load(spec)
+        searches = generators.run_sharded_load(search)
     assert [shard.problems for shard in (*users, *searches)] == [{}] * 4
     timings = Tables(tmp_path).table("timings")
     assert len(timings) == sum(shard.requests for shard in users) >= 8

@@ -9,7 +9,7 @@ import pytest
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.sync_replication import read_logged_sync_standbys
 from labkit.errors import BadInput, WaitTimeout
-from labkit.ha.failover import faults
+from labkit.ha.failover import fault_injection
 
 
 def standby_names(cluster: Cluster) -> str:
@@ -56,7 +56,7 @@ def test_stopped_replica_is_not_counted_and_a_quorum_that_needs_it_is_refused(ow
 
 
 def test_setting_is_restored_if_a_required_replica_does_not_stream(own_cluster: Cluster) -> None:
-    faults.stop_wal_receiver(own_cluster.node("pg3"))
+    fault_injection.stop_wal_receiver(own_cluster.node("pg3"))
     with pytest.raises(WaitTimeout, match=r"sync_state.*restored"):
         own_cluster.synchronous("ANY", 2, "on", deadline_s=1)
     assert standby_names(own_cluster) == ""

@@ -24,7 +24,7 @@ from labkit.clusters import sync_replication
 from labkit.clusters.relays import control
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
-from labkit.ha.failover import FailoverSteps, faults, progress_journal
+from labkit.ha.failover import FailoverSteps, fault_injection, progress_journal
 
 ORDER, ORDERS, NODE_NAME = "INSERT INTO orders VALUES (1)", "TABLE orders", "SHOW cluster_name"
 STANDBY_NAMES = "SHOW synchronous_standby_names"
@@ -128,7 +128,7 @@ def test_a_failover_to_a_replica_that_lags_is_refused_until_the_loss_is_accepted
     temporary: TemporaryCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, second, third = temporary.nodes
-    faults.stop_wal_receiver(third)
+    fault_injection.stop_wal_receiver(third)
     query(temporary.url, ORDER)
     temporary.without("pg3").wait_for_catchup()
     temporary.cut(first)

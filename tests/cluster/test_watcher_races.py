@@ -15,7 +15,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha.failover import FailoverSteps, Refused, faults, rejoining
+from labkit.ha.failover import FailoverSteps, Refused, fault_injection, rejoining
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.ha.managers.builtin.watcher import FailoverWatcher
 
@@ -30,8 +30,8 @@ def guaranteed_replicas(node: Node) -> int:
 
 def watch_until_failover(watcher: FailoverWatcher, primary: Node, between_polls: Callable[[], object]) -> Node:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(watcher, "_look", lambda *_: between_polls())
-        return watcher._watch(primary)
+        patch.setattr(watcher, "_check_replicas", lambda *_: between_polls())
+        return watcher._watch_primary(primary)
 
 
 def find_primary(watcher: FailoverWatcher) -> Node:
@@ -51,10 +51,10 @@ def test_watcher_includes_a_just_rejoined_node_in_its_quorum_check(own_cluster: 
 
     def comes_back_and_dies() -> None:
         rejoining.rejoin(own_cluster, pg1, pg2)
-        faults.stop_wal_receiver(pg3)
+        fault_injection.stop_wal_receiver(pg3)
         insert(pg2, 20)
         for node in (pg1, pg2):
-            faults.inject(node, "kill")
+            fault_injection.inject_fault(node, "kill")
 
     with pytest.raises(Refused, match="quorum cannot"):
         watch_until_failover(watcher, pg2, comes_back_and_dies)
@@ -72,11 +72,11 @@ def test_watcher_completes_an_interrupted_rejoin(make_cluster: MakeCluster, tmp_
 
     with pytest.MonkeyPatch.context() as patch, contextlib.suppress(SystemExit):
         patch.setattr(rejoining, "restore_sync_replication", ended)
-        first._bring_back(pg1, pg2)
+        first._recover_node(pg1, pg2)
     assert guaranteed_replicas(pg2) == 0
     second = FailoverWatcher(cluster, TIMINGS, tmp_path)
     with FailureDetector(pg2) as watch:
-        second._look(watch, watch.streaming_replicas() or set())
+        second._check_replicas(watch, watch.streaming_replicas() or set())
     if second._returning is not None:
         second._returning.join(60)
     wait_until(lambda: guaranteed_replicas(pg2) == 1, 20, "commits to wait again")
@@ -87,7 +87,7 @@ def test_the_watcher_starts_a_new_primary_that_died_in_the_failover(own_cluster:
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     pg1.control.stop("fast")
     with contextlib.closing(FailoverSteps(own_cluster, pg1)) as steps, pytest.raises(ClusterError):
-        steps.run(lambda new: faults.inject(new, "kill"))
+        steps.run(lambda new: fault_injection.inject_fault(new, "kill"))
     assert commits(find_primary(FailoverWatcher(own_cluster, TIMINGS, tmp_path)))
 
 
@@ -98,7 +98,7 @@ def test_watcher_replaces_a_diskless_primary_once_the_quorum_is_back(own_cluster
 
     def both_die() -> None:
         for node in (pg3, pg1):
-            faults.inject(node, "kill")
+            fault_injection.inject_fault(node, "kill")
         lose_disk(pg1)
 
     with pytest.raises(Refused):
@@ -121,10 +121,12 @@ def test_watcher_reports_commits_lost_between_choosing_a_candidate_and_fencing(
         assert isinstance(pg1.control, Killable)
         pg1.control.resume()
         insert(pg1, 20)
-        faults.inject(pg1, "pause")
+        fault_injection.inject_fault(pg1, "pause")
         fence(steps)
 
     monkeypatch.setattr(FailoverSteps, "fence", served_meanwhile)
-    watch_until_failover(FailoverWatcher(cluster, TIMINGS, tmp_path), pg1, lambda: faults.inject(pg1, "pause"))
+    watch_until_failover(
+        FailoverWatcher(cluster, TIMINGS, tmp_path), pg1, lambda: fault_injection.inject_fault(pg1, "pause")
+    )
     assert rows(pg2) == 1
     assert "20 commits" in capsys.readouterr().out

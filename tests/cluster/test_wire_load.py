@@ -203,10 +203,10 @@ def test_request_bytes_match_those_sent_by_libpq(odd: Node, formats: list[int] |
     statement = wire_protocol.PreparedStatement(b"100%b", formats, 1)
     requests = [[b"%" * 37, b""], [b"a", b"%b"]] if formats else [None, [b"1"], [b"12", b"3", b"4"]]
     for some in [requests, *([each] for each in requests)]:
-        for values, message in zip(some, statement.messages(some), strict=True):
+        for values, message in zip(some, statement.encode_messages(some), strict=True):
             pgconn = pq.PGconn.connect(odd.conninfo("app").encode())
             with wire_protocol._fake_server(pgconn.socket) as server:
                 pgconn.send_query_prepared(statement.name, values, formats, 1)
                 assert server.recv(4096) == message
             pgconn.finish()
-    assert statement.messages([[b"x" * 2000, b""]]) == [b""]
+    assert statement.encode_messages([[b"x" * 2000, b""]]) == [b""]

@@ -14,7 +14,7 @@ import pytest
 from fix_browser import Browser
 from fix_programs import needs
 
-from benchmarks.visitor import Visitor, verb
+from benchmarks.diagram_driver import DiagramDriver, control_selector
 from labkit.analysis.animation import (
     ActionButton,
     ActionStatus,
@@ -36,19 +36,19 @@ _MOUNT = """
 """
 
 
-class Watcher(Visitor):
+class Watcher(DiagramDriver):
     """A visitor of a live animation whose frames the test supplies."""
 
     def add(self, *frames: Frame) -> None:
-        self.browser.value(f"picture.add({json.dumps(frames_to_json(frames))})")
-        self.drawn()
+        self.browser.evaluate(f"picture.add({json.dumps(frames_to_json(frames))})")
+        self.wait_for_paint()
 
     @property
     def clicks(self) -> list[list[str]]:
-        return list(self.browser.value("clicks"))
+        return list(self.browser.evaluate("clicks"))
 
     def focus(self, selector: str) -> None:
-        self.each(selector, "one.focus()")
+        self.evaluate_all(selector, "one.focus()")
 
     def mouse(self, kind: str, at: tuple[float, float] | None) -> None:
         assert at is not None
@@ -63,10 +63,10 @@ def opened(browser: Browser, folder: Path, body: str, width: int = 1200) -> None
 
 @pytest.fixture(autouse=True)
 def no_complaints(browser: Browser) -> Iterator[None]:
-    browser.complaints.clear()
+    browser.console_errors.clear()
     browser.requests.clear()
     yield
-    assert browser.complaints == []
+    assert browser.console_errors == []
 
 
 @pytest.fixture
@@ -81,7 +81,13 @@ def with_offers(frame: Frame, offers: Sequence[ActionButton]) -> Frame:
 
 def test_frame_renders_the_same_live_and_after_seeking_back(live: Watcher) -> None:
     def seen() -> tuple[object, ...]:
-        return live.text(".story"), live.text(".card"), live.text(".clients"), live.dots("pg2"), live.dots("pg3")
+        return (
+            live.text(".story"),
+            live.text(".card"),
+            live.text(".clients"),
+            live.count_row_dots("pg2"),
+            live.count_row_dots("pg3"),
+        )
 
     frames = made.failover()
     live.add(*frames[:101])
@@ -91,38 +97,38 @@ def test_frame_renders_the_same_live_and_after_seeking_back(live: Watcher) -> No
 
     live.add(*frames[90:])  # some of them again, as after a lost connection
     assert live.text(".listing b") == "Confirmed, and gone: 26"
-    assert live.each(".listing li", "one.textContent") == [*made.ORDERS, "and 6 more"]
+    assert live.evaluate_all(".listing li", "one.textContent") == [*made.ORDERS, "and 6 more"]
     live.focus(".track")
     for key in ("PageDown", "PageDown"):
         live.browser.press(key)
-        live.drawn()
+        live.wait_for_paint()
     assert seen() == first
 
     live.add(made.split(21))
     assert seen() == first
     assert "viewing the past" in live.text(".notice")
-    live.click(verb("promote", "pg2"), anyway=True)
-    live.sees(".notice", "This is the past")
+    live.click(control_selector("promote", "pg2"), anyway=True)
+    live.wait_for_text(".notice", "This is the past")
     assert live.clicks == []
     live.click("button.live")
-    live.sees(".story", "Two primaries")
-    assert live.each(".listing b", "one.textContent") == ["Only on pg1: 212", "Only on pg2: 95"]
+    live.wait_for_text(".story", "Two primaries")
+    assert live.evaluate_all(".listing b", "one.textContent") == ["Only on pg1: 212", "Only on pg2: 95"]
 
 
 def test_focus_survives_redraws_and_never_moves_to_another_action(live: Watcher) -> None:
     def focused() -> str:
-        return str(live.browser.value(f"{live.root}.activeElement.ariaLabel"))
+        return str(live.browser.evaluate(f"{live.root}.activeElement.ariaLabel"))
 
     live.add(made.running(1))
-    live.focus(verb("freeze", "pg3"))
+    live.focus(control_selector("freeze", "pg3"))
     live.add(replace(made.running(2), doing=ActionStatus("Killing pg2", "pg2")))
     live.browser.press("Enter")
-    live.sees(".notice", "One thing at a time")
+    live.wait_for_text(".notice", "One thing at a time")
     live.add(made.taken_over(3))
     live.browser.press("Enter")
     assert (focused(), live.clicks) == ("freeze: pg3", [["freeze", "pg3"]])
 
-    live.focus(verb("freeze", "pg2"))
+    live.focus(control_selector("freeze", "pg2"))
     live.add(made.running(4))  # its card goes to the other column
     assert focused() == "freeze: pg2"
     live.add(made.dead(5))
@@ -131,36 +137,36 @@ def test_focus_survives_redraws_and_never_moves_to_another_action(live: Watcher)
 
 
 def test_click_goes_to_the_button_shown_when_the_mouse_was_pressed(live: Watcher) -> None:
-    live.browser.value("var clock = 1000; performance.now = () => clock")  # a busy machine must not seem a slow hand
+    live.browser.evaluate("var clock = 1000; performance.now = () => clock")  # a busy machine must not seem a slow hand
     live.add(made.running(1))
-    at = live.spot(verb("unplug", "pg1"))
+    at = live.locate(control_selector("unplug", "pg1"))
     live.mouse("mousePressed", at)
     live.add(with_offers(made.running(2), [ActionButton("start", "Start it again")]))
     live.mouse("mouseReleased", at)
     assert live.clicks == [["unplug", "pg1"]]
 
-    live.sees(verb("start", "pg1"))
+    live.wait_for_text(control_selector("start", "pg1"))
     live.browser.drag(at, at)
-    live.sees(".notice", "just changed")
+    live.wait_for_text(".notice", "just changed")
     assert len(live.clicks) == 1
 
-    live.browser.value("clock += 600; refusal = 'pg1 runs already.'")
+    live.browser.evaluate("clock += 600; refusal = 'pg1 runs already.'")
     live.browser.drag(at, at)
-    live.sees(".notice", "pg1 runs already.")
+    live.wait_for_text(".notice", "pg1 runs already.")
     assert live.clicks[1:] == [["start", "pg1"]]
 
 
 def test_extra_buttons_stay_expanded_until_the_fault_is_over(live: Watcher) -> None:
     def verbs() -> list[str]:
-        return live.each("[data-server=pg1] .offer", "one.dataset.verb")
+        return live.evaluate_all("[data-server=pg1] .offer", "one.dataset.verb")
 
     offers = [ActionButton("thaw", "Thaw it", wide=True), ActionButton("kill", "kill -9", spare=True)]
     live.add(with_offers(made.running(1), offers))
-    assert (verbs(), len(live.each(".more", "0"))) == (["thaw"], 1)
+    assert (verbs(), len(live.evaluate_all(".more", "0"))) == (["thaw"], 1)
     live.click(".more")
     live.add(with_offers(made.running(2), offers))
     assert verbs() == ["thaw", "kill"]
-    live.click(verb("kill", "pg1"))
+    live.click(control_selector("kill", "pg1"))
     assert live.clicks == [["kill", "pg1"]]
     live.add(made.running(3))
     live.add(with_offers(made.running(4), offers))
@@ -169,22 +175,24 @@ def test_extra_buttons_stay_expanded_until_the_fault_is_over(live: Watcher) -> N
 
 def test_screen_reader_gets_button_names_and_events_but_not_counter_updates(live: Watcher) -> None:
     live.add(replace(made.running(1), story=("pg1 has 180 orders.",)))
-    live.sees("[aria-live]", "pg1 has 180 orders. What if pg1 dies")
+    live.wait_for_text("[aria-live]", "pg1 has 180 orders. What if pg1 dies")
     nodes = live.browser.call("Accessibility.getFullAXTree")["nodes"]
     buttons = [each["name"]["value"] for each in nodes if each.get("role", {}).get("value") == "button"]
     assert len(set(buttons)) == len(buttons) > 12
     assert "kill -9: pg2" in buttons
 
-    live.browser.value("var later = setTimeout; setTimeout = (f, ms) => later(f, ms > 500 ? 0 : ms)")  # no long waits
+    live.browser.evaluate(
+        "var later = setTimeout; setTimeout = (f, ms) => later(f, ms > 500 ? 0 : ms)"
+    )  # no long waits
     live.add(replace(made.running(2), story=("pg1 has 360 orders.",)))
-    live.drawn()
+    live.wait_for_paint()
     assert "180 orders" in live.text("[aria-live]")
     live.add(made.taken_over(3))
-    assert "Quest done" in live.sees("[aria-live]", "pg2 took over")
+    assert "Quest done" in live.wait_for_text("[aria-live]", "pg2 took over")
 
 
 def test_lease_expiry_and_a_lost_playground_connection_are_shown(live: Watcher) -> None:
-    live.sees(".story", "Waiting")
+    live.wait_for_text(".story", "Waiting")
     live.add(Frame(-100, ("Creating three servers",)))
     assert (live.text(".story"), live.text(".strip")) == ("Creating three servers", "")
     live.add(made.managed(12))
@@ -193,12 +201,12 @@ def test_lease_expiry_and_a_lost_playground_connection_are_shown(live: Watcher) 
     assert "expired" in live.text(".lease")
 
     for kind in ("lost", "ended"):
-        live.browser.value(f"picture.status('{kind}')")
-        live.sees(".notice", kind)
-        live.click(verb("kill", "pg2"), anyway=True)
+        live.browser.evaluate(f"picture.status('{kind}')")
+        live.wait_for_text(".notice", kind)
+        live.click(control_selector("kill", "pg2"), anyway=True)
     assert live.clicks == []
-    live.browser.drag(live.spot(".track", 0.9), live.spot(".track", 0.1))
-    live.sees(".clock", "3.5 s before the end")
+    live.browser.drag(live.locate(".track", 0.9), live.locate(".track", 0.1))
+    live.wait_for_text(".clock", "3.5 s before the end")
     assert "6.0 s left" in live.text(".lease")
 
 
@@ -207,67 +215,67 @@ def test_layout_has_no_overlap_or_overflow_from_400_to_1920_px(live: Watcher) ->
         sides = (("left", "right"), ("top", "bottom"))
         return all(min(a[end], b[end]) - max(a[begin], b[begin]) > 1 for begin, end in sides)
 
-    live.browser.value("Element.prototype.animate = () => {}")
+    live.browser.evaluate("Element.prototype.animate = () => {}")
     few, many = made.recorded(made.dead(0, copies=1)), made.recorded(made.dead(0, copies=5))
     scenes = [made.dead(0), made.taken_over(0), made.split(0), made.managed(12), few, many]
     for time_s, (width, frame) in enumerate(itertools.product((400, 800, 1200, 1920), scenes)):
-        live.browser.look(width)
+        live.browser.emulate(width)
         live.add(replace(frame, time_s=time_s))
         parts = ".story, .hint, .card, .clients, .listing, .lease, .switch, .strip, .quests"
-        boxes = live.each(parts, "({...one.getBoundingClientRect().toJSON(), name: one.className})")
+        boxes = live.evaluate_all(parts, "({...one.getBoundingClientRect().toJSON(), name: one.className})")
         where = f"{width} px, scene {time_s % len(scenes)}"
         assert [(a["name"], b["name"]) for a, b in itertools.combinations(boxes, 2) if overlap(a, b)] == [], where
         assert all(0 <= box["left"] < box["right"] <= width for box in boxes), where
-        assert not any(live.each(".card, button", "one.scrollWidth > one.clientWidth + 1")), where
+        assert not any(live.evaluate_all(".card, button", "one.scrollWidth > one.clientWidth + 1")), where
 
 
 def test_animation_follows_the_theme_and_is_isolated_from_page_styles(live: Watcher) -> None:
     def is_dark() -> bool:
-        live.drawn()
-        return int(live.each(".picture", "getComputedStyle(one).backgroundColor.match(/\\d+/)[0]")[0]) < 100
+        live.wait_for_paint()
+        return int(live.evaluate_all(".picture", "getComputedStyle(one).backgroundColor.match(/\\d+/)[0]")[0]) < 100
 
     live.add(made.running(1))
     looks = "['color', 'fontSize', 'letterSpacing', 'textTransform'].map(name => getComputedStyle(one)[name])"
-    before = live.each(".card, button, p", looks)
+    before = live.evaluate_all(".card, button, p", looks)
     loud = "<style>* { color: red !important; font-size: 30px; letter-spacing: 3px; text-transform: uppercase }</style>"
-    live.browser.value(f"document.body.insertAdjacentHTML('beforeend', '{loud}<p class=card>mine</p>')")
-    assert live.each(".card, button, p", looks) == before
-    assert live.browser.value("getComputedStyle(document.querySelector('.card')).display") == "block"
+    live.browser.evaluate(f"document.body.insertAdjacentHTML('beforeend', '{loud}<p class=card>mine</p>')")
+    assert live.evaluate_all(".card, button, p", looks) == before
+    assert live.browser.evaluate("getComputedStyle(document.querySelector('.card')).display") == "block"
 
     assert not is_dark()
-    live.browser.look(1200, "dark")
+    live.browser.emulate(1200, "dark")
     assert is_dark()
-    live.browser.value("document.body.dataset.jpThemeLight = 'true'")
+    live.browser.evaluate("document.body.dataset.jpThemeLight = 'true'")
     assert not is_dark()
-    live.browser.look(1200, "light")
-    live.browser.value("document.body.dataset.jpThemeLight = 'false'")
+    live.browser.emulate(1200, "light")
+    live.browser.evaluate("document.body.dataset.jpThemeLight = 'false'")
     assert is_dark()
 
 
 def test_animation_stands_still_when_the_browser_prefers_reduced_motion(live: Watcher) -> None:
     def offsets(frame: Frame) -> set[str]:
         live.add(frame)
-        return set(live.each(".quick .dots", "one.getAttribute('stroke-dashoffset')"))
+        return set(live.evaluate_all(".quick .dots", "one.getAttribute('stroke-dashoffset')"))
 
     assert len({*offsets(made.running(1)), *offsets(made.running(2)), *offsets(made.running(3))}) > 1
     live.browser.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-reduced-motion", "value": "reduce"}])
     assert len(offsets(made.running(4)) | offsets(made.taken_over(5))) == 1
-    assert live.browser.value(f"{live.root}.getAnimations().length") == 0
+    assert live.browser.evaluate(f"{live.root}.getAnimations().length") == 0
 
 
 def test_animation_uses_no_more_memory_after_an_hour_than_after_ten_minutes(live: Watcher) -> None:
     def after(begin: int, end: int) -> tuple[int, int]:
         """Bytes and elements, after each of these minutes has brought the same frames and a mark."""
-        live.browser.value(f"""for (let minute = {begin}; minute < {end}; minute++) {{
+        live.browser.evaluate(f"""for (let minute = {begin}; minute < {end}; minute++) {{
             frames.forEach((frame, at) => (frame.time_s = 60 * minute + at / 2));
             frames[0].marks = [{{time_s: 60 * minute, sign: "cut", words: "cut"}}];
             picture.add(JSON.stringify(frames));
         }}""")
-        live.drawn()
+        live.wait_for_paint()
         live.browser.call("HeapProfiler.collectGarbage")
-        return live.browser.call("Runtime.getHeapUsage")["usedSize"], len(live.each("*", "0"))
+        return live.browser.call("Runtime.getHeapUsage")["usedSize"], len(live.evaluate_all("*", "0"))
 
-    live.browser.value(f"var frames = {frames_to_json(made.running(at / 2) for at in range(120))}")
+    live.browser.evaluate(f"var frames = {frames_to_json(made.running(at / 2) for at in range(120))}")
     early, late = after(0, 10), after(10, 60)
     assert late[0] - early[0] < 500_000
     assert late[1] == early[1]
@@ -281,18 +289,18 @@ def test_failover_animations_work_offline_and_independently_of_each_other(browse
         tmp_path,
         first + render_replay_html([Clip("short", frames[138:142])]) + render_replay_html([Clip("", frames[:1])]),
     )
-    one, other, still = (Visitor(browser, number) for number in range(3))
+    one, other, still = (DiagramDriver(browser, number) for number in range(3))
     assert "26 rows lost" in one.text("[data-server=pg2] .forecast")
     assert (one.text(".source"), still.text(".strip")) == ("As recorded.", "")
 
     other.click(".play")
-    other.sees(".story", "pg2 took over")
-    other.sees(".play", "Play")
+    other.wait_for_text(".story", "pg2 took over")
+    other.wait_for_text(".play", "Play")
     assert one.text(".clock") == "12.00 s"
-    one.browser.drag(one.spot(".track"), one.spot(".track", 0.2))
-    one.sees(".story", "pg1 takes the orders")
+    one.browser.drag(one.locate(".track"), one.locate(".track", 0.2))
+    one.wait_for_text(".story", "pg1 takes the orders")
     one.click(".reels button:last-child")
-    one.sees(".clock", "16.00 s")
+    one.wait_for_text(".clock", "16.00 s")
     assert browser.requests == [(tmp_path / "page.html").as_uri()]
 
 
@@ -307,7 +315,7 @@ def test_html_in_frame_text_is_escaped(browser: Browser, tmp_path: Path) -> None
         quests=(Quest("q", odd, True, odd, odd, " javascript:void 0"),),
     )
     opened(browser, tmp_path, render_replay_html([Clip(odd, [frame], note=odd)] * 2))
-    visitor = Visitor(browser)
+    visitor = DiagramDriver(browser)
     for selector in (".story", ".name", ".listing li", ".quest", ".moral a", ".source", ".reels button"):
-        assert odd in visitor.each(selector, "one.textContent"), selector
-    assert visitor.each("img, a[href]", "0") == []
+        assert odd in visitor.evaluate_all(selector, "one.textContent"), selector
+    assert visitor.evaluate_all("img, a[href]", "0") == []

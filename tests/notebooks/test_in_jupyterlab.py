@@ -10,7 +10,7 @@ from fix_browser import Browser
 from fix_cli import invoke
 from fix_programs import needs
 
-from benchmarks.jupyterlab import jupyterlab
+from benchmarks.jupyterlab import launch_jupyterlab
 from labkit._internal import paths
 from labkit.clusters.waiting import wait_until
 
@@ -42,12 +42,12 @@ def test_playground_failover_and_an_exercise_work_in_jupyterlab(
 ) -> None:
     assert paths.data_folder().is_relative_to(lab_data)
     before = servers()
-    with jupyterlab(browser, tmp_path) as lab:
+    with launch_jupyterlab(browser, tmp_path) as lab:
         cells = [nbformat.v4.new_code_cell(source) for source in CELLS]
         kernel = {"kernelspec": {"name": "python3", "display_name": "Python 3"}}
         nbformat.write(nbformat.v4.new_notebook(cells=cells, metadata=kernel), lab.notebooks / "first.ipynb")
         lab.open("first.ipynb")
-        lab.browser.value(FIRST_WIDGET_TIMES_OUT)
+        lab.browser.evaluate(FIRST_WIDGET_TIMES_OUT)
         lab.run(0)
         assert lab.until("window.timedOut", "anywidget to ask for its timeout")
         lab.click("Pull the plug")
@@ -72,6 +72,6 @@ def test_playground_failover_and_an_exercise_work_in_jupyterlab(
         assert not any(cell.error for cell in lab.cells())
         assert servers() > before
 
-        lab.end_kernels()
+        lab.shut_down_kernels()
         wait_until(lambda: servers() == before, 60, "the servers to end with the kernel")
     assert [line for line in invoke("exercise").output.splitlines() if "find-the-queue" in line][-1].endswith("solved")

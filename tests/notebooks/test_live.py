@@ -87,13 +87,13 @@ def test_live_percentiles_are_computed_over_all_shards(tmp_path: Path) -> None:
         with PartWriter(tmp_path / f"{shard}.parquet", "ops") as writer:
             recorder = RequestRecorder(writer, 0, ["pg1"], keep_fresh=True)
             writes = LiveStatsWriter(tmp_path / f"{shard}.jsonl", recorder)
-            writes.tick(10**9)
+            writes.write_if_due(10**9)
             for _ in range(50):
                 recorder.add(0, 0, latency_ms * 1_000_000, 1, "", 0, outcome)
-            writes.tick(2 * 10**9)
+            writes.write_if_due(2 * 10**9)
     reader = LiveStatsReader(tmp_path / f"{shard}.jsonl" for shard in range(4))  # one has written nothing
-    (second,) = reader.seconds().values()
+    (second,) = reader.read_stats_by_second().values()
     assert (second.ok, second.errors) == (100, 50)
     assert second.percentile_ms(0.5) == pytest.approx(1, rel=0.02)
     assert second.percentile_ms(0.99) == pytest.approx(100, rel=0.02)
-    assert reader.seconds() == {2: second}
+    assert reader.read_stats_by_second() == {2: second}

@@ -31,7 +31,7 @@ def test_a_recorded_loss_is_shown_by_key_and_commit() -> None:
     lost = recovery.list_lost_rows(losing)
     assert len(lost) > 0
     assert lost["commit LSN"].str.match(r"[0-9A-F]+/[0-9A-F]+").all()
-    assert len(recovery.unreplicated_transactions(losing)) > 0
+    assert len(recovery.tabulate_unreplicated_transactions(losing)) > 0
 
 
 def test_durability_matrix_loses_rows_only_without_synchronous_replication() -> None:

@@ -38,12 +38,12 @@ def lossy() -> Run:
 
 
 def text(browser: Browser) -> str:
-    return browser.value(f"[...{PICTURE}.children].map((each) => each.innerText).join(' ')").replace("\xa0", " ")
+    return browser.evaluate(f"[...{PICTURE}.children].map((each) => each.innerText).join(' ')").replace("\xa0", " ")
 
 
 def point(browser: Browser, selector: str, across: float = 0.5) -> tuple[float, float]:
-    browser.value(f"{PICTURE}.querySelector({json.dumps(selector)}).scrollIntoView({{block: 'center'}})")
-    box = browser.value(f"{PICTURE}.querySelector({json.dumps(selector)}).getBoundingClientRect().toJSON()")
+    browser.evaluate(f"{PICTURE}.querySelector({json.dumps(selector)}).scrollIntoView({{block: 'center'}})")
+    box = browser.evaluate(f"{PICTURE}.querySelector({json.dumps(selector)}).getBoundingClientRect().toJSON()")
     return box["x"] + across * box["width"], box["y"] + box["height"] / 2
 
 
@@ -58,16 +58,16 @@ def test_slider_seeks_through_a_recorded_failover_offline(lossy: Run, browser: B
     assert page.stat().st_size < 200_000
     browser.call("Network.emulateNetworkConditions", offline=True, latency=0, downloadThroughput=0, uploadThroughput=0)
     browser.open(page, 1200)
-    assert browser.value("document.querySelector('#replay').getBoundingClientRect().top") < 900
+    assert browser.evaluate("document.querySelector('#replay').getBoundingClientRect().top") < 900
     wait_for_text(browser, f"If it took over now: {trial.counts.lost:,} rows lost")
     browser.drag(point(browser, "[role=slider]"), point(browser, "[role=slider]", 0.1))
     wait_for_text(browser, f"{trial.old} takes the writes")
     assert f"{trial.counts.lost:,} rows lost" not in text(browser)
     browser.drag(point(browser, "[role=slider]", 0.1), point(browser, "[role=slider]", 0.9))
     wait_for_text(browser, f"{trial.counts.lost:,} acknowledged rows are lost")
-    browser.look(400)
-    wait_until(lambda: browser.value("document.documentElement.scrollWidth") <= 400, 20, "the page to fit a phone")
-    assert browser.complaints == []
+    browser.emulate(400)
+    wait_until(lambda: browser.evaluate("document.documentElement.scrollWidth") <= 400, 20, "the page to fit a phone")
+    assert browser.console_errors == []
     assert set(browser.requests) == {page.as_uri()}
 
 
@@ -83,5 +83,5 @@ def test_button_switches_trial_and_a_cell_can_embed_a_second_replay(browser: Bro
     started = (
         "[...document.querySelectorAll('[data-labkit-replay] labkit-picture')].filter((each) => each.shadowRoot).length"
     )
-    assert browser.value(started) == 2
-    assert browser.complaints == []
+    assert browser.evaluate(started) == 2
+    assert browser.console_errors == []

@@ -37,11 +37,11 @@ def page(run: Run) -> Path:
 def shown(browser: Browser, selector: str) -> list[str]:
     """The text of the elements that can be seen."""
     found = f"[...document.querySelectorAll({json.dumps(selector)})]"
-    return browser.value(f"{found}.filter((each) => each.checkVisibility()).map((each) => each.textContent)")
+    return browser.evaluate(f"{found}.filter((each) => each.checkVisibility()).map((each) => each.textContent)")
 
 
 def bottom(browser: Browser, selector: str) -> float:
-    return browser.value(f"document.querySelector({json.dumps(selector)}).getBoundingClientRect().bottom + scrollY")
+    return browser.evaluate(f"document.querySelector({json.dumps(selector)}).getBoundingClientRect().bottom + scrollY")
 
 
 def test_report_summary_fits_the_first_screen_and_the_page_fits_a_phone(page: Path, browser: Browser) -> None:
@@ -50,10 +50,10 @@ def test_report_summary_fits_the_first_screen_and_the_page_fits_a_phone(page: Pa
     assert bottom(browser, "footer") <= 8 * 800
     browser.open(page, 400)
     assert bottom(browser, ".lk-answer figure") <= 800
-    browser.value(UNFOLD)
-    assert browser.value(BEYOND) == []
-    assert browser.value("document.documentElement.scrollWidth") == 400
-    assert browser.complaints == []
+    browser.evaluate(UNFOLD)
+    assert browser.evaluate(BEYOND) == []
+    assert browser.evaluate("document.documentElement.scrollWidth") == 400
+    assert browser.console_errors == []
     assert set(browser.requests) == {page.as_uri()}
 
 
@@ -61,7 +61,7 @@ def test_tooltip_shows_the_correct_value_before_and_after_zooming(page: Path, br
     seconds = labkit.per_second(run).query("workload == 'get-user' and arm == 'primary-only'").set_index("second")
 
     def read(across: float) -> float:
-        browser.point(browser.centre(AREA, across))
+        browser.move_mouse(browser.locate(AREA, across))
         second, rate = (float(re.sub(r"[^\d.]", "", line)) for line in shown(browser, ".tip div"))
         assert rate == pytest.approx(seconds["requests_per_s"][second], rel=0.005)
         return second
@@ -69,11 +69,11 @@ def test_tooltip_shows_the_correct_value_before_and_after_zooming(page: Path, br
     browser.open(page, 1200)
     assert read(0.05) == 0.5
     ticks = shown(browser, f"{AREA} .x")
-    browser.drag(browser.centre(AREA, 0.6), browser.centre(AREA, 0.85))
+    browser.drag(browser.locate(AREA, 0.6), browser.locate(AREA, 0.85))
     assert read(0.05) == 3.5
     assert shown(browser, f"{AREA} .x") != ticks
     boxes = "[...document.querySelector('.panels').querySelectorAll('svg')].map((each) => each.viewBox.baseVal.width)"
-    assert max(browser.value(boxes)) < 3000, "all arms zoom together"
+    assert max(browser.evaluate(boxes)) < 3000, "all arms zoom together"
     browser.click(".back")
     assert read(0.05) == 0.5
     assert shown(browser, f"{AREA} .x") == ticks
@@ -87,7 +87,7 @@ def test_legend_toggles_arms_and_series(page: Path, browser: Browser) -> None:
     browser.click(".arms [data-name='primary alone']")
     assert set(shown(browser, ".panels .name")) == {"primary alone", "replicas"}
     browser.click(".legend [data-name=p99]")
-    browser.point(browser.centre(".area:has([data-name=p99])"))
+    browser.move_mouse(browser.locate(".area:has([data-name=p99])"))
     assert [line.partition(":")[0] for line in shown(browser, ".tip div")[1:]] == ["p50", "p90"]
 
 
@@ -103,11 +103,11 @@ def test_link_opens_its_section_and_tables_can_be_sorted_and_copied(page: Path, 
         assert [float(text.replace(",", "")) for text in shown(browser, column)] == wanted
     browser.click(f"{HEADLINE} th:nth-child(3) .sort")
     assert shown(browser, column) == before
-    browser.value("navigator.clipboard.writeText = async (text) => { window.copied = text; }")
+    browser.evaluate("navigator.clipboard.writeText = async (text) => { window.copied = text; }")
     browser.click(f"{HEADLINE} tbody tr:nth-child(2) .copy")
-    assert browser.value("copied").split("\t")[:3] == ["get-user", "requests/s", before[1]]
+    assert browser.evaluate("copied").split("\t")[:3] == ["get-user", "requests/s", before[1]]
     browser.click(".command .copy")
-    assert browser.value("copied").startswith("labkit run read-scaling")
+    assert browser.evaluate("copied").startswith("labkit run read-scaling")
 
 
 def test_report_is_complete_without_javascript_and_in_print(page: Path, browser: Browser) -> None:
@@ -120,8 +120,8 @@ def test_report_is_complete_without_javascript_and_in_print(page: Path, browser:
         browser.click(".choice label:last-of-type")
         (last,) = shown(browser, ".choice figcaption")
         assert first != last
-        browser.look(1200, media="print")
+        browser.emulate(1200, media="print")
         for selector in (".choice figcaption", ".section table"):
-            assert len(shown(browser, selector)) == browser.value(f"document.querySelectorAll('{selector}').length")
+            assert len(shown(browser, selector)) == browser.evaluate(f"document.querySelectorAll('{selector}').length")
     finally:
         browser.call("Emulation.setScriptExecutionDisabled", value=False)

@@ -206,19 +206,19 @@ def test_pages_fit_the_viewport_are_accessible_and_log_no_console_errors(
     prose = joined((page for name, page in pages.items() if name not in with_figures), tmp_path)
     for name, page in [*((name, pages[name]) for name in sorted(with_figures)), *((page.name, page) for page in prose)]:
         browser.open(page, WIDTHS[0])
-        browser.value(UNFOLD)
-        assert name not in with_figures - {"runs.html"} or browser.value(SCROLL_HINTS) != []
+        browser.evaluate(UNFOLD)
+        assert name not in with_figures - {"runs.html"} or browser.evaluate(SCROLL_HINTS) != []
         for width, theme in zip(WIDTHS, THEMES, strict=True):
-            browser.look(width, theme)
-            assert browser.value(OVERFLOWING) == [], f"{name} at {width} px"
-            assert browser.value(TOO_FAINT) == [], f"{name}, {theme}"
-        assert browser.value(SKIPPED_HEADINGS) == [], name
+            browser.emulate(width, theme)
+            assert browser.evaluate(OVERFLOWING) == [], f"{name} at {width} px"
+            assert browser.evaluate(TOO_FAINT) == [], f"{name}, {theme}"
+        assert browser.evaluate(SKIPPED_HEADINGS) == [], name
         browser.press("Tab")
-        assert browser.value(FOCUSED) != "none", f"the focus is not seen on {name}"
-        if browser.value(f"{MAY_SCROLL}.length"):
-            browser.look(WIDTHS[0], media="print")
-            assert browser.value(SCROLL_HINTS) == [], f"paper does not scroll: {name}"
-    assert browser.complaints == []
+        assert browser.evaluate(FOCUSED) != "none", f"the focus is not seen on {name}"
+        if browser.evaluate(f"{MAY_SCROLL}.length"):
+            browser.emulate(WIDTHS[0], media="print")
+            assert browser.evaluate(SCROLL_HINTS) == [], f"paper does not scroll: {name}"
+    assert browser.console_errors == []
     assert [url for url in browser.requests if not re.match("file:|data:", url)] == []
 
 
@@ -237,13 +237,13 @@ def test_sample_report_shows_its_summary_and_legible_figures(site: Path) -> None
 @needs("chromium")
 def test_gallery_filters_runs_and_preselects_the_machine_of_the_user(site: Path, browser: Browser) -> None:
     browser.open(site / "runs.html", 1200)
-    assert browser.value("spread.elements.own.value") == "ann"
-    assert browser.value("document.getElementById('count').textContent") == "4 of 4 runs"
+    assert browser.evaluate("spread.elements.own.value") == "ann"
+    assert browser.evaluate("document.getElementById('count').textContent") == "4 of 4 runs"
     host = "runs.find((run) => run.machine === 'ann').host"
     for name, value, shown in (("host", host, 3), ("machine", "'ann'", 1), ("from", "'2100-01-01'", 0)):
-        browser.value(f"filters.elements.{name}.value = {value}")
-        browser.value("filters.dispatchEvent(new Event('input'))")
-        assert browser.value("document.getElementById('count').textContent") == f"{shown} of 4 runs", name
+        browser.evaluate(f"filters.elements.{name}.value = {value}")
+        browser.evaluate("filters.dispatchEvent(new Event('input'))")
+        assert browser.evaluate("document.getElementById('count').textContent") == f"{shown} of 4 runs", name
 
 
 def test_unreadable_run_gets_a_card_with_the_reason(site: Path) -> None:
@@ -264,35 +264,35 @@ def test_hovering_over_a_bar_shows_its_value(recorded_run: Run, browser: Browser
     page = report.export_notebook(tmp_path / "drawn.ipynb", tmp_path / "drawn.html")
     for width in WIDTHS:
         browser.open(page, width)
-        browser.value(UNFOLD)
-        assert browser.value(HOVERED_TOOLTIPS) == browser.value(TOOLTIPS) != []
-        assert browser.value(TOO_FAINT) == []
-        assert browser.value("document.documentElement.scrollWidth") == width
+        browser.evaluate(UNFOLD)
+        assert browser.evaluate(HOVERED_TOOLTIPS) == browser.evaluate(TOOLTIPS) != []
+        assert browser.evaluate(TOO_FAINT) == []
+        assert browser.evaluate("document.documentElement.scrollWidth") == width
 
 
 @needs("chromium")
 def test_gallery_compares_two_runs_and_plots_the_distribution_of_all(site: Path, browser: Browser) -> None:
     browser.open(site / "runs.html", 1200)
-    boxes = browser.value("[...document.querySelectorAll('.choose input')].map((box) => box.ariaLabel)")
+    boxes = browser.evaluate("[...document.querySelectorAll('.choose input')].map((box) => box.ariaLabel)")
     assert len(set(boxes)) == 3, "each checkbox has its own label"
-    browser.value(
+    browser.evaluate(
         "comparable.filter((card) => runs[card.dataset.run].experiment === 'quorum-commit')"
         ".forEach((card) => card.querySelector('.choose input').click())"
     )
-    assert browser.value("document.querySelectorAll('#compared .sides h3').length") == 2
-    said = browser.value("document.getElementById('compared').textContent")
+    assert browser.evaluate("document.querySelectorAll('#compared .sides h3').length") == 2
+    said = browser.evaluate("document.getElementById('compared').textContent")
     assert read_run(MEASURED).answer.short in said
     assert "commits per second" in said
     assert HOSTILE.replace("\x85", r"\x85") in said, "markup and control characters are escaped"
-    assert browser.value("runs.find((run) => run.machine === 'ann').parameters.note") == "NaN"
-    browser.value("spread.elements.experiment.value = 'quorum-commit'")
-    browser.value("spread.dispatchEvent(new Event('input'))")
-    assert "2 runs on 2 machines" in browser.value("document.getElementById('strips').textContent")
-    rows = browser.value("document.querySelectorAll('#strips .strip').length")
-    assert browser.value("document.querySelectorAll('#strips .own').length") == rows > 0
+    assert browser.evaluate("runs.find((run) => run.machine === 'ann').parameters.note") == "NaN"
+    browser.evaluate("spread.elements.experiment.value = 'quorum-commit'")
+    browser.evaluate("spread.dispatchEvent(new Event('input'))")
+    assert "2 runs on 2 machines" in browser.evaluate("document.getElementById('strips').textContent")
+    rows = browser.evaluate("document.querySelectorAll('#strips .strip').length")
+    assert browser.evaluate("document.querySelectorAll('#strips .own').length") == rows > 0
     for theme in THEMES:
-        browser.look(1200, theme)
-        assert browser.value(FAINTEST_DOT) >= 3
+        browser.emulate(1200, theme)
+        assert browser.evaluate(FAINTEST_DOT) >= 3
 
 
 @needs("chromium")
@@ -357,7 +357,7 @@ def test_notebook_cache_key_changes_only_with_rendering_code(tmp_path: Path, mon
 
 def test_failed_lesson_is_reported_and_its_notebook_is_still_published(tmp_path: Path) -> None:
     notebook, shown = catalogue.get_experiment(MEASURED.parent.name).notebook_path, {"run_id": read_run(MEASURED)}
-    failed = {notebook_cache.make_job(notebook, shown): "its kernel died"}
+    failed = {notebook_cache.make_notebook_job(notebook, shown): "its kernel died"}
     lacks = build._write_lessons(tmp_path, {notebook: shown}, failed)
     (lacking,) = lacks
     assert "10_quorum_commit.ipynb" in lacking
@@ -370,7 +370,7 @@ def test_interrupted_build_keeps_the_previous_site(tmp_path: Path, monkeypatch: 
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "index.html").write_text("of last week")
     with pytest.raises(FileNotFoundError):
-        build._swap(tmp_path / "half", tmp_path / "site", tmp_path / "old")
+        build._replace_site(tmp_path / "half", tmp_path / "site", tmp_path / "old")
     assert (tmp_path / "site" / "index.html").read_text() == "of last week"
 
 

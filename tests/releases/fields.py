@@ -40,7 +40,7 @@ def stored() -> Mapping[str, str]:
     found = dict(_fields(RunRecord, "run.json"))
     for experiment, block in BLOCKS.items():
         found |= _fields(block, f"run.json blocks {experiment}")
-    for kind, event in event_types.types_by_kind().items():
+    for kind, event in event_types.map_kinds_to_event_classes().items():
         found |= _fields(event, f"events.jsonl {kind}")
     found |= _fields(Summary, "summary.json")
     found |= {table: ", ".join(schema.names) for table, schema in SCHEMAS.items()}

@@ -14,7 +14,10 @@ def routes() -> Mapping[str, str]:
     """Routes that are answered, as the OpenAPI document describes them, and the metrics."""
     metrics = Metrics()
     app = make_app(None, metrics)
-    paths, records = openapi.build_document()["paths"], openapi.build_document()["components"]["schemas"]
+    paths, records = (
+        openapi.build_openapi_document()["paths"],
+        openapi.build_openapi_document()["components"]["schemas"],
+    )
     found = {}
     for route in app.routes:
         for method, operation in paths.get(route.path, {"get": {}}).items():

@@ -26,18 +26,18 @@ def test_load_schedule_stays_between_its_lowest_and_highest_stage(
     start: float, stages: list[tuple[float, float]], t: float
 ) -> None:
     known = [start, *(value for value, _ in stages)]
-    assert min(known) - 1e-9 <= RampSchedule(start, stages).at(t) <= max(known) + 1e-9
+    assert min(known) - 1e-9 <= RampSchedule(start, stages).value_at(t) <= max(known) + 1e-9
 
 
 @given(start=values, stages=stages)
 def test_load_schedule_ends_at_the_value_of_its_last_stage(start: float, stages: list[tuple[float, float]]) -> None:
     last = stages[-1][0] if stages else start
-    assert RampSchedule(start, stages).at(sum(seconds for _, seconds in stages) + 1) == last
+    assert RampSchedule(start, stages).value_at(sum(seconds for _, seconds in stages) + 1) == last
 
 
 def test_ramp_is_linear_and_zero_length_stage_is_a_step() -> None:
     schedule = RampSchedule(0, [(100, 10), (50, 0), (50, 5)])
-    assert [schedule.at(t) for t in (0, 5, 9.5, 10, 12)] == [0, 50, 95, 50, 50]
+    assert [schedule.value_at(t) for t in (0, 5, 9.5, 10, 12)] == [0, 50, 95, 50, 50]
 
 
 def test_all_invalid_stages_are_reported_together() -> None:
@@ -76,7 +76,7 @@ def test_schedule_mean_matches_numerical_integration(
 ) -> None:
     schedule = RampSchedule(start, stages)
     n = 2000
-    readings = [schedule.at(begin + length * (i + 0.5) / n) for i in range(n)]
+    readings = [schedule.value_at(begin + length * (i + 0.5) / n) for i in range(n)]
     # A sample next to a step may fall on the wrong side of it.
     assert schedule.mean(begin, begin + length) == pytest.approx(np.mean(readings), abs=1000 * 6 / n + 1)
 

@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks import evidence, figures, load, readme_figure
-from benchmarks.contenders import Job
+from benchmarks.sql_clients import Job
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 
@@ -34,7 +34,7 @@ def test_benchmark_client_receives_credentials_on_stdin_not_in_arguments(monkeyp
         return subprocess.CompletedProcess(words, 0, '{"requests": 1}', "")
 
     monkeypatch.setattr(subprocess, "run", run)
-    assert load.contender("asyncpg_pool", JOB, cluster=None) == {"requests": 1}  # type: ignore[arg-type]
+    assert load.measure_client("asyncpg_pool", JOB, cluster=None) == {"requests": 1}  # type: ignore[arg-type]
     assert "hunter2" not in " ".join(seen["words"])
     assert json.loads(seen["input"]) == asdict(JOB)
 
@@ -43,7 +43,7 @@ def test_pgbench_receives_credentials_in_the_environment_not_in_arguments(tmp_pa
     program, seen = tmp_path / "pgbench", tmp_path / "seen"
     program.write_text(PGBENCH.format(seen=seen))
     program.chmod(0o755)
-    found = load.pgbench(JOB, Cluster("bench", "embedded", [], binaries=str(tmp_path), version="18"))
+    found = load.measure_pgbench(JOB, Cluster("bench", "embedded", [], binaries=str(tmp_path), version="18"))
     assert (found["requests"], found["seconds"]) == (50, 5)
     arguments, *environment = seen.read_text().splitlines()
     assert "hunter2" not in arguments
@@ -53,16 +53,15 @@ def test_pgbench_receives_credentials_in_the_environment_not_in_arguments(tmp_pa
 def test_documented_benchmark_commands_match_the_steps_that_produce_the_published_results() -> None:
     pages = "\n".join(page.read_text(encoding="utf-8") for page in (paths.project_folder() / "docs").glob("*.md"))
     said = pages.replace('"', "")  # the docs quote ANY 1 for the shell
-    known = {" ".join(step.words) for step in evidence.STEPS}
+    known = {" ".join(step.arguments) for step in evidence.STEPS}
     assert [words for words in known if not re.search(re.escape(words) + "[\n`]", said)] == []
     results = (paths.project_folder() / "docs" / "results.md").read_text(encoding="utf-8").replace('"', "")
     assert {f"run {words}" for words in re.findall("labkit run ([^`\n]+)", results)} <= known
 
 
 def test_every_docs_image_has_a_generator() -> None:
-    drawn = {name for of_experiment in figures.FIGURES.values() for name in of_experiment}
     photographed = {Path(step.options.split()[-1]).stem for step in evidence.STEPS if "--screenshot" in step.options}
-    assert {*drawn, *photographed, figures.REPORT, readme_figure.PICTURE} == {
+    assert {figures.DIFFERENCES_IMAGE, *photographed, figures.REPORT_IMAGE, readme_figure.IMAGE_NAME} == {
         picture.stem for picture in (paths.project_folder() / "docs").glob("*.png")
     }
 

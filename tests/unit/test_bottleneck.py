@@ -228,9 +228,9 @@ def test_think_time_is_the_limit_unless_the_host_is_saturated(make_run: MakeRun)
 
 def test_offered_load_is_not_the_limit_with_dropped_requests_or_without_think_time() -> None:
     met = a_load(vus=None, offered_per_s=100.0, measured=100, requests=100)
-    assert offered_load.explain_load_limit([met]) is not None
-    assert offered_load.explain_load_limit([met.changed(dropped=1)]) is None
-    assert offered_load.explain_load_limit([a_load(vus=4.0)]) is None, (
+    assert offered_load.explain_why_limited_by_offered_load([met]) is not None
+    assert offered_load.explain_why_limited_by_offered_load([met.changed(dropped=1)]) is None
+    assert offered_load.explain_why_limited_by_offered_load([a_load(vus=4.0)]) is None, (
         "without think time, users send as fast as they are served"
     )
 
@@ -239,9 +239,10 @@ def test_shortfall_of_20_percent_is_not_mistaken_for_poisson_noise() -> None:
     """200 requests/s for 1.3 s, 0.3 s of it warm-up: three blocks that served 162/s, as a busy machine did."""
     facts = {"vus": None, "offered_per_s": 200.0, "arrival": "poisson", "requests": 260}
     facts |= {"warm_until_ns": 300_000_000, "to_ns": 1_300_000_000}
-    assert offered_load.explain_load_limit([a_load(**facts, measured=162)] * 3) is None
+    assert offered_load.explain_why_limited_by_offered_load([a_load(**facts, measured=162)] * 3) is None
     assert re.search(
-        "^200 requests/s.* 195 ", str(offered_load.explain_load_limit([a_load(**facts, measured=195)] * 3))
+        "^200 requests/s.* 195 ",
+        str(offered_load.explain_why_limited_by_offered_load([a_load(**facts, measured=195)] * 3)),
     )
     fewer = facts | {"requests": 230}  # by chance fewer arrived, and all were served
-    assert offered_load.explain_load_limit([a_load(**fewer, measured=176)] * 3) is not None
+    assert offered_load.explain_why_limited_by_offered_load([a_load(**fewer, measured=176)] * 3) is not None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from labkit.ha.managers.builtin import log
+from labkit.ha.managers.builtin import watcher_log
 from labkit.ha.managers.managed_cluster import FailoverLogEntry
 
 AT_S = 1_797_528_951.837274
@@ -17,7 +17,7 @@ Traceback (most recent call last):
 
 
 def test_watcher_log_is_parsed_into_failover_phases() -> None:
-    entries = list(log.parse_watcher_log(RECORDED.splitlines(keepends=True)))
+    entries = list(watcher_log.parse_watcher_log(RECORDED.splitlines(keepends=True)))
     assert [(each.phase, each.node) for each in entries] == [
         ("detected", "pg1"),
         ("elected", "pg2"),
@@ -29,14 +29,14 @@ def test_watcher_log_is_parsed_into_failover_phases() -> None:
 
 
 def test_multiline_message_is_logged_as_one_line() -> None:
-    written = log.format_line(AT_S, "pg1", "detected", "it ended\n\tIs the server running?")
-    assert list(log.parse_watcher_log([written])) == [
+    written = watcher_log.format_line(AT_S, "pg1", "detected", "it ended\n\tIs the server running?")
+    assert list(watcher_log.parse_watcher_log([written])) == [
         FailoverLogEntry(AT_S, "pg1", "detected", "it ended; Is the server running?")
     ]
 
 
 def test_only_steps_that_end_a_phase_are_logged() -> None:
-    assert log.format_step(AT_S, "survey", {}) is None
-    taken = log.format_step(AT_S, "decide", {"chosen": "pg3, promoted before,"})
+    assert watcher_log.format_step(AT_S, "survey", {}) is None
+    taken = watcher_log.format_step(AT_S, "decide", {"chosen": "pg3, promoted before,"})
     assert taken is not None
-    assert [entry.node for entry in log.parse_watcher_log([taken])] == ["pg3"]
+    assert [entry.node for entry in watcher_log.parse_watcher_log([taken])] == ["pg3"]

@@ -109,7 +109,7 @@ def test_audit_without_a_client_write_log_prints_the_recorded_verdicts_as_unchec
     assert done.exit_code == 2
     assert "no ledger" in done.stderr
     first, *lines = done.stdout.splitlines()
-    assert "verdicts from when it was recorded" in first
+    assert "verdicts stored in run.json" in first
     for line, b in zip(lines, recorded, strict=True):
         lost = b["counts"]["lost"]
         assert (

@@ -154,7 +154,7 @@ def test_unknown_run_error_suggests_runs_of_the_intended_experiment(run: Run) ->
     with pytest.raises(RunNotFound) as refused:
         run_setup.open_recorded_run(labkit.Failover(run_id="yesterday"))
     sample = RunStore(paths.sample_runs_folder()).ids("failover")[-1]
-    assert f"samples of failover:\n  {sample.split('/')[0]}/" in str(refused.value)
+    assert f"sample runs of failover:\n  {sample.split('/')[0]}/" in str(refused.value)
     done = invoke("report", "failover/yesterday")
     for said in (done.output, str(refused.value)):
         assert sample in said
@@ -171,9 +171,9 @@ def test_unknown_run_error_without_own_runs_lists_samples_and_a_run_command() ->
     for words in (("report", "nosuch"), ("audit", "nosuch"), ("compare", "nosuch", "latest")):
         done = invoke(*words)
         assert done.exit_code == 2
-        assert re.search("no run 'nosuch'.*samples", done.output)
+        assert re.search("no run 'nosuch'.*sample runs", done.output)
         assert all(sample in done.output for sample in RunStore(paths.sample_runs_folder()).ids())
-        assert "there is none; `labkit run read-scaling` makes one" in done.output
+        assert "has no run; `labkit run read-scaling` makes one" in done.output
 
 
 def test_run_path_resolves_relative_to_the_project_root(

@@ -84,7 +84,7 @@ def test_invalid_value_error_names_the_parameter(name: str | int, value: object)
             ["arms: primary-only-more-connections needs 2 replicas"],
         ),
         ({"vus": 0, "rate": 9, "max_in_flight": 1, "processes": 2}, ["cannot share max_in_flight: 1"]),
-        ({"stages": "10:1,20:-2"}, ["stage 2: -2 s goes back in time"]),
+        ({"stages": "10:1,20:-2"}, ["stage 2: -2 s is a negative duration"]),
         ({"stages": "10:1,-20:2,x,5"}, ["stage 2: -20 is below 0", "stage 3: 'x'", "stage 4: '5'"]),
         ({"stages": "10:100", "rounds": 3, "duration_s": 9}, ["take 100 s", "raise duration_s to 299"]),
         (

@@ -117,7 +117,7 @@ def test_violated_policy_guarantee_is_reported(consistency_run: MakeRun) -> None
     run = consistency_run([a_policy("token-skip", seen={"stale-own-write": 1})])
     assert run.answer.tag == "guarantee violated"
     assert "1 of 20,000" in run.answer.doubt
-    assert tables.guarantees_and_anomalies(run).loc["token-skip", "seen anyway"] == "own write missed"
+    assert tables.tabulate_guarantee_violations(run).loc["token-skip", "seen anyway"] == "own write missed"
 
 
 def test_shared_cpu_hides_throughput_costs_but_keeps_anomaly_rates(consistency_run: MakeRun) -> None:
@@ -144,14 +144,14 @@ def test_every_anomaly_rate_names_its_synchronous_commit_level(consistency_run: 
     ):
         assert "local" in shown
         assert "remote_apply" in shown
-    for table in (tables.table, tables.anomaly_rates, tables.policy_costs, tables.tabulate_staleness):
+    for table in (tables.table, tables.tabulate_anomaly_rates, tables.tabulate_policy_costs, tables.tabulate_staleness):
         assert list(table(run)["synchronous_commit"]) == ["local", "remote_apply"]
 
 
 def test_rare_anomaly_is_shown_as_a_count_with_an_upper_bound_on_its_rate(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy(seen={"stale-own-write": many}, round=n) for n, many in enumerate((0, 0, 16))])
     assert re.fullmatch(
-        r"16 in 60,000 \(below 0\.\d\d? %\)", str(tables.anomaly_rates(run).iloc[0]["own write missed"])
+        r"16 in 60,000 \(below 0\.\d\d? %\)", str(tables.tabulate_anomaly_rates(run).iloc[0]["own write missed"])
     )
 
 
@@ -188,7 +188,7 @@ def test_commit_stall_is_reported_with_its_duration_and_policy(consistency_run: 
     )
     run = consistency_run([a_policy(), applied])
     assert "Commits stopped for 3.8 s with remote-apply" in run.answer.next[-1].answer
-    (row,) = tables.longest_stalls(run).to_dict("records")
+    (row,) = tables.tabulate_longest_stalls(run).to_dict("records")
     assert (row["no commit for, s"], row["no session read for, s"]) == ("3.80", "none")
     assert "during a fault" in figures.plot_stalls(findings.list_completed_blocks(run)).alt
     assert "No fault was injected" in figures.plot_stalls([a_policy()]).alt
@@ -200,7 +200,7 @@ def test_read_gap_of_sessions_blocked_on_commit_is_reported(consistency_run: Mak
     facts = {"scenario": "replay-held", "disturbances": held(3, 7)}
     blocks = [a_policy("remote-apply", served=stood[1:], **facts), a_policy("token-any", found=few, **facts)]
     run = consistency_run([a_policy(), *blocks])
-    assert tables.longest_stalls(run).loc[("replay-held", "remote-apply"), "no session read for, s"] == "3.80"
+    assert tables.tabulate_longest_stalls(run).loc[("replay-held", "remote-apply"), "no session read for, s"] == "3.80"
     assert re.search("too few.*token-any", run.answer.next[-1].answer)
 
 

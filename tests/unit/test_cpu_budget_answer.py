@@ -23,7 +23,7 @@ def sample() -> Run:
 
 
 def test_summary_matches_the_speedup_table(sample: Run) -> None:
-    table = findings.speedup(sample).query("arm != 'primary-only'")
+    table = findings.compute_speedups(sample).query("arm != 'primary-only'")
     said = sample.answer
     assert [1 + (row.change or 0) for row in said.rows] == pytest.approx(table["ratio"].tolist())
     assert [1 + (row.low or 0) for row in said.rows] == pytest.approx(table["low"].tolist())
@@ -36,7 +36,7 @@ def test_summary_matches_the_speedup_table(sample: Run) -> None:
 def test_summary_claims_a_speedup_per_cpu_budget_only_if_its_interval_supports_it(
     sample: Run, limited: list[float], shared: list[float]
 ) -> None:
-    labels = findings.speedup(sample)["workload"].unique()
+    labels = findings.compute_speedups(sample)["workload"].unique()
     rows = [
         paired_changes.build_paired_row(label, "requests/s", "more", np.ones(len(ratios)), ratios)
         for label, ratios in zip(labels, (shared, limited), strict=True)
@@ -83,4 +83,4 @@ def test_nothing_is_compared_without_the_primary_only_arm(make_run: MakeRun) -> 
     run = as_if_asked(make_run(rounds=4, workloads=("get-user",)), "cpu-budget")
     run.update(blocks=[block for block in run.blocks if block.arm != "primary-only"])
     assert run.answer.says == "Nothing was compared."
-    assert findings.speedup(run)["ratio"].isna().all()
+    assert findings.compute_speedups(run)["ratio"].isna().all()

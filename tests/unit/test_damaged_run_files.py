@@ -59,7 +59,7 @@ def test_damaged_parquet_file_is_named_and_gives_no_verdict(tmp_path: Path, dama
     for table, judge in {
         "writes": lambda run: audit.audit_run(run, 0),
         "survivors": lambda run: audit.audit_run(run, 0),
-        "ghosts": findings.unreplicated_transactions,
+        "ghosts": findings.tabulate_unreplicated_transactions,
     }.items():
         (part,) = (run.path / table).iterdir()
         for _ in corruptions(part, damage):
@@ -154,7 +154,7 @@ def acknowledged_twice(root: Path, where: str) -> Run:
         book.record_intent(6, 1, 0, now=90)
     book.record_outcome(6, 1, 0, now=95, outcome=client_write_log.OK)
     book.close()
-    client_write_log.move_to_table(file, run, 0)
+    client_write_log.move_ledger_to_table(file, run, 0)
     keys = np.array([5, 6, 7], np.int64)
     readback.record_rows(run, 0, "promoted", "pg2", keys, keys)
     readback.record_rows(run, 0, "other", "pg3", keys, keys)
@@ -170,7 +170,7 @@ def test_key_acknowledged_twice_is_a_write_log_defect_and_counts_once(where: str
     assert (judged.verdict, judged.acknowledged) == ("unknown", 3)
     assert re.search("ledger.* 1 key .* 6$", judged.reason)
     assert findings.headline(run).loc[0, "acknowledged"] == 3
-    assert findings.writes_by_outcome(run).loc["acknowledged"].to_dict() == {"transactions": "4", "rows": "3"}
+    assert findings.tabulate_writes_by_outcome(run).loc["acknowledged"].to_dict() == {"transactions": "4", "rows": "3"}
     assert set(findings.table(run).loc["acknowledged and there"]) == {"3"}
     assert set(findings.table(run).loc["audit"]) == {"has no verdict"}
     assert "unknown" in run.answer.says

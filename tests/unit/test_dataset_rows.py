@@ -73,7 +73,7 @@ def test_generated_ids_and_names_match_the_rows():
     assert len(ids) == 16 * SPEC.users
     for number, row in enumerate(fields(SPEC)):
         assert uuid.UUID(row[0]).bytes == ids[16 * number : 16 * number + 16]
-        assert (row[1], row[2]) == names.of(number)
+        assert (row[1], row[2]) == names.get_full_name(number)
     assert ids[16:32] == hashlib.md5(b"7:1").digest()
     assert SPEC.ids_of(range(SPEC.users)) == [ids[at : at + 16] for at in range(0, len(ids), 16)]
     assert len(names.first) == len(names.second) == SPEC.users

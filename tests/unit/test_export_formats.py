@@ -96,7 +96,7 @@ def test_k6_export_has_the_structure_of_a_k6_summary(make_run: Callable[..., Run
     assert (duration["type"], duration["contains"]) == ("trend", "time")
     assert content["metrics"]["iterations"]["values"]["count"] == head["requests"].sum()
     pooled = np.concatenate(
-        [rows.successful_ms("latency") for block in read_measured_blocks(run) for rows in block.rows()]
+        [rows.successful_ms("latency") for block in read_measured_blocks(run) for rows in block.iter_request_chunks()]
     )
     assert content["metrics"]["iteration_duration"]["values"]["med"] == pytest.approx(float(np.median(pooled)))
     assert content["metrics"]["vus"]["values"]["max"] == run.parameters["vus"]

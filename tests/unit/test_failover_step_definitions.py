@@ -60,7 +60,7 @@ def test_repair_without_changes_describes_the_current_settings(found: dict[str, 
 @pytest.mark.parametrize(
     ("table", "first"),
     [
-        (findings.writes_by_outcome, "read_back"),
+        (findings.tabulate_writes_by_outcome, "read_back"),
         (findings.table, "read_back"),
         (findings.list_lost_rows, "read_back"),
         (findings.acknowledged_write_rate, "read_back"),
@@ -69,7 +69,7 @@ def test_repair_without_changes_describes_the_current_settings(found: dict[str, 
         (summarize_run, "read_back"),
         *((getattr(findings, name), "lose_primary") for name in ("load_step_times", "tabulate_step_times")),
         (findings.tabulate_promotion_candidates, "decide"),
-        (findings.unreplicated_transactions, "rejoin"),
+        (findings.tabulate_unreplicated_transactions, "rejoin"),
     ],
     ids=lambda each: getattr(each, "__name__", each),
 )
@@ -80,8 +80,8 @@ def test_table_requested_too_early_names_the_required_step(
     with run.driven(), pytest.raises(RunUnreadable, match=rf"{first}\(\) comes first"):
         table(run)
     run.mark("failed", "the disk is full")
-    if table is findings.unreplicated_transactions:  # as after a run without its rejoin: none was found
-        assert len(findings.unreplicated_transactions(run)) == 0
+    if table is findings.tabulate_unreplicated_transactions:  # as after a run without its rejoin: none was found
+        assert len(findings.tabulate_unreplicated_transactions(run)) == 0
         return
     with pytest.raises(RunUnreadable, match=r"ended before.*disk is full"):
         table(run)

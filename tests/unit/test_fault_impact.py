@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit.results.checkers.fault_impact import RouteRequests, measure_impact
+from labkit.results.checkers.fault_impact import RouteRequests, measure_fault_impact
 
 MS = 1_000_000
 TROUBLE, BACK, END = 1000 * MS, 3000 * MS, 6000 * MS
@@ -27,7 +27,7 @@ def reads(
 
 
 def test_fault_free_requests_show_no_impact() -> None:
-    found = measure_impact(reads(), TROUBLE, BACK, END, replicas=2)
+    found = measure_fault_impact(reads(), TROUBLE, BACK, END, replicas=2)
     assert (found.requests, found.errors, found.hanging, found.bad_s, found.even_s) == (500, 0, 0, 0.0, 0.0)
     assert found.misled is None
 
@@ -35,8 +35,8 @@ def test_fault_free_requests_show_no_impact() -> None:
 @given(begin=st.integers(100, 250), tenths=st.integers(1, 20))
 def test_degraded_time_covers_both_failed_and_hanging_requests(begin: int, tenths: int) -> None:
     span = (10 * begin, 10 * begin + 100 * tenths)
-    failed = measure_impact(reads(failing=span), TROUBLE, None, END, replicas=2)
-    hung = measure_impact(reads(hanging=span), TROUBLE, None, END, replicas=2)
+    failed = measure_fault_impact(reads(failing=span), TROUBLE, None, END, replicas=2)
+    hung = measure_fault_impact(reads(hanging=span), TROUBLE, None, END, replicas=2)
     assert failed.errors == hung.hanging == 10 * tenths
     assert failed.bad_s == hung.bad_s
     assert tenths / 10 <= failed.bad_s + 1e-9 <= (tenths + 1) / 10 + 1e-9
@@ -45,12 +45,14 @@ def test_degraded_time_covers_both_failed_and_hanging_requests(begin: int, tenth
 
 
 def test_load_is_rebalanced_once_the_node_regains_its_share() -> None:
-    found = measure_impact(reads(away=(1000, 4000)), TROUBLE, BACK, END, replicas=2)
+    found = measure_fault_impact(reads(away=(1000, 4000)), TROUBLE, BACK, END, replicas=2)
     assert found.even_s == pytest.approx(0.8, abs=0.11)  # half a share, in half a second that ends at 4.25 s
-    never = measure_impact(reads(away=(1000, 6000)), TROUBLE, BACK, END, replicas=2)
+    never = measure_fault_impact(reads(away=(1000, 6000)), TROUBLE, BACK, END, replicas=2)
     assert never.even_s is None
 
 
 def test_responses_count_as_misrouted_only_while_the_node_is_ineligible() -> None:
-    found = measure_impact(reads(away=(2000, 6000)), TROUBLE, BACK, END, replicas=2, wrong_ns=(TROUBLE, 3000 * MS))
+    found = measure_fault_impact(
+        reads(away=(2000, 6000)), TROUBLE, BACK, END, replicas=2, wrong_ns=(TROUBLE, 3000 * MS)
+    )
     assert found.misled == pytest.approx(0.25)

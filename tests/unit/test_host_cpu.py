@@ -138,7 +138,9 @@ def test_host_busy_counter_is_constant_while_the_host_is_idle(busy: list[float],
     probe = HostProbe()
     probe.accounts = True
     fields = dict(zip(("user", "nice", "system", "irq", "softirq"), busy, strict=True))
-    read = [probe._cpu(SimpleNamespace(**fields, idle=idle_s, iowait=0.25, steal=0.5)) for idle_s in idle]
+    read = [
+        probe._compute_cpu_metrics(SimpleNamespace(**fields, idle=idle_s, iowait=0.25, steal=0.5)) for idle_s in idle
+    ]
     assert {values[BUSY] for values in read} == {read[0][BUSY]}
     assert all(0 <= values.get("cpu_percent", 0) < 1e-6 for values in read)
 

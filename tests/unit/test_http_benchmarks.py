@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks import http_contenders, http_load
-from benchmarks.http_contenders import HttpJob, as_wrk_corrects
+from benchmarks import http_clients, http_load
+from benchmarks.http_clients import HttpJob, correct_latencies_like_wrk
 from labkit.loadgen import dataset
 from labkit.loadgen.workloads.get_user import GetUser
 
@@ -41,19 +41,19 @@ def test_wrk_and_hey_get_the_same_url_and_their_output_is_parsed(
     (tmp_path / name).write_text(f"#!/bin/sh\necho $* > {tmp_path}/asked\n/bin/cat {tmp_path}/said\n", encoding="utf-8")
     (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert not http_contenders.missing(name)
-    found = http_contenders.run(name, JOB)
+    assert not http_clients.is_missing(name)
+    found = http_clients.run_client(name, JOB)
     assert found.pop("cpu_s") >= 0
     assert found == pytest.approx({"requests": 100, "seconds": 2, "p50_ms": 1.5, "p90_ms": 2.5, "p99_ms": 9})
     assert (tmp_path / "asked").read_text().strip().endswith(f"{JOB.url}{JOB.path}")
     (tmp_path / "said").write_text(output.replace("[200]", "[503]").replace('"errors": 0', '"errors": 1'))
     with pytest.raises(SystemExit, match="requests failed"):
-        http_contenders.run(name, JOB)
+        http_clients.run_client(name, JOB)
 
 
 def test_load_generators_absent_from_path_are_reported_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
-    assert [name for name in http_load.LABELS if http_contenders.missing(name)] == ["wrk", "hey", "k6"]
+    assert [name for name in http_load.LABELS if http_clients.is_missing(name)] == ["wrk", "hey", "k6"]
 
 
 @given(st.lists(st.integers(1, 500), min_size=1, max_size=30), st.integers(1, 100))
@@ -64,7 +64,7 @@ def test_latency_correction_matches_wrk(latencies_us: list[int], expected_us: in
         while late >= 2 * expected_us and earlier > expected_us:
             counts[earlier] += latencies_us.count(late)
             earlier -= expected_us
-    found = Counter(as_wrk_corrects(np.array(latencies_us, float), float(expected_us)).tolist())
+    found = Counter(correct_latencies_like_wrk(np.array(latencies_us, float), float(expected_us)).tolist())
     # wrk adds no sample at exactly the expected interval.
     del counts[expected_us], found[expected_us]
     assert found == counts
@@ -83,8 +83,8 @@ def test_generators_are_compared_within_each_round() -> None:
         {"labkit": fast, "wrk": whole | {"requests": 200.0}, "k6": whole},
         {"labkit": slow, "wrk": whole, "k6": whole},
     ]
-    assert http_load.latency_is_times(measured, "wrk", 90)["median"] == 2
-    assert http_load.latency_is_times(measured, "k6", 90)["median"] == 1
-    compared = http_load.table(measured).splitlines()[-2:]
+    assert http_load.latency_ratio(measured, "wrk", 90)["median"] == 2
+    assert http_load.latency_ratio(measured, "k6", 90)["median"] == 1
+    compared = http_load.format_tables(measured).splitlines()[-2:]
     assert "| wrk -t1 | 2.00 (2.00 – 2.00) |" in compared[0]
     assert "| k6 | 3.00 (2.00 – 4.00) |" in compared[1]

@@ -160,7 +160,7 @@ def test_ambiguous_or_contradictory_unit_is_refused(
 
 
 def test_widened_intervals_keep_coverage_under_correlated_noise() -> None:
-    held = pieces.held(pieces.NOISES["10 s"], recordings=60)
+    held = pieces.simulate_coverage(pieces.NOISES["10 s"], recordings=60)
     assert held["ratio of p50, not widened"] < 88
     assert held["ratio of p50"] > 93
 

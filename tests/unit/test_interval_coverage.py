@@ -98,7 +98,7 @@ def blocks(rng: np.random.Generator, slower: float, round_effects: np.ndarray) -
     batch = OpsRowGroup(pd.DataFrame(rows | words))
     found = [MeasuredBlock(a_load(block=place, round=place), 0.0) for place in range(len(round_effects))]
     for block in found:
-        block._take(batch, RowGroupLocation(Path(), 0), keep=True)
+        block._add_row_group(batch, RowGroupLocation(Path(), 0), keep=True)
     return found
 
 

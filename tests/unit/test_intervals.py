@@ -58,7 +58,7 @@ def test_trials_needed_is_the_smallest_count_that_bounds_a_rare_event(rare: floa
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 2000), st.floats(0.001, 0.999), st.floats(1e-6, 0.5))
 def test_max_count_by_chance_is_the_binomial_critical_value(trials: int, share: float, surprise: float) -> None:
-    most = intervals.max_count_by_chance(trials, share, surprise)
+    most = intervals.binomial_upper_quantile(trials, share, surprise)
     assert special.bdtrc(most, trials, share) <= surprise * (1 + 1e-6)
     assert most == 0 or special.bdtrc(most - 1, trials, share) >= surprise * (1 - 1e-6)
 

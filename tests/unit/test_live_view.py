@@ -36,10 +36,10 @@ class Load:
 
     def block(self, seconds: list[PerSecondStats], when: Arrivals = USERS, **cell: Any) -> ElementTree.Element:
         names = {"workload": "get-user", "arm": "primary-only", "round": 0} | cell
-        self.view.begin(BlockSchedulePosition(**names), when, [])
+        self.view.begin_block(BlockSchedulePosition(**names), when, [])
         times = range(self.at, self.at + len(seconds))
         self.view._reader = FakeReader(dict(zip(times, seconds, strict=True)))  # type: ignore[assignment]
-        self.view.end([])
+        self.view.end_block([])
         self.at += len(seconds) + 1
         return ElementTree.fromstring(self.pictures[-1]._repr_html_())
 
@@ -48,7 +48,7 @@ class FakeReader:
     def __init__(self, seconds: dict[int, PerSecondStats]) -> None:
         self._seconds = seconds
 
-    def seconds(self) -> dict[int, PerSecondStats]:
+    def read_stats_by_second(self) -> dict[int, PerSecondStats]:
         return self._seconds
 
 

@@ -50,7 +50,7 @@ def test_throughput_intervals_keep_coverage_for_short_and_long_requests(mean_s: 
         (intervals.paired_ratio(one, other), 1 / 1.045),
     ):
         held = int(((low <= truth) & (truth <= high)).sum())
-        assert intervals.max_count_by_chance(runs, 0.05, 0.001) >= runs - held
+        assert intervals.binomial_upper_quantile(runs, 0.05, 0.001) >= runs - held
 
 
 @pytest.fixture

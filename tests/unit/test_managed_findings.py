@@ -48,7 +48,7 @@ def test_single_trial_reports_its_outage_without_an_interval(managed_run: MakeRu
     assert found.tag == "few trials"
     assert "1 failover" in found.next[0].answer
     assert "95 %" in found.next[0].answer
-    assert tables.needless_failovers_and_rejoins(run)["old primary back by itself"].tolist() == ["1 of 1"]
+    assert tables.tabulate_needless_failovers_and_rejoins(run)["old primary back by itself"].tolist() == ["1 of 1"]
     (row,) = tables.tabulate_outages(run).to_dict("records")
     assert (row["outage median, s"], row["95 % interval"], row["promised, s"], row["outside"]) == (
         "20.1",
@@ -57,7 +57,7 @@ def test_single_trial_reports_its_outage_without_an_interval(managed_run: MakeRu
         "–",
     )
     assert tables.tabulate_recommendations(run)["take"].tolist() == ["–"]
-    assert tables.needless_failovers_and_rejoins(run)["after, s"].tolist() == ["30"]
+    assert tables.tabulate_needless_failovers_and_rejoins(run)["after, s"].tolist() == ["30"]
 
 
 def test_trial_without_read_back_is_unknown_rather_than_lossless(managed_run: MakeRun) -> None:
@@ -133,8 +133,8 @@ def test_split_brain_is_reported_with_acknowledged_and_surviving_rows(managed_ru
         in answer_text(run)
     )
     assert findings.worst_split_brain_trial(run).fault == "agent-killed"
-    assert tables.split_brain_counts(run).iloc[0].tolist() == ["1 of 1", "1 of 1", "17,000", "8,000"]
-    assert tables.needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["1 of 1", "–"]
+    assert tables.tabulate_split_brains(run).iloc[0].tolist() == ["1 of 1", "1 of 1", "17,000", "8,000"]
+    assert tables.tabulate_needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["1 of 1", "–"]
     unread = managed_run([a_managed(0.01, **two_primaries(9000, 8000))])
     assert re.search("Two primaries.*1 of 1", unread.answer.adds)
     assert "survived is unknown" in answer_text(unread)
@@ -170,9 +170,11 @@ def test_needless_failovers_are_counted_for_faults_the_primary_survived(managed_
     run = managed_run([*calm, *hasty], BOTH)
     assert tables.tabulate_recommendations(run)["take"]["No needless failover"] == "Patroni default"
     assert "took over in 10 of the 20 trials" in answer_text(run)
-    assert tables.needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["0 of 10", "10 of 10"]
+    assert tables.tabulate_needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["0 of 10", "10 of 10"]
     assert run.answer.says.endswith("writes continued.")
-    assert tables.needless_failovers_and_rejoins(managed_run(calm, BOTH))["rate at most"].tolist() == ["25.9 %"]
+    assert tables.tabulate_needless_failovers_and_rejoins(managed_run(calm, BOTH))["rate at most"].tolist() == [
+        "25.9 %"
+    ]
 
 
 def takes_writes(**after_s: float) -> list[PrimaryClaim]:
@@ -263,7 +265,7 @@ def test_builtin_failover_is_listed_last_as_a_lower_bound(managed_run: MakeRun) 
 def test_failover_of_a_partitioned_synchronous_primary_is_not_needless(managed_run: MakeRun) -> None:
     cut: dict[str, Any] = {"fault": "primary-cut-off", "false_failover": True}
     run = managed_run([a_managed(10.0, **cut), a_managed(0.1, mode="async", **cut)])
-    assert tables.needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["–", "1 of 1"]
+    assert tables.tabulate_needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["–", "1 of 1"]
     assert "took over in 1 of the 1 trial" in answer_text(run)
     assert "add is unknown" in run.answer.doubt
 

@@ -78,11 +78,11 @@ def test_versions_are_parsed_from_haproxy_and_envoy_output(tmp_path: Path, outpu
 
 def test_check_installed_returns_a_version_or_an_error_for_each_manager(monkeypatch: pytest.MonkeyPatch) -> None:
     class Installed:
-        def check(self) -> str:
+        def check_installed(self) -> str:
             return "Patroni 4.1.5"
 
     class Missing:
-        def check(self) -> str:
+        def check_installed(self) -> str:
             raise ProviderUnavailable("repmgr is not installed")
 
     monkeypatch.setattr(managers, "get_manager", lambda name: Installed() if name == "patroni" else Missing())

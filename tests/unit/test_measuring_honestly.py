@@ -96,8 +96,12 @@ def test_violation_of_littles_law_gives_a_warning(honest: Run) -> None:
 def test_excess_false_positives_are_reported_as_too_narrow_intervals(
     honest: Run, monkeypatch: pytest.MonkeyPatch, wrong: int, chance: bool
 ) -> None:
-    same = findings.self_comparisons(honest).iloc[[0] * 40].assign(differs=[True] * wrong + [False] * (40 - wrong))
-    monkeypatch.setattr(findings, "self_comparisons", lambda _: same)
+    same = (
+        findings.compare_server_with_itself(honest)
+        .iloc[[0] * 40]
+        .assign(differs=[True] * wrong + [False] * (40 - wrong))
+    )
+    monkeypatch.setattr(findings, "compare_server_with_itself", lambda _: same)
     answer = honest.answer.next[-1].answer
     assert f"{wrong} of 40 comparisons" in answer
     assert ("too narrow" not in answer) == chance
@@ -105,5 +109,7 @@ def test_excess_false_positives_are_reported_as_too_narrow_intervals(
 
 def test_detectable_difference_is_half_the_interval_width(honest: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     limits = {"relative_low": [-0.02, -0.04, -0.03], "relative_high": [0.02, 0.04, 0.05]}
-    monkeypatch.setattr(findings, "self_comparisons", lambda _: pd.DataFrame(limits | {"n": 5, "differs": False}))
+    monkeypatch.setattr(
+        findings, "compare_server_with_itself", lambda _: pd.DataFrame(limits | {"n": 5, "differs": False})
+    )
     assert re.search("5 pairs.* 4 % ", honest.answer.notes[0])

@@ -8,7 +8,7 @@ from typing import get_args
 import pytest
 
 from labkit._internal.names import Policy
-from labkit.experiments.service import mutex
+from labkit.experiments.service import mutex_cost
 from labkit.loadgen.routing import policy_benchmark
 from labkit.results.schema.events import NodeSelectionTiming
 from labkit.results.store import Run, RunStore
@@ -36,18 +36,22 @@ def test_fast_mutex_cannot_explain_the_slowdown_in_the_reference_report(run: Run
     run.note(timed("round-robin", 30))
     run.note(timed("round-robin-locked", 100))
     run.note(timed("round-robin-locked", 200, threads=4))
-    (note,) = mutex.build_mutex_cost_notes(run)
-    assert mutex.read_reference_report_rates().needed_ns == pytest.approx(1e9 / 2665.4 - 1e9 / 2853.0, rel=0.01)
+    (note,) = mutex_cost.build_mutex_cost_notes(run)
+    assert mutex_cost.read_reference_report_rates().needed_ns == pytest.approx(1e9 / 2665.4 - 1e9 / 2853.0, rel=0.01)
     assert "explains at most 0.87 %" in note
-    assert str(mutex.table(run).loc["round-robin-locked", "a pick alone, ns"]).startswith("104")
-    assert mutex.table(run).loc["round-robin-locked", "needed, times a pick alone"] == "237"
+    assert str(
+        mutex_cost.tabulate_replica_selection_cost(run).loc["round-robin-locked", "a pick alone, ns"]
+    ).startswith("104")
+    assert (
+        mutex_cost.tabulate_replica_selection_cost(run).loc["round-robin-locked", "needed, times a pick alone"] == "237"
+    )
 
 
 def test_slow_mutex_may_explain_the_slowdown_in_the_reference_report(run: Run) -> None:
     run.note(timed("round-robin-locked", 25_000))
-    assert "may explain" in mutex.build_mutex_cost_notes(run)[0]
+    assert "may explain" in mutex_cost.build_mutex_cost_notes(run)[0]
 
 
 def test_run_without_balancing_policy_timings_has_no_mutex_notes(run: Run) -> None:
-    assert mutex.build_mutex_cost_notes(run) == []
-    assert "none" in mutex.table(run).to_string()
+    assert mutex_cost.build_mutex_cost_notes(run) == []
+    assert "none" in mutex_cost.tabulate_replica_selection_cost(run).to_string()

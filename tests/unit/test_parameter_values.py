@@ -151,7 +151,7 @@ def test_quorum_commit_measures_only_local_levels_without_synchronous_replicas()
             ["'x' is not a whole number", "levels: 0 is out of range", "'1.5'"],
         ),
         (ConcurrencySweep, {"levels": ""}, ["levels: '' is empty"]),
-        (ConcurrencySweep, {"levels": "1,2,3"}, ["levels: '1,2,3' must be at least four numbers that ascend"]),
+        (ConcurrencySweep, {"levels": "1,2,3"}, ["levels: '1,2,3' must be at least four ascending numbers"]),
         (ReadScaling, {"arms": "nowhere,primary-only,there"}, ["'nowhere' is not among primary-only,", "'there'"]),
         (ReadScaling, {"users": "1e30"}, ["users: 1e30 is out of range, it must be between 100 and 100,000,000"]),
         (

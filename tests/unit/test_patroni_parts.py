@@ -19,7 +19,7 @@ from labkit.clusters.system import server_account
 from labkit.errors import BadInput, ProviderUnavailable
 from labkit.ha.managers.managed_cluster import FailoverLogEntry
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
-from labkit.ha.managers.patroni import cluster, configuration, etcd, interpreter
+from labkit.ha.managers.patroni import cluster, configuration, etcd, python_interpreter
 
 POSTGRES_KILLED = {
     "pg1": """\
@@ -172,7 +172,7 @@ def test_wrapper_sends_postgres_stderr_to_the_server_log(tmp_path: Path) -> None
 def test_missing_labkit_python_interpreter_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_PYTHON", "/nowhere/python3")
     with pytest.raises(ProviderUnavailable, match=r"/nowhere/python3: No such file") as refused:
-        interpreter.find_interpreter(server_account.choose_server_account())
+        python_interpreter.find_interpreter(server_account.choose_server_account())
     assert "LABKIT_PYTHON" in str(refused.value)
 
 
@@ -185,14 +185,14 @@ def test_missing_patroni_error_names_the_packages_to_install(monkeypatch: pytest
     monkeypatch.delenv("LABKIT_PYTHON", raising=False)
     monkeypatch.setattr(metadata, "version", none)
     monkeypatch.setattr(metadata, "distribution", none)
-    without = interpreter._ProbeResult(
+    without = python_interpreter._ProbeResult(
         python=sys.version_info[:2], problem="ModuleNotFoundError: No module named 'patroni'"
     )
-    monkeypatch.setattr(interpreter, "_probe_interpreter", lambda *_: without)
-    interpreter._find_cached.cache_clear()
+    monkeypatch.setattr(python_interpreter, "_probe_interpreter", lambda *_: without)
+    python_interpreter._find_interpreter_cached.cache_clear()
     with pytest.raises(ProviderUnavailable, match=r"Patroni.*not installed") as refused:
-        interpreter.find_interpreter(server_account.choose_server_account())
-    assert refused.value.remedy == Remedy("install", packages=interpreter.PACKAGES)
+        python_interpreter.find_interpreter(server_account.choose_server_account())
+    assert refused.value.remedy == Remedy("install", packages=python_interpreter.PACKAGES)
 
 
 def test_missing_or_outdated_etcd_error_names_the_requirement(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ def test_port_in_use_is_refused_before_any_server_starts(tmp_path):
 
 
 def test_playground_starts_nothing_in_report_mode(tmp_path):
-    with progress.report_mode(), paths.override_data_folder(tmp_path):
+    with progress.mark_report_executing(), paths.override_data_folder(tmp_path):
         shown = labkit.playground(manager="patroni")
         shown.close()
     assert "labkit playground" in repr(shown)

@@ -12,7 +12,7 @@ from matplotlib.axes import Axes
 
 from labkit._internal import sync_replication_setting
 from labkit.analysis import plots
-from labkit.analysis.plots.style import level_marker, level_style, mode_colour
+from labkit.analysis.plots.style import commit_level_marker, commit_level_style, replication_mode_colour
 from labkit.experiments.durability_matrix import figures
 from labkit.experiments.quorum_commit.figures import plot_commit_costs
 from labkit.experiments.quorum_commit.findings import data_loss_by_level
@@ -64,10 +64,10 @@ def test_each_fault_shows_losses_loss_bound_commit_latency_and_outage() -> None:
 
 def test_every_commit_level_has_a_safety_row_and_a_distinct_marker_and_style() -> None:
     assert list(data_loss_by_level().index) == list(sync_replication_setting.LEVELS)
-    assert len({level_marker(level) for level in sync_replication_setting.LEVELS}) == len(
+    assert len({commit_level_marker(level) for level in sync_replication_setting.LEVELS}) == len(
         sync_replication_setting.LEVELS
     )
-    assert len({str(level_style(level)) for level in sync_replication_setting.LEVELS}) == len(
+    assert len({str(commit_level_style(level)) for level in sync_replication_setting.LEVELS}) == len(
         sync_replication_setting.LEVELS
     )
 
@@ -77,4 +77,7 @@ def test_commit_cost_is_coloured_by_mode_rather_than_label() -> None:
     known |= {"rate_per_s": 10.0, "rate_per_s_low": np.nan, "rate_per_s_high": np.nan}
     rows = [{"label": f"number {n}", "mode": mode, "level": "on"} | known for n, mode in enumerate(("ANY 1", "async"))]
     for ax in plot_commit_costs(pd.DataFrame(rows)).axes:
-        assert [line.get_color() for line in ax.lines] == [mode_colour("ANY 1"), mode_colour("async")]
+        assert [line.get_color() for line in ax.lines] == [
+            replication_mode_colour("ANY 1"),
+            replication_mode_colour("async"),
+        ]

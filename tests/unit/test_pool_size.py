@@ -17,7 +17,7 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from labkit._internal.names import pool_size_arm_name
 from labkit.analysis.statistics import intervals, queueing
 from labkit.experiments.service import pool_size
-from labkit.experiments.service.pool_size_figure import pool_size as figure
+from labkit.experiments.service.pool_size_figure import plot_pool_size_sweep as figure
 from labkit.experiments.service.summary import build_pool_size_follow_up
 from labkit.results.store import Run, RunStore
 
@@ -66,7 +66,7 @@ def test_smallest_sufficient_pool_size_is_reported_and_matches_queueing_theory(s
     assert re.search("4 per node.*64.*10 %", build_pool_size_follow_up(run).answer)
     fits, *_, enough, busy, _ = theory_of(run)
     assert (fits, enough, busy[0]) == ("yes", "3", "5")
-    table = pool_size.table(run)
+    table = pool_size.tabulate_pool_sizes(run)
     assert list(table.index) == [str(size) for size in SIZES]
     assert list(table["theory: wait at half the load, ms"])[-1] == "0.000"
     sheet = figure(run)
@@ -97,7 +97,7 @@ def test_too_small_a_pool_is_rarely_reported_as_sufficient() -> None:
     rng, truth = np.random.default_rng(1), np.where(np.array(SIZES) == 16, 1 + 1.01 * pool_size.MIN_GAIN, 1.0)
     drawn = (truth * np.exp(rng.normal(0, 0.03, (ROUNDS, len(SIZES)))) for _ in range(60))
     found = [pool_size.find_sufficient_size(pd.DataFrame(rates, columns=list(SIZES))).shown for rates in drawn]
-    assert sum(shown not in (16, None) for shown in found) <= intervals.max_count_by_chance(60)
+    assert sum(shown not in (16, None) for shown in found) <= intervals.binomial_upper_quantile(60)
     assert found.count(16) > 45
 
 
@@ -106,11 +106,11 @@ def test_poorly_fitting_queueing_model_gives_no_prediction(sweep: Sweep) -> None
     assert build_pool_size_follow_up(run).answer.startswith("8 per node")
     fits, _largest_error, _allowed = theory_of(run)
     assert fits == "no"
-    assert not any(name.startswith("theory") for name in pool_size.table(run))
+    assert not any(name.startswith("theory") for name in pool_size.tabulate_pool_sizes(run))
 
 
 def test_run_without_a_pool_size_sweep_reports_no_result(recorded_run: Run) -> None:
     assert build_pool_size_follow_up(recorded_run).command
     assert theory_of(recorded_run)[0].startswith("not fitted")
-    assert "none" in pool_size.table(recorded_run).to_string()
+    assert "none" in pool_size.tabulate_pool_sizes(recorded_run).to_string()
     assert "No pool sizes" in figure(recorded_run).alt

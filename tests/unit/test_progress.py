@@ -79,11 +79,11 @@ def test_notebook_shows_the_current_task_immediately_and_then_its_outcome(monkey
     kernel = SimpleNamespace(get_parent=lambda: {"content": {"allow_stdin": True}})
     monkeypatch.setattr(IPython, "get_ipython", lambda: SimpleNamespace(kernel=kernel))
     monkeypatch.setattr(IPython.display, "display", show)
-    with progress.show_waiting("creating <3> servers", about_s=5):
+    with progress.show_step_in_notebook("creating <3> servers", about_s=5):
         assert "creating &lt;3&gt; servers (5 s)" in lines[-1]
     assert "✓" in lines[-1]
     with contextlib.suppress(KeyboardInterrupt), Progress("measuring 4 trials", 4, "trials", about_s=30):
-        with progress.show_waiting("cutting the link", about_s=2):
+        with progress.show_step_in_notebook("cutting the link", about_s=2):
             assert "measuring 4 trials (30 s)" in lines[-1]
             assert "cutting the link (2 s)" in lines[-1]
         assert "cutting" not in lines[-1]
@@ -97,7 +97,7 @@ def test_redirected_output_gets_a_few_lines_for_the_outermost_long_task(monkeypa
     with Progress("reading", 2, "runs") as bar:
         bar.update(1)
     monkeypatch.setattr(progress, "DELAY_S", 0)
-    monkeypatch.setattr(progress, "_BETWEEN_LINES_S", 0)
+    monkeypatch.setattr(progress, "_MIN_LINE_INTERVAL_S", 0)
     with Progress("measuring", 240.0, "s") as bar:
         for done in range(0, 240, 4):
             with Progress("seeding", 10, "users") as inner:

@@ -23,7 +23,7 @@ from labkit.clusters.providers.provider_metadata import (
     describe_missing_capabilities,
 )
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.ha.failover import faults, progress_journal
+from labkit.ha.failover import fault_injection, progress_journal
 from labkit.ha.failover.fault_spec import REQUIRED_CAPABILITY, Injection
 
 NODE_CAPABILITIES = (
@@ -74,10 +74,10 @@ def test_clusters_of_the_same_name_have_a_separate_folder_per_provider(
 
 def test_unhandled_fault_raises_without_touching_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """An unhandled fault is a bug and must raise. It once killed the node's process tree instead."""
-    monkeypatch.setattr(faults, "Injection", Literal["unplug"])
+    monkeypatch.setattr(fault_injection, "Injection", Literal["unplug"])
     node = MagicMock()
     with pytest.raises(AssertionError):
-        faults.inject(node, cast(Injection, "unplug"))
+        fault_injection.inject_fault(node, cast(Injection, "unplug"))
     assert node.control.method_calls == []
 
 

@@ -6,7 +6,7 @@ import pandas as pd
 import pytest
 
 from benchmarks import result_tables, scan_tables
-from benchmarks.result_tables import read
+from benchmarks.result_tables import read_reference_csv
 from labkit._internal import paths
 
 README, RESULTS = (
@@ -20,12 +20,12 @@ def test_published_table_matches_the_reference_data(table):
 
 
 def test_published_scan_table_and_summary_match_the_reference_data():
-    cases = scan_tables.cases()
-    assert scan_tables.tables(cases)[0] in RESULTS
+    cases = scan_tables.read_cases()
+    assert scan_tables.format_scan_tables(cases)[0] in RESULTS
 
     def select(prefix):
         return pd.concat(
-            scan_tables.case(cases, each) for name, each in scan_tables.CAUSES.items() if name.startswith(prefix)
+            scan_tables.select_case(cases, each) for name, each in scan_tables.CAUSES.items() if name.startswith(prefix)
         )
 
     without_hints, controls = select("no hint bits")["ratio"], select("control")["ratio"]
@@ -34,12 +34,14 @@ def test_published_scan_table_and_summary_match_the_reference_data():
 
 
 def test_readme_gain_from_replicas_matches_the_reference_data():
-    (change,) = read("report-comparisons", workload="get-user, 0.25 CPU each", metric="requests_per_s")["relative"]
+    (change,) = read_reference_csv("report-comparisons", workload="get-user, 0.25 CPU each", metric="requests_per_s")[
+        "relative"
+    ]
     assert all(f"{1 + change:.1f} times as many reads" in page for page in (README, RESULTS))
 
 
 def test_published_loss_and_outage_match_the_reference_data():
-    synchronous, asynchronous = (read("kills-trials", mode=mode) for mode in ("ANY 1", "async"))
+    synchronous, asynchronous = (read_reference_csv("kills-trials", mode=mode) for mode in ("ANY 1", "async"))
     assert not synchronous["lost"].any()
     assert f"none of {len(synchronous)} kills lost a row" in README
     assert f"{(asynchronous['lost'] > 0).sum()} of {len(asynchronous)} did" in README
@@ -48,12 +50,16 @@ def test_published_loss_and_outage_match_the_reference_data():
 
 
 def test_readme_stale_read_rate_matches_the_reference_data():
-    missed, reads = read("own-writes-async-blocks", policy="round-robin")[["first_missed", "first_reads"]].sum()
+    missed, reads = read_reference_csv("own-writes-async-blocks", policy="round-robin")[
+        ["first_missed", "first_reads"]
+    ].sum()
     assert f"{100 * missed / reads:.1f} % of the reads" in README
 
 
 @pytest.mark.parametrize("manager", ["repmgr", "pg_auto_failover", "Patroni"])
 def test_readme_outage_of_each_manager_matches_the_reference_data(manager):
-    trials = read("managers-trials", manager=manager.lower(), preset="fastest", fault="node-killed", mode="ANY 1")
+    trials = read_reference_csv(
+        "managers-trials", manager=manager.lower(), preset="fastest", fault="node-killed", mode="ANY 1"
+    )
     seconds = trials["writable_ms"] / 1e3
     assert f"{seconds.min():.0f}–{seconds.max():.0f} s with {manager}" in README

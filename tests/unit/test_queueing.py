@@ -16,8 +16,8 @@ from labkit.analysis.statistics.queueing import (
     combine_stations,
     min_added_service_s,
     multi_server_rates,
-    solve_closed,
-    solve_open,
+    solve_closed_model,
+    solve_open_model,
 )
 
 times = st.floats(1e-5, 1.0)
@@ -47,14 +47,14 @@ def test_open_model_wait_matches_the_erlang_c_formula(count: int, used: float, s
     load = used * count
     lost = erlang_b(load, count)
     must_wait = lost / (1 - used * (1 - lost))
-    found = solve_open(load / service_s, multi_server_rates(service_s, count, count))
+    found = solve_open_model(load / service_s, multi_server_rates(service_s, count, count))
     assert found is not None
     assert found.wait_s == pytest.approx(must_wait * service_s / (count * (1 - used)), rel=1e-6)
     assert found.latency_s == pytest.approx(found.wait_s + service_s, rel=1e-6)
 
 
 def test_open_model_has_no_steady_state_above_pool_capacity() -> None:
-    assert solve_open(2001, multi_server_rates(1e-3, 2, 2)) is None
+    assert solve_open_model(2001, multi_server_rates(1e-3, 2, 2)) is None
 
 
 @settings(max_examples=30)
@@ -75,7 +75,7 @@ def test_two_combined_stations_match_mean_value_analysis(
     users: int, think_s: float, one_s: float, other_s: float
 ) -> None:
     rates = combine_stations(multi_server_rates(one_s, 1, users), multi_server_rates(other_s, 1, users))
-    found = solve_closed(users, think_s, rates)
+    found = solve_closed_model(users, think_s, rates)
     assert found.per_s == pytest.approx(mva(users, think_s, one_s, other_s), rel=1e-6)
     assert found.latency_s + think_s == pytest.approx(users / found.per_s, rel=1e-6)  # Little's law
 
@@ -85,7 +85,7 @@ def test_two_combined_stations_match_mean_value_analysis(
 def test_closed_model_with_1000_users_stays_within_asymptotic_bounds(
     connections: int, service_s: float, think_s: float
 ) -> None:
-    found = solve_closed(1000, think_s, multi_server_rates(service_s, connections, connections))
+    found = solve_closed_model(1000, think_s, multi_server_rates(service_s, connections, connections))
     most = min(connections / service_s, 1000 / (think_s + service_s))
     assert 0.5 * most < found.per_s <= most * (1 + 1e-9)
     assert -1e-9 <= found.wait_s <= found.latency_s
@@ -159,7 +159,7 @@ def test_closed_model_matches_a_discrete_event_simulation(users: int, think_s: f
     pool = combine_stations(
         multi_server_rates(busy_s, 1, connections), multi_server_rates(elsewhere_s, connections, connections)
     )
-    found = solve_closed(users, think_s, pool)
+    found = solve_closed_model(users, think_s, pool)
     per_s, wait_s = simulated(users, think_s, connections, busy_s, elsewhere_s)
     assert found.per_s == pytest.approx(per_s, rel=0.03)
     assert found.wait_s == pytest.approx(wait_s, rel=0.05, abs=0.03 * found.latency_s)

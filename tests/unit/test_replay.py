@@ -23,7 +23,7 @@ from labkit.analysis.failover_playback.failover_record import (
     FailoverRecord,
     FaultEffect,
     NodeSample,
-    int_array,
+    to_int_array,
 )
 from labkit.analysis.failover_playback.run_replay import build_clip
 from labkit.errors import BadInput, RunDamaged
@@ -76,7 +76,7 @@ def simulate_failover(
             "harm": FaultEffect(""),
         },
         **{"from_ns": 0, "fault_ns": 1000 * NS_PER_MS, "to_ns": 1000 * NS_PER_MS},
-        confirmed={"pg1": AcknowledgedRows(int_array(sent[order]), int_array(done[order]))},
+        confirmed={"pg1": AcknowledgedRows(to_int_array(sent[order]), to_int_array(done[order]))},
         samples={node: [sample(node, at_ns) for at_ns in range(0, 1001 * NS_PER_MS, 50 * NS_PER_MS)] for node in nodes},
         replication=Replication("ANY" if waits else "off"),
     )

@@ -255,7 +255,7 @@ def test_durability_exercises_require_a_safe_mode_and_a_nonzero_loss_bound(monke
     assert judged("doubt-a-zero", "async/local", "10", *where) == [False, False]
     assert judged("doubt-a-zero", "ANY 1/on", "0", *where) == [True, False]
     assert judged("doubt-a-zero", "ANY 1/on", "10", *where) == [True, True]  # three in thirty
-    assert "none of async/local" in invoke("check", "pay-for-safety", "ANY 1", *where).output
+    assert "not one of async/local" in invoke("check", "pay-for-safety", "ANY 1", *where).output
 
 
 def test_route_exercise_accepts_the_routes_with_least_downtime(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -305,7 +305,7 @@ def test_exercise_on_the_longest_failover_phase_is_graded_for_the_named_manager(
     assert [point.right for point in judge(run, ["patroni", "notice"])] == [True]
     for shorter in ("choose", "promote", "reconnect"):
         assert [point.right for point in judge(run, ["patroni", shorter])] == [False]
-    with pytest.raises(BadInput, match="none of patroni"):
+    with pytest.raises(BadInput, match="not one of patroni"):
         judge(run, ["repmgr", "notice"])
 
 
@@ -354,7 +354,7 @@ def test_expect_directive_added_after_the_run_is_rejected(expect: Callable[..., 
     run = store.open_run(str(copied), "read-scaling")  # the one that the check opens
     checked = ("check", "look-at-the-answers", "--run", str(run.path))
     expect(workload="orders.sql")
-    assert re.search(r"not prove.*orders\.sql", invoke(*checked).output), "an older run did not save its script"
+    assert re.search(r"no checksum of .*orders\.sql", invoke(*checked).output), "an older run did not save its script"
     save_script(run, "orders.sql", "SELECT 1;")
     save_script(run, "orders.sql", "SELECT 1;")  # before the next load of the same run
     with pytest.raises(RunError, match="cannot be changed"):

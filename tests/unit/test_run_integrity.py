@@ -214,7 +214,9 @@ def test_deleted_readback_rows_give_an_unknown_verdict_rather_than_zero_loss(tmp
     assert row["verdict"] == "unknown"
     assert [row[name] for name in ("acknowledged", "lost", "recovered", "gone")] == [None] * 4
     assert "not kept" in audit.audit_run(run, 0).reason
-    assert findings.writes_by_outcome(run).loc["acknowledged", "rows"] == f"{ROWS:,}", "the ledger is still available"
+    assert findings.tabulate_writes_by_outcome(run).loc["acknowledged", "rows"] == f"{ROWS:,}", (
+        "the ledger is still available"
+    )
 
 
 def test_run_interrupted_during_its_first_warm_up_gets_no_report(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ SAMPLES = sorted(RunStore(paths.sample_runs_folder()).paths())
 
 
 def test_every_experiment_has_a_valid_sample_preset() -> None:
-    names = samples.names()
+    names = samples.list_sample_names()
     assert {samples.experiment_of(name) for name in names} == set(EXPERIMENTS)
     for name in names:
         EXPERIMENTS[samples.experiment_of(name)].parameters.load(samples.PRESETS / f"{name}.yaml")
@@ -56,7 +56,7 @@ def test_sample_keeps_only_the_files_needed_for_its_figures(make_run: Callable[.
     run.keep_log("pg1", "/home/somebody")
     (run.derived / "report.html").write_text("")
     (run.path / ".driven").touch()
-    kept = samples.keep(run, tmp_path / "sample")
+    kept = samples.copy_as_sample(run, tmp_path / "sample")
     assert sorted(path.name for path in kept.iterdir()) == ["ops", "run.json", "samples"]
     assert kept.stat().st_mode & 0o777 == 0o755
     assert frames.headline(read_run(kept)).equals(frames.headline(run))
@@ -70,12 +70,13 @@ def test_sample_keeps_only_the_files_needed_for_its_figures(make_run: Callable[.
 def test_published_runs_stay_within_the_size_budget() -> None:
     """Record a new sample with less load, or `--instead` of another, if this fails."""
     assert (
-        sum(map(samples.size_bytes, (paths.sample_runs_folder(), paths.reference_data_folder()))) <= samples.ALL_BYTES
+        sum(map(samples.size_bytes, (paths.sample_runs_folder(), paths.reference_data_folder())))
+        <= samples.MAX_TOTAL_BYTES
     )
 
 
 def test_sample_omits_tables_that_no_report_uses(make_run: Callable[..., Run], tmp_path: Path) -> None:
     run = as_if_asked(make_run(rounds=1), "quorum-commit")
-    kept = samples.keep(run, tmp_path / "sample")
+    kept = samples.copy_as_sample(run, tmp_path / "sample")
     assert not (kept / "ops").exists()
     assert (kept / "samples").exists()

@@ -120,7 +120,7 @@ def damaged(run: Run, change: Callable[[dict[str, Any]], object]) -> str:
         (lambda run: run.update(parameters=7), "parameters should be an object, not 7"),
         (lambda run: [block.pop("mode") for block in run["blocks"]], "blocks.2.mode is missing; and 1 more"),
         (lambda run: run["blocks"][1].update(mode="sometimes"), "blocks.1.mode: 'sometimes' is not a replication mode"),
-        (lambda run: run["blocks"][1].update(mode="any 1"), "blocks.1.mode: 'any 1' is written 'ANY 1'"),
+        (lambda run: run["blocks"][1].update(mode="any 1"), "blocks.1.mode: 'any 1' must be written as 'ANY 1'"),
         (lambda run: run["blocks"][3].update(level="maybe"), "blocks.3.level should be 'off', 'local',"),
         (lambda run: run["blocks"][3].update(block=1), "blocks: there is more than one block 1"),
     ],
@@ -249,7 +249,7 @@ def test_recorded_runs_load_and_serialize_unchanged(path: Path) -> None:
     )
     assert not run.record.model_extra
     assert not any(block.model_extra for block in run.blocks)
-    assert all(type(event) is event_types.types_by_kind()[event.kind] for event in run.events_of(Event))
+    assert all(type(event) is event_types.map_kinds_to_event_classes()[event.kind] for event in run.events_of(Event))
 
 
 def test_wal_position_event_of_an_old_release_without_roles_defaults_to_replica() -> None:
@@ -292,4 +292,4 @@ def test_every_field_is_documented_in_the_manual_or_in_its_class(kind: type[Stor
 
 
 def test_every_event_class_has_a_docstring() -> None:
-    assert [kind for kind, event in event_types.types_by_kind().items() if not event.__doc__] == []
+    assert [kind for kind, event in event_types.map_kinds_to_event_classes().items() if not event.__doc__] == []

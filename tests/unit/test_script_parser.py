@@ -149,7 +149,7 @@ SELECT 'abc;
 """
 PROBLEMS = [
     "1:10: function 'randm' does not exist; did you mean random?",
-    "2:20: ')' where a value should be",
+    "2:20: expected a value, found ')'",
     "3:6: '1x' cannot be a variable's name",
     "4:41: variable :aidd is used before it is set; did you mean :aid?",
     "5:1: 'row=1' is not of the form `rows=1`, `rows>0` or `column NAME is not null`",
@@ -160,7 +160,7 @@ PROBLEMS = [
     r"9:40: \; is not supported: each statement is sent by itself; end it with a semicolon alone",
     r"10:1: \endif without \if",
     r"11:1: \if without \endif",
-    "11:12: '>' where a value should be",
+    "11:12: expected a value, found '>'",
     "12:14: '<' after another comparison: use parentheses",
     "13:8: the quotation mark ' is not closed",
 ]

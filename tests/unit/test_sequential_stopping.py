@@ -13,8 +13,8 @@ from labkit.experiments.read_scaling.parameters import ReadScaling
 
 @pytest.mark.parametrize("scatter", [0.04, 0.09, 0.15])
 def test_sequential_intervals_keep_coverage_where_plain_t_intervals_do_not(scatter: float) -> None:
-    found = stopping.held(stopping.NOISES["lognormal"], scatter, 8000)
-    assert found["holds"] > 94 > found["plain t from 3 rounds holds"]
+    found = stopping.simulate_coverage(stopping.NOISES["lognormal"], scatter, 8000)
+    assert found["coverage"] > 94 > found["unwidened coverage"]
     assert found["false gain"] < 3.2
 
 

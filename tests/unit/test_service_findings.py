@@ -19,7 +19,7 @@ from labkit.analysis.charts import ChangeChart
 from labkit.analysis.frames import http_service
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
-from labkit.experiments.service import attribution, figures, findings
+from labkit.experiments.service import figures, findings, request_breakdown
 from labkit.experiments.service.parameters import ThroughAService
 from labkit.experiments.service.summary import build_summary_chart
 from labkit.results.store import Run
@@ -71,7 +71,7 @@ def test_bottleneck_is_unknown_when_other_programs_used_the_cpu(make_service_run
 def test_latency_parts_sum_to_the_total_latency(service_run: Run) -> None:
     parts = http_service.latency_breakdown_by_block(service_run)
     assert parts["added_up"].to_numpy() == pytest.approx(1, abs=0.05)
-    shares = attribution.compute_latency_breakdown(service_run).groupby("part")["share"].mean()
+    shares = request_breakdown.compute_latency_breakdown(service_run).groupby("part")["share"].mean()
     assert shares.to_dict() == pytest.approx({name: share for name, share in PARTS.items() if name != "wait"}, abs=1e-3)
     assert "parts unknown" not in [doubt.tag for doubt in service_run.answer.doubts]
 
@@ -85,13 +85,13 @@ def test_latency_breakdown_is_withheld_when_parts_do_not_sum_to_the_total(make_s
 
 
 def test_cpu_per_request_is_attributed_to_each_process(service_run: Run) -> None:
-    found = attribution.compute_cpu_breakdown(service_run).set_index(["through", "process"])["us"]
+    found = request_breakdown.compute_cpu_breakdown(service_run).set_index(["through", "process"])["us"]
     assert found[True, "service"] == pytest.approx(CPU_US["service"], rel=0.02)
     assert found[True, "servers"] == pytest.approx(found[False, "servers"], rel=0.02)
     assert (False, "service") not in found.index
     idle = http_service.cpu_per_request(service_run)["idle_service_cores"].dropna()
     assert idle.to_numpy() == pytest.approx(0.001)
-    assert attribution.cpu_table(service_run).iloc[-1]["share of a core"] == "0.1 %"
+    assert request_breakdown.tabulate_cpu_per_request(service_run).iloc[-1]["share of a core"] == "0.1 %"
 
 
 def test_littles_law_holds_for_every_pool(service_run: Run) -> None:
@@ -99,7 +99,7 @@ def test_littles_law_holds_for_every_pool(service_run: Run) -> None:
     assert set(pools["node"]) == {node for pool in POOLS.values() for node in pool}
     assert pools["busy"].to_numpy() == pytest.approx(pools["in_use"].to_numpy(), rel=0.01)
     assert pools["queued"].to_numpy() == pytest.approx(pools["waiting"].to_numpy(), rel=0.01)
-    usage = findings.resources(service_run)
+    usage = findings.resource_usage_with_pool_wait(service_run)
     acquire = usage[usage["metric"] == "acquire_ms"]["value"]
     assert acquire.to_numpy() == pytest.approx(50 * PARTS["pool"], rel=0.02)
 
@@ -111,7 +111,9 @@ def test_charts_from_the_reference_report_keep_their_names_and_show_both_arms(se
         *("Data written", "Data read", "Received traffic", "Sent traffic"),
     ]
     charts = [plots.ORIGINAL[name] for name in ("Number of database connections", "Connection acquire time")]
-    drawn = plots.beside(findings.resources(service_run), charts, frames.not_measured(service_run)).svg()
+    drawn = plots.beside(
+        findings.resource_usage_with_pool_wait(service_run), charts, frames.not_measured(service_run)
+    ).svg()
     assert "not measured" not in drawn
     assert drawn.count(">primary alone<") == drawn.count(">replicas<") == 2
 
@@ -137,9 +139,9 @@ def test_invalid_service_parameters_are_rejected_up_front(values: dict[str, Any]
 def test_missing_interval_and_cpu_samples_are_reported(make_service_run: MakeRun) -> None:
     run = make_service_run(pools=(), policies=(), rounds=1)
     run.update(blocks=[block.changed(host_cpu=None) for block in run.blocks])
-    assert np.isnan(attribution.compute_latency_breakdown(run)["low"]).all()
+    assert np.isnan(request_breakdown.compute_latency_breakdown(run)["low"]).all()
     assert re.search("1 round.*no confidence interval", run.answer.adds)
-    assert "not known" in attribution.cpu_table(run).to_string()
+    assert "not known" in request_breakdown.tabulate_cpu_per_request(run).to_string()
 
 
 @pytest.mark.parametrize(("per_s", "is_limit"), [(3000.0, True), (1900.0, False)])
@@ -157,7 +159,7 @@ def test_single_service_process_is_the_bottleneck_only_if_several_processes_are_
 def test_service_uses_one_process_when_parameters_leave_no_room_for_more(values: dict[str, Any]) -> None:
     p = ThroughAService.build(values)
     assert not p.tries_several
-    assert "service_processes: 2 are not tried" in p.adapted()[-1]
+    assert "service_processes: skipping the multi-process service" in p.adapted()[-1]
 
 
 @pytest.mark.parametrize(

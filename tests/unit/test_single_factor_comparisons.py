@@ -38,7 +38,7 @@ def planned(p: ReadLoadParameters, rounds: int = 2) -> list[LoadBlock]:
         names = pg[0 if arm.primary else 1 : last]
         serving = ServingNodes(names, arm.connections(p.connections, p.replicas))  # type: ignore[arg-type]
         facts: dict[str, Any] = {"arm": str(arm), "nodes": names, "vus": 10.0, "block": len(blocks), "round": turn}
-        blocks.append(a_load(**facts, connections=dict(serving.by_node)))
+        blocks.append(a_load(**facts, connections=dict(serving.connections_by_node)))
     return blocks
 
 
@@ -116,10 +116,10 @@ LEVELS = {"concurrency-sweep": {"levels": "4,8,16,32"}}
 @pytest.mark.parametrize(
     ("arms", "said"),
     [
-        ("primary-only,replicas-round-robin-more-connections", "differs from primary-only in 2 things"),
+        ("primary-only,replicas-round-robin-more-connections", "differs from primary-only in 2 settings"),
         (
             "replicas-round-robin,primary-only-more-connections",
-            "differs from primary-only-more-connections in 2 things",
+            "differs from primary-only-more-connections in 2 settings",
         ),
     ],
 )

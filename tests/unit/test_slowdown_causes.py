@@ -70,4 +70,4 @@ def test_slowdown_is_attributed_only_to_a_cause_that_was_observed(
     assert slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=replicas_lost).answer.startswith(
         expected
     )
-    assert "<b>" not in findings.explain_results_table(run).to_html()
+    assert "<b>" not in findings.tabulate_slowdown_causes(run).to_html()

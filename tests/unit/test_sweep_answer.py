@@ -65,7 +65,7 @@ def test_only_measured_values_are_reported_when_the_scalability_law_does_not_fit
 
 def test_throughput_peak_is_reported_and_plotted_when_the_scalability_law_fits(measured: Callable[..., Run]) -> None:
     run = measured(SMOOTH)
-    knee = float(sweep.scalability(run)["knee"].iloc[0])
+    knee = float(sweep.compute_usl_parameters(run)["knee"].iloc[0])
     assert knee == pytest.approx(np.sqrt(0.95 / 2e-4), rel=0.15)
     result = summarize_run(run)
     assert "falls beyond" in result.adds

@@ -208,6 +208,6 @@ def test_failover_thresholds_check_lost_rows_and_outage() -> None:
 
 def test_threshold_equal_to_the_true_value_is_almost_always_inconclusive() -> None:
     rng = np.random.default_rng(2)
-    for case in verdicts.cases():
-        if case.noise in ("rounds scatter by 10 %", "runs scatter by 10 %", "one at a time"):
-            assert max(case.wrong(rng, 3, 150)) < 0.07, case
+    for case in verdicts.generate_cases():
+        if case.noise in ("rounds vary by 10 %", "runs vary by 10 %", "one at a time"):
+            assert max(case.simulate_error_rates(rng, 3, 150)) < 0.07, case

@@ -89,7 +89,7 @@ def test_site_build_survives_any_exception_from_one_run(
     assert card.state == "unreadable"
     assert "too long" in card.heading
     monkeypatch.setattr(headless, "execute_lesson", lambda *_, **__: 1 / 0)
-    assert "ZeroDivisionError" in notebook_cache._execute(notebook, (), tmp_path / "place")
+    assert "ZeroDivisionError" in notebook_cache._execute_job(notebook, (), tmp_path / "place")
     monkeypatch.setattr(run_collection, "read_run", lambda _: 1 / 0)
     assert all(
         isinstance(each, run_collection.UnreadableRun) for each in run_collection.collect_runs([str(long.path.parent)])

@@ -61,7 +61,7 @@ def test_invalid_commands_and_address_are_reported_at_once_without_secrets() -> 
     assert "ter2" not in str(error.value)
     with pytest.raises(BadInput, match=r"fault_command.*manager=external"):
         ManagedFailover.build({"fault_command": "true"})
-    assert UserShellCommand("fault_command", "echo 'open", 1).problems()
+    assert UserShellCommand("fault_command", "echo 'open", 1).find_syntax_problems()
 
 
 @pytest.mark.parametrize(

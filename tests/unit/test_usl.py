@@ -114,7 +114,7 @@ def test_nodes_sharing_a_machine_extrapolate_to_no_gain() -> None:
 def test_extrapolation_is_refused_for_rates_that_do_not_fit_the_scalability_law() -> None:
     assert "the same" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [150.0, 153, 147], 8))
     assert "fewer than 3 rounds" in str(scalability_law.extrapolate_nodes(1, [100.0, 100.0], 2, [150.0, 150.0], 8))
-    assert "less than 1" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [80.0, 81, 79], 8))
+    assert "fell" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [80.0, 81, 79], 8))
     assert "superlinearly" in str(scalability_law.extrapolate_nodes(1, [100.0, 102, 98], 2, [220.0, 222, 219], 8))
     with pytest.raises(ValueError, match="two different"):
         scalability_law.extrapolate_nodes(2, [1.0], 2, [1.0], 8)

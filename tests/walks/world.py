@@ -22,7 +22,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.sql import Role
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LabkitError, WaitTimeout
-from labkit.ha.failover import faults, progress_journal
+from labkit.ha.failover import fault_injection, progress_journal
 from walks.commands import Commands, Ended, Surprise
 from walks.writers import TABLE, Writers
 
@@ -184,7 +184,7 @@ class World:
         with node.session() as replica, source.session() as other, self.writers.transaction(source):
             there = sql.flush_wal(other)
             wait_until(lambda: (sql.read_wal_position(replica).received or 0) >= there, SOON_S, "its WAL", node)
-            faults.stop_wal_receiver(node)
+            fault_injection.stop_wal_receiver(node)
 
     def hear(self, node: Node) -> None:
         """Make the replica stream again, from the current primary."""

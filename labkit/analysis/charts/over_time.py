@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.charts.markup import TONES, Chart, Tone, assign_arm_colours
 from labkit.analysis.charts.metric_definitions import METRICS, OVERVIEW_METRICS, Metric
@@ -122,7 +123,7 @@ def build_overview_chart(run: Run) -> Chart:
     return ChartTabs("Over time", figures, footnotes, choose=False)
 
 
-def has_time_series(run: Run) -> bool:
+def has_request_time_series(run: Run) -> bool:
     """Return whether the run recorded individual requests, which a chart over time needs."""
     return any(block.reported is None for block in _list_load_blocks(run))
 
@@ -213,7 +214,9 @@ class _LoadTimeSeries:
 
     def _read_latency_distribution(self) -> pd.DataFrame:
         has_responses = any(
-            block.right for run in (*self._a, *self._b) for block in measured_blocks.read_measured_blocks(run)
+            block.successful_requests
+            for run in (*self._a, *self._b)
+            for block in measured_blocks.read_measured_blocks(run)
         )
         return (
             compare.latencies(self._a, self._b)
@@ -294,3 +297,6 @@ def downsample(x: FloatArray, y: FloatArray) -> tuple[FloatArray, FloatArray]:
         kept.update(bucket[np.isnan(y[bucket])][:1])
         kept.update(finite[[y[finite].argmin(), y[finite].argmax()]] if len(finite) else ())
     return x[sorted(kept)], y[sorted(kept)]
+
+
+deprecation.support_legacy_names(__name__)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from markupsafe import Markup
 
+from labkit._internal import deprecation
 from labkit.analysis.charts.markup import Chart, render_titled_figure, tag
 from labkit.analysis.charts.xy_plot import Plot, render_series_legend
 
@@ -107,3 +108,6 @@ class ChartTabs(Chart):
         lines = [tag("p.nothing", line) for line in self.lines]
         # A form keeps its radio buttons apart from those of other charts on the page.
         return tag("form.views.choice" if self.choose else "div.views", parts, lines, aria_label=self.title)
+
+
+deprecation.support_legacy_names(__name__)

@@ -18,7 +18,7 @@ NEVER_NS = 2**62
 NS_PER_MS, NS_PER_SECOND = 1_000_000, 1_000_000_000
 
 
-def int_array(values: npt.ArrayLike = ()) -> IntArray:
+def to_int_array(values: npt.ArrayLike = ()) -> IntArray:
     return np.asarray(values, dtype=np.int64)
 
 
@@ -26,8 +26,8 @@ def int_array(values: npt.ArrayLike = ()) -> IntArray:
 class AcknowledgedRows:
     """The send and acknowledgement times of each row that one node acknowledged, sorted by acknowledgement."""
 
-    sent_ns: IntArray = field(default_factory=int_array)
-    done_ns: IntArray = field(default_factory=int_array)
+    sent_ns: IntArray = field(default_factory=to_int_array)
+    done_ns: IntArray = field(default_factory=to_int_array)
 
     def count_until(self, at_ns: int) -> int:
         """Count the rows acknowledged up to and including `at_ns`."""

@@ -26,7 +26,7 @@ from labkit.analysis.failover_playback.failover_record import (
     AcknowledgedRows,
     FailoverRecord,
     NodeSample,
-    int_array,
+    to_int_array,
 )
 
 UNRESPONSIVE_NS = NS_PER_SECOND
@@ -55,14 +55,14 @@ class PrimaryTenure:
         if samples and not first and samples[0].replayed > 0:
             self.fork_lsns = samples[0].replayed, samples[0].wal_end
         commits_are_flushed = record.replication is not None and record.replication.level != "off"
-        self._requested_ns = int_array([s.asked_ns for s in samples])
-        self._responded_ns = int_array([s.t_ns for s in samples])
+        self._requested_ns = to_int_array([s.asked_ns for s in samples])
+        self._responded_ns = to_int_array([s.t_ns for s in samples])
         self._sync_replica_counts = [sample.waits_for for sample in samples]
         # After a crash the WAL resumes from an earlier LSN. Make both series monotonic, erring towards wider bounds.
         self._acknowledged_lsn = np.maximum.accumulate(
-            int_array([s.flushed if commits_are_flushed else s.inserted for s in samples])
+            to_int_array([s.flushed if commits_are_flushed else s.inserted for s in samples])
         )
-        self._insert_lsn = np.minimum.accumulate(int_array([s.inserted for s in reversed(samples)]))[::-1]
+        self._insert_lsn = np.minimum.accumulate(to_int_array([s.inserted for s in reversed(samples)]))[::-1]
 
     def min_rows_after(self, lsn: int, at_ns: int) -> int:
         """Return a lower bound on the number of rows acknowledged by `at_ns` whose commit follows `lsn`."""
@@ -190,7 +190,7 @@ class LossEstimator:
         index = bisect.bisect_right(samples, at_ns, key=lambda sample: sample.asked_ns)
         return samples[index - 1] if index else None
 
-    def observe(self, node: str, at_ns: int) -> NodeObservation | None:
+    def observe_node(self, node: str, at_ns: int) -> NodeObservation | None:
         """Return the node's state at `at_ns`, or None if it did not respond around that time."""
         samples, last = self.record.samples.get(node, ()), self.last_sample(node, at_ns)
         index = bisect.bisect_left(samples, at_ns, key=lambda sample: sample.asked_ns)
@@ -215,7 +215,7 @@ class LossEstimator:
         """Bound the number of the newest primary's rows that each other node is missing. Omit nodes without data."""
         tenure = self.tenure_at(at_ns)
         others = [node for node in self.record.nodes if node != tenure.node]
-        observations = {node: observation for node in others if (observation := self.observe(node, at_ns))}
+        observations = {node: observation for node in others if (observation := self.observe_node(node, at_ns))}
         synchronous = self._find_synchronous_replicas(tenure, observations, at_ns)
         by_node = {
             node: self._bound_loss_from_audit(tenure, node, at_ns) for node in others if node not in self.record.samples
@@ -272,7 +272,7 @@ class LossEstimator:
         )
 
     def _is_primary(self, node: str, at_ns: int) -> bool:
-        observation = self.observe(node, at_ns)
+        observation = self.observe_node(node, at_ns)
         return observation is not None and observation.sample.role == "primary"
 
     def _bound_missing_rows(self, tenure: PrimaryTenure, max_lsn: int, min_lsn: int, at_ns: int) -> RowCountBounds:

@@ -18,7 +18,7 @@ from labkit.analysis.failover_playback.failover_record import (
     FaultEffect,
     MissingRows,
     NodeSample,
-    int_array,
+    to_int_array,
 )
 from labkit.results import failover_steps
 from labkit.results.checkers import audit
@@ -272,10 +272,10 @@ def _group_acknowledged_rows(
     """Group a write log's acknowledged rows by node, omitting any whose key is in `present_keys`."""
     by_node = {}
     for node, group in writes[writes["outcome"] == "ok"].sort_values("done_ns").groupby("node", observed=True):
-        rows = int_array(group["rows"])
-        sent_ns, done_ns = (np.repeat(int_array(group[name]), rows) for name in ("intent_ns", "done_ns"))
+        rows = to_int_array(group["rows"])
+        sent_ns, done_ns = (np.repeat(to_int_array(group[name]), rows) for name in ("intent_ns", "done_ns"))
         if present_keys is not None:
-            keys = np.repeat(int_array(group["key"]) - (np.cumsum(rows) - rows), rows) + np.arange(len(done_ns))
+            keys = np.repeat(to_int_array(group["key"]) - (np.cumsum(rows) - rows), rows) + np.arange(len(done_ns))
             missing = ~np.isin(keys, present_keys)
             sent_ns, done_ns = sent_ns[missing], done_ns[missing]
         by_node[str(node)] = AcknowledgedRows(sent_ns, done_ns)
@@ -287,7 +287,7 @@ def _estimate_evenly_spaced_rows(spans: Iterable[tuple[str, int, int, int]]) -> 
     times: dict[str, list[np.ndarray]] = {}
     for node, first_ns, last_ns, rows in spans:
         times.setdefault(node, []).append(np.linspace(last_ns, first_ns, max(rows, 0)).round())
-    times_by_node = {node: np.sort(int_array(np.concatenate(parts))) for node, parts in times.items()}
+    times_by_node = {node: np.sort(to_int_array(np.concatenate(parts))) for node, parts in times.items()}
     return {node: AcknowledgedRows(times_ns, times_ns) for node, times_ns in times_by_node.items()}
 
 

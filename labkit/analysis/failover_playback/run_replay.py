@@ -54,7 +54,7 @@ def build_clip(record: FailoverRecord, label: str, description: str = "") -> Cli
     )
     frames = []
     for before_ns, at_ns in zip([times[0], *times], times, strict=False):
-        servers = views.servers(at_ns)
+        servers = views.build_views(at_ns)
         headline, hint = narration.narrate_moment(views, servers, at_ns)
         frames.append(
             Frame(

@@ -21,7 +21,7 @@ class ServerViewBuilder:
         self.losses, self.record = losses, losses.record
         self.recovered_ns = _recovery_time_ns(self.record)
 
-    def servers(self, at_ns: int) -> tuple[ServerView, ...]:
+    def build_views(self, at_ns: int) -> tuple[ServerView, ...]:
         losses, tenure = self.losses, self.losses.tenure_at(at_ns)
         views = [self._build_base_view(node, at_ns) for node in self.record.nodes]
         primaries = [view.name for view in views if view.role == "primary" and view.state == "up"]
@@ -51,7 +51,7 @@ class ServerViewBuilder:
 
     def _build_base_view(self, node: str, at_ns: int) -> ServerView:
         """Return a view with the node's role, state and WAL positions."""
-        record, observation = self.record, self.losses.observe(node, at_ns)
+        record, observation = self.record, self.losses.observe_node(node, at_ns)
         faulted = node == record.victim and self.is_fault_active(at_ns)
         stopped = faulted and (record.harm.state != "up" or record.is_builtin_failover)
         sample = (
@@ -107,7 +107,7 @@ class ServerViewBuilder:
     def _with_upstream(self, view: ServerView, primaries: list[str], at_ns: int) -> ServerView:
         """Add the replica's upstream node, and whether WAL is streaming from it."""
         record, tenure = self.record, self.losses.tenure_at(at_ns)
-        observation, is_first_tenure = self.losses.observe(view.name, at_ns), tenure is self.losses.tenures[0]
+        observation, is_first_tenure = self.losses.observe_node(view.name, at_ns), tenure is self.losses.tenures[0]
         follows: str | None = tenure.node
         if observation is not None:
             streaming = observation.sample.streams

@@ -30,7 +30,7 @@ def blocks(run: Run) -> pd.DataFrame:
         facts = block.facts
         nodes = np.nan if run.experiment == IMPORTED else len(facts.nodes)
         rows.append(
-            block.named("block", "workload", "arm", "round")
+            block.get_block_fields("block", "workload", "arm", "round")
             | compute_request_stats([block])
             | {"vus": np.nan if facts.vus is None else facts.vus, "nodes": nodes}
             | {"generator_cpu_percent": facts.generator_cpu_percent}

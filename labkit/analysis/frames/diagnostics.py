@@ -183,7 +183,7 @@ def _has_growing_latency(block: MeasuredBlock) -> bool:
 
     A request is assigned by its due time or, if the block was interrupted, by the time of its response.
     """
-    spans = block.spans(block.measured_s / 3, 3, asked=not block.facts.interrupted)
+    spans = block.iter_time_bins(block.measured_s / 3, 3, asked=not block.facts.interrupted)
     mean_ms = {third: float(rows.latency_ms[rows.ok].mean()) for third, rows in spans if rows.ok.any()}
     return {0, 2} <= mean_ms.keys() and mean_ms[2] > _SLOWDOWN_FACTOR * mean_ms[0]
 
@@ -211,7 +211,7 @@ def validity(run: Run) -> list[str]:
             )
         elif (row.workload, row.arm) in error_rate_problems:
             problems.append(error_rate_problems[row.workload, row.arm])
-    return problems + interleaved_time_slices.describe_failures(run)
+    return problems + interleaved_time_slices.describe_failed_requests(run)
 
 
 def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:

@@ -87,7 +87,7 @@ def summarize_data_loss(trials: pd.DataFrame) -> dict[str, Any]:
     }
 
 
-def with_headline_columns(cells: pd.DataFrame, arm: pd.Series[str]) -> pd.DataFrame:
+def add_headline_columns(cells: pd.DataFrame, arm: pd.Series[str]) -> pd.DataFrame:
     """Add the columns that every experiment's headline has: workload, arm, requests_per_s and p99_ms."""
     frame = cells.drop(columns="arm", errors="ignore")
     frame.insert(0, "workload", APPEND_ROWS)

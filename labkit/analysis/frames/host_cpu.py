@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import format_cores, format_measurement
 from labkit.analysis.frames.per_run_cache import cache_per_run
@@ -137,7 +138,7 @@ def uneven_speed(run: Run) -> list[str]:
 
     The list is also empty if the speed is unknown.
     """
-    if (speed := slowest_relative_speed(run)) >= MIN_STEADY_SPEED:
+    if (speed := compute_slowest_relative_cpu_speed(run)) >= MIN_STEADY_SPEED:
         return []
     return [
         f"The machine's speed varied: the same fixed task took {format_measurement(1 / speed)} times as "
@@ -146,7 +147,7 @@ def uneven_speed(run: Run) -> list[str]:
     ]
 
 
-def slowest_relative_speed(run: Run) -> float:
+def compute_slowest_relative_cpu_speed(run: Run) -> float:
     """Return the lowest CPU speed of any round, relative to the fastest round of the same kind; 1 if unknown."""
     speeds: dict[str, list[float]] = {}
     for block, usage in _measured_blocks_with_usage(run):
@@ -183,3 +184,6 @@ def _build_cpu_counters_from_samples(run: Run) -> CpuCounters | None:
         series[HOST, BUSY] = times, busy
         series[HOST, IDLE] = times, np.cumsum(seconds) * host.cores - busy
     return CpuCounters(series, host.cores, blind=has_unmeasured_servers)
+
+
+deprecation.support_legacy_names(__name__)

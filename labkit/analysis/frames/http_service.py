@@ -36,7 +36,7 @@ def latency_breakdown_by_block(run: Run) -> pd.DataFrame:
             mean_ms = block.latency_ms / block.requests
             sum_of_parts = sum(means[name] for name in _MS_COLUMNS)
             means |= {"requests": block.requests, "latency_ms": mean_ms, "added_up": sum_of_parts / mean_ms}
-            rows.append(block.named(*_KEY_COLUMNS) | means)
+            rows.append(block.get_block_fields(*_KEY_COLUMNS) | means)
     return pd.DataFrame(rows, columns=[*_KEY_COLUMNS, "requests", "latency_ms", *_MS_COLUMNS, "timed", "added_up"])
 
 
@@ -73,7 +73,7 @@ def cpu_per_request(run: Run) -> pd.DataFrame:
             "generator_us": usage.generator * us_per_core,
             "idle_service_cores": np.nan if facts.pools else service,
         }
-        rows.append(block.named(*_KEY_COLUMNS) | row)
+        rows.append(block.get_block_fields(*_KEY_COLUMNS) | row)
     return pd.DataFrame(rows, columns=[*_KEY_COLUMNS, "servers_us", "service_us", "generator_us", "idle_service_cores"])
 
 

@@ -46,7 +46,7 @@ def get_paired_throughputs(run: Run, workload: str, arm: str, against: str) -> t
     return None
 
 
-def describe_failures(run: Run) -> list[str]:
+def describe_failed_requests(run: Run) -> list[str]:
     """List the arms whose time slices had a wrong response or an error rate above 1 %, one sentence each."""
     return [
         f"{result.workload}, {arm}: {turns.errors:,} of {turns.errors + sum(turns.responses):,} requests failed in the "

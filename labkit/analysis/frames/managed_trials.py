@@ -172,7 +172,10 @@ def _summarize_new_primary(block: ManagedFailoverBlock, *, fatal: bool) -> dict[
 
 
 def _summarize_split_brain(block: ManagedFailoverBlock) -> dict[str, Any]:
-    split_brain, claimed = block.split_brain, float(longest_overlap_ns(block.claims) > 0) if block.claims else np.nan
+    split_brain, claimed = (
+        block.split_brain,
+        float(longest_dual_primary_ns(block.claims) > 0) if block.claims else np.nan,
+    )
     if split_brain is None:
         return {"claimed_by_two": claimed, "divided": False, "by_two": 0, "by_two_survived": 0.0}
     return {
@@ -183,7 +186,7 @@ def _summarize_split_brain(block: ManagedFailoverBlock) -> dict[str, Any]:
     }
 
 
-def longest_overlap_ns(claims: Sequence[PrimaryClaim]) -> int:
+def longest_dual_primary_ns(claims: Sequence[PrimaryClaim]) -> int:
     """Return the longest time for which two nodes both reported being primary; 0 or less if they never did."""
     pairs = ((a, b) for a, b in itertools.combinations(claims, 2) if a.node != b.node)
     return max((min(a.to_ns, b.to_ns) - max(a.from_ns, b.from_ns) for a, b in pairs), default=0)

@@ -21,7 +21,7 @@ from labkit.analysis.frames import percentile_algorithms
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelector
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, widening_factor
+from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.errors import RunUnreadable
 from labkit.results.parquet import RowGroupLocation, Tables
 from labkit.results.schema import DROPPED, UNEXPLAINED, GeneratorSummary, LoadBlock
@@ -136,29 +136,29 @@ class MeasuredBlock:
         return self.facts.measured_s
 
     @property
-    def right(self) -> int:
+    def successful_requests(self) -> int:
         """The number of successful requests."""
         return self.requests - self.errors.total()
 
-    def named(self, *names: str) -> dict[str, Any]:
+    def get_block_fields(self, *names: str) -> dict[str, Any]:
         """Return the named attributes of the underlying LoadBlock, for the first columns of a DataFrame row."""
         return {name: getattr(self.facts, name) for name in names}
 
-    def report(self, summary: GeneratorSummary) -> None:
+    def set_totals_from_summary(self, summary: GeneratorSummary) -> None:
         """Take the totals from the summary of a load generator that does not record individual requests."""
         self.requests, self.errors = summary.requests, Counter({UNEXPLAINED: summary.errors} if summary.errors else {})
-        self.answers, self.ended = self.right, self.requests
+        self.answers, self.ended = self.successful_requests, self.requests
         self.latency_ms = _total_from_mean(self.requests, summary.turn_ms)
-        self.successful_latency_ms = _total_from_mean(self.right, summary.mean_ms)
+        self.successful_latency_ms = _total_from_mean(self.successful_requests, summary.mean_ms)
         self.successful_wait_ms = np.nan
         self.fastest_ms = summary.percentiles_ms.get("0", np.nan)
         self.slowest_ms = summary.percentiles_ms.get("100", np.nan)
 
-    def rows(self) -> Iterator[RequestArrays]:
+    def iter_request_chunks(self) -> Iterator[RequestArrays]:
         """Yield the block's requests in chunks, in the order they were written. Raises RunUnreadable."""
         return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._chunks)
 
-    def spans(
+    def iter_time_bins(
         self, width_s: float, count: int | None = None, *, asked: bool = False
     ) -> Iterator[tuple[int, RequestArrays]]:
         """Yield (bin number, requests) for time bins of `width_s` seconds, starting at the end of the warm-up.
@@ -203,7 +203,7 @@ class MeasuredBlock:
         table = Tables(chunk.location.part.parents[1]).read_row_group_at(chunk.location, _TIME_COLUMNS)
         return _select_requests(OpsRowGroup(table), self.facts)[0]
 
-    def _take(self, batch: OpsRowGroup, location: RowGroupLocation, *, keep: bool) -> None:
+    def _add_row_group(self, batch: OpsRowGroup, location: RowGroupLocation, *, keep: bool) -> None:
         """Add this block's requests from one row group to the totals. With `keep`, also cache the requests."""
         rows, in_block = _select_requests(batch, self.facts)
         self._add_responses(batch)
@@ -330,10 +330,13 @@ def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
     """
     slices = np.full((2, SEGMENTS * SLICES_PER_SEGMENT), np.nan)
     width_s = block.measured_s / SEGMENTS / SLICES_PER_SEGMENT
-    for number, rows in block.spans(width_s, SEGMENTS * SLICES_PER_SEGMENT):
+    for number, rows in block.iter_time_bins(width_s, SEGMENTS * SLICES_PER_SEGMENT):
         latency_ms = rows.successful_ms("latency")
         slices[:, number] = len(latency_ms), np.log(latency_ms + 1e-3).mean() if len(latency_ms) else np.nan
-    factor, load_block = min(20.0, max(widening_factor(series, SEGMENTS) for series in slices)), block.facts
+    factor, load_block = (
+        min(20.0, max(compute_interval_widening_factor(series, SEGMENTS) for series in slices)),
+        block.facts,
+    )
     edges = np.linspace(load_block.warm_until_ns, load_block.to_ns, SEGMENTS + 1).astype(np.int64).tolist()
     segments = [
         load_block.changed(
@@ -360,13 +363,13 @@ def _read_blocks(
     }
     for block in blocks.values():
         if block.facts.reported is not None:
-            block.report(block.facts.reported)
+            block.set_totals_from_summary(block.facts.reported)
     keep = True
     for location, frame in row_groups:
         batch = OpsRowGroup(frame)
         # Skip requests of blocks that are not listed, such as one that was interrupted before its measured part.
         for number in blocks.keys() & set(pd.unique(batch.block).tolist()):
-            blocks[number]._take(batch, location, keep=keep)
+            blocks[number]._add_row_group(batch, location, keep=keep)
         if keep and sum(block.requests for block in blocks.values()) > MAX_CACHED_ROWS:
             keep = False
             for block in blocks.values():
@@ -381,7 +384,7 @@ def group_blocks_by_workload_and_arm(run: Run) -> Iterator[tuple[str, str, list[
     return ((*key, blocks[key]) for key in itertools.product(workloads, arms) if key in blocks)
 
 
-def generator_summaries(blocks: Sequence[MeasuredBlock]) -> list[GeneratorSummary]:
+def list_generator_summaries(blocks: Sequence[MeasuredBlock]) -> list[GeneratorSummary]:
     """Return the summaries of those blocks whose load generator did not record individual requests."""
     return [block.facts.reported for block in blocks if block.facts.reported is not None]
 
@@ -391,13 +394,13 @@ def select_latencies_at_ranks(
 ) -> dict[LatencyKind, Float32Array]:
     """Return the latencies at the given ranks (from 0, ascending) among the successful requests of some blocks."""
     if sum(block.requests for block in blocks) <= ROWS_PER_PASS:
-        pooled = RequestArrays.concatenate(rows for block in blocks for rows in block.rows())
+        pooled = RequestArrays.concatenate(rows for block in blocks for rows in block.iter_request_chunks())
         return {name: np.partition(pooled.successful_ms(name), ranks)[ranks] for name, ranks in ranks_by_kind.items()}
     selectors = {
         name: RankSelector(BucketCounts.merge(block.counts[name] for block in blocks if block.requests), ranks)
         for name, ranks in ranks_by_kind.items()
     }
-    for rows in (rows for block in blocks for rows in block.rows()):
+    for rows in (rows for block in blocks for rows in block.iter_request_chunks()):
         for name, selector in selectors.items():
             selector.add(rows.successful_ms(name))
     return {name: selector.values() for name, selector in selectors.items()}
@@ -411,14 +414,14 @@ def pooled_percentiles(
     A value is NaN if no request succeeded, or if a load generator's summary does not provide it.
     """
     unknown = {name: [float("nan")] * len(percents) for name, percents in percents_by_kind.items()}
-    if summaries := generator_summaries(blocks):
+    if summaries := list_generator_summaries(blocks):
         only_summaries = len(summaries) == len(blocks)  # individual requests and summaries cannot be pooled
         return unknown | (
             {"latency": percentile_algorithms.percentiles_from_summaries(summaries, percents_by_kind["latency"])}
             if only_summaries
             else {}
         )
-    count = sum(block.right for block in blocks)
+    count = sum(block.successful_requests for block in blocks)
     if not count:
         return unknown
     has_wait_times = all(block.facts.has_wait_times for block in blocks)

@@ -74,7 +74,7 @@ def rounds(run: Run) -> pd.DataFrame:
     Additional columns: block, round (int); wait_p50_ms, wait_p99_ms (float), the wait for a connection.
     """
     rows = [
-        block.named("block", "workload", "arm", "round") | _compute_stats_with_pool_waits([block])
+        block.get_block_fields("block", "workload", "arm", "round") | _compute_stats_with_pool_waits([block])
         for block in read_measured_blocks(run)
     ]
     return pd.DataFrame(rows)
@@ -90,7 +90,7 @@ def compute_request_stats(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
 def _compute_stats_with_pool_waits(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
     seconds = sum(block.measured_s for block in blocks)
     requests = sum(block.requests for block in blocks)
-    successes = sum(block.right for block in blocks)
+    successes = sum(block.successful_requests for block in blocks)
     responses = sum(block.answers for block in blocks)
     by_kind = pooled_percentiles(blocks, {"latency": [50, 90, 95, 99], "service": [50, 99], "wait": [50, 99]})
     p50, p90, p95, p99 = by_kind["latency"]
@@ -183,9 +183,9 @@ def per_second(run: Run) -> pd.DataFrame:
             }
             stats_by_bin |= {
                 number: _compute_time_bin_stats(in_bin, width_s)
-                for number, in_bin in block.spans(width_s, bins, asked=True)
+                for number, in_bin in block.iter_time_bins(width_s, bins, asked=True)
             }
-            for number, in_bin in block.spans(width_s, bins):
+            for number, in_bin in block.iter_time_bins(width_s, bins):
                 stats_by_bin[number]["requests_per_s"] = int(in_bin.ok.sum()) * block.facts.sample_weight / width_s
             for stats in stats_by_bin.values():
                 stats["errors_per_minute"] *= block.facts.sample_weight if block.facts.has_error_data else np.nan
@@ -222,7 +222,7 @@ def ecdf(run: Run, points: int = 300) -> pd.DataFrame:
     curves = [
         compute_latency_distribution(blocks, points).assign(workload=workload, arm=arm)
         for workload, arm, blocks in group_blocks_by_workload_and_arm(run)
-        if any(block.right for block in blocks)
+        if any(block.successful_requests for block in blocks)
     ]
     columns = ["workload", "arm", "latency_ms", "share"]
     return pd.concat(curves, ignore_index=True)[columns] if curves else pd.DataFrame(columns=columns)
@@ -233,7 +233,7 @@ _HEADLINE_QUANTILES = (0.5, 0.9, 0.95, 0.99)
 
 def compute_latency_distribution(blocks: Sequence[MeasuredBlock], points: int = 300) -> pd.DataFrame:
     """Return the `ecdf` of the pooled successful requests of some blocks, with the columns latency_ms and share."""
-    count = sum(block.right for block in blocks)
+    count = sum(block.successful_requests for block in blocks)
     tail = 1 - np.logspace(-1, -6, points // 2)
     body = np.linspace(0, 0.9, points - len(tail) - len(_HEADLINE_QUANTILES) - 1, endpoint=False)
     # Drop points between the two slowest requests: they would be pure interpolation.

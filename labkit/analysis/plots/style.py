@@ -16,7 +16,7 @@ from matplotlib.colors import to_hex, to_rgb
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter, LogLocator, NullFormatter
 
-from labkit._internal import names
+from labkit._internal import deprecation, names
 from labkit._internal.sync_replication_setting import ASYNC, SyncCommitLevel
 from labkit.analysis.formatting import SMALL_FONT_PT
 
@@ -195,17 +195,20 @@ def set_log_axis(ax: Axes, axis: Literal["x", "y"], formatter: Formatter, steps:
     scale.set_minor_formatter(NullFormatter())
 
 
-def mode_colour(mode: str) -> str:
+def replication_mode_colour(mode: str) -> str:
     """Return the colour of a replication mode (async, FIRST k, ANY k), which is the same in every figure."""
     return _MODE_COLOURS.get(mode, PURPLE)
 
 
-def level_style(level: SyncCommitLevel) -> dict[str, Any]:
+def commit_level_style(level: SyncCommitLevel) -> dict[str, Any]:
     """Return the colour and line style of a `synchronous_commit` level."""
     colour, dashes = _LEVEL_STYLES[level]
     return {"color": colour, "linestyle": dashes}
 
 
-def level_marker(level: SyncCommitLevel) -> str:
+def commit_level_marker(level: SyncCommitLevel) -> str:
     """Return the marker of a `synchronous_commit` level."""
     return _LEVEL_MARKERS[level]
+
+
+deprecation.support_legacy_names(__name__)

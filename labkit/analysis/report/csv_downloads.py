@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pandas as pd
 
 from labkit.analysis import export, frames
-from labkit.analysis.charts.over_time import has_time_series, per_second
+from labkit.analysis.charts.over_time import has_request_time_series, per_second
 from labkit.analysis.statistics import compare
 from labkit.results.schema import Summary
 from labkit.results.store import Run
@@ -45,7 +45,7 @@ def build_run_downloads(run: Run, summary: Summary) -> list[Download]:
     csv_files += _frame_to_download("turns", "one row for each batch of interleaved turns", frames.interleaved(run))
     return csv_files + (
         _frame_to_download("seconds", "throughput and latency over time", per_second(run))
-        if has_time_series(run)
+        if has_request_time_series(run)
         else []
     )
 

@@ -51,7 +51,7 @@ def _summarize_main_arms(run: Run) -> pd.DataFrame:
     return headline[headline["arm"].isin(compare.ARMS)] if run.experiment == "service" else headline
 
 
-def format_table(results: pd.DataFrame) -> pd.DataFrame:
+def format_k6_comparison_table(results: pd.DataFrame) -> pd.DataFrame:
     """Format the result of `collect_k6_and_run_results` for display, with one column for each of its rows."""
     formatted = pd.DataFrame(tables.figures(results, *tables.FIGURES))
     arms = [arm_label(arm) if arm else "" for arm in results["arm"]]
@@ -94,6 +94,6 @@ def _compute_k6_test_metrics(test: GeneratorSummary) -> dict[str, Any]:
         reported=test,
     )
     block = MeasuredBlock(load_block, begins_s=0.0)
-    block.report(test)
+    block.set_totals_from_summary(test)
     metrics = request_stats.compute_request_stats([block])
     return {name: metrics[name] for name in tables.FIGURES}

@@ -7,10 +7,10 @@ import datetime as dt
 from collections.abc import Sequence
 from pathlib import Path
 
-from labkit._internal import files
+from labkit._internal import deprecation, files
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Chart
-from labkit.analysis.charts.over_time import build_overview_chart, has_time_series, over_time
+from labkit.analysis.charts.over_time import build_overview_chart, has_request_time_series, over_time
 from labkit.analysis.failover_playback import Replay, replay
 from labkit.analysis.report import csv_downloads, page
 from labkit.analysis.report.notebook_json import ExecutedNotebook as ExecutedNotebook
@@ -60,7 +60,7 @@ def write_run_report(
     judged: ThresholdReport | None = None,
 ) -> Path:
     """Write a run's report from its executed notebook to `html`. `home` is the URL of an index page of reports."""
-    has_requests = has_time_series(run)
+    has_requests = has_request_time_series(run)
     front = FrontMatter(
         answer=judged.applied_to(summary.answer) if judged is not None and summary.answer else summary.answer,
         picture=picture,
@@ -96,7 +96,7 @@ def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged:
             *(f"{name} is {_format_short_run_ids(runs)}" for name, runs in (("A", a), ("B", b))),
         ],
         command=f"labkit compare {ids[0]} {ids[1]}",
-        over_time=over_time(a, b, metrics=_MAIN_METRICS) if all(map(has_time_series, (*a, *b))) else None,
+        over_time=over_time(a, b, metrics=_MAIN_METRICS) if all(map(has_request_time_series, (*a, *b))) else None,
         downloads=csv_downloads.build_comparison_downloads(a, b),
         footer=f"A {ids[0]}; B {ids[1]}".replace(",", ", "),
         judged=judged,
@@ -121,3 +121,6 @@ def _collect_header_facts(runs: Sequence[Run]) -> list[str]:
         [format_quantity(record.host.cores, "core") for record in records if record.host],
     )
     return [", ".join(dict.fromkeys(values)) for values in facts if values]
+
+
+deprecation.support_legacy_names(__name__)

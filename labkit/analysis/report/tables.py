@@ -29,7 +29,7 @@ from labkit.analysis.frames.diagnostics import MAX_DEVIATION_PERCENT
 from labkit.analysis.frames.interleaved_time_slices import get_paired_throughputs
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, interventions, more_connections
+from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, interventions, tabulate_larger_pool_effects
 from labkit.analysis.statistics.bottleneck import UNKNOWN as UNKNOWN_LIMIT
 from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
 from labkit.analysis.statistics.compare import RunGroup
@@ -234,7 +234,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
 
     There is one row per workload and arm.
     """
-    short_round_effects, larger_pools = interventions(run), more_connections(run)
+    short_round_effects, larger_pools = interventions(run), tabulate_larger_pool_effects(run)
     columns = list(dict.fromkeys(short_round_effects["intervention"]))
     rows, limits = {}, find_bottleneck(run)
     for row in iter_rows(limits):

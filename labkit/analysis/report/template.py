@@ -67,7 +67,7 @@ def execute_notebook(notebook: dict[str, Any], parameters: Mapping[str, Any], ou
     Raises the LabkitError that a cell raised, and RunError for any other exception in a cell. The notebook is written
     in both cases, with the traceback in the cell that failed.
     """
-    executor = CellExecutor([run for value in parameters.values() for run in as_runs(value)])
+    executor = CellExecutor([run for value in parameters.values() for run in to_run_list(value)])
     _inject_parameters(notebook["cells"], parameters)
     try:
         for cell in notebook["cells"]:
@@ -104,14 +104,14 @@ def _build_cell(cell_id: str, cell_type: str, source: str, tag: str = "") -> Not
 
 def _inject_parameters(cells: list[NotebookCell], parameters: Mapping[str, Any]) -> None:
     """Add a cell that sets the parameters, as papermill does: after the parameter cell, or else before all code."""
-    plain = {name: ",".join(str(run.path) for run in as_runs(value)) or value for name, value in parameters.items()}
+    plain = {name: ",".join(str(run.path) for run in to_run_list(value)) or value for name, value in parameters.items()}
     source = "".join(["# Parameters\n", *(f"{name} = {value!r}\n" for name, value in plain.items())])
     code = [index for index, cell in enumerate(cells) if cell["cell_type"] == "code"]
     position = next((index + 1 for index in code if "parameters" in notebook_json.cell_tags(cells[index])), code[0])
     cells.insert(position, _build_cell("injected-parameters", "code", source, "injected-parameters"))
 
 
-def as_runs(value: object) -> list[Run]:
+def to_run_list(value: object) -> list[Run]:
     """Return `value` as a list of runs if it is a Run or a list of runs, and an empty list otherwise."""
     items: list[Any] = value if isinstance(value, list) else [value]
     return items if all(isinstance(item, Run) for item in items) else []
@@ -143,7 +143,7 @@ class CellExecutor:
         results: list[dict[str, Any]] = []
         try:
             with (
-                progress.report_mode(),
+                progress.mark_report_executing(),
                 contextlib.redirect_stdout(printed),
                 pd.option_context("display.max_columns", None),  # Do not fit tables to the terminal.
             ):
@@ -172,7 +172,7 @@ class CellExecutor:
         exec(compile(tree, name, "exec", dont_inherit=True), self._variables)
         # DataFrames are cached per Run object. Reuse the caller's, so that the requests are read only once.
         for variable, value in self._variables.items():
-            if opened_runs := [self._opened.get(run.path, run) for run in as_runs(value)]:
+            if opened_runs := [self._opened.get(run.path, run) for run in to_run_list(value)]:
                 self._variables[variable] = opened_runs[0] if isinstance(value, Run) else opened_runs
         if not isinstance(last, ast.Expr):
             return None

@@ -16,7 +16,7 @@ _MAX_CORRELATION = 0.97  # at a correlation of 1, no interval would be wide enou
 _SAFETY_MARGIN = 0.5  # standard errors added to the correlation, because a few slices often underestimate it
 
 
-def widening_factor(slices: npt.ArrayLike, segments: int) -> float:
+def compute_interval_widening_factor(slices: npt.ArrayLike, segments: int) -> float:
     """Return the factor (at least 1) by which to widen a t interval over the segments, given a value per slice.
 
     The factor is the true standard error divided by the one estimated from the segments, assuming that the slices

@@ -32,6 +32,7 @@ from typing import Any, Literal, get_args
 import numpy as np
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit._internal.number_formatting import join_with_and
 from labkit.analysis.formatting import (
     format_cores,
@@ -119,7 +120,7 @@ def interventions(run: Run) -> pd.DataFrame:
 
 
 @cache_frame_per_run
-def more_connections(run: Run) -> pd.DataFrame:
+def tabulate_larger_pool_effects(run: Run) -> pd.DataFrame:
     """Return one row per workload and pair of arms that differ only in their number of connections.
 
     - workload, arm, other (str): `other` is the arm with more connections.
@@ -162,7 +163,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
     Columns (str): workload, arm, reason, and limit, which is offered, pool, users, client, servers, host or unknown.
     The other columns give the utilisation of CPUs and connections, which by itself does not identify the limit.
     """
-    short_round_effects, pool_effects = interventions(run), more_connections(run)
+    short_round_effects, pool_effects = interventions(run), tabulate_larger_pool_effects(run)
     short_blocks_by_arm = group_by(list_intervention_blocks(run), _workload_and_arm)
     measured_blocks_by_arm = group_by(list_result_blocks(run), _workload_and_arm)
     rows = []
@@ -269,7 +270,7 @@ def _identify_bottleneck(
         return UNKNOWN, down
     if offered_load.has_too_many_errors(measured):
         return UNKNOWN, "too many requests failed"
-    if reason := offered_load.explain_load_limit(measured):
+    if reason := offered_load.explain_why_limited_by_offered_load(measured):
         return "offered", reason
     usage = pooled_cpu_usage(run, measured)
     for period, blocks in evidence.items():
@@ -341,3 +342,6 @@ def _describe_cpu_usage(usage: HostCpu) -> str:
     }
     consumers = ", ".join(f"{name} {format_cores(value)}" for name, value in parts.items() if value and value >= 0.005)
     return f"{format_cores(usage.cores - usage.idle)} of {format_quantity(usage.cores, 'core')} ({consumers})"
+
+
+deprecation.support_legacy_names(__name__)

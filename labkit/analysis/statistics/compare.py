@@ -166,7 +166,7 @@ def paired(
 ) -> list[dict[str, Any]]:
     """Compare the blocks `after` with `before`, pairwise. Return one dict per metric, with the columns of `arms`."""
     units_before, units_after = ([[block] for block in blocks] for blocks in (before, after))
-    factor = max((block.facts.widening for block in (*before, *after)), default=1.0)
+    factor = max((block.facts.interval_widening_factor for block in (*before, *after)), default=1.0)
     return _compare_metrics(
         units_before, units_after, metrics, lambda a, b: intervals.widen_interval(intervals.paired_ratio(a, b), factor)
     )
@@ -438,7 +438,7 @@ def latencies(a: RunGroup, b: RunGroup) -> pd.DataFrame:
         )
         for name, group in (("A", a), ("B", b))
         for key, blocks in _group_blocks_by_arm(group).items()
-        if any(block.right for run in blocks for block in run)
+        if any(block.successful_requests for run in blocks for block in run)
     ]
     return pd.concat(curves, ignore_index=True)
 

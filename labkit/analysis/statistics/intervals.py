@@ -17,6 +17,8 @@ import numpy as np
 import numpy.typing as npt
 import scipy  # submodules load lazily
 
+from labkit._internal import deprecation
+
 CONFIDENCE = 0.95
 MIN_ROUNDS = 3
 """The minimum number of rounds or runs. With fewer, the t interval is too wide and relies too much on normal noise."""
@@ -86,7 +88,7 @@ def count_trials_needed(share: float) -> int:
     return math.ceil(math.log(1 - _QUANTILE) / math.log1p(-share))
 
 
-def max_count_by_chance(trials: int, share: float = 1 - CONFIDENCE, surprise: float = 0.01) -> int:
+def binomial_upper_quantile(trials: int, share: float = 1 - CONFIDENCE, surprise: float = 0.01) -> int:
     """Return the count that a Binomial(`trials`, `share`) variable exceeds with probability at most `surprise`."""
     cdf = scipy.special.bdtr(np.arange(trials + 1), trials, share)
     return int(np.searchsorted(cdf, 1 - surprise))
@@ -262,3 +264,6 @@ def _t_interval_half_width(sample: Vector, quantile: float = _QUANTILE) -> Vecto
 def _nan_if_zero(half_width: Vector) -> Vector:
     """Replace log-scale half-widths that are effectively zero with NaN, because an estimate is never exact."""
     return np.where(half_width > _MIN_HALF_WIDTH, half_width, np.nan)
+
+
+deprecation.support_legacy_names(__name__)

@@ -21,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 import scipy  # submodules load lazily
 
+from labkit._internal import deprecation
 from labkit.analysis.statistics.curve_fitting import FitQuality, fit_curve
 from labkit.analysis.statistics.intervals import Vector
 
@@ -56,7 +57,7 @@ def _solve_two_station_throughput(one: Vector, other: Vector, requests: npt.NDAr
     return np.asarray(np.exp(log_g_previous - log_g))
 
 
-def solve_closed(users: int, think_s: float, rates: Vector) -> SteadyState:
+def solve_closed_model(users: int, think_s: float, rates: Vector) -> SteadyState:
     """Solve a closed model, in which `users` alternate between thinking and a request to the pool.
 
     `rates` has one entry per connection. The result is exact for exponential service times (as `combine_stations`
@@ -75,7 +76,7 @@ def solve_closed(users: int, think_s: float, rates: Vector) -> SteadyState:
     return SteadyState(per_s, float(probabilities @ in_pool) / per_s, waiting / per_s)
 
 
-def solve_open(arrivals_per_s: float, rates: Vector) -> SteadyState | None:
+def solve_open_model(arrivals_per_s: float, rates: Vector) -> SteadyState | None:
     """Solve an open model with Poisson arrivals at the pool; return None if the pool is overloaded.
 
     `rates` has one entry per connection. With `multi_server_rates` this is M/M/c: A. K. Erlang, "Solution of some
@@ -150,3 +151,6 @@ def _predict_pool_throughput(
     return _solve_two_station_throughput(
         crowded, multi_server_rates(max(elsewhere_s, 1e-12), max_in_use, max_in_use), in_use
     )
+
+
+deprecation.support_legacy_names(__name__)

@@ -68,10 +68,10 @@ def fit_usl(users: Sequence[float], throughput: Sequence[float]) -> UslFit:
     lam = float(np.median(per_user)) if per_user else 1.0
     start = {"lam": (lam, lam), "sigma": (0.05, 1.0), "kappa": (1e-5, 1e-4)}
     (lam, sigma, kappa), quality = fit_curve(usl_throughput, start, users, throughput)
-    return UslFit(lam, sigma, kappa, throughput_falls(users, throughput), **vars(quality))
+    return UslFit(lam, sigma, kappa, has_throughput_decline(users, throughput), **vars(quality))
 
 
-def throughput_falls(users: Sequence[float], throughput: Sequence[float]) -> bool:
+def has_throughput_decline(users: Sequence[float], throughput: Sequence[float]) -> bool:
     """Return whether throughput at the highest user count is significantly below that at some lower count.
 
     The arguments are as for `fit_usl`. Every user count is compared with the highest, not with the one that happened to

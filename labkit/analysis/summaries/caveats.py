@@ -6,10 +6,14 @@ from collections.abc import Sequence
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.formatting import arm_with_article
+from labkit.analysis.formatting import format_arm_with_article
 from labkit.analysis.frames import block_stats
 from labkit.analysis.frames.diagnostics import ERROR_LIMIT, describe_first_error
-from labkit.analysis.frames.host_cpu import MIN_STEADY_SPEED, slowest_relative_speed, summarize_cpu_interference
+from labkit.analysis.frames.host_cpu import (
+    MIN_STEADY_SPEED,
+    compute_slowest_relative_cpu_speed,
+    summarize_cpu_interference,
+)
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
@@ -61,7 +65,7 @@ def warn_about_unknown_cpu_use(run: Run) -> list[Caveat]:
 
 def warn_about_noisy_machine(run: Run) -> list[Caveat]:
     """Warn if the machine's speed varied between rounds."""
-    if (speed := slowest_relative_speed(run)) >= MIN_STEADY_SPEED:
+    if (speed := compute_slowest_relative_cpu_speed(run)) >= MIN_STEADY_SPEED:
         return []
     factor = formatting.format_number(1 / speed, 2)
     return [Caveat(phrase=f"The machine's speed changed by a factor of {factor} between rounds", tag="noisy")]
@@ -90,8 +94,9 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
     """Warn about a growing request queue, a violation of Little's law, errors and a saturated load generator."""
     warnings = [
         Caveat(
-            phrase=f"Requests queued on {arm_with_article(row.arm)}, at {formatting.format_number(row.ended_per_s)} of "
-            f"{formatting.format_number(row.offered_per_s)} a second: latency grows with the run's length",
+            phrase=f"Requests queued on {format_arm_with_article(row.arm)}, "
+            f"at {formatting.format_number(row.ended_per_s)} of {formatting.format_number(row.offered_per_s)} "
+            "a second: latency grows with the run's length",
             tag="overloaded",
         )
         for row in iter_rows(frames.piled_up(run))
@@ -100,7 +105,7 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
         Caveat(
             phrase=f"Little's law is off by {formatting.format_relative_change(row.deviation_percent / 100)} "
             f"for {row.workload} on "
-            f"{arm_with_article(row.arm)}: rounds may be too short",
+            f"{format_arm_with_article(row.arm)}: rounds may be too short",
             tag="short rounds",
         )
         for row in iter_rows(frames.littles_law(run))

@@ -68,7 +68,7 @@ def geometric_mean(values: npt.ArrayLike) -> float | None:
 
 def get_interval_widening_factor(run: Run) -> float:
     """Return the factor by which the run's confidence intervals are widened to allow for early stopping."""
-    return max((block.widening for block in list_result_blocks(run)), default=1.0)
+    return max((block.interval_widening_factor for block in list_result_blocks(run)), default=1.0)
 
 
 def build_arm_comparison_rows(run: Run, arm: str, against: str, metric: str) -> list[KeyFigure]:
@@ -183,7 +183,7 @@ def describe_no_effect(
     return f"No significant {effect}.", upper_bound, f"no significant {effect} ({limits} %)"
 
 
-def list_changes(rows: Sequence[KeyFigure]) -> str:
+def format_changes_with_intervals(rows: Sequence[KeyFigure]) -> str:
     """List each row's change and confidence interval: `get-user +2 % (−6 … +11), search-users …`."""
     return ", ".join(
         f"{_format_workload_names([row])} "

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, Chart
-from labkit.analysis.formatting import arm_with_article, capitalize_first
+from labkit.analysis.formatting import capitalize_first, format_arm_with_article
 from labkit.analysis.frames import node_outages
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm, list_result_blocks
@@ -33,7 +33,7 @@ _BOTTLENECK_EVIDENCE = {
 }
 
 
-def inconclusive_on_failure(summarize: Callable[[Run], Answer]) -> Callable[[Run], Answer]:
+def mark_inconclusive_on_failure(summarize: Callable[[Run], Answer]) -> Callable[[Run], Answer]:
     """Decorate an experiment's `summarize_run`: the summary is inconclusive if a node was down or requests failed.
 
     Failed requests have no latency and cost the servers nothing, so they can make an arm look better or worse.
@@ -46,12 +46,12 @@ def inconclusive_on_failure(summarize: Callable[[Run], Answer]) -> Callable[[Run
         no_verdict = result.changed(says="Inconclusive.", rows=rows, next=(), notes=())
         for _, arm, blocks in group_blocks_by_workload_and_arm(run):
             sent = sum(block.requests - block.errors[DROPPED] for block in blocks)
-            failed = sent - sum(block.right for block in blocks)
+            failed = sent - sum(block.successful_requests for block in blocks)
             if failed > offered_load.ERROR_LIMIT * sent or (
                 not sent and offered_load.has_too_many_errors([block.facts for block in blocks])
             ):
                 how_many = f"{failed:,} of {sent:,} requests" if sent else "Requests"
-                detail = f"{how_many} to {arm_with_article(arm)} failed."
+                detail = f"{how_many} to {format_arm_with_article(arm)} failed."
                 return no_verdict.changed(adds=detail, short="requests failed")
         if node_outages.find_outages(run):
             return no_verdict.changed(says="The result is inconclusive.", adds="", short="inconclusive")

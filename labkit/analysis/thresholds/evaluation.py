@@ -172,7 +172,9 @@ def _widen_if_data_missing(threshold: Threshold, estimate: Estimate, blocks_by_r
     For errors the lower limit is kept, because the errors that were logged did occur.
     """
     metric = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
-    why = next(filter(None, (block.facts.why_undecided(metric) for run in blocks_by_run for block in run)), "")
+    why = next(
+        filter(None, (block.facts.explain_inconclusive_threshold(metric) for run in blocks_by_run for block in run)), ""
+    )
     if not why:
         return estimate
     if metric == "errors":

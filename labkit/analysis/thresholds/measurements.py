@@ -60,10 +60,10 @@ def compute_pooled_metric(threshold: Threshold, blocks: Blocks) -> float:
         return sum(block.answers for block in blocks) / sum(block.measured_s for block in blocks)
     if threshold.metric == "percentile":
         return _compute_latency_percentiles(blocks, [threshold.percent])[0]
-    if not (successes := sum(block.right for block in blocks)):
+    if not (successes := sum(block.successful_requests for block in blocks)):
         return math.nan
     if threshold.metric == "max":
-        return max(block.slowest_ms for block in blocks if block.right)
+        return max(block.slowest_ms for block in blocks if block.successful_requests)
     return sum(block.successful_latency_ms for block in blocks) / successes
 
 
@@ -77,7 +77,7 @@ def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estim
         return estimate._replace(high=math.inf, why="the log holds only a sample of the requests")
     # Widen only if the units are single segments. A whole run is independent of others, even if it was segmented.
     estimate = _widen_for_segments(
-        estimate, max((unit[0].facts.widening for unit in units if len(unit) == 1), default=1.0)
+        estimate, max((unit[0].facts.interval_widening_factor for unit in units if len(unit) == 1), default=1.0)
     )
     return (
         estimate._replace(high=min(estimate.high, 1.0))
@@ -98,7 +98,7 @@ def _widen_for_segments(estimate: Estimate, factor: float, zero: float = 0.0) ->
 def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estimate:
     all_blocks = [block for unit in units for block in unit]
     if threshold.metric == "errors":
-        failed = [sum(block.requests - block.right for block in unit) for unit in units]
+        failed = [sum(block.requests - block.successful_requests for block in unit) for unit in units]
         if threshold.is_exact:
             return estimates.exact_estimate(sum(failed))
         estimate = estimates.estimate_proportion(failed, [sum(block.requests for block in unit) for unit in units])
@@ -111,7 +111,11 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
         responses = [sum(block.answers for block in unit) for unit in units]
         return estimates.estimate_throughput(responses, [sum(block.measured_s for block in unit) for unit in units])
     if math.isnan(value := compute_pooled_metric(threshold, all_blocks)):
-        why = "the metric was not recorded" if any(block.right for block in all_blocks) else "no request succeeded"
+        why = (
+            "the metric was not recorded"
+            if any(block.successful_requests for block in all_blocks)
+            else "no request succeeded"
+        )
         return Estimate(value, 0.0, math.inf, why)
     if threshold.is_exact:
         return estimates.exact_estimate(value)
@@ -121,11 +125,12 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
 
     def count_slower_requests(ms: float) -> list[int]:
         return [
-            sum(int((rows.successful_ms("latency") > ms).sum()) for b in unit for rows in b.rows()) for unit in units
+            sum(int((rows.successful_ms("latency") > ms).sum()) for b in unit for rows in b.iter_request_chunks())
+            for unit in units
         ]
 
-    counts = [sum(block.right for block in unit) for unit in units]
-    has_rows = not measured_blocks.generator_summaries(all_blocks)
+    counts = [sum(block.successful_requests for block in unit) for unit in units]
+    has_rows = not measured_blocks.list_generator_summaries(all_blocks)
     return estimates.estimate_percentile(
         threshold.percent,
         unit_values,
@@ -155,7 +160,9 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
             for blocks_by_round in arms
         )
     )
-    return _widen_for_segments(estimate, max(block.facts.widening for block in (*before, *after)), zero=-1.0)
+    return _widen_for_segments(
+        estimate, max(block.facts.interval_widening_factor for block in (*before, *after)), zero=-1.0
+    )
 
 
 def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Estimate:
@@ -171,7 +178,7 @@ def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: S
 def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
     """Return the metric of each round. For segments of one recording, inflate the variance for autocorrelation."""
     values = [compute_pooled_metric(threshold, item) for item in group_blocks_by_round(run).values()]
-    factor = run[0].facts.widening
+    factor = run[0].facts.interval_widening_factor
     if factor == 1 or not all(item > 0 for item in values):
         return values
     mean = float(intervals.geometric_mean(values)[0])

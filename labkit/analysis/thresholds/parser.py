@@ -70,11 +70,11 @@ def parse_thresholds(texts: Iterable[object]) -> tuple[list[Threshold], list[str
             threshold = _parse_threshold(text)
             thresholds[threshold.text] = threshold
         except BadInput as error:
-            problems.append(format_problem(text, error.reason))
+            problems.append(format_threshold_error(text, error.reason))
     return list(thresholds.values()), problems
 
 
-def format_problem(text: object, problem: str) -> str:
+def format_threshold_error(text: object, problem: str) -> str:
     """Prefix an error message with the threshold that it refers to."""
     return f"expect {text!r:.80}: {problem}"
 

@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 
 import pandas as pd
 
-from labkit._internal import files
+from labkit._internal import deprecation, files
 from labkit._internal.error_text import escape_controls
 from labkit._internal.number_formatting import UNKNOWN
 from labkit.analysis.summaries import formatting
@@ -183,3 +183,6 @@ class ThresholdReport:
 def _sanitize_for_xml(text: str) -> str:
     """Replace characters that XML does not allow."""
     return _INVALID_IN_XML.sub("\ufffd", escape_controls(text))
+
+
+deprecation.support_legacy_names(__name__)

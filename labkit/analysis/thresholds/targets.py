@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.thresholds.parser import TRIAL_METRICS, Threshold, format_problem
+from labkit.analysis.thresholds.parser import TRIAL_METRICS, Threshold, format_threshold_error
 from labkit.results.schema import BLOCKS, AuditedBlock, Block, LoadBlock, RouteBlock
 
 _MAX_NAMES_SHOWN = 12
@@ -84,7 +84,7 @@ def list_unmatched_threshold_errors(
         )
         for threshold in thresholds
     )
-    return [format_problem(threshold.text, problem) for threshold, problem in problems if problem]
+    return [format_threshold_error(threshold.text, problem) for threshold, problem in problems if problem]
 
 
 def _explain_mismatch(threshold: Threshold, experiment: str, targets: Sequence[ThresholdTarget] | None) -> str:

@@ -154,7 +154,7 @@ def _repoint_to_sockets(cluster: Cluster) -> None:
                     sql.configure(connection, {"primary_conninfo": node.source(source)})
 
 
-def check_fixed_settings(cluster: Cluster, differing: Collection[str]) -> None:
+def check_settings_can_be_changed(cluster: Cluster, differing: Collection[str]) -> None:
     """Raise ClusterError if any of the `differing` settings cannot be changed in an existing cluster."""
     if fixed := sorted(set(differing) & set(SETTINGS_FIXED_AT_CREATION)):
         raise ClusterError(

@@ -101,7 +101,7 @@ class Relays:
             TrafficRules(cut=tuple(name for name in rules.cut if name != node), delay_ms=delay_ms, lost=reset_shares)
         )
 
-    def reconnect(self, node: str) -> None:
+    def end_partition(self, node: str) -> None:
         """End a node's partition, but keep its delay."""
         rules = self._read_current_rules()
         self._apply_rules(replace(rules, cut=tuple(name for name in rules.cut if name != node)))
@@ -133,9 +133,9 @@ class Relays:
             raise ClusterError("the relays are not running", log_tail=self.agent.log_tail())
         number = _write_rules(self.folder, rules)
         process.send_signal(signal.SIGHUP)
-        self.wait_applied(number, _APPLY_TIMEOUT_S)
+        self.wait_until_rules_applied(number, _APPLY_TIMEOUT_S)
 
-    def wait_applied(self, number: int, deadline_s: float) -> None:
+    def wait_until_rules_applied(self, number: int, deadline_s: float) -> None:
         """Wait until the relays have applied rule set `number` or a later one. Raises ClusterError, WaitTimeout."""
 
         def are_rules_applied() -> bool:
@@ -201,7 +201,7 @@ def start_relays(
     relays.agent.start(
         [sys.executable, "-P", "-m", "labkit.clusters.relays.relay"], server_account.get_current_account()
     )
-    relays.wait_applied(number, _START_TIMEOUT_S)
+    relays.wait_until_rules_applied(number, _START_TIMEOUT_S)
     return relays
 
 

@@ -263,7 +263,7 @@ def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Si
     processes share no process group, and a cgroup would need privileges. So on Linux, `_prepare_signal_trigger` sends
     all signals in one unprivileged system call.
     """
-    pids = [process.pid for process in order_for_unbiased_kill(processes)]
+    pids = [process.pid for process in order_with_wal_senders_in_middle(processes)]
     with _prepare_signal_trigger(pids, number) as send, _use_realtime_priority():
         time.sleep(_PAUSE_BEFORE_SIGNAL_S)
         first_ns = time.monotonic_ns()
@@ -307,7 +307,7 @@ def _signal_sequentially(pids: Sequence[int], number: signal.Signals) -> None:
             return
 
 
-def order_for_unbiased_kill(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
+def order_with_wal_senders_in_middle(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
     """Order processes so that signalling them does not bias data loss: WAL senders go in the middle.
 
     Killing the WAL senders first would overstate the loss, because backends would keep acknowledging commits. Killing

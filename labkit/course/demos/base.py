@@ -104,7 +104,7 @@ class DemoRunner:
         self._pressed: queue.Queue[str | None] = queue.Queue()
         self._stop_reason = ""
         _register_exit_hooks()
-        background_tasks.stop_all("Stopped, because something else was started.")
+        background_tasks.stop_all_tasks("Stopped, because something else was started.")
         background_tasks.register_stop_callback(self._stop_and_wait)
         self._thread = threading.Thread(target=self._run_demo, name="labkit-scene")
         self._thread.start()
@@ -173,6 +173,6 @@ def _register_exit_hooks() -> None:
     # reverse order. Importing the process pool first registers its handler first, so that ours runs before it.
     importlib.import_module("concurrent.futures.process")
     getattr(threading, "_register_atexit", atexit.register)(
-        background_tasks.stop_all, "Stopped, because Python is exiting."
+        background_tasks.stop_all_tasks, "Stopped, because Python is exiting."
     )
-    interrupts.register_cleanup(background_tasks.stop_all)
+    interrupts.register_cleanup(background_tasks.stop_all_tasks)

@@ -25,17 +25,19 @@ class PoolSaturationDemo(PoolDemo):
         return format_quantity(load, "user")
 
     def current_view(self) -> DemoView:
-        users, connections, step = self.load, self.connections, self.measure_step()
-        buttons = [self.button("Double the users", load=2 * users)] * (users < _MAX_USERS)
-        buttons += [self.button("Halve the users", load=users // 2)] * (users > 1)
-        buttons += [self.button("Double the pool", connections=2 * connections)] * (connections < _MAX_CONNECTIONS)
+        users, connections, step = self.load, self.connections, self.measure_current_load()
+        buttons = [self.build_load_button("Double the users", load=2 * users)] * (users < _MAX_USERS)
+        buttons += [self.build_load_button("Halve the users", load=users // 2)] * (users > 1)
+        buttons += [self.build_load_button("Double the pool", connections=2 * connections)] * (
+            connections < _MAX_CONNECTIONS
+        )
         setup = f"{self.format_load(users)} on {connections} connections"
         if step is None:
-            return DemoView(f"{setup}: counting responses …", "", self.chart(), buttons)
+            return DemoView(f"{setup}: counting responses …", "", self.build_latency_chart(), buttons)
         status = (
             f"{setup}: {step.per_s:,.0f} responses a second, latency {formatting.format_duration(step.latency_ms)}."
         )
-        return DemoView(status, _choose_hint(step), self.chart(), buttons)
+        return DemoView(status, _choose_hint(step), self.build_latency_chart(), buttons)
 
 
 def _choose_hint(step: PoolMeasurement) -> str:

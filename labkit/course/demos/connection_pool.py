@@ -71,11 +71,11 @@ class PoolDemo(Demo):
         self.load, self.connections = load, connections
         self._readers.start_loads({"pool": (ServingNodes([self._server], connections), self.arrivals())})
 
-    def button(self, label: str, load: int = 0, connections: int = 0) -> Button:
+    def build_load_button(self, label: str, load: int = 0, connections: int = 0) -> Button:
         """Return a button that changes the load or the pool size."""
         return Button(label, lambda: self._set_load(load or self.load, connections or self.connections))
 
-    def measure_step(self) -> PoolMeasurement | None:
+    def measure_current_load(self) -> PoolMeasurement | None:
         """Measure the current load and pool size, and store the result in `steps`. Return None in the first second."""
         seconds = list(self._readers.stats_by_second("pool").values())[-_WINDOW_S:]
         if not (responses := sum(second.ok for second in seconds)):
@@ -87,7 +87,7 @@ class PoolDemo(Demo):
         self.steps[self.load, self.connections] = step
         return step
 
-    def chart(self) -> Chart | None:
+    def build_latency_chart(self) -> Chart | None:
         """Return a chart with one latency bar for each recent combination of load and pool size."""
         bars = [
             Bar(

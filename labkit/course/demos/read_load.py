@@ -56,7 +56,9 @@ class DemoReaders:
         """Return a load's statistics for each full second of the monotonic clock. Raises LoadError if a load failed."""
         if self._loads is not None and self._loads.future.done():
             self._loads.stop()
-        return dict(list(self._stats_readers[name].seconds().items())[1:])  # the first second is incomplete
+        return dict(
+            list(self._stats_readers[name].read_stats_by_second().items())[1:]
+        )  # the first second is incomplete
 
     def stop(self) -> None:
         if self._loads is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.statistics.intervals import max_count_by_chance
+from labkit.analysis.statistics.intervals import binomial_upper_quantile
 from labkit.analysis.summaries import formatting
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.measuring_honestly import findings, summary
@@ -12,7 +12,7 @@ from labkit.results.store import Run
 
 
 def _answer_reported_p99(run: Run, arm: str) -> MeasuredAnswer:
-    if (stall := findings.stall(run, arm)) is None:
+    if (stall := findings.find_stall_interval(run, arm)) is None:
         return MeasuredAnswer(None, "The stall was outside the measurement window.")
     load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (stall[1] - stall[0])
     slow, total = findings.count_slower_than(run, arm, summary.SLOW_SHARE_OF_STALL * stall_ms), int(load["requests"])
@@ -30,12 +30,12 @@ def _answer_reported_p99(run: Run, arm: str) -> MeasuredAnswer:
 
 
 def _answer_false_positive_rate(run: Run) -> MeasuredAnswer:
-    comparisons = findings.self_comparisons(run)
+    comparisons = findings.compare_server_with_itself(run)
     if comparisons.empty:
         return MeasuredAnswer(None, "No comparison of the server with itself was finished.")
     false_positives = int(comparisons["differs"].sum())
     text = f"A difference appeared in {false_positives} of {format_quantity(len(comparisons), 'comparison')}."
-    if false_positives > max_count_by_chance(len(comparisons)):
+    if false_positives > binomial_upper_quantile(len(comparisons)):
         return MeasuredAnswer(
             100 * false_positives / len(comparisons),
             f"{text} That is more than chance explains. Was the machine steady?",

@@ -7,7 +7,7 @@ import math
 from labkit.analysis.charts import Chart
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
-from labkit.experiments.service import attribution, mutex, summary
+from labkit.experiments.service import mutex_cost, request_breakdown, summary
 from labkit.experiments.service.findings import PRIMARY, REPLICAS
 from labkit.results.store import Run
 
@@ -19,7 +19,7 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(
             None, "The latency breakdown is missing, or its parts do not add up to the total latency."
         )
-    parts = attribution.compute_latency_breakdown(run)
+    parts = request_breakdown.compute_latency_breakdown(run)
     on_primary = parts[(parts["workload"] == parts["workload"].iloc[0]) & (parts["arm"] == PRIMARY)]
     part_ms = on_primary.set_index("part")["ms"]
     total, pool, query = float(part_ms.sum()), float(part_ms["pool"]), float(part_ms["query"])
@@ -43,9 +43,9 @@ def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
 
 
 def _answer_slowdown_explained_by_lock(run: Run) -> MeasuredAnswer:
-    if (pick_ns := mutex.estimate_max_locked_pick_ns(run)) is None:
+    if (pick_ns := mutex_cost.estimate_max_locked_pick_ns(run)) is None:
         return MeasuredAnswer(None, "Replica selection under a lock was not timed.")
-    needed_ns = mutex.read_reference_report_rates().needed_ns
+    needed_ns = mutex_cost.read_reference_report_rates().needed_ns
     pick, needed = (
         formatting.format_number(pick_ns / 1e3, 2, math.ceil),
         formatting.format_two_significant_digits(needed_ns / 1e3),

@@ -98,7 +98,7 @@ class ClusterControl:
         self.links.partition(node.name)
 
     def reconnect(self, node: Node) -> None:
-        self.links.reconnect(node.name)
+        self.links.end_partition(node.name)
 
     def start(self, node: Node) -> None:
         """Reconnect the server to the network and start it."""

@@ -17,7 +17,7 @@ from labkit.course.playground.cluster_control import SERVER_SETTINGS, ClusterCon
 from labkit.errors import ClusterError
 from labkit.ha import cluster_leases
 from labkit.ha.managers import manager_record
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET
 from labkit.ha.managers.patroni import configuration
 from labkit.ha.managers.patroni.deployment import PatroniDeployment
@@ -127,10 +127,12 @@ class PatroniClusterControl(ClusterControl):
 def create_patroni_cluster(on_startup_step: Callable[[str], object]) -> Iterator[ClusterControl]:
     """Create a temporary Patroni cluster with the shortest allowed lease. Raises ClusterError, ProviderUnavailable."""
     name, manager = cluster_leases.make_temporary_cluster_name(), PatroniManager()
-    manager.check()
+    manager.check_installed()
     on_startup_step("creating three servers, each with its Patroni, and etcd (20 s)")
     with cluster_leases.reserve_temporary_cluster(EMBEDDED.name, name):
-        spec = ManagedSpec(name, preset=FASTEST_PRESET, links=True, settings=factory.DEFAULT_SETTINGS | SERVER_SETTINGS)
+        spec = ManagedClusterSpec(
+            name, preset=FASTEST_PRESET, links=True, settings=factory.DEFAULT_SETTINGS | SERVER_SETTINGS
+        )
         cluster, stored = manager.up(spec), manager_record.read(name)
         assert stored is not None
         control, stop = PatroniClusterControl(PatroniDeployment(cluster, stored)), threading.Event()

@@ -15,7 +15,7 @@ MANAGERS = ("patroni",)
 
 
 @dataclass(frozen=True)
-class OptionSelectorSpec:
+class SwitchSpec:
     """A multiple-choice setting in the UI. `label` starts a sentence, and `values` holds each value's ending for it."""
 
     name: str
@@ -25,22 +25,20 @@ class OptionSelectorSpec:
 
 
 SWITCHES = (
-    OptionSelectorSpec(
+    SwitchSpec(
         "confirm",
         "An order is acknowledged by",
         {"primary": "the primary", "any": "primary + any replica", "first": "primary + first replica"},
         "primary",
     ),
-    OptionSelectorSpec(
-        "stored", "once it is", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"
-    ),
-    OptionSelectorSpec(
+    SwitchSpec("stored", "once it is", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"),
+    SwitchSpec(
         "distance",
         "The replicas are in",
         {"room": "the same room", "country": "the same country", "continent": "another continent"},
         "continent",
     ),
-    OptionSelectorSpec("readers", "Readers query", {"copies": "the replicas", "primary": "the primary"}, "copies"),
+    SwitchSpec("readers", "Readers query", {"copies": "the replicas", "primary": "the primary"}, "copies"),
 )
 DELAY_MS = {"room": 0.0, "country": 8.0, "continent": 100.0}
 """The network delay in each direction, for each value of the distance switch."""

@@ -114,7 +114,7 @@ class OrderWriters:
 
     def take_finished_orders(self) -> list[LedgerEntry]:
         """Return the orders that have finished since the last call, with any outcome. Raises LoadError."""
-        self._load.check()
+        self._load.raise_if_failed()
         finished = []
         for entry in self._tail.read_new():
             if entry.kind == INTENT:

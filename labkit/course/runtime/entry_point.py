@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from labkit._internal.progress import show_waiting
+from labkit._internal.progress import show_step_in_notebook
 
 if TYPE_CHECKING:
     from labkit.course.runtime.session import LessonSession
@@ -19,7 +19,7 @@ def lesson(number: str, namespace: Mapping[str, Any]) -> LessonSession:
     Raises BadInput with all problems, including misspelt parameter names.
     """
     is_loaded = f"{__package__}.session" in sys.modules
-    with contextlib.nullcontext() if is_loaded else show_waiting("loading the lesson", about_s=3):
+    with contextlib.nullcontext() if is_loaded else show_step_in_notebook("loading the lesson", about_s=3):
         from labkit.course.runtime.lesson_spec import find_lesson_notebook, load_lesson
         from labkit.course.runtime.session import LessonSession
 

@@ -23,7 +23,7 @@ from labkit.analysis.summaries.html import add_no_break_spaces, build_summary_ou
 from labkit.course import outline
 from labkit.course.runtime import guesses
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, load_lesson
-from labkit.course.runtime.widget_card import build_card
+from labkit.course.runtime.widget_card import build_widget_card
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.experiments import catalogue, notebook_parameters, quick_preset, run_by_name, sensitive_parameters
 from labkit.experiments.server_parameters import ServerParameters
@@ -83,7 +83,7 @@ def build_sections_widget(cells: Sequence[NotebookCell], variables: Mapping[str,
     buttons = ipywidgets.HBox([button for button, _ in widgets], layout={"flex_flow": "row wrap"})
     offer = ipywidgets.HTML(f"<b>More</b> tables and figures, if you want them. {render_inline_code(note)}")
     fallback = "More tables and figures open here in JupyterLab. `run.report()` writes a page with all of them."
-    return build_card([offer, buttons, *(area for _, area in widgets)], fallback)
+    return build_widget_card([offer, buttons, *(area for _, area in widgets)], fallback)
 
 
 def _execute_section(
@@ -176,7 +176,7 @@ class LessonSession:
             progress.print_notice(f"{error}\n\nSo this lesson continues with a recorded run, {sample.id}.")
             run = sample
         if self.live:
-            with progress.show_waiting("reading the recorded run", about_s=2):
+            with progress.show_step_in_notebook("reading the recorded run", about_s=2):
                 catalogue.build_mime_bundle(run)
         return run
 

@@ -78,7 +78,10 @@ def build_site(
         source.mkdir()
         extra.mkdir()
         outputs = notebook_cache.execute_notebooks(
-            [*map(_make_report_job, runs), *(notebook_cache.make_job(*item) for item in course.items() if item[1])]
+            [
+                *map(_make_report_job, runs),
+                *(notebook_cache.make_notebook_job(*item) for item in course.items() if item[1]),
+            ]
         )
         cards = _write_reports(runs, outputs, extra / "runs")
         cards += [gallery.build_unreadable_run_card(entry) for entry in collected if isinstance(entry, UnreadableRun)]
@@ -101,7 +104,7 @@ def build_site(
             doctrees = Path(folder) / "doctrees"
             Sphinx(source, None, new_site, doctrees, "html", settings, status=None, warning=warnings).build()
         new_site.chmod(0o755)
-        _swap(new_site, output, old)
+        _replace_site(new_site, output, old)
     sphinx_lines = _ANSI_COLOURS.sub("", warnings.getvalue()).replace(folder, "").splitlines()
     return output / "index.html", [*problems, *(line for line in sphinx_lines if line.strip())]
 
@@ -119,7 +122,7 @@ def _preserve_pydantic_annotations() -> Iterator[None]:
         BaseModel.__annotations__ = before
 
 
-def _swap(new_site: Path, output: Path, old: Path) -> None:
+def _replace_site(new_site: Path, output: Path, old: Path) -> None:
     """Move the new site to `output` and the previous one to `old`. If interrupted, restore the previous site."""
     busy = LabkitError(f"{output} is being replaced by another process")
     with files.hold_lock(paths.data_folder() / "site" / "swap.lock", lambda _: busy, _SWAP_LOCK_TIMEOUT_S):
@@ -133,7 +136,7 @@ def _swap(new_site: Path, output: Path, old: Path) -> None:
 
 
 def _make_report_job(entry: CollectedRun) -> NotebookJob:
-    return notebook_cache.make_job(catalogue.get_run_kind(entry.run).report_template, {"run_id": entry.run})
+    return notebook_cache.make_notebook_job(catalogue.get_run_kind(entry.run).report_template, {"run_id": entry.run})
 
 
 def _write_reports(
@@ -157,7 +160,7 @@ def _write_lessons(
     problems: list[str] = []
     for notebook, runs in course.items():
         page = source / notebook.relative_to(paths.project_folder())
-        executed = outputs.get(notebook_cache.make_job(notebook, runs))
+        executed = outputs.get(notebook_cache.make_notebook_job(notebook, runs))
         if isinstance(executed, Path):
             reports = ((run.id, gallery.report_path(CollectedRun(run, SAMPLES_MACHINE))) for run in runs.values())
             shown = [lessons.LessonRunLink(run, quote(f"../runs/{report}", safe="/.")) for run, report in reports]

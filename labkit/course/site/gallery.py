@@ -15,7 +15,7 @@ from labkit._internal.error_text import escape_controls
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.course.site import doc_pages
-from labkit.course.site.run_collection import CollectedRun, UnreadableRun, describe_error
+from labkit.course.site.run_collection import CollectedRun, UnreadableRun, describe_run_error
 from labkit.errors import LabkitError
 from labkit.experiments import catalogue
 
@@ -67,7 +67,7 @@ def build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunCa
     try:
         return _build_card(entry, notebook, folder)
     except Exception as error:
-        return build_unreadable_run_card(UnreadableRun(entry.path, entry.machine, describe_error(error)))
+        return build_unreadable_run_card(UnreadableRun(entry.path, entry.machine, describe_run_error(error)))
 
 
 def _build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunCard:

@@ -13,7 +13,7 @@ from pathlib import Path
 from labkit._internal import paths, progress
 from labkit.clusters import private_folders
 from labkit.clusters.system.worker_pool import WorkerPool
-from labkit.course.site.run_collection import describe_error
+from labkit.course.site.run_collection import describe_run_error
 from labkit.results.layout import RECORD
 from labkit.results.store import Run, read_run
 
@@ -26,7 +26,7 @@ NotebookJob = tuple[Path, tuple[tuple[str, Path], ...]]
 """A lesson or report template to execute, with a (parameter name, run directory) pair for each run that it shows."""
 
 
-def make_job(notebook: Path, runs: Mapping[str, Run]) -> NotebookJob:
+def make_notebook_job(notebook: Path, runs: Mapping[str, Run]) -> NotebookJob:
     """Return the job that executes `notebook` with these runs, which are keyed by parameter name."""
     return notebook, tuple((name, run.path) for name, run in runs.items())
 
@@ -50,7 +50,7 @@ def execute_notebooks(jobs: Iterable[NotebookJob]) -> dict[NotebookJob, Path | s
             WorkerPool(workers) as pool,
             progress.Progress("rendering runs", len(missing), "runs") as bar,
         ):
-            futures = {pool.submit(_execute, *job, cache_path): job for job, cache_path in missing.items()}
+            futures = {pool.submit(_execute_job, *job, cache_path): job for job, cache_path in missing.items()}
             try:
                 for done, future in enumerate(as_completed(futures), start=1):
                     if reason := future.result():
@@ -73,7 +73,7 @@ def _set_python_safe_path() -> Iterator[None]:
         os.environ["PYTHONSAFEPATH"] = before  # an empty value counts as unset
 
 
-def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path: Path) -> str:
+def _execute_job(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path: Path) -> str:
     """Execute one job in a worker process. Return the error message, or an empty string on success."""
     from labkit.analysis.report import template
     from labkit.course.runtime import headless
@@ -88,7 +88,7 @@ def _execute(notebook: Path, runs: tuple[tuple[str, Path], ...], cache_path: Pat
             template.execute_notebook(catalogue.build_report_notebook(run), {"run_id": run}, unfinished)
     except Exception as error:
         unfinished.unlink(missing_ok=True)
-        return describe_error(error)
+        return describe_run_error(error)
     unfinished.replace(cache_path)
     return ""
 

@@ -75,10 +75,10 @@ def _try_read_run(path: Path, machine: str) -> CollectedRun | UnreadableRun:
     try:
         return CollectedRun(_require_known_experiment(read_run(path)), machine)
     except Exception as error:
-        return UnreadableRun(path, machine, describe_error(error))
+        return UnreadableRun(path, machine, describe_run_error(error))
 
 
-def describe_error(error: Exception) -> str:
+def describe_run_error(error: Exception) -> str:
     """Describe why a run cannot be shown. Accepts any exception, because an untrusted run may raise anything."""
     if isinstance(error, OSError) and error.strerror:
         return error.strerror  # omit the path, which may be one of the build's temporary files

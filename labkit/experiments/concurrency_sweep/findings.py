@@ -11,7 +11,7 @@ from labkit.analysis.formatting import (
     UNKNOWN,
     TextTable,
     arm_label,
-    arm_with_article,
+    format_arm_with_article,
     format_interval,
     format_measurement,
     format_percent_one_decimal,
@@ -45,7 +45,7 @@ def table(run: Run) -> pd.DataFrame:
 def scalability_table(run: Run) -> pd.DataFrame:
     """Tabulate each arm's peak throughput and, if the Universal Scalability Law fits, its parameters with 95 % CIs."""
     rows = {}
-    for row in iter_rows(scalability(run)):
+    for row in iter_rows(compute_usl_parameters(run)):
         law = {
             "λ, requests/s of one user": (
                 f"{format_measurement(row.lam)} ({format_interval(row.lam_low, row.lam_high)})"
@@ -119,7 +119,7 @@ def fit_usl_per_arm(run: Run) -> dict[str, scalability_law.UslFit]:
     }
 
 
-def scalability(run: Run) -> pd.DataFrame:
+def compute_usl_parameters(run: Run) -> pd.DataFrame:
     """Return one row per arm, with its peak throughput and the parameters of its fitted scalability law.
 
     Columns:
@@ -169,10 +169,10 @@ def extrapolate_to_more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtra
         if arm not in laws:
             return (
                 f"fewer than {scalability_law.MIN_USER_LEVELS} numbers of users "
-                f"were measured on {arm_with_article(arm)}"
+                f"were measured on {format_arm_with_article(arm)}"
             )
         if not laws[arm].fits:
-            return f"the scalability law does not fit {arm_with_article(arm)}"
+            return f"the scalability law does not fit {format_arm_with_article(arm)}"
         nodes, rates = _collect_peak_rates_by_round(run, arm)
         peak_rates[nodes] = rates
     if len(peak_rates) < 2:

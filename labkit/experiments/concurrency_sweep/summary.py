@@ -11,7 +11,7 @@ import pandas as pd
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Axis, Chart, Plot, Series
 from labkit.analysis.charts.markup import TONES
-from labkit.analysis.formatting import arm_label, arm_with_article
+from labkit.analysis.formatting import arm_label, format_arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.statistics import intervals, scalability_law
@@ -55,7 +55,7 @@ class _ThroughputCurve:
         return formatting.finite_or_none(self.levels[column].loc[users])
 
 
-@read_load_summary.inconclusive_on_failure
+@read_load_summary.mark_inconclusive_on_failure
 def summarize_run(run: Run) -> Answer:
     """Summarize the measured peaks. Report a knee (where throughput falls) only if the fit and the data agree."""
     curves = _build_throughput_curves(run)
@@ -88,7 +88,7 @@ def summarize_run(run: Run) -> Answer:
             read_load_summary.build_bottleneck_question(
                 run,
                 first.arm,
-                f"What limited {arm_with_article(first.arm)} at {format_quantity(first.max_users, 'user')}?",
+                f"What limited {format_arm_with_article(first.arm)} at {format_quantity(first.max_users, 'user')}?",
             ),
             _build_more_nodes_follow_up(run),
         ),
@@ -132,18 +132,21 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
     if any(len(curve.levels) < 2 for curve in curves):
         return "Too few levels of concurrency were measured to show a trend."
     if idle := [curve for curve in curves if not curve.value_at(curve.max_users, "requests_per_s")]:
-        return f"With {format_quantity(idle[0].max_users, 'user')}, {arm_with_article(idle[0].arm)} served no requests."
+        users = format_quantity(idle[0].max_users, "user")
+        return f"With {users}, {format_arm_with_article(idle[0].arm)} served no requests."
     laws = findings.fit_usl_per_arm(run)
     falling = [curve for curve in curves if _has_throughput_fallen(run, curve)]
     if falling:
-        subject = "Throughput" if len(falling) == len(curves) else f"On {arm_with_article(falling[0].arm)}, throughput"
+        subject = (
+            "Throughput" if len(falling) == len(curves) else f"On {format_arm_with_article(falling[0].arm)}, throughput"
+        )
         falling = falling if len(falling) == len(curves) else falling[:1]
         if all(curve.arm in laws and laws[curve.arm].knee <= curve.max_users for curve in falling):
             knees = [max(1, round(laws[curve.arm].knee)) for curve in falling]
             return f"{subject} falls beyond about {_format_users(knees)}."
         return f"{subject} was lower with {_format_users([curve.max_users for curve in falling])}."
     if rising := [curve for curve in curves if curve.plateau_users == curve.max_users]:
-        where = "" if len(rising) == len(curves) else f" on {arm_with_article(rising[0].arm)}"
+        where = "" if len(rising) == len(curves) else f" on {format_arm_with_article(rising[0].arm)}"
         return f"More than {format_quantity(rising[0].max_users, 'user')} may raise throughput{where}."
     return (
         f"It took {_format_users([curve.plateau_users for curve in curves])} to "
@@ -155,7 +158,7 @@ def _has_throughput_fallen(run: Run, curve: _ThroughputCurve) -> bool:
     """Return whether throughput fell significantly. This works even with too few levels to fit the scalability law."""
     all_blocks = blocks(run)
     arm_blocks = all_blocks[all_blocks["arm"] == curve.arm]
-    return scalability_law.throughput_falls(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())
+    return scalability_law.has_throughput_decline(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())
 
 
 def _build_peak_row(curve: _ThroughputCurve) -> KeyFigure:
@@ -181,7 +184,7 @@ def _build_latency_follow_ups(curve: _ThroughputCurve) -> list[FollowUp]:
     text = " and ".join(
         f"{formatting.format_duration(ms)} with {format_quantity(users, 'user')}" for users, ms in p99.items() if ms
     )
-    text = f"On {arm_with_article(curve.arm)} the p99 was {text}." if text else ""
+    text = f"On {format_arm_with_article(curve.arm)} the p99 was {text}." if text else ""
     question = FollowUp(question="What happens to latency?", answer=text, section="Where does throughput stop growing?")
     return [question] if text else []
 

@@ -11,7 +11,7 @@ from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement, wrap_a
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
 from labkit.analysis.plots.style import BLACK, BLUE, GREY, Sheet, new_figure, wrap_text
-from labkit.experiments.cpu_budget.findings import speedup
+from labkit.experiments.cpu_budget.findings import compute_speedups
 from labkit.results.store import Run
 
 
@@ -42,7 +42,7 @@ def draw_throughput_ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
 
 def plot_speedup_by_budget(run: Run) -> Sheet:
     """Draw the throughput ratios in one panel per CPU budget, on a common scale."""
-    frame = with_workload_labels(run, speedup(run))
+    frame = with_workload_labels(run, compute_speedups(run))
     workloads = list(dict.fromkeys(frame["workload"]))
     max_ratio = float(np.nanmax([frame["ratio"].max(), frame["high"].max()]))
     with new_figure(3.0 * ((len(workloads) + 1) // 2)) as sheet:

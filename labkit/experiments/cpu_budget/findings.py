@@ -20,7 +20,7 @@ validity = frames.validity
 _COLUMNS = ["workload", "node_cpus", "arm", "nodes", "requests_per_s", "ratio", "low", "high", "rounds"]
 
 
-def speedup(run: Run) -> pd.DataFrame:
+def compute_speedups(run: Run) -> pd.DataFrame:
     """Return one row per workload, budget and arm, ordered by the number of nodes within each budget.
 
     Columns:
@@ -67,7 +67,7 @@ def table(run: Run) -> pd.DataFrame:
             "× primary alone": format_measurement(row.ratio),
             "95 % interval": format_interval(row.low, row.high),
         }
-        for row in iter_rows(speedup(run))
+        for row in iter_rows(compute_speedups(run))
     }
     return pd.DataFrame.from_dict(rows, orient="index")
 

@@ -6,13 +6,14 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Annotated, ClassVar, Literal
 
+from labkit._internal import deprecation
 from labkit._internal.names import GET_USER
 from labkit.clusters.capabilities import CpuLimitable
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import ReadWorkload
 from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
-from labkit.experiments.parameters import DefaultAdjustment, param, param_like
+from labkit.experiments.parameters import DefaultAdjustment, param, param_with_new_default
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, make_first_replicas_arm
 
@@ -30,13 +31,13 @@ class CpuBudget(ReadScaling):
 
     longest_default_turns_s: ClassVar[float] = 8.0
 
-    users: int = param_like(ReadScaling, "users", 100_000)
-    workloads: OneOrMore[ReadWorkload] = param_like(ReadScaling, "workloads", GET_USER)
+    users: int = param_with_new_default(ReadScaling, "users", 100_000)
+    workloads: OneOrMore[ReadWorkload] = param_with_new_default(ReadScaling, "workloads", GET_USER)
     arms: OneOrMore[BudgetArm] = param(
         join_list((PRIMARY_ONLY, make_first_replicas_arm(1), REPLICAS, ALL_NODES)),
         f"which nodes serve the reads; {make_first_replicas_arm(1)} is one replica alone",
     )
-    connections: int = param_like(ReadScaling, "connections", 30)
+    connections: int = param_with_new_default(ReadScaling, "connections", 30)
     budgets: OneOrMore[Budget] = param(
         "shared,limited", "shared: all nodes share the machine's CPU; limited: each node has a quota"
     )
@@ -77,3 +78,6 @@ EXPERIMENT = Experiment(
     duration="five minutes",
     key_parameters=("replicas", "node_cpus", "vus", "connections", "duration_s", "rounds"),
 )
+
+
+deprecation.support_legacy_names(__name__)

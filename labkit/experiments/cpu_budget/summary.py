@@ -42,7 +42,7 @@ class _BudgetComparison:
         return "shared CPU" if self.cpus is None else f"{self.cpus:g} CPU each"
 
 
-@read_load_summary.inconclusive_on_failure
+@read_load_summary.mark_inconclusive_on_failure
 def summarize_run(run: Run) -> Answer:
     """Summarize the first workload on the arm with the most nodes: first under a CPU quota, then on shared CPU."""
     cases = _list_budget_comparisons(run)
@@ -109,7 +109,7 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 def _list_budget_comparisons(run: Run) -> list[_BudgetComparison]:
     """Return the comparisons by CPU budget, and within each budget by ascending number of nodes."""
-    speedups = findings.speedup(run)
+    speedups = findings.compute_speedups(run)
     rows = {
         (arm, row.label): row
         for arm in set(speedups["arm"]) - {PRIMARY_ONLY}

@@ -13,7 +13,7 @@ from matplotlib.lines import Line2D
 from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, format_percent_one_decimal
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import BLACK, GREY, Sheet, level_marker, mode_colour, style_context
+from labkit.analysis.plots.style import BLACK, GREY, Sheet, commit_level_marker, replication_mode_colour, style_context
 
 _WIDTH_IN = 7.3  # All figures in a report have this width.
 
@@ -39,7 +39,7 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
             fault_trials = trials[(trials["fault"] == fault) & trials["rto_ms"].notna()]
             for row in iter_rows(cells[cells["fault"] == fault]):
                 lane = _compute_level_y_position(modes.index(row.mode), levels.index(row.level), len(levels))
-                style = {"color": mode_colour(row.mode), "marker": level_marker(row.level)}
+                style = {"color": replication_mode_colour(row.mode), "marker": commit_level_marker(row.level)}
                 middle.plot(row.commit_p50_ms, lane, markersize=6, alpha=0.8, **style)
                 cell_trials = fault_trials[(fault_trials["mode"] == row.mode) & (fault_trials["level"] == row.level)]
                 outages = cell_trials["rto_ms"].to_numpy(dtype=float)
@@ -57,7 +57,7 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
         right.set_xlim(0, None)
         marker_style: dict[str, Any] = {"linestyle": "", "markersize": 6, "color": GREY}
         legend_markers = [
-            Line2D([], [], marker=level_marker(name), label=name, **marker_style)
+            Line2D([], [], marker=commit_level_marker(name), label=name, **marker_style)
             for name in dict.fromkeys(cells["level"])
         ]
         sheet.legend(

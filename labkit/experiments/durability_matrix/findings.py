@@ -8,16 +8,16 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.number_formatting import format_amount
+from labkit._internal.number_formatting import format_count_or_median
 from labkit._internal.percentiles import percentile
 from labkit.analysis import frames
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement, format_percent_one_decimal
 from labkit.analysis.frames.failover_trials import (
+    add_headline_columns,
     is_synchronous,
     list_trial_validity_problems,
     summarize_trials_by_settings,
     trials,
-    with_headline_columns,
 )
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.results.store import Run
@@ -56,7 +56,7 @@ def table(run: Run) -> pd.DataFrame:
             "trials": f"{row.trials}",
             "that lost": f"{row.losing}" if row.judged else UNKNOWN,
             "rate at most": format_percent_one_decimal(row.bound, signed=False),
-            "rows lost, median": format_amount(row.lost_p50) if row.judged else UNKNOWN,
+            "rows lost, median": format_count_or_median(row.lost_p50) if row.judged else UNKNOWN,
             "most": f"{row.lost_max:,}" if row.judged else UNKNOWN,
             "of rows": f"{row.acknowledged:,}" if row.judged else UNKNOWN,
             "outage p50, ms": format_measurement(row.rto_p50_ms),
@@ -89,7 +89,7 @@ def tabulate_outages(run: Run) -> pd.DataFrame:
 def headline(run: Run) -> pd.DataFrame:
     """Return one row per mode, level and fault, with the standard columns workload, arm, requests_per_s and p99_ms."""
     frame = summarize_by_mode_level_and_fault(run)
-    return with_headline_columns(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
+    return add_headline_columns(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
 
 
 def select_undisturbed_trials(run: Run) -> pd.DataFrame:

@@ -8,7 +8,7 @@ from labkit._internal.sync_replication_setting import LEVELS, Replication, SyncC
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
 from labkit.experiments.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
-from labkit.experiments.parameters import DefaultAdjustment, param, param_like
+from labkit.experiments.parameters import DefaultAdjustment, param, param_with_new_default
 from labkit.experiments.server_parameters import AnyFault, SyncMode, find_sync_mode_problems, list_required_capabilities
 from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.results.schema import TrialBlock
@@ -26,9 +26,9 @@ class DurabilityMatrix(PrimaryLossParameters):
     faults: OneOrMore[AnyFault] = param("kill,kill-all-behind", "how the primary fails")
     kills: int = param(2, "number of trials per mode, level and fault", low=1, high=10_000)
     before_s: float = param(0.7, "seconds of writing before the fault, plus up to 50 % at random", low=0.1)
-    behind_s: float = param_like(PrimaryLossParameters, "behind_s", 0.2)
-    after_s: float = param_like(PrimaryLossParameters, "after_s", 0.3, low=0.05)
-    timeout_s: float = param_like(PrimaryLossParameters, "timeout_s", 20.0)
+    behind_s: float = param_with_new_default(PrimaryLossParameters, "behind_s", 0.2)
+    after_s: float = param_with_new_default(PrimaryLossParameters, "after_s", 0.3, low=0.05)
+    timeout_s: float = param_with_new_default(PrimaryLossParameters, "timeout_s", 20.0)
 
     def fitting(self) -> Iterator[DefaultAdjustment]:
         yield from super().fitting()

@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from labkit._internal import interrupts
-from labkit._internal.progress import Progress, print_notice, show_waiting
+from labkit._internal.progress import Progress, print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
@@ -225,7 +225,9 @@ class FailoverDrill:
 
     def _run_and_summarize(self, step: StepDefinition, **options: Any) -> StepSummary:
         if self._steps is not None and step not in self._completed:
-            with show_waiting(_SLOW_STEPS[step], about_s=3) if step in _SLOW_STEPS else contextlib.nullcontext():
+            with (
+                show_step_in_notebook(_SLOW_STEPS[step], about_s=3) if step in _SLOW_STEPS else contextlib.nullcontext()
+            ):
                 self._run_step(step, **options)
         elif step not in self._completed and not self.parameters.run_id:
             reason = f"{step}() can no longer be called: the drill is closed"

@@ -18,7 +18,7 @@ from labkit.ha.failover import readback
 from labkit.results import client_write_log, failover_steps
 from labkit.results.checkers import audit
 from labkit.results.failover_steps import StepDefinition
-from labkit.results.schema import LAB_KILLED
+from labkit.results.schema import SQLSTATE_LABKIT_KILLED
 from labkit.results.schema import trial_events as happened
 
 _OBSERVE_S = 0.5
@@ -32,7 +32,7 @@ def build_animation_frame(trial: FailoverTrialSteps, last_step: StepDefinition) 
     writes, now_ns = client_write_log.read_writes(trial.run), trial.run.now_ns()
     acknowledged = writes[writes["outcome"] == "ok"]
     rows_per_s = float(acknowledged.loc[acknowledged["done_ns"] > since_ns, "rows"].sum()) * 1e9 / (now_ns - since_ns)
-    in_flight = (writes["sqlstate"] == LAB_KILLED) & (writes["intent_ns"] < since_ns + _OBSERVE_S * 0.5e9)
+    in_flight = (writes["sqlstate"] == SQLSTATE_LABKIT_KILLED) & (writes["intent_ns"] < since_ns + _OBSERVE_S * 0.5e9)
     target_nodes = (trial.load.serving,) if trial.load.serving else ()
     writers = WriterStats(int(acknowledged["rows"].sum()), rows_per_s, target_nodes, waiting=int(in_flight.sum()))
     keys = audit.collect_distinct_keys(acknowledged)

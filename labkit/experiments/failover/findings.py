@@ -151,7 +151,9 @@ def tabulate_promotion_candidates(run: Run) -> pd.DataFrame:
 
 def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
     """Return the replicas that the latest `decide` step compared, even if that step refused the failover."""
-    decisions = [event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failed)]
+    decisions = [
+        event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failure_event_kind)
+    ]
     tables = [
         event.table
         for event in decisions
@@ -162,7 +164,7 @@ def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
     return tables[-1]
 
 
-def writes_by_outcome(run: Run) -> pd.DataFrame:
+def tabulate_writes_by_outcome(run: Run) -> pd.DataFrame:
     """Count transactions and rows by the outcome that the writer saw, next to the reference report's counts."""
     block, writes = read_trial(run), client_write_log.read_writes(run)
     outcome_labels = {
@@ -243,7 +245,7 @@ def list_lost_rows(run: Run, most: int = 20) -> pd.DataFrame:
     return rows.rename(columns=column_labels).set_index("key")
 
 
-def unreplicated_transactions(run: Run) -> pd.DataFrame:
+def tabulate_unreplicated_transactions(run: Run) -> pd.DataFrame:
     """Return one row per transaction that only the old primary has: xid, commit LSN and time, rows and key range.
 
     Raises RunUnreadable if the old primary has not been read yet.

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated
 
+from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.parameter_types import Parsed, TextConversion
-from labkit.experiments.parameters import param, param_like
+from labkit.experiments.parameters import param, param_with_new_default
 from labkit.experiments.server_parameters import (
     AnyFault,
     ClusterParameters,
@@ -25,7 +26,7 @@ AnyMode = Annotated[Replication, TextConversion(Replication.parse)]
 class PrimaryLossParameters(ServerParameters):
     """Parameters of the write load during which the primary fails."""
 
-    replicas: int = param_like(ClusterParameters, "replicas", 2, low=1)
+    replicas: int = param_with_new_default(ClusterParameters, "replicas", 2, low=1)
     writers: int = param(
         10, "number of concurrent writers; each waits for a response before its next write", low=1, high=1000
     )
@@ -85,3 +86,6 @@ EXPERIMENT = Experiment(
     blocks=TrialBlock,
     entry_point="run_failover",
 )
+
+
+deprecation.support_legacy_names(__name__)

@@ -99,7 +99,7 @@ class DrillStatus:
 
 def summarize_step(run: Run, step: StepDefinition) -> StepSummary:
     """Summarize the events of `step` in a run. If the step ran more than once, include every attempt."""
-    kinds = (*(event_class.default_kind() for event_class in step.moments), step.failed)
+    kinds = (*(event_class.default_kind() for event_class in step.moments), step.failure_event_kind)
     lines = tuple(
         line
         for event in run.events_of(Event)
@@ -120,3 +120,6 @@ def _convert_event_to_lines(event: Event) -> list[SummaryLine]:
     at_s, took_ms = failover_steps.get_event_time_ns(event) / 1e9, getattr(event, "took_ms", None)
     first, *continuation_lines = event.describe().splitlines()
     return [SummaryLine(at_s, first, took_ms), *(SummaryLine(at_s, text) for text in continuation_lines)]
+
+
+deprecation.support_legacy_names(__name__)

@@ -10,13 +10,14 @@ from typing import Any, Self
 
 import psycopg
 
+from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import connection_reuse
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.ha.failover import faults, readback, rejoining, rules, surviving_replicas, unreplicated_rows
+from labkit.ha.failover import fault_injection, readback, rejoining, rules, surviving_replicas, unreplicated_rows
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.ha.failover.policy import Policy
@@ -103,7 +104,7 @@ class FailoverTrialSteps:
         if self._load is None:
             workload = AppendRows(trial.p.rows_per_tx, trial.p.payload_bytes)
             self._positions.start()
-            self._recorder.prepare(self.cluster, workload, _DEADLINE_S)
+            self._recorder.prepare_cluster(self.cluster, workload, _DEADLINE_S)
             self._load = write_load.start_writers(
                 self.cluster,
                 self.run,
@@ -129,7 +130,7 @@ class FailoverTrialSteps:
                 self._let_replicas_fall_behind()
                 self._sampler.sample_now()  # A server's resource usage cannot be read after it is killed.
                 detector.probe()
-                self._recorder.record_fault(self.old, faults.inject(self.old, self.trial.fault.does))
+                self._recorder.record_fault(self.old, fault_injection.inject_fault(self.old, self.trial.fault.does))
                 reason = detector.wait_for_failure(_DEADLINE_S)
                 self._recorder.record_step(happened.FailureDetected, node=self.old.name, reason=reason)
                 last_known_state = {"primary_lsn": detector.primary_lsn, "replication": detector.replication}
@@ -146,7 +147,7 @@ class FailoverTrialSteps:
 
     def route(self) -> None:
         """Redirect the writers to the new primary."""
-        self.failover.route(self.load.follow)
+        self.failover.route(self.load.route_to)
 
     def repoint(self) -> None:
         """Repoint the other replicas, and wait until the new primary acknowledges a row.
@@ -179,7 +180,7 @@ class FailoverTrialSteps:
         assert decision is not None
         assert recorder.fault_timing is not None
         recorder.read_primary(self.new)
-        audited_fields = recorder.audit_block(self.load, self.old, self.new, read_ns)
+        audited_fields = recorder.audit_trial(self.load, self.old, self.new, read_ns)
         times_ns = {happened.FaultInjected.default_kind(): recorder.fault_timing.first_ns} | self.failover.times_ns
         times = {f"{step}_ns": at_ns - self.run.epoch_ns for step, at_ns in times_ns.items()}
         self.trial_block = TrialBlock(
@@ -281,7 +282,7 @@ class FailoverTrialSteps:
         affects_all = self.trial.fault.behind == "all"
         lagging = replicas if affects_all else [random.Random(self.trial.seed).choice(replicas)]
         for node in lagging:
-            faults.stop_wal_receiver(node, _DEADLINE_S)
+            fault_injection.stop_wal_receiver(node, _DEADLINE_S)
         self._recorder.record_step(happened.ReplicasHeldBack, nodes=[node.name for node in lagging])
         time.sleep(self.trial.p.behind_s)
 
@@ -292,3 +293,6 @@ class FailoverTrialSteps:
         if self.failover.policy.to:  # The user chose the new primary, so list the replica with the most WAL first.
             replaying.sort(key=lambda s: -s.has)
         return [(self.cluster.node(s.name), s.received) for s in replaying if s.answers and s.name != self.new.name]
+
+
+deprecation.support_legacy_names(__name__)

@@ -264,7 +264,7 @@ class _RequestColumnReader:
             unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, SECOND_NS if is_seconds else None)
         if self._reject_rows("time", ~(np.abs(values) * unit_ns < _MAX_TIME_NS), "which is not a time"):
             return self._zeros
-        return column.to_numpy(np.int64) * unit_ns if types.is_integer_dtype(column) else to_ns(values, unit_ns)
+        return column.to_numpy(np.int64) * unit_ns if types.is_integer_dtype(column) else convert_to_ns(values, unit_ns)
 
     def read_latencies_ns(self, unit: str | None, succeeded: npt.NDArray[np.bool_]) -> Nanoseconds:
         if (column := self.by_role.get("latency")) is None:
@@ -342,7 +342,7 @@ def guess_unix_time_unit_ns(typical: float) -> int:
     return next((unit_ns for unit_ns in _NS_PER_UNIT.values() if abs(typical) * unit_ns < 1e11 * SECOND_NS), 1)
 
 
-def to_ns(values: npt.NDArray[np.float64], unit_ns: int) -> Nanoseconds:
+def convert_to_ns(values: npt.NDArray[np.float64], unit_ns: int) -> Nanoseconds:
     """Convert to nanoseconds. The integer and fractional parts are scaled separately, to keep a float's precision."""
     integer_part = np.floor(values)
     return np.asarray(

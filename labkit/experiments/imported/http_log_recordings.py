@@ -26,7 +26,7 @@ _MIN_PAUSE_SHARE = 0.1
 _MAX_TESTS = 500
 
 
-def build_log(
+def build_parsed_log(
     columns: LogColumns,
     by: str,
     time_ns: Int64Array,

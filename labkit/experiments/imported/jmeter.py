@@ -79,7 +79,7 @@ def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
         counted &= ~rows
     times = start_ns[counted], latency_ns[counted]
     causes = "responsecode", "responsemessage", "failuremessage"
-    log = http_log_recordings.build_log(columns, by, *times, succeeded[counted], causes, appends=True)
+    log = http_log_recordings.build_parsed_log(columns, by, *times, succeeded[counted], causes, appends=True)
     if np.median(times[1]) < _COARSE_LATENCY_NS:
         log = log.with_warning("JMeter records whole milliseconds: too coarse for requests this short")
     if duplicates.warning:

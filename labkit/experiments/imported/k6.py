@@ -56,7 +56,7 @@ def read_k6_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     columns = columns.drop_rows(outside_load, "requests of setup and teardown, which are not part of the load")
     columns.check_not_empty(f"{_REQUEST} outside setup and teardown")
     times = columns.parse_times_ns("timestamp"), columns.parse_latencies_ns("metric_value")
-    log = http_log_recordings.build_log(
+    log = http_log_recordings.build_parsed_log(
         columns,
         by,
         *times,

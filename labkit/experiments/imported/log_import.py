@@ -139,4 +139,4 @@ def _group_into_rounds(recordings: Sequence[RequestRecording]) -> list[RequestRe
             rounds.append([test])
             since_ns = from_ns
         until_ns = max(until_ns, to_ns)
-    return [recording.merge_concurrent(group) for group in rounds]
+    return [recording.merge_concurrent_recordings(group) for group in rounds]

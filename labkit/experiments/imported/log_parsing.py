@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from labkit.errors import BadInput
-from labkit.experiments.imported.dataframe_import import guess_unix_time_unit_ns, to_ns
+from labkit.experiments.imported.dataframe_import import convert_to_ns, guess_unix_time_unit_ns
 from labkit.experiments.imported.recording import SECOND_NS, check_request_limit, sanitize_name
 
 MAX_LINE_LENGTH = 1 << 20
@@ -158,7 +158,7 @@ class LogColumns:
         self._reject_rows(column, np.isnan(numbers), "which is not a Unix time")
         unit_ns = guess_unix_time_unit_ns(float(np.median(numbers)))
         self._reject_rows(column, ~(np.abs(numbers * unit_ns / SECOND_NS - 2.3e9) < 2e9), "which is not a Unix time")
-        return to_ns(numbers, unit_ns)
+        return convert_to_ns(numbers, unit_ns)
 
     def parse_booleans(self, column: str) -> npt.NDArray[np.bool_]:
         self._reject_rows(column, ~self.matches(column, "(?i)(true|false)$"), "which is neither true nor false")

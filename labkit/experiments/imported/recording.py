@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit._internal.error_text import escape_controls
 from labkit.errors import BadInput
 
@@ -130,7 +131,7 @@ def check_request_limit(count: int, source: object) -> None:
         raise BadInput(f"{source}: more than {MAX_REQUESTS:,} requests, the limit for an import; import a subset")
 
 
-def merge_concurrent(recordings: Sequence[RequestRecording]) -> RequestRecording:
+def merge_concurrent_recordings(recordings: Sequence[RequestRecording]) -> RequestRecording:
     """Merge recordings that several threads or machines made at the same time."""
     if len(recordings) == 1:
         return recordings[0]
@@ -148,3 +149,6 @@ def merge_concurrent(recordings: Sequence[RequestRecording]) -> RequestRecording
         undecided={metric: reason for recording in recordings for metric, reason in recording.undecided.items()},
         clients=pd.concat(clients) if clients else None,
     )
+
+
+deprecation.support_legacy_names(__name__)

@@ -21,7 +21,7 @@ import pandas as pd
 from labkit._internal import files, paths
 from labkit._internal.distribution import __version__
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, widening_factor
+from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.errors import BadInput
 from labkit.experiments.imported.recording import (
@@ -104,7 +104,9 @@ def _split_variant_into_segments(
                         rows, _compute_interval_edges(recording, SLICES_PER_SEGMENT * (len(limits) - 1))
                     )
                 )
-        factor = max(widening_factor(figure, len(segments)) for figure in np.hstack(slices)) if cut else 1.0
+        factor = (
+            max(compute_interval_widening_factor(figure, len(segments)) for figure in np.hstack(slices)) if cut else 1.0
+        )
         yield from (replace(segment, widened_by=min(20.0, math.ceil(100 * factor) / 100)) for segment in segments)
 
 

@@ -25,7 +25,7 @@ from labkit.experiments import notebook_parameters
 from labkit.experiments.capacity_checks import check_connections
 from labkit.experiments.load_parameters import InterventionParameters, SearchParameters, WorkloadOrScriptParameters
 from labkit.experiments.offered_load import OfferedLoadParameters
-from labkit.experiments.parameters import param, param_like
+from labkit.experiments.parameters import param, param_with_new_default
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.spec import ClientSpec, LoadSpec, Target
 from labkit.loadgen.routing import ServingNodes
@@ -58,11 +58,11 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
     workload: str = param("get-user", "a built-in workload, or the name of a script")
     script: str = Field(default="", exclude=True)
     on: str = param("", "the names of the targets")
-    vus: int = param_like(OfferedLoadParameters, "vus", 10)
+    vus: int = param_with_new_default(OfferedLoadParameters, "vus", 10)
     duration_s: float = param(10.0, "measured seconds on each target", low=0.5, high=86_400)
-    rounds: int = param_like(OfferedLoadParameters, "rounds", 1)
-    policy: Policy = param_like(InterventionParameters, "policy", "round-robin")
-    repeat_disturbed: int = param_like(InterventionParameters, "repeat_disturbed", 0)
+    rounds: int = param_with_new_default(OfferedLoadParameters, "rounds", 1)
+    policy: Policy = param_with_new_default(InterventionParameters, "policy", "round-robin")
+    repeat_disturbed: int = param_with_new_default(InterventionParameters, "repeat_disturbed", 0)
     rows_per_tx: int = param(1, "rows that one transaction of the workload insert writes", low=1, high=10_000)
     payload_bytes: int = param(64, "bytes of text in each inserted row", low=0, high=1_000_000)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import ChangeChart, Chart
-from labkit.analysis.formatting import arm_label, arm_with_article, capitalize_first
+from labkit.analysis.formatting import arm_label, capitalize_first, format_arm_with_article
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
@@ -17,7 +17,7 @@ _MAX_OPERATIONS = 3
 
 def summarize_run(run: Run) -> Answer:
     return (
-        read_load_summary.inconclusive_on_failure(_summarize_target_comparison)(run)
+        read_load_summary.mark_inconclusive_on_failure(_summarize_target_comparison)(run)
         if compare.comparisons(run)
         else _summarize_single_target(run)
     )
@@ -40,7 +40,7 @@ def _summarize_single_target(run: Run) -> Answer:
     more = [f"{len(operations) - _MAX_OPERATIONS} more"] * (len(operations) > _MAX_OPERATIONS)
     operations_text = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""
     return Answer(
-        question=f"How does {load.workload} perform on {arm_with_article(load.arm)}?",
+        question=f"How does {load.workload} perform on {format_arm_with_article(load.arm)}?",
         says=says if load.requests > load.errors else "No request succeeded.",
         adds=f"{operations_text} {errors_text}".strip(),
         short=f"{load.workload} on {arm_label(load.arm)}: {rate}, p99 {p99}",

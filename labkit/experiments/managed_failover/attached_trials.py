@@ -23,7 +23,7 @@ from labkit.experiments.managed_failover.parameters import COMMAND_FAULT_NAME, E
 from labkit.experiments.managed_failover.trial import TrialObserver
 from labkit.experiments.metrics_sampling import sample_host_cpu
 from labkit.experiments.run_setup import run_on_existing_cluster
-from labkit.ha.managers import client_endpoint
+from labkit.ha.managers import proxy_uri
 from labkit.ha.managers.external_cluster import (
     SCRATCH_TABLE,
     attach_cluster,
@@ -57,8 +57,8 @@ def run_attached_trials(p: ManagedFailover) -> Run:
 
     labkit itself never starts, stops, promotes or configures these servers. It only runs the user's commands, if any.
     """
-    problems = [problem for command in list_user_commands(p) for problem in command.problems()]
-    problems += [f"through: {problem}" for problem in client_endpoint.validate_uri(p.through)] if p.through else []
+    problems = [problem for command in list_user_commands(p) for problem in command.find_syntax_problems()]
+    problems += [f"through: {problem}" for problem in proxy_uri.validate_uri(p.through)] if p.through else []
     if problems:
         raise BadInput(problems)
     cluster = attach_cluster(p.cluster)
@@ -70,7 +70,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
         replication = sync_replication.read_sync_setting(connection)
     fault = _COMMAND_FAULT if p.fault_command else _MANUAL_FAULT
     for command in list_user_commands(p):
-        command.show()
+        command.print_with_secrets_masked()
     with (
         table_ownership.reserve_table(cluster.nodes, SCRATCH_TABLE),
         run_on_existing_cluster(p, cluster) as run,
@@ -94,8 +94,8 @@ def run_attached_trials(p: ManagedFailover) -> Run:
             observer = TrialObserver(p, run, number, replication, fault.fault, seed)
             with create_scratch_table(cluster) as workload, sample_host_cpu(run, cluster, generators.pids):
                 if p.through and not number:
-                    client_endpoint.check_reaches_primary(p.through, cluster.primary(), SCRATCH_TABLE)
-                with observer.writing(cluster, generators, workload):
+                    proxy_uri.check_reaches_primary(p.through, cluster.primary(), SCRATCH_TABLE)
+                with observer.run_writers(cluster, generators, workload):
                     (_run_command_trial if p.fault_command else _run_manual_trial)(observer, cluster, bar)
     return run
 

@@ -26,7 +26,7 @@ QUESTION = "How long do writes stop when your cluster fails, and what is lost?"
 _MAX_BARS = 12
 
 
-def uses_own_cluster(run: Run) -> bool:
+def uses_fault_command_or_proxy(run: Run) -> bool:
     """Return whether the run used `fault_command` or `through`."""
     return bool(run.parameters.get("fault_command") or run.parameters.get("through"))
 

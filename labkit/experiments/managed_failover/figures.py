@@ -14,7 +14,7 @@ from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import ASYNC
 from labkit.analysis.formatting import SMALL_FONT_PT, UNKNOWN, format_integer, format_measurement
-from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, PHASES, longest_overlap_ns
+from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, PHASES, longest_dual_primary_ns
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
@@ -26,8 +26,8 @@ from labkit.analysis.plots.style import (
     WIDTH_IN,
     Sheet,
     draw_message,
-    mode_colour,
     node_style,
+    replication_mode_colour,
     style_context,
     wrap_text,
 )
@@ -175,10 +175,17 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
             _draw_median_outage(outage_ax, position, row)
             _draw_proportion_bar(needless_ax, position, row.false_failovers, row.watched_over, GREY)
             if row.judged:
-                _draw_proportion_bar(loss_ax, position - 0.2, row.losing, row.judged, mode_colour(ASYNC), 0.36)
+                _draw_proportion_bar(
+                    loss_ax, position - 0.2, row.losing, row.judged, replication_mode_colour(ASYNC), 0.36
+                )
             if row.judged_waiting:
                 _draw_proportion_bar(
-                    loss_ax, position + 0.2, row.losing_waiting, row.judged_waiting, mode_colour("ANY 1"), 0.36
+                    loss_ax,
+                    position + 0.2,
+                    row.losing_waiting,
+                    row.judged_waiting,
+                    replication_mode_colour("ANY 1"),
+                    0.36,
                 )
         outage_ax.set_yticks(range(len(ordered)), [_format_arm_label(row) for row in iter_rows(ordered)])
         outage_ax.set_ylim(len(ordered) - 0.4, -0.6)
@@ -193,7 +200,10 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
         for ax in (needless_ax, loss_ax):
             ax.set_xlim(0, 1.45)
             ax.set_xticks([0, 1], ["0", "100 %"])
-        colours = {"commits waited for no replica": mode_colour(ASYNC), "for a replica": mode_colour("ANY 1")}
+        colours = {
+            "commits waited for no replica": replication_mode_colour(ASYNC),
+            "for a replica": replication_mode_colour("ANY 1"),
+        }
         handles = [Patch(color=colour, label=label) for label, colour in colours.items()]
         sheet.legend(handles=handles, loc="outside lower right", ncols=2, handlelength=1.0)
     sheet.alt = "Median outage, needless failovers and trials that lost rows, by manager and preset"
@@ -294,7 +304,7 @@ def _describe_primaries(block: ManagedFailoverBlock) -> str:
     if split_brain := block.split_brain:
         rows = sum(split_brain.acknowledged.values())
         return f"Two nodes acknowledged {format_quantity(rows, 'row')} at the same time"
-    if (overlap_ns := longest_overlap_ns(block.claims)) > 0:
+    if (overlap_ns := longest_dual_primary_ns(block.claims)) > 0:
         seconds = format_measurement(overlap_ns / 1e9)
         return f"Two nodes claimed to be primary for {seconds} s, but never both acknowledged rows"
     return "One primary at a time"

@@ -13,17 +13,17 @@ from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement, format_percent_one_decimal
 from labkit.analysis.frames.failover_trials import (
+    add_headline_columns,
     is_synchronous,
     list_trial_validity_problems,
     summarize_data_loss,
     summarize_trials_by_settings,
-    with_headline_columns,
 )
 from labkit.analysis.frames.managed_trials import (
     BUILTIN_MANAGER,
     PHASES,
     get_manager_presets,
-    longest_overlap_ns,
+    longest_dual_primary_ns,
     trials,
 )
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
@@ -254,7 +254,7 @@ def worst_split_brain_trial(run: Run) -> ManagedFailoverBlock:
 
     def rank_split_brain_severity(block: ManagedFailoverBlock) -> tuple[int, int]:
         rows_per_node = block.split_brain.acknowledged.values() if block.split_brain else ()
-        return sum(rows_per_node), longest_overlap_ns(block.claims)
+        return sum(rows_per_node), longest_dual_primary_ns(block.claims)
 
     trials(run)
     return max(run.blocks_of(ManagedFailoverBlock), key=rank_split_brain_severity)
@@ -311,7 +311,7 @@ def headline(run: Run) -> pd.DataFrame:
     """
     frame = summarize_by_manager_and_fault(run)
     labels = frame["arm"] + " " + frame["fault"] + " " + frame["mode"] + "/" + frame["level"]
-    return with_headline_columns(frame, labels).replace(np.inf, np.nan)
+    return add_headline_columns(frame, labels).replace(np.inf, np.nan)
 
 
 def validity(run: Run) -> list[str]:

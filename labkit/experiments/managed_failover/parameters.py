@@ -10,14 +10,14 @@ from typing import Annotated
 
 from pydantic import Field, PlainSerializer
 
-from labkit._internal import names
+from labkit._internal import deprecation, names
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
 from labkit.experiments import sensitive_parameters
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
 from labkit.experiments.parameter_types import OneOrMore, TextConversion, join_list, one_of
-from labkit.experiments.parameters import param, param_like
+from labkit.experiments.parameters import param, param_with_new_default
 from labkit.experiments.server_parameters import ServerParameters, SyncMode, find_sync_mode_problems
 from labkit.ha.managers.fault_types import FAULT_TYPES, ManagedFault
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, FENCED_SUFFIX, MANAGER_DECLARATIONS
@@ -96,12 +96,12 @@ class ManagedFailover(ServerParameters):
     level: SyncCommitLevel = param("on", "synchronous_commit: what a commit waits for")
     trials: int = param(1, "number of trials per manager, preset, fault and mode", low=1, high=10_000)
     at_once: int = param(1, "number of clusters to test in parallel; a trial uses little CPU", low=1, high=32)
-    replicas: int = param_like(PrimaryLossParameters, "replicas", 2)
+    replicas: int = param_with_new_default(PrimaryLossParameters, "replicas", 2)
     stores: int = param(1, "number of etcd members for Patroni: 1 or 3", low=1, high=3)
     writers: int = param(10, "number of concurrent writers; each has one write in flight", low=1, high=200)
     think_s: float = param(0.01, "seconds that a writer waits after each response; 0: none", low=0, high=60)
     lifetime_s: float = param(5.0, "seconds until a writer's connection is replaced, as pools do", low=0.1, high=3600)
-    timeout_s: float = param_like(PrimaryLossParameters, "timeout_s", 5.0)
+    timeout_s: float = param_with_new_default(PrimaryLossParameters, "timeout_s", 5.0)
     before_s: float = param(2.0, "seconds of writing before the fault, plus a random delay", low=0.1, high=600)
     watch_s: float = param(
         0.0,
@@ -231,9 +231,9 @@ class ManagedFailover(ServerParameters):
                 if (reason := declaration.why_sync_unsupported(mode, self.replicas))
             ]
             skipped += [
-                SkippedCase(what=f"{fault} of {declaration.title}", reason=reason)
+                SkippedCase(what=f"{fault} of {declaration.title}", reason=fault_reason)
                 for fault in self.faults
-                if (reason := fault.why_unsupported(manager))
+                if (fault_reason := fault.why_unsupported(manager))
             ]
         return skipped
 
@@ -246,3 +246,6 @@ EXPERIMENT = Experiment(
     key_parameters=("manager", "presets", "faults", "modes", "trials"),
     blocks=ManagedFailoverBlock,
 )
+
+
+deprecation.support_legacy_names(__name__)

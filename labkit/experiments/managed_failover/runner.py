@@ -28,7 +28,7 @@ from labkit.experiments.managed_failover.trial import ManagedTrial
 from labkit.experiments.metrics_sampling import sample_host_cpu
 from labkit.experiments.run_setup import open_interrupted_run, open_recorded_run, run_on_custom_clusters, save_logs
 from labkit.ha import managers
-from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.results.sanitize import anonymize_paths
@@ -89,7 +89,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         )
 
         def run_queued_trials(worker: TrialWorker) -> None:
-            while trials := queue.take(worker.arm):
+            while trials := queue.take_next_trials(worker.arm):
                 for number, combination in trials:
                     if queue.closed:
                         return
@@ -107,7 +107,7 @@ def _start_cluster(p: ManagedFailover, name: str, combination: TrialCombination)
     needs_relays = any(other.fault.kind.links for other in p.cells if other.manager == combination.manager)
     dcs_members = p.stores if combination.manager == "patroni" else 1
     return managers.get_manager(combination.manager).up(
-        ManagedSpec(name, p.replicas, combination.preset, stores=dcs_members, links=needs_relays)
+        ManagedClusterSpec(name, p.replicas, combination.preset, stores=dcs_members, links=needs_relays)
     )
 
 
@@ -162,7 +162,7 @@ def _check_managers_installed(p: ManagedFailover) -> tuple[dict[Manager, str], l
     missing: dict[Manager, ProviderUnavailable] = {}
     for name in p.manager:
         try:
-            versions[name] = managers.get_manager(name).check()
+            versions[name] = managers.get_manager(name).check_installed()
         except ProviderUnavailable as error:
             missing[name] = error
     if not versions:
@@ -223,7 +223,7 @@ class TrialQueue:
             self._remaining.setdefault((number // cells, combination.arm), []).append((number, combination))
         self.closed = False
 
-    def take(self, arm: ManagerAndPreset | None) -> TrialSchedule:
+    def take_next_trials(self, arm: ManagerAndPreset | None) -> TrialSchedule:
         """Return the next trials, preferring those of `arm`. Return none if the queue is empty or closed."""
         with self._lock:
             if self.closed or not self._remaining:

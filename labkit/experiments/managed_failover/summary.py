@@ -71,7 +71,7 @@ def summarize_run(run: Run) -> Answer:
     )
     return (
         external_cluster_summary.adapt_summary_to_own_cluster(run, summary)
-        if external_cluster_summary.uses_own_cluster(run)
+        if external_cluster_summary.uses_fault_command_or_proxy(run)
         else summary
     )
 
@@ -334,7 +334,7 @@ def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Chart each manager's outage after the run's main fault, with one panel for each of up to two modes."""
-    if external_cluster_summary.uses_own_cluster(run):
+    if external_cluster_summary.uses_fault_command_or_proxy(run):
         return external_cluster_summary.build_outage_per_trial_chart(run)
     panels = [
         list(iter_rows(panel))

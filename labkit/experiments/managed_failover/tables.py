@@ -105,7 +105,7 @@ def tabulate_failover_phases(run: Run) -> pd.DataFrame:
     return build_table_by_manager_and_fault(run, format_phase_times)
 
 
-def split_brain_counts(run: Run) -> pd.DataFrame:
+def tabulate_split_brains(run: Run) -> pd.DataFrame:
     """Count the trials in which two nodes claimed to be primary, and those in which both acknowledged rows."""
     return build_table_by_manager_and_fault(
         run,
@@ -118,7 +118,7 @@ def split_brain_counts(run: Run) -> pd.DataFrame:
     )
 
 
-def needless_failovers_and_rejoins(run: Run) -> pd.DataFrame:
+def tabulate_needless_failovers_and_rejoins(run: Run) -> pd.DataFrame:
     """Count needless failovers, and the trials in which the old primary came back by itself."""
     return build_table_by_manager_and_fault(
         run,

@@ -7,13 +7,14 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, LoadError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import ManagedFailover, TrialCombination
 from labkit.ha.failover import readback
-from labkit.ha.managers import client_endpoint
+from labkit.ha.managers import proxy_uri
 from labkit.ha.managers.managed_cluster import ManagedCluster, query_streaming_replicas
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.ha.managers.role_monitor import RoleMonitor
@@ -47,7 +48,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
         self.p = p
 
     @contextlib.contextmanager
-    def writing(self, cluster: Cluster, generators: GeneratorPool, workload: AppendRows) -> Iterator[None]:
+    def run_writers(self, cluster: Cluster, generators: GeneratorPool, workload: AppendRows) -> Iterator[None]:
         """Run the writers for the duration of the with-block. Their table must already exist."""
         p, self.old = self.p, cluster.primary()
         self._table, self._version = workload.table, cluster.version
@@ -61,7 +62,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
                 generators,
                 workload,
                 writers=ClientSpec(
-                    p.writers, p.lifetime_s, through=p.through and client_endpoint.build_writer_conninfo(p.through)
+                    p.writers, p.lifetime_s, through=p.through and proxy_uri.build_writer_conninfo(p.through)
                 ),
                 think_s=p.think_s,
                 timeout_s=p.timeout_s,
@@ -105,7 +106,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
             except ClusterError as error:
                 why_no_primary = f"{final_primary.name} could not be read: {error.reason}"
         return ManagedFailoverBlock(
-            **self.audit_block(self.load, self.old, final_primary, read_ns, why_no_primary),
+            **self.audit_trial(self.load, self.old, final_primary, read_ns, why_no_primary),
             postgresql=self._version,
             claims=self.claims.list_claims(),
             acknowledged=outages.find_acknowledgement_spans(self.writes, self.primary_keys),
@@ -133,8 +134,8 @@ class ManagedTrial(TrialObserver):
         Raises ClusterError or LoadError before the fault. After the fault, raises only LoadError, if the load ends.
         """
         cell, cluster, workload = self.cell, self.cluster, AppendRows()
-        self.prepare(cluster, workload, _SETUP_TIMEOUT_S)
-        with self.writing(cluster, generators, workload):
+        self.prepare_cluster(cluster, workload, _SETUP_TIMEOUT_S)
+        with self.run_writers(cluster, generators, workload):
             self.keep_writing(self._before_s)
             old, node = self.old, cluster.fault_target(cell.fault)
             sampler.sample_now()  # A server's resource usage cannot be read after it is killed.
@@ -269,3 +270,6 @@ def is_down_without_supervisor(cluster: ManagedCluster, node: Node) -> bool:
     agent = cluster.agents.get(node.name)
     supervisors = cluster.stores if agent is None else [agent]
     return not any(supervisor.running() for supervisor in supervisors) and not node.control.running()
+
+
+deprecation.support_legacy_names(__name__)

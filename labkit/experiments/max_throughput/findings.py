@@ -17,7 +17,7 @@ from labkit.analysis.report import tables
 from labkit.results.store import Run
 
 
-def is_at_rate(offered_per_s: Any, rate: float) -> Any:
+def matches_offered_rate(offered_per_s: Any, rate: float) -> Any:
     """Return a mask of the trials whose offered rate is `rate`. Older runs recorded it with a rounding error."""
     return np.isclose(offered_per_s, rate, rtol=1e-9, atol=0.0)
 
@@ -38,7 +38,9 @@ def headline(run: Run) -> pd.DataFrame:
     rate = run.record.found_per_s
     rows = []
     for workload, arm, measured in group_blocks_by_workload_and_arm(run):
-        final_blocks = [block for block in measured if rate is not None and is_at_rate(block.facts.offered_per_s, rate)]
+        final_blocks = [
+            block for block in measured if rate is not None and matches_offered_rate(block.facts.offered_per_s, rate)
+        ]
         if final_blocks:
             rows.append({"workload": workload, "arm": arm, **compute_request_stats(final_blocks)})
     return pd.DataFrame(rows)

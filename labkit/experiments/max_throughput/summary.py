@@ -9,7 +9,7 @@ import pandas as pd
 from labkit._internal.names import SEARCH_USERS
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, Tone
-from labkit.analysis.formatting import arm_with_article
+from labkit.analysis.formatting import format_arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -54,7 +54,7 @@ def summarize_run(run: Run) -> Answer:
         says=says,
         adds=adds,
         short=short,
-        setup=f"{workload}, sent to {arm_with_article(run.parameter('arm', str))}",
+        setup=f"{workload}, sent to {format_arm_with_article(run.parameter('arm', str))}",
         rows=tuple(rows),
         doubts=tuple(caveats.warn_about_busy_generator(run)),
         next=(
@@ -109,7 +109,7 @@ def _get_confirmed_rate(run: Run) -> float | None:
 
 
 def _select_trials_at_rate(trials: pd.DataFrame, rate: float) -> pd.DataFrame:
-    return trials[pd.Series(findings.is_at_rate(trials["offered_per_s"], rate), trials.index, dtype=bool)]
+    return trials[pd.Series(findings.matches_offered_rate(trials["offered_per_s"], rate), trials.index, dtype=bool)]
 
 
 def _select_trials_at_lowest_failing_rate(trials: pd.DataFrame, above: float | None) -> pd.DataFrame:

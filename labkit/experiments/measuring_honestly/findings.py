@@ -45,7 +45,7 @@ WARM_AFTER_S = 1.0
 
 def cold_start_table(run: Run) -> pd.DataFrame:
     """Tabulate the latencies of the first second after the restart, and of the rest of that block."""
-    parts = list(_find_block_of_arm(run, COLD).rows())
+    parts = list(_find_block_of_arm(run, COLD_START_ARM).iter_request_chunks())
     latency = np.concatenate([rows.successful_ms("latency") for rows in parts])
     due_s = np.concatenate([rows.due_s[rows.ok] for rows in parts])
     rows = {}
@@ -75,7 +75,7 @@ def averaged_p99_table(run: Run) -> pd.DataFrame:
     ).set_index("span, s")
 
 
-COLD = "cold start"
+COLD_START_ARM = "cold start"
 
 
 def _find_block_of_arm(run: Run, arm: str) -> MeasuredBlock:
@@ -92,7 +92,7 @@ def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFra
     the wait for a connection). The latencies are NaN for spans without requests.
     """
     records = []
-    for span, rows in _find_block_of_arm(run, arm).spans(width_s, asked=True):
+    for span, rows in _find_block_of_arm(run, arm).iter_time_bins(width_s, asked=True):
         latency, service = rows.successful_ms("latency"), rows.successful_ms("service")
         if len(latency):
             figures = (float(np.median(latency)), float(latency.max()), float(service.max()))
@@ -106,7 +106,10 @@ def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFra
 
 def count_slower_than(run: Run, arm: str, than_ms: float) -> int:
     """Count the correct responses in an arm's block whose latency exceeded `than_ms`."""
-    return sum(int((rows.successful_ms("latency") > than_ms).sum()) for rows in _find_block_of_arm(run, arm).rows())
+    return sum(
+        int((rows.successful_ms("latency") > than_ms).sum())
+        for rows in _find_block_of_arm(run, arm).iter_request_chunks()
+    )
 
 
 def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
@@ -118,13 +121,15 @@ def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
     block, rows = _find_block_of_arm(run, arm), []
     (pooled_ms,) = pooled_percentiles([block], {"latency": [99]})["latency"]
     for width_s in (0.1, 0.25, 0.5, 1.0):
-        spans = (span.successful_ms("latency") for _, span in block.spans(width_s, asked=True) if span.ok.any())
+        spans = (
+            span.successful_ms("latency") for _, span in block.iter_time_bins(width_s, asked=True) if span.ok.any()
+        )
         averaged_ms = float(np.mean([percentile(latency, 99) for latency in spans]))
         rows.append({"span_s": width_s, "averaged_ms": averaged_ms, "pooled_ms": pooled_ms})
     return pd.DataFrame(rows)
 
 
-def stall(run: Run, arm: str = OPEN) -> tuple[float, float] | None:
+def find_stall_interval(run: Run, arm: str = OPEN) -> tuple[float, float] | None:
     """Return the start and end of the stall in an arm's block, in seconds after the warm-up; None if there was none."""
     facts = _find_block_of_arm(run, arm).facts
     for event in run.events_of(Stall):
@@ -134,7 +139,7 @@ def stall(run: Run, arm: str = OPEN) -> tuple[float, float] | None:
     return None
 
 
-def self_comparisons(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
+def compare_server_with_itself(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
     """Return one row per comparison of the server with itself, computed by `compare.paired`.
 
     Columns:

@@ -8,7 +8,7 @@ from labkit.clusters.capabilities import Killable
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import SingleWorkloadParameters, UserCount
 from labkit.experiments.parameter_types import OneOrMore
-from labkit.experiments.parameters import DefaultAdjustment, param, param_like
+from labkit.experiments.parameters import DefaultAdjustment, param, param_with_new_default
 
 
 class MeasuringHonestly(SingleWorkloadParameters):
@@ -16,7 +16,7 @@ class MeasuringHonestly(SingleWorkloadParameters):
 
     experiment = "measuring-honestly"
 
-    users: int = param_like(SingleWorkloadParameters, "users", 100_000)
+    users: int = param_with_new_default(SingleWorkloadParameters, "users", 100_000)
     vus: int = param(
         16,
         "users of the closed loop; their think time is set to give about `rate` requests per second",

@@ -9,7 +9,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySide, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.statistics.intervals import max_count_by_chance
+from labkit.analysis.statistics.intervals import binomial_upper_quantile
 from labkit.analysis.summaries import formatting
 from labkit.experiments.measuring_honestly import findings
 from labkit.results.checkers.arm_comparisons import CLOSED, OPEN
@@ -29,7 +29,7 @@ _CHART_COLUMNS = 100
 def summarize_run(run: Run) -> Answer:
     """Summarize the two blocks in which the server stalled. The other pitfalls become follow-up questions."""
     loads = _index_results_by_arm(run)
-    stalls = {arm: stall for arm in loads if (stall := findings.stall(run, arm))}
+    stalls = {arm: stall for arm in loads if (stall := findings.find_stall_interval(run, arm))}
     noise_question, notes = _build_false_positive_follow_up(run)
     follow_ups = (*_build_averaged_p99_follow_ups(run, loads), noise_question)
     if reason := _explain_incomparable_loads(loads, stalls):
@@ -89,7 +89,7 @@ def build_summary_chart(run: Run) -> Chart | None:
         spans = findings.latency_by_time_bin(run, arm, load.measured_s / _CHART_COLUMNS)
         series = Series("slowest request", spans["second"].tolist(), spans["max_ms"].tolist(), tone, "columns")
         marks = [Annotation(f"p99: {formatting.format_duration(load.p99_ms)}", y=load.p99_ms, tone=tone)]
-        if stall := findings.stall(run, arm):
+        if stall := findings.find_stall_interval(run, arm):
             marks.append(Annotation("stall", x=stall[0], until=stall[1]))
         x = Axis("when the request was due", "s", high=load.measured_s)
         plots.append(Plot(title, [series], x, y, marks, hint="slowest request, ms", height=12))
@@ -162,8 +162,8 @@ def _warn_of_littles_law_deviation(run: Run) -> tuple[Caveat, ...]:
 
 def _build_false_positive_follow_up(run: Run) -> tuple[FollowUp, tuple[str, ...]]:
     """Return a follow-up question on false positives in the self-comparisons, and a note on the detectable effect."""
-    comparisons, notes = findings.self_comparisons(run), []
-    false_positives, max_by_chance = int(comparisons["differs"].sum()), max_count_by_chance(len(comparisons))
+    comparisons, notes = findings.compare_server_with_itself(run), []
+    false_positives, max_by_chance = int(comparisons["differs"].sum()), binomial_upper_quantile(len(comparisons))
     text = (
         f"In {false_positives} of {format_quantity(len(comparisons), 'comparison')} "
         "the server seemed to differ from itself. "

@@ -66,7 +66,7 @@ def promotion_crash(parameters: PromotionCrash) -> Run:
 def _test_crash_cause(number: int, cause: TamperingCause, cluster: Cluster) -> PromotionAttemptBlock:
     replica = cluster.replicas()[0]
     try:
-        with damaged_standby_signal(replica, cause):
+        with temporarily_damage_standby_signal(replica, cause):
             with replica.session() as connection:
                 warnings = [f"{replica.name}: {problem}" for problem in promotion.find_preflight_problems(connection)]
             if not warnings:  # The preflight replaced the damaged file with an ordinary one, so damage it again.
@@ -108,7 +108,7 @@ class DamageNotPermitted(Exception):
 
 
 @contextlib.contextmanager
-def damaged_standby_signal(replica: Node, cause: TamperingCause) -> Iterator[None]:
+def temporarily_damage_standby_signal(replica: Node, cause: TamperingCause) -> Iterator[None]:
     """Damage the replica's standby.signal as `cause` says, and undo the damage when the with-block ends.
 
     Raises DamageNotPermitted or BadInput, and ClusterError if the damage cannot be undone.

@@ -7,7 +7,7 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import Sheet, make_count_tick_formatter, mode_colour, new_figure
+from labkit.analysis.plots.style import Sheet, make_count_tick_formatter, new_figure, replication_mode_colour
 
 
 def plot_commit_costs(costs: pd.DataFrame) -> Sheet:
@@ -21,7 +21,7 @@ def plot_commit_costs(costs: pd.DataFrame) -> Sheet:
         for ax, (column, label) in zip(axes, columns.items(), strict=True):
             for place, row in enumerate(iter_rows(costs)):
                 value, low, high = (getattr(row, column + end) for end in ("", "_low", "_high"))
-                colour = mode_colour(row.mode)
+                colour = replication_mode_colour(row.mode)
                 if not np.isnan(low):
                     ax.plot([max(low, 0), high], [place, place], color=colour, linewidth=2.5, solid_capstyle="butt")
                 ax.plot(value, place, "o", color=colour, markersize=7)

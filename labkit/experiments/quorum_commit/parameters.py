@@ -8,7 +8,7 @@ from labkit._internal.sync_replication_setting import LEVELS, REMOTE_LEVELS, Rep
 from labkit.clusters.providers.provider_metadata import SupportsServerControl
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.parameter_types import OneOrMore, join_list
-from labkit.experiments.parameters import param, param_like
+from labkit.experiments.parameters import param, param_with_new_default
 from labkit.experiments.server_parameters import ClusterParameters, SyncMode, find_sync_mode_problems
 from labkit.results.schema import QuorumCommitBlock
 
@@ -18,7 +18,7 @@ class QuorumCommit(ClusterParameters):
 
     experiment = "quorum-commit"
 
-    replicas: int = param_like(ClusterParameters, "replicas", 2, low=2)
+    replicas: int = param_with_new_default(ClusterParameters, "replicas", 2, low=2)
     modes: OneOrMore[SyncMode] = param("async,FIRST 1,ANY 1,ANY 2", "which replicas commits wait for")
     levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS), "levels of synchronous_commit")
     rounds: int = param(4, "number of rounds; each covers all modes and levels", low=1, high=1000)

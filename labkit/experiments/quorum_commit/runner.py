@@ -8,7 +8,7 @@ from collections import Counter
 from psycopg import pq
 
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import Progress, show_waiting
+from labkit._internal.progress import Progress, show_step_in_notebook
 from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
@@ -53,7 +53,7 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
             for number, (round_number, replication) in enumerate(schedule):
                 run.note_block(_measure_block(p, cluster, run, generators, number, round_number, replication))
                 bar.update(number + 1)
-        with show_waiting("stopping replicas, to see which commits hang", about_s=4 * p.deadline_s + 5):
+        with show_step_in_notebook("stopping replicas, to see which commits hang", about_s=4 * p.deadline_s + 5):
             demonstrations = _commit_with_stopped_replicas(p, cluster)
         run.update(comparisons=list_comparisons(run.experiment, run.blocks), demonstrations=demonstrations)
     return run

@@ -16,7 +16,7 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover import FailoverSteps, Policy, faults, rejoining
+from labkit.ha.failover import FailoverSteps, Policy, fault_injection, rejoining
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.results.schema import Disturbance
 
@@ -86,7 +86,7 @@ class FaultScenario:
         """Stop the replica from receiving WAL for `duration_s` seconds, while it keeps serving reads."""
         with self._record_disturbance("no WAL received", replica):
             try:
-                faults.stop_wal_receiver(replica, DEADLINE_S)
+                fault_injection.stop_wal_receiver(replica, DEADLINE_S)
                 time.sleep(duration_s)
             finally:
                 with replica.session() as connection:
@@ -123,7 +123,7 @@ class FaultScenario:
     def _kill_and_restart(self, replica: Node, down_s: float) -> None:
         with self._record_disturbance("replica killed", replica):
             try:
-                faults.inject(replica, "kill")
+                fault_injection.inject_fault(replica, "kill")
                 time.sleep(down_s)
             finally:
                 replica.control.start()
@@ -137,7 +137,7 @@ class FaultScenario:
             FailureDetector(old_primary, self.cluster.replicas()) as detector,
         ):
             self._replication = detector.replication
-            faults.inject(old_primary, "kill")
+            fault_injection.inject_fault(old_primary, "kill")
             detector.wait_for_failure(DEADLINE_S)
             steps = FailoverSteps(
                 self.cluster,

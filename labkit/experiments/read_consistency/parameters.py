@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Literal
 
+from labkit._internal import deprecation
 from labkit._internal.names import PRIMARY_ONLY, ReadPolicy, ReadScenario
 from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
@@ -12,7 +13,7 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, S
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import OBSERVER_CONNECTIONS, SCRIPTS_HELP, ScriptParameters
 from labkit.experiments.parameter_types import OneOrMore, Parsed, ZeroOrMore, join_list
-from labkit.experiments.parameters import DefaultAdjustment, param, param_like
+from labkit.experiments.parameters import DefaultAdjustment, param, param_with_new_default
 from labkit.experiments.read_consistency.guarantees import DEFAULT_POLICIES
 from labkit.experiments.server_parameters import SyncMode, find_sync_mode_problems
 from labkit.results.schema import ConsistencyBlock
@@ -33,7 +34,7 @@ class ReadConsistency(ScriptParameters):
 
     experiment = "read-consistency"
 
-    cluster: str = param_like(ScriptParameters, "cluster", "consistency")
+    cluster: str = param_with_new_default(ScriptParameters, "cluster", "consistency")
     policies: OneOrMore[ReadPolicy] = param(
         join_list(DEFAULT_POLICIES),
         f"read routing policies to compare; {CONTROL_POLICY} is the control and must be in the list",
@@ -176,3 +177,6 @@ EXPERIMENT = Experiment(
     key_parameters=("policies", "scenarios", "mode", "levels", "sessions", "rounds"),
     blocks=ConsistencyBlock,
 )
+
+
+deprecation.support_legacy_names(__name__)

@@ -111,7 +111,7 @@ def _run_block(
     start_times = _read_postmaster_start_times(cluster) if scenario == "steady" else {}
     positions = WalPositionRecorder(cluster.nodes, run, number) if scenario == "failover" else contextlib.nullcontext()
     with positions, run_background_sessions(cluster, run, generators, route, workload, number, observed_nodes) as load:
-        injector = FaultScenario(scenario, cluster, run.now_ns, load.follow)
+        injector = FaultScenario(scenario, cluster, run.now_ns, load.route_to)
         injector.run(p.warmup_s + p.block_s)
     injector.repair()
     restarted_or_down = (

@@ -53,7 +53,7 @@ def table(run: Run) -> pd.DataFrame:
     )
 
 
-def policy_costs(run: Run) -> pd.DataFrame:
+def tabulate_policy_costs(run: Run) -> pd.DataFrame:
     """Tabulate each policy's throughput and latency, with 95 % confidence intervals over rounds."""
 
     def format_policy(row: Any, _: dict[str, Any]) -> dict[str, str]:
@@ -72,7 +72,7 @@ def policy_costs(run: Run) -> pd.DataFrame:
     return _build_table_by_policy(run, format_policy)
 
 
-def anomaly_rates(run: Run) -> pd.DataFrame:
+def tabulate_anomaly_rates(run: Run) -> pd.DataFrame:
     """Tabulate each anomaly's rate with its 95 % confidence interval, or an upper bound if it never occurred."""
     return _build_table_by_policy(
         run,
@@ -115,7 +115,7 @@ def tabulate_staleness(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def guarantees_and_anomalies(run: Run) -> pd.DataFrame:
+def tabulate_guarantee_violations(run: Run) -> pd.DataFrame:
     """Tabulate the anomalies that each policy should rule out, beside those that occurred."""
 
     def format_policy(_: Any, rate_by_anomaly: dict[str, Any]) -> dict[str, str]:
@@ -206,7 +206,7 @@ def tabulate_predictions(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def longest_stalls(run: Run) -> pd.DataFrame:
+def tabulate_longest_stalls(run: Run) -> pd.DataFrame:
     """Tabulate the longest time without a commit, and without a session's read, during each fault."""
     rows = {
         (scenario, policy): {

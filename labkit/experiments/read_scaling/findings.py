@@ -23,7 +23,7 @@ differences = compare.arms
 validity = frames.validity
 
 
-def explain_results_table(run: Run) -> pd.DataFrame:
+def tabulate_slowdown_causes(run: Run) -> pd.DataFrame:
     """Tabulate why a replica is slower or faster: a row for each statement and for each server-wide cause."""
     rows = []
     for explanation in diagnose_explained_statements(run):

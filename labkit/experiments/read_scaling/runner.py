@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
 
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import print_outside_report, show_waiting
+from labkit._internal.progress import print_to_stderr, show_step_in_notebook
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.clusters.cluster import Cluster
@@ -134,7 +134,9 @@ def _run_explain(
         run.note(ExplainSkipped(why="it is not run on attached servers with `interventions_s=0`"))
         explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=False)
         return
-    with show_waiting("running EXPLAIN on the primary and on a replica", about_s=explain_statements.EXPLAIN_BUDGET_S):
+    with show_step_in_notebook(
+        "running EXPLAIN on the primary and on a replica", about_s=explain_statements.EXPLAIN_BUDGET_S
+    ):
         explain_statements.record_explain_results(run, reads.own, primary, replica, p.timeout_s, max_rate)
         # Run the concurrent CPU test on attached servers only if the load was not limited by `rate` or `think_s`.
         run_cpu_test = owns_servers or not (p.rate or p.think_s)
@@ -164,9 +166,9 @@ def _yield_rounds_until_early_stop(
         widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
         elapsed = f"{format_quantity(rounds_done, 'round')} after {_get_elapsed_s(run):.0f} s"
         if pair is None or len(widths) < len(rows) or p.rate:
-            print_outside_report(f"{elapsed}.")
+            print_to_stderr(f"{elapsed}.")
         else:
-            print_outside_report(
+            print_to_stderr(
                 f"{elapsed}: the change has a CI of about ± {formatting.format_abs_percent(max(widths))} %."
             )
         if stop_reason:

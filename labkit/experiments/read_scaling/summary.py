@@ -8,7 +8,7 @@ from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS, 
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import ChangeChart, Chart
-from labkit.analysis.formatting import arm_label, arm_with_article
+from labkit.analysis.formatting import arm_label, format_arm_with_article
 from labkit.analysis.frames import interleaved_time_slices, search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -43,7 +43,7 @@ def summarize_run(run: Run) -> Answer:
     return summary
 
 
-@read_load_summary.inconclusive_on_failure
+@read_load_summary.mark_inconclusive_on_failure
 def _build_summary(run: Run) -> Answer:
     pair = _select_main_comparison(run)
     if pair is None:
@@ -55,7 +55,7 @@ def _build_summary(run: Run) -> Answer:
     )
     where = "on these servers" if run.parameters.get("provider") == "attach" else "on this machine"
     gain = paired_changes.assess_gain(main_rows, "p99 latency" if frames.is_open(run) else "reads", where)
-    arm, against = arm_label(pair.arm), arm_with_article(pair.against)
+    arm, against = arm_label(pair.arm), format_arm_with_article(pair.against)
     verb = "Do" if arm.startswith(("replicas", "all")) or arm.endswith("replicas") else "Does"
     predicate = "serve reads faster" if frames.is_open(run) else "serve more reads"
     # The bottleneck limits throughput; it does not explain the latency of an open workload.
@@ -65,8 +65,9 @@ def _build_summary(run: Run) -> Answer:
         read_load_summary.build_margin_of_error_question(main_rows, "Did the replicas serve more requests?"),
         read_load_summary.build_bottleneck_question(run, pair.against, limit_question),
     ]
+    subject = format_arm_with_article(pair.arm).replace("the replicas", "replicas")
     summary = Answer(
-        question=f"{verb} {arm_with_article(pair.arm).replace('the replicas', 'replicas')} {predicate} than {against}?",
+        question=f"{verb} {subject} {predicate} than {against}?",
         says=gain.says,
         adds=gain.adds,
         short=f"{arm}: {gain.short}",
@@ -202,7 +203,8 @@ def _build_more_connections_notes(run: Run, pair: Comparison, metric: str) -> li
         rows := paired_changes.build_arm_comparison_rows(run, PRIMARY_ONLY_MORE_CONNECTIONS, pair.against, metric)
     ):
         return []
-    return [f"More connections to the primary alone, {rows[0].measure}: {paired_changes.list_changes(rows)}."]
+    changes = paired_changes.format_changes_with_intervals(rows)
+    return [f"More connections to the primary alone, {rows[0].measure}: {changes}."]
 
 
 def _build_script_latency_notes(run: Run) -> list[str]:
@@ -213,7 +215,7 @@ def _build_script_latency_notes(run: Run) -> list[str]:
             f"{row.script} {formatting.format_duration(row.p50_ms)} (p99 {formatting.format_duration(row.p99_ms)})"
             for row in iter_rows(rows)
         )
-        notes.append(f"Median latency with reads on {arm_with_article(str(arm))}: {', '.join(latencies)}.")
+        notes.append(f"Median latency with reads on {format_arm_with_article(str(arm))}: {', '.join(latencies)}.")
     return notes
 
 

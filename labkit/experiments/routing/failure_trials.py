@@ -170,11 +170,11 @@ def _measure_fault_impact(run: Run, block: LoadBlock, fault: InjectedFault, repl
         np.concatenate([(part["node"] == fault.node).to_numpy() for part in parts]),
     )
     if block.workload != AppendRows.name:
-        return checker.measure_impact(
+        return checker.measure_fault_impact(
             reads, fault.from_ns, fault.recovered_ns, block.to_ns, replicas, fault.ineligible_ns
         )
     refused = np.concatenate([(part["sqlstate"] == _READ_ONLY_SQLSTATE).to_numpy() for part in parts])
-    outcome = checker.measure_impact(reads, fault.from_ns, None, block.to_ns, replicas)
+    outcome = checker.measure_fault_impact(reads, fault.from_ns, None, block.to_ns, replicas)
     return outcome.model_copy(update={"misled": float(refused[reads.asked_ns >= fault.from_ns].mean())})
 
 

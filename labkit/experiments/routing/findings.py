@@ -16,7 +16,7 @@ from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import formatting
 from labkit.experiments.routing.failure_stats import format_failure_title, recommend_routes, summarize_failure_trials
 from labkit.experiments.routing.route_costs import cost_per_route
-from labkit.experiments.service.attribution import format_change
+from labkit.experiments.service.request_breakdown import format_change
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 

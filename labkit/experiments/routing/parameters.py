@@ -8,7 +8,7 @@ from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, Rou
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import MultiWorkloadParameters, ReadWorkload, RepeatDisturbedParameters
 from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
-from labkit.experiments.parameters import param, param_like
+from labkit.experiments.parameters import param, param_with_new_default
 from labkit.loadgen.routing.arms import REPLICAS, Arm
 from labkit.loadgen.routing.routes import DEFAULT_BALANCER_ROUTES, ROUTES, ReadRoute
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
@@ -22,11 +22,11 @@ class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
 
     experiment = "routing"
 
-    replicas: int = param_like(RepeatDisturbedParameters, "replicas", 2, low=2)
-    users: int = param_like(RepeatDisturbedParameters, "users", 100_000)
-    timeout_s: float = param_like(RepeatDisturbedParameters, "timeout_s", 3.0)
-    warmup_s: float = param_like(RepeatDisturbedParameters, "warmup_s", 0.2)
-    sample_interval_s: float = param_like(RepeatDisturbedParameters, "sample_interval_s", 0.5)
+    replicas: int = param_with_new_default(RepeatDisturbedParameters, "replicas", 2, low=2)
+    users: int = param_with_new_default(RepeatDisturbedParameters, "users", 100_000)
+    timeout_s: float = param_with_new_default(RepeatDisturbedParameters, "timeout_s", 3.0)
+    warmup_s: float = param_with_new_default(RepeatDisturbedParameters, "warmup_s", 0.2)
+    sample_interval_s: float = param_with_new_default(RepeatDisturbedParameters, "sample_interval_s", 0.5)
     routes: OneOrMore[AnyRoute] = param(
         f"{ROUND_ROBIN},least-in-flight,two-random-choices,latency-weighted,least-in-flight-watched,"
         f"libpq,{join_list(DEFAULT_BALANCER_ROUTES)}",

@@ -20,7 +20,7 @@ _CATCHUP_TIMEOUT_S = 60.0
 
 
 @contextlib.contextmanager
-def apply_condition(name: ReplicaCondition, cluster: Cluster, node: Node, max_lag_bytes: int) -> Iterator[None]:
+def apply_replica_condition(name: ReplicaCondition, cluster: Cluster, node: Node, max_lag_bytes: int) -> Iterator[None]:
     """Keep a replica in the named condition during the with-block. Raises ClusterError."""
     if name == "slowed":
         with throttle_replica(node):

@@ -26,7 +26,7 @@ from labkit.experiments.routing.steady_state import measure_routes
 from labkit.experiments.run_setup import open_recorded_run, run_on_cluster, save_logs
 from labkit.experiments.user_scripts import create_tables
 from labkit.ha import managers, up_down
-from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.loadgen import dataset
 from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
@@ -49,7 +49,7 @@ def check_patroni_requirements(p: Routing) -> list[SkippedCase]:
     if up_down.find(name, provider=p.provider) and not find_killed_run_of_cluster(p.provider, name):
         reason = f"its cluster would have the same name as your cluster {name}"
     try:
-        managers.get_manager(PATRONI.name).check()
+        managers.get_manager(PATRONI.name).check_installed()
     except ProviderUnavailable as error:
         reason = error.reason
     if not reason:
@@ -75,7 +75,7 @@ def start_patroni_cluster(
     with reserve_cluster(p.provider, name), ensure_teardown_if_killed(p.provider, run.id, name):
         provider.down(name, purge=True)  # Remove the cluster that a killed run may have left behind.
         try:
-            cluster = managers.get_manager(PATRONI.name).up(ManagedSpec(name, p.replicas, preset=FASTEST_PRESET))
+            cluster = managers.get_manager(PATRONI.name).up(ManagedClusterSpec(name, p.replicas, preset=FASTEST_PRESET))
             try:
                 if isinstance(reads.own, ScriptWorkload):
                     create_tables(p.tables_from or str(dict(reads.own.variables)["scale"]), cluster)

@@ -14,7 +14,7 @@ from labkit.experiments.measured_rounds import measure_rounds
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.routing.parameters import Routing
-from labkit.experiments.routing.replica_conditions import apply_condition
+from labkit.experiments.routing.replica_conditions import apply_replica_condition
 from labkit.experiments.routing.route_setup import OpenRoutes
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
@@ -54,7 +54,7 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRou
             }
             if not pending_loads:
                 continue
-            with apply_condition(state, active.cluster, active.replicas[-1], p.max_lag_bytes):
+            with apply_replica_condition(state, active.cluster, active.replicas[-1], p.max_lag_bytes):
                 if state == "behind":
                     time.sleep(LAG_DETECTION_S)
                 for load, pending_routes in pending_loads.items():

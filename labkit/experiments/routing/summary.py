@@ -18,7 +18,7 @@ from labkit.experiments.routing.failure_stats import (
     summarize_failure_trials,
 )
 from labkit.experiments.routing.route_costs import cost_per_route, is_balancer
-from labkit.experiments.service import mutex
+from labkit.experiments.service import mutex_cost
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
@@ -63,7 +63,7 @@ def summarize_run(run: Run) -> Answer:
             *_build_stale_reads_follow_up(run),
         )
         or (read_load_summary.build_margin_of_error_question(rows, _STEADY_STATE_SECTION),),
-        notes=(*mutex.build_mutex_cost_notes(run), *_build_skipped_case_notes(run)),
+        notes=(*mutex_cost.build_mutex_cost_notes(run), *_build_skipped_case_notes(run)),
     )
 
 

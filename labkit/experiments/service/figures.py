@@ -23,10 +23,10 @@ from labkit.analysis.plots.style import (
     draw_message,
     new_figure,
 )
-from labkit.experiments.service import attribution
+from labkit.experiments.service import request_breakdown
 from labkit.results.store import Run
 
-_PART_COLOURS = dict(zip(attribution.PART_LABELS.values(), (GREY, PURPLE, ORANGE, BLUE, SKY), strict=True))
+_PART_COLOURS = dict(zip(request_breakdown.PART_LABELS.values(), (GREY, PURPLE, ORANGE, BLUE, SKY), strict=True))
 _PROCESS_COLOURS = {"servers": BLUE, "service": VERMILLION, "load generator": GREEN}
 _MIN_LABELLED_SHARE = 0.1
 """A segment shorter than this share of the longest bar is too small for a label."""
@@ -37,12 +37,12 @@ Bar = tuple[str, Mapping[str, tuple[float, str]]]
 
 def plot_latency_breakdown(run: Run) -> Sheet:
     """Plot the mean latency of each workload and service arm, broken down into its parts."""
-    rows = with_workload_labels(run, attribution.compute_latency_breakdown(run))
+    rows = with_workload_labels(run, request_breakdown.compute_latency_breakdown(run))
     bars: list[Bar] = [
         (
             f"{workload}\n{wrap_arm_label(str(arm), 16)}",
             {
-                attribution.PART_LABELS[row.part]: (row.ms, format_percent_one_decimal(row.share, signed=False))
+                request_breakdown.PART_LABELS[row.part]: (row.ms, format_percent_one_decimal(row.share, signed=False))
                 for row in iter_rows(parts)
             },
         )
@@ -53,7 +53,7 @@ def plot_latency_breakdown(run: Run) -> Sheet:
 
 def plot_cpu_per_request(run: Run) -> Sheet:
     """Plot the CPU per request of servers, service and load generator, through the service and directly."""
-    rows = with_workload_labels(run, attribution.compute_cpu_breakdown(run))
+    rows = with_workload_labels(run, request_breakdown.compute_cpu_breakdown(run))
     bars: list[Bar] = [
         (
             f"{workload}\n{'through the service' if through else 'direct'}",

@@ -12,7 +12,7 @@ from labkit.analysis.frames import http_service, search_hit_ratio
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.experiments.service.attribution import format_change
+from labkit.experiments.service.request_breakdown import format_change
 from labkit.results.store import Run
 
 headline = frames.headline
@@ -36,13 +36,13 @@ def filter_service_arms(frame: pd.DataFrame) -> pd.DataFrame:
     return frame[frame["arm"].isin(compare.ARMS)].reset_index(drop=True)
 
 
-def resources(run: Run) -> pd.DataFrame:
+def resource_usage_with_pool_wait(run: Run) -> pd.DataFrame:
     """Return `frames.resources` for the two service arms, plus the wait for a connection as the metric acquire_ms."""
     usage = filter_service_arms(frames.resources(run))
     return pd.concat([usage, http_service.pool_wait_over_time(usage)], ignore_index=True)
 
 
-def replicas(run: Run) -> pd.DataFrame:
+def compare_replicas_with_primary(run: Run) -> pd.DataFrame:
     """Return the rows of `compare.arms` that compare the replicas with the primary, both through the service."""
     return filter_rows(compare.arms(run), arm=REPLICAS, against=PRIMARY)
 
@@ -69,7 +69,7 @@ def format_process_count(run: Run) -> str:
     return f"{run.parameter('service_processes', int)} processes"
 
 
-def pools(run: Run) -> pd.DataFrame:
+def tabulate_littles_law_per_pool(run: Run) -> pd.DataFrame:
     """Check Little's law for each pool: throughput × mean time = connections in use, or requests waiting."""
     pool_stats = filter_service_arms(http_service.tabulate_pool_stats(run))
     if pool_stats.empty:

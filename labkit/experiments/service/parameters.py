@@ -22,7 +22,7 @@ from labkit.experiments.load_parameters import (
 )
 from labkit.experiments.paired_rounds import InterleavingParameters, PairedRoundsParameters
 from labkit.experiments.parameter_types import OneOrMore, join_list
-from labkit.experiments.parameters import param, param_like
+from labkit.experiments.parameters import param, param_with_new_default
 from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
@@ -36,7 +36,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
 
     experiment = "service"
 
-    sample_interval_s: float = param_like(PairedRoundsParameters, "sample_interval_s", 0.5)
+    sample_interval_s: float = param_with_new_default(PairedRoundsParameters, "sample_interval_s", 0.5)
     workloads: OneOrMore[HttpServiceWorkload] = param(
         join_list((GET_USER, SEARCH_USERS)), "workloads to run; the first is also run with each pool size and policy"
     )

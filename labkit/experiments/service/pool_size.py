@@ -119,11 +119,11 @@ class QueueingModel:
 
     def per_s(self, connections: int) -> float:
         """Return the predicted requests per second with this many connections per node."""
-        return queueing.solve_closed(self.users, 0.0, self.pool.rates(self.nodes * connections)).per_s
+        return queueing.solve_closed_model(self.users, 0.0, self.pool.rates(self.nodes * connections)).per_s
 
     def wait_ms(self, connections: int, arrivals_per_s: float) -> float:
         """Return the mean wait for a connection under Poisson arrivals, or infinity if the pool cannot keep up."""
-        solution = queueing.solve_open(arrivals_per_s, self.pool.rates(self.nodes * connections))
+        solution = queueing.solve_open_model(arrivals_per_s, self.pool.rates(self.nodes * connections))
         return 1e3 * solution.wait_s if solution else np.inf
 
     def sufficient_size(self, max_size: int) -> int:
@@ -139,13 +139,13 @@ def fit_queueing_model(run: Run) -> QueueingModel | None:
     users = round(min((block.facts.vus or 0 for block in sweep), default=0))
     # With more connections than users, some are never in use.
     in_use = [min(sum(block.facts.pools.values()), users) for block in sweep]
-    if len(set(in_use)) < queueing.MIN_POOL_SIZES or not all(block.right for block in sweep):
+    if len(set(in_use)) < queueing.MIN_POOL_SIZES or not all(block.successful_requests for block in sweep):
         return None
     pool = queueing.fit_pool_model(in_use, [block.answers / block.measured_s for block in sweep])
     return QueueingModel(pool, len(sweep[0].facts.pools), users)
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_pool_sizes(run: Run) -> pd.DataFrame:
     """Return the measurements for each pool size, with the queueing model's predictions if the model fits."""
     stats, model = compute_stats_by_pool_size(run), fit_queueing_model(run)
     if stats.empty:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.plots.style import (
     BLUE,
@@ -28,7 +29,7 @@ from labkit.experiments.service.pool_size import (
 from labkit.results.store import Run
 
 
-def pool_size(run: Run) -> Sheet:
+def plot_pool_size_sweep(run: Run) -> Sheet:
     """Plot throughput and latency against connections per node, with the sufficient size and the queueing model."""
     stats = compute_stats_by_pool_size(run)
     with new_figure(5.6) as sheet:
@@ -80,3 +81,6 @@ def pool_size(run: Run) -> Sheet:
         sheet.legend(*top.get_legend_handles_labels(), loc="outside upper center", ncols=2)
     sheet.alt = f"Throughput and latency against connections per node, from {connections.min()} to {connections.max()}"
     return sheet
+
+
+deprecation.support_legacy_names(__name__)

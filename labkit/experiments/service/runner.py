@@ -162,12 +162,12 @@ class _ServiceLauncher:
 
         Raises ClusterError if the service fails to start.
         """
-        pools, started = {node.name: connections for node, connections in nodes.by_node}, []
+        pools, started = {node.name: connections for node, connections in nodes.connections_by_node}, []
         with contextlib.ExitStack() as stack:
             for i in range(processes):
                 served_nodes = (
                     ServedNode(n.name, nodes.conninfo(n), compute_even_share(count, i, processes))
-                    for n, count in nodes.by_node
+                    for n, count in nodes.connections_by_node
                 )
                 url = stack.enter_context(self._start_process(tuple(served_nodes), policy))
                 name = SERVICE if processes == 1 else f"{SERVICE} {i + 1}"

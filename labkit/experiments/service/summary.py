@@ -12,7 +12,7 @@ from labkit.analysis.frames import http_service
 from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
-from labkit.experiments.service import attribution, mutex, pool_size
+from labkit.experiments.service import mutex_cost, pool_size, request_breakdown
 from labkit.experiments.service.findings import PRIMARY, REPLICAS, filter_service_arms, format_process_count
 from labkit.results.schema.answer import Answer, Caveat, FollowUp
 from labkit.results.store import Run
@@ -30,7 +30,7 @@ _PART_STYLES: dict[http_service.LatencyPart, tuple[str, Tone]] = {
 }
 
 
-@read_load_summary.inconclusive_on_failure
+@read_load_summary.mark_inconclusive_on_failure
 def summarize_run(run: Run) -> Answer:
     """Summarize the single-process service. Further rows show the multi-process service."""
     rates = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, _RATE)
@@ -59,7 +59,7 @@ def summarize_run(run: Run) -> Answer:
         notes=(
             *read_load_summary.explain_skipped_interleaving(run),
             *_build_original_report_notes(run),
-            *mutex.build_mutex_cost_notes(run),
+            *mutex_cost.build_mutex_cost_notes(run),
         ),
     )
 
@@ -74,7 +74,7 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 def build_latency_bar_chart(run: Run) -> BarChart | None:
     """Chart the mean latency of each workload and arm as stacked bars. Return None if the breakdown is unknown."""
-    parts = attribution.compute_latency_breakdown(run)
+    parts = request_breakdown.compute_latency_breakdown(run)
     if parts.empty or _warn_of_inconsistent_breakdown(run):
         return None
     bars = [
@@ -96,7 +96,7 @@ def _build_bar_segment(row: Any) -> Segment:
 
 def _describe_largest_latency_part(run: Run) -> str:
     """Describe the largest part of the latency and its share across workloads and arms. Return "" if unknown."""
-    parts = attribution.compute_latency_breakdown(run)
+    parts = request_breakdown.compute_latency_breakdown(run)
     if parts.empty or _warn_of_inconsistent_breakdown(run):
         return ""
     largest: Any = parts.groupby("part")["share"].mean().idxmax()
@@ -106,14 +106,14 @@ def _describe_largest_latency_part(run: Run) -> str:
 
 
 def _warn_of_inconsistent_breakdown(run: Run) -> list[Caveat]:
-    parts = attribution.compute_latency_breakdown(run)
+    parts = request_breakdown.compute_latency_breakdown(run)
     return [
         Caveat(
             phrase="No latency breakdown: the parts add up to "
             f"{formatting.format_percent(row.added_up)} of the latency",
             tag="parts unknown",
         )
-        for row in iter_rows(parts[(parts["added_up"] - 1).abs() > attribution.SUM_TOLERANCE].head(1))
+        for row in iter_rows(parts[(parts["added_up"] - 1).abs() > request_breakdown.SUM_TOLERANCE].head(1))
     ]
 
 
@@ -148,7 +148,7 @@ def _describe_direct_speedup(run: Run) -> str:
 
 def _build_pool_wait_follow_up(run: Run) -> list[FollowUp]:
     """Explain why requests wait while connections are idle, so that the reader does not enlarge the pool."""
-    parts = attribution.compute_latency_breakdown(run)
+    parts = request_breakdown.compute_latency_breakdown(run)
     pools = filter_service_arms(http_service.tabulate_pool_stats(run)).dropna(subset=["busy", "size"])
     if parts.empty or pools.empty or _warn_of_inconsistent_breakdown(run):
         return []

@@ -21,7 +21,7 @@ from labkit.analysis.plots.style import (
     PLAIN_FORMATTER,
     VERMILLION,
     Sheet,
-    level_style,
+    commit_level_style,
     new_figure,
 )
 from labkit.experiments.streaming_replication.findings import invisible_duration_ms, require_events
@@ -92,7 +92,7 @@ def plot_row_visibility(run: Run) -> Sheet:
             never_missed = int((missed == 0).sum())
             share = np.arange(never_missed, len(missed) + 1) / len(missed)
             x, y = [0.0, *missed[never_missed:], longest_ms], [*share, 1.0]
-            ax.step(x, y, where="post", label=visibility.level, **level_style(visibility.level))
+            ax.step(x, y, where="post", label=visibility.level, **commit_level_style(visibility.level))
         ax.axvline(0, color=BLACK, linewidth=0.8)
         ax.set_xscale("symlog", linthresh=1)
         ax.xaxis.set_major_formatter(PLAIN_FORMATTER)

@@ -8,7 +8,7 @@ from labkit._internal.sync_replication_setting import LEVELS, SyncCommitLevel
 from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.parameter_types import OneOrMore, join_list
-from labkit.experiments.parameters import param, param_like
+from labkit.experiments.parameters import param, param_with_new_default
 from labkit.experiments.server_parameters import ClusterParameters
 from labkit.results.schema import StreamingReplicationBlock
 
@@ -18,8 +18,8 @@ class StreamingReplication(ClusterParameters):
 
     experiment = "streaming-replication"
 
-    cluster: str = param_like(ClusterParameters, "cluster", "replication")
-    replicas: int = param_like(ClusterParameters, "replicas", 2, low=1)
+    cluster: str = param_with_new_default(ClusterParameters, "cluster", "replication")
+    replicas: int = param_with_new_default(ClusterParameters, "replicas", 2, low=1)
     levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS), "levels of synchronous_commit")
     commits: int = param(200, "number of commits to time at each synchronous_commit level", low=2, high=100_000)
     interval_ms: float = param(10.0, "milliseconds between two timed commits", low=0, high=10_000)

@@ -14,7 +14,7 @@ from psycopg.sql import SQL, Literal
 
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import MIB, format_quantity
-from labkit._internal.progress import show_waiting
+from labkit._internal.progress import show_step_in_notebook
 from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.clusters import providers, sql, table_ownership
 from labkit.clusters.capabilities import SupportsReplicaRebuild
@@ -65,18 +65,18 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
             connection.execute("CREATE TABLE replication_lesson (id bigint PRIMARY KEY, filling text NOT NULL)")
         cluster.wait_for_catchup(DEADLINE_S)
         _record_topology(run, cluster, "before")
-        with show_waiting("sampling WAL positions under write load", about_s=p.write_load_s + 1):
+        with show_step_in_notebook("sampling WAL positions under write load", about_s=p.write_load_s + 1):
             _record_wal_positions(run, cluster, p.write_load_s)
         about_s = len(p.levels) * (0.5 + p.commits * p.interval_ms / 1e3)
         with (
             sample_host_cpu(run, cluster),
-            show_waiting("committing rows, and reading them on the replicas", about_s=about_s),
+            show_step_in_notebook("committing rows, and reading them on the replicas", about_s=about_s),
         ):
             for number, level in enumerate(p.levels):
                 _measure_row_visibility_delay(run, cluster, p, number, level)
-        with show_waiting("running a long query on a replica", about_s=2):
+        with show_step_in_notebook("running a long query on a replica", about_s=2):
             _provoke_recovery_conflict(run, cluster)
-        with show_waiting("stopping a replica until its slot is lost, then rebuilding it", about_s=5):
+        with show_step_in_notebook("stopping a replica until its slot is lost, then rebuilding it", about_s=5):
             _invalidate_slot_and_rebuild_replica(run, cluster, p)
         _record_topology(run, cluster, "after")
         run.mark("measured")

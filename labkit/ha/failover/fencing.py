@@ -25,7 +25,7 @@ def kill_server(node: Node) -> bool:
             raise ClusterError("the server may still be running, and its provider cannot stop it", node=node.name)
         control.kill("tree")
         return True
-    return isinstance(control, Killable) and control.end_orphans()
+    return isinstance(control, Killable) and control.kill_orphaned_backends()
 
 
 def cancel_promotion(node: Node) -> None:
@@ -38,7 +38,7 @@ def cancel_promotion(node: Node) -> None:
         control.put("standby.signal", "")
 
 
-def withdraw_crashed_candidate(node: Node) -> bool:
+def keep_crashed_candidate_as_replica(node: Node) -> bool:
     """Make sure that a server which crashed during its promotion stays a replica. Raises ClusterError.
 
     Returns False, with nothing changed, if it may have become a primary.

@@ -44,7 +44,7 @@ class FollowingReplicas:
         """Return the replicas that are not left behind, and so can serve as synchronous standbys."""
         return [name for name in self._names if name not in self.left_behind]
 
-    def reasons(self) -> dict[str, str]:
+    def describe_left_behind(self) -> dict[str, str]:
         return {name: str(error) for name, error in self.left_behind.items()}
 
     def exclude_replicas_unable_to_follow(self, survivors: Sequence[SurveyedReplica], new: Node) -> None:
@@ -125,7 +125,7 @@ def explain_stalled_replay(
     """Return why a replica will not immediately replay the WAL that `new` sends, or None if it will."""
     paused, too_low = sql.is_replay_paused(session), replay_blockers.find_settings_lower_than_primary(source, session)
     if paused or too_low:
-        too_low = replay_blockers.find_settings_too_low(node.control, session) | too_low
+        too_low = replay_blockers.find_settings_lower_than_pg_control(node.control, session) | too_low
         remedy = replay_blockers.make_resume_remedy(too_low, f"lets it follow {new.name}", node.name)
         return ClusterError(replay_blockers.describe_replay_pause(too_low), node=node.name, remedy=remedy)
     if has_apply_delay(session):

@@ -73,7 +73,7 @@ class SyncReplicationHistory:
         `missing_since` is the earliest time at which these commits can have been made. `replayed_until` is the time up
         to which a replica has replayed all commits.
         """
-        if reason := self.find_evidence_against_quorum(missing_since):
+        if reason := self.find_evidence_of_acknowledged_loss(missing_since):
             return reason
         # The postmaster logs a new setting before the backends apply it, so that log line alone is not enough.
         # Also require evidence that a standby was connected afterwards.
@@ -82,7 +82,7 @@ class SyncReplicationHistory:
             return ""
         return "the primary's log does not show that commits waited for synchronous_standby_names"
 
-    def find_evidence_against_quorum(self, missing_since: float | None) -> str:
+    def find_evidence_of_acknowledged_loss(self, missing_since: float | None) -> str:
         """Return log evidence that the missing commits may have been acknowledged; "" if the log shows none."""
         if self.external_standbys:
             return f"{join_with_and(sorted(self.external_standbys))}, outside this cluster, could acknowledge commits"

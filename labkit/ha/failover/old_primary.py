@@ -300,7 +300,7 @@ def _explain_unproven_quorum(
     # If the primary's WAL is unreadable, no commit is known to be missing. Its log was probably lost with the same
     # disk, so refuse only if the log has evidence against the quorum, not if it is merely inconclusive.
     if not wal_was_read:
-        return log.find_evidence_against_quorum(replayed_until)
+        return log.find_evidence_of_acknowledged_loss(replayed_until)
     if loss is None or loss.commits == 0:
         return ""
     return log.why_unproven(loss.oldest_commit_at or replayed_until, replayed_until)

@@ -119,7 +119,7 @@ class FailoverTrialRecorder:
         self.record_event(event_class.default_kind(), **details)
 
     @connection_reuse.reuse_connections()
-    def prepare(self, cluster: Cluster, workload: AppendRows, deadline_s: float) -> None:
+    def prepare_cluster(self, cluster: Cluster, workload: AppendRows, deadline_s: float) -> None:
         """Set synchronous replication for this trial, and create the empty table. Raises ClusterError, WaitTimeout."""
         setting = self.replication
         states = cluster.synchronous(setting.mode, setting.k, setting.level, deadline_s)
@@ -163,7 +163,7 @@ class FailoverTrialRecorder:
         """Return the keys on the final primary, or None if it was not read."""
         return self.views["promoted"][1] if "promoted" in self.views else None
 
-    def audit_block(
+    def audit_trial(
         self, load: WriteLoad, old: Node, new: Node | None, read_ns: int, why_not_read: str = ""
     ) -> dict[str, Any]:
         """Store the rows read from each node, audit every logged write, and return the fields of an `AuditedBlock`.

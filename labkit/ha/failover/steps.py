@@ -141,7 +141,7 @@ class FailoverSteps:
         with self._track_step(failover_steps.SURVEY) as details:
             promoting = self._progress.promoting
             if promoting and offline_state.has_crashed_during_promotion(self.cluster.node(promoting)):
-                fencing.withdraw_crashed_candidate(self.cluster.node(promoting))
+                fencing.keep_crashed_candidate_as_replica(self.cluster.node(promoting))
                 self._save_progress(new=None, promoting=None)
             self._survey_nodes()
             self._promoted = self._find_promoted_survivor(self._survivors)
@@ -245,7 +245,7 @@ class FailoverSteps:
             for name, crash in crashed.items():
                 rejoin = self.cluster.remedy("rejoin", "brings it back", node=name)
                 self.left_behind[name] = ClusterError(crash.reason, node=name, remedy=[*crash.remedies, rejoin])
-            details |= {"node": new.name, "left_behind": self._followers.reasons()}
+            details |= {"node": new.name, "left_behind": self._followers.describe_left_behind()}
         return new
 
     def repair(self) -> dict[str, str | None]:
@@ -297,7 +297,7 @@ class FailoverSteps:
                     sync_replication.build_node_settings(quorum, self._order_sync_standby_names()),
                 )
             self.weakened = rules.describe_weakened_sync(self._require_sync_setting(), quorum)
-            details |= {"followers": followers, "left_behind": self._followers.reasons()}
+            details |= {"followers": followers, "left_behind": self._followers.describe_left_behind()}
         progress_journal.remove_failover_progress(self.cluster)
         return followers
 
@@ -360,7 +360,7 @@ class FailoverSteps:
 
     @contextlib.contextmanager
     def _track_step(self, step: StepDefinition) -> Iterator[dict[str, object]]:
-        if missing := step.missing(self.times_ns):
+        if missing := step.list_missing_prerequisites(self.times_ns):
             prerequisites = ", then ".join(f"{name}()" for name in missing)
             raise ClusterError(f"{step}() cannot run yet: {prerequisites} must come first")
         self._save_progress(step=step.name, new=self.new.name if self.new else self._progress.new)
@@ -370,7 +370,7 @@ class FailoverSteps:
             with enforce_timeout(self.policy.deadline_s + _STEP_GRACE_S, self._sessions):
                 yield details
         except BaseException as error:
-            self._log_event(step.failed, problem=f"{type(error).__name__}: {error}", **details)
+            self._log_event(step.failure_event_kind, problem=f"{type(error).__name__}: {error}", **details)
             raise
         end_ns = self.times_ns[step.name] = time.monotonic_ns()
         self._log_event(step.name, took_ms=(end_ns - start_ns) / 1e6, **details)
@@ -443,7 +443,7 @@ class FailoverSteps:
         try:
             promotion.promote(new, self._get_session(new), self.policy.deadline_s)
         except ClusterError as error:
-            if not self._get_session(new).broken or not fencing.withdraw_crashed_candidate(new):
+            if not self._get_session(new).broken or not fencing.keep_crashed_candidate_as_replica(new):
                 raise
             self._sessions.pop(new.name).close()
             self._save_progress(new=None, promoting=None)

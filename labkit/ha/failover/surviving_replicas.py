@@ -10,7 +10,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import divergence, faults, offline_state, rules
+from labkit.ha.failover import divergence, fault_injection, offline_state, rules
 from labkit.ha.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
 from labkit.ha.failover.rules import SurveyedReplica
 
@@ -55,7 +55,7 @@ def stop_wal_receivers(
     else:
         connected = [node for node in connected if not _is_replay_stalled(sessions[node.name])]
     for node in connected:
-        faults.stop_wal_receiver(node, deadline_s)
+        fault_injection.stop_wal_receiver(node, deadline_s)
 
 
 def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
@@ -104,7 +104,7 @@ def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[
         # A replica starts streaming, and reports a received LSN, only after replaying all the WAL on its disk.
         may_have_more=position.received is None and on_disk is None,
         delayed=has_apply_delay(session),
-        lacks=replay_blockers.find_settings_too_low(node.control, session) if paused else {},
+        lacks=replay_blockers.find_settings_lower_than_pg_control(node.control, session) if paused else {},
     )
 
 

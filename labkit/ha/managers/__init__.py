@@ -52,7 +52,7 @@ def check_installed() -> dict[names.Manager, str | ProviderUnavailable]:
     versions: dict[names.Manager, str | ProviderUnavailable] = {}
     for name in _MANAGER_CLASSES:
         try:
-            versions[name] = get_manager(name).check()
+            versions[name] = get_manager(name).check_installed()
         except ProviderUnavailable as error:
             versions[name] = error
     return versions

@@ -22,7 +22,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import binaries
 from labkit.errors import ClusterError
 from labkit.ha.managers import manager_record
-from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS, ManagerDeclaration
 from labkit.ha.managers.manager_record import ManagerRecord
 
@@ -41,11 +41,11 @@ class EmbeddedManager(ABC, Generic[C]):
     extension = ""
 
     @abstractmethod
-    def check(self) -> str:
+    def check_installed(self) -> str:
         """Return the manager's programs and their versions. Raises ProviderUnavailable, listing all missing ones."""
 
     @abstractmethod
-    def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
+    def validate_spec(self, spec: ManagedClusterSpec) -> ManagedClusterSpec:
         """Validate a request, and return it adjusted to the manager's needs. Raises BadInput, ProviderUnavailable."""
 
     @abstractmethod
@@ -57,14 +57,14 @@ class EmbeddedManager(ABC, Generic[C]):
         """Put a running cluster under the manager's control, and wait until it is healthy."""
 
     @abstractmethod
-    def resume(self, cluster: Cluster, stored: ManagerRecord) -> C | None:
+    def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> C | None:
         """Start the stopped components of an already managed cluster. Return None if it needs a new adoption."""
 
     @abstractmethod
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:
         """Undo the changes that an unfinished `adopt` has made."""
 
-    def build_manager_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
+    def build_manager_record_fields(self, cluster: Cluster, spec: ManagedClusterSpec) -> dict[str, object]:  # noqa: ARG002
         """Return the manager-specific fields of a new manager record, such as ports."""
         return {}
 
@@ -75,7 +75,7 @@ class EmbeddedManager(ABC, Generic[C]):
             self.wrap_cluster(cluster, stored) if cluster and stored and stored.manager == self.declared.name else None
         )
 
-    def up(self, spec: ManagedSpec) -> C:
+    def up(self, spec: ManagedClusterSpec) -> C:
         """Create or start the cluster; idempotent. An existing unmanaged cluster is adopted with its data.
 
         Raises BadInput, ProviderUnavailable, ClusterError, WaitTimeout. After an error, a newly created cluster is
@@ -91,7 +91,7 @@ class EmbeddedManager(ABC, Generic[C]):
                 self._check_cluster_matches_spec(spec, stored, existing)
                 stored = stored.with_changes(**timing_fields)
                 with _hold_lock(name):
-                    if managed := self.resume(existing, stored):
+                    if managed := self.start_adopted_cluster(existing, stored):
                         manager_record.write(name, stored.with_changes(ready=True))
                         return managed
             cluster = embedded.up(ClusterSpec(name, spec.replicas, settings=spec.settings))
@@ -112,14 +112,14 @@ class EmbeddedManager(ABC, Generic[C]):
                         self.roll_back_adoption(cluster, stored)
                 raise
 
-    def add_relays_if_needed(self, spec: ManagedSpec) -> ManagedSpec:
+    def add_relays_if_needed(self, spec: ManagedClusterSpec) -> ManagedClusterSpec:
         """Return `spec`, with relays enabled if PostgreSQL is too old for `require_auth`.
 
         Without `require_auth`, libpq sends its password in clear text to any server that asks for it. The relays
         prevent that leak, because they never forward a connection to another user's process. A cluster that is already
         managed without relays stays that way. Raises ProviderUnavailable if one of the manager's programs is missing.
         """
-        self.check()
+        self.check_installed()
         stored = manager_record.read(spec.name)
         cluster_state = state.read_cluster_state(paths.clusters_folder(), spec.name)
         major = int((cluster_state or binaries.find_binaries(self.extension)).version.split(".")[0])
@@ -128,7 +128,7 @@ class EmbeddedManager(ABC, Generic[C]):
         )
         return replace(spec, links=True) if needs_relays else spec
 
-    def _check_cluster_matches_spec(self, spec: ManagedSpec, stored: ManagerRecord, cluster: Cluster) -> None:
+    def _check_cluster_matches_spec(self, spec: ManagedClusterSpec, stored: ManagerRecord, cluster: Cluster) -> None:
         """Raise ClusterError if the existing cluster is incompatible with the request."""
         declaration, replicas, is_fixed_size = self.declared, len(cluster.nodes) - 1, not self.declared.can_grow
         settings = {name: str(value) for name, value in spec.settings.items()}

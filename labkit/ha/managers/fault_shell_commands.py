@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import IO
 
-from labkit._internal.progress import print_notice, print_outside_report
+from labkit._internal.progress import print_notice, print_to_stderr
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import mask_secrets
 from labkit.clusters.node import Node
@@ -40,7 +40,7 @@ class UserShellCommand:
     text: str = field(repr=False)
     deadline_s: float
 
-    def problems(self) -> list[str]:
+    def find_syntax_problems(self) -> list[str]:
         """Return the reasons why the shell could not run the command, without running it."""
         if "\0" in self.text:
             return [f"{self.name}: the command has a NUL character"]
@@ -49,8 +49,8 @@ class UserShellCommand:
         )
         return [f"{self.name}: {_SHELL} finds a syntax error; check its quotes"] * bool(syntax_check.returncode)
 
-    def show(self) -> None:
-        print_outside_report(f"{self.name}: {mask_secrets(self.text)}")
+    def print_with_secrets_masked(self) -> None:
+        print_to_stderr(f"{self.name}: {mask_secrets(self.text)}")
 
     def run(self, variables: Mapping[str, str], *, finish: bool = False) -> None:
         """Run the command. Raises ClusterError if it fails or times out. With `finish`, only a second Ctrl-C stops it.
@@ -93,7 +93,7 @@ class UserShellCommand:
         tail = os.pread(output.fileno(), _TAIL_BYTES, max(0, size - _TAIL_BYTES)).decode(errors="replace")
         # Skip a truncated first line: it may have lost the keyword by which a secret is recognized.
         for line in tail.splitlines()[size > _TAIL_BYTES :][-_TAIL_LINES:]:
-            print_outside_report(f"{self.name} said: {mask_secrets(line)[:500]}")
+            print_to_stderr(f"{self.name} said: {mask_secrets(line)[:500]}")
         raise ClusterError(f"{self.name} {outcome}", remedy=make_text_remedy(hint))
 
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class ManagedSpec:
+class ManagedClusterSpec:
     """The requested configuration of a managed cluster.
 
     `preset` names one of the manager's presets, and `timings` override single values of it. `stores`

@@ -78,19 +78,14 @@ class TemporaryCluster(Cluster):
     `failover` and `rejoin`.
     """
 
-    def __init__(self, cluster: Cluster, folder: Path, port: int, trash: BackgroundDeletionFolder) -> None:
+    def __init__(self, made: Cluster, folder: Path, port: int, trash: BackgroundDeletionFolder) -> None:
         self._folder, self._port, self._trash, self._data = folder, port, trash, paths.data_folder()
-        self._ports = {node.name: node.port for node in cluster.nodes}
+        self._ports = {node.name: node.port for node in made.nodes}
         self._links = control.start_relays(folder, self._ports, primary=port)
         self._snapshots = SnapshotStore(folder / "snapshots", trash)
-        nodes: list[Node] = [TemporaryNode(node, self._links.peer_address(node.name)) for node in cluster.nodes]
+        nodes: list[Node] = [TemporaryNode(node, self._links.peer_address(node.name)) for node in made.nodes]
         super().__init__(
-            cluster.name,
-            cluster.provider,
-            nodes,
-            binaries=cluster.binaries,
-            version=cluster.version,
-            network=self._links,
+            made.name, made.provider, nodes, binaries=made.binaries, version=made.version, network=self._links
         )
 
     def __repr__(self) -> str:
@@ -208,7 +203,7 @@ def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: Backgrou
     progress_journal.remove_failover_progress(cluster)
     for node in cluster.nodes:
         progress_journal.remove_rejoin_state(cluster, node.name)
-    with _translate_disk_errors("restored"), trash.batch() as discarded:
+    with _translate_disk_errors("restored"), trash.open_batch() as discarded:
         snapshot.restore(discarded)
         _start_servers(cluster)
 

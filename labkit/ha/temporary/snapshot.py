@@ -29,7 +29,7 @@ class BackgroundDeletionFolder:
         self._deleters: list[threading.Thread] = []
 
     @contextlib.contextmanager
-    def batch(self) -> Iterator[Path]:
+    def open_batch(self) -> Iterator[Path]:
         """Yield a new folder to move files into. It is deleted in the background after the with-block."""
         folder = self._folder / str(next(self._numbers))
         folder.mkdir(mode=0o700, parents=True)
@@ -127,7 +127,7 @@ class SnapshotStore:
         """Delete the snapshots of all other scopes, and return whether there were any."""
         others = [scope for scope in self._by_scope if scope not in scopes]
         for scope in others:
-            with self._trash.batch() as discarded:
+            with self._trash.open_batch() as discarded:
                 self._by_scope.pop(scope).location.rename(discarded / "snapshot")
         return bool(others)
 

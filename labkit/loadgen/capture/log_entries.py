@@ -21,7 +21,7 @@ from labkit.loadgen.capture.log_wrappers import (
     LogItem,
     MessageOrigin,
     peek_text_lines,
-    strip_log_envelopes,
+    strip_log_wrappers,
 )
 
 _DATABASE, _PID, _SESSION, _SEVERITY, _MESSAGE, _DETAIL = 2, 3, 5, 11, 13, 14  # columns of csvlog
@@ -66,7 +66,7 @@ class LogEntry(NamedTuple):
 
 def parse_entries(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
     """Detect the wrappers and the format of a log, and yield its entries. Count unusable lines in `skipped`."""
-    head, items = peek_text_lines(strip_log_envelopes(lines, skipped))
+    head, items = peek_text_lines(strip_log_wrappers(lines, skipped))
     if any(map(CSVLOG_LINE_START.match, head)):
         return _parse_csvlog((item for item in items if isinstance(item, str)), skipped)
     return _parse_stderr(items, skipped)

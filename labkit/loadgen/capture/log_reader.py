@@ -18,7 +18,7 @@ from labkit._internal import text_decoding
 from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 from labkit.loadgen.capture.log_entries import LogEntry, parse_entries
-from labkit.loadgen.capture.log_wrappers import MAX_LINE_CHARS, MESSAGE_FIELD_LABELS, strip_markup
+from labkit.loadgen.capture.log_wrappers import MAX_LINE_CHARS, MESSAGE_FIELD_LABELS, strip_terminal_formatting
 from labkit.loadgen.capture.normalization import INVALID_UTF8, StatementAggregator
 
 # The kinds of log entries. These strings are JSON keys in the output of `labkit capture --json`.
@@ -221,5 +221,5 @@ def _read_lines(file: Path, stream: TextIO) -> Iterator[str]:
     if first.endswith("\r"):
         raise BadInput(f"{file} has carriage returns as line ends; convert it with tr '\\r' '\\n'")
     if first.endswith("\r\n"):  # a CRLF file; in any other file a carriage return is part of a value
-        return (strip_markup(line.replace("\r\n", "\n")) for line in lines)
-    return map(strip_markup, lines)
+        return (strip_terminal_formatting(line.replace("\r\n", "\n")) for line in lines)
+    return map(strip_terminal_formatting, lines)

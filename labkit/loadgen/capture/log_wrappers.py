@@ -172,7 +172,7 @@ def peek_text_lines(items: Iterator[LogItem]) -> tuple[list[str], Iterator[LogIt
     return [item for item in head if isinstance(item, str)], itertools.chain(head, items)
 
 
-def strip_markup(line: str) -> str:
+def strip_terminal_formatting(line: str) -> str:
     """Remove ANSI colour codes and no-break spaces from a log entry, if any occur before its first quote."""
     if ("\xa0" not in line and "\x1b" not in line) or "LOG:" not in line or line.startswith("\t"):
         return line
@@ -181,7 +181,7 @@ def strip_markup(line: str) -> str:
     return line.replace("\xa0", " ") if "\xa0" in unquoted else line
 
 
-def strip_log_envelopes(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator[LogItem]:
+def strip_log_wrappers(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator[LogItem]:
     """Remove each wrapper, the outermost first. Count the records that hold no log text in `skipped`."""
     for _ in range(_MAX_WRAPPERS):
         head, items = peek_text_lines(items)
@@ -252,7 +252,7 @@ def _extract_payloads(
             is_terminal = record.get("stream") == "stdout"
             yield LogFragment(origin, record[key].replace("\r\n", "\n") if is_terminal else record[key])
         else:  # Each record is one message. Its continuation lines may have lost their leading tab.
-            first, *rest = strip_markup(record[key]).removesuffix("\n").split("\n")
+            first, *rest = strip_terminal_formatting(record[key]).removesuffix("\n").split("\n")
             rest = [line if line.startswith("\t") or _CLOUD_SQL_PREFIX.match(line) else f"\t{line}" for line in rest]
             yield LogFragment(origin, "\n".join([first, *rest, ""]))
 

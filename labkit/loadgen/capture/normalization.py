@@ -54,7 +54,7 @@ class UnusableStatement(Exception):
 
 
 @dataclass
-class NormalizedStatementTotals:
+class StatementTotals:
     """The totals of all calls that differ only in their constants.
 
     Each of `samples` has one constant per placeholder in `shape`. `first` holds the constants of the first call, with
@@ -83,17 +83,17 @@ class StatementAggregator:
     """Counts the calls of each statement, and keeps a reservoir sample of up to `max_samples` calls' constants."""
 
     def __init__(self, max_samples: int) -> None:
-        self._statements: dict[tuple[str, str], NormalizedStatementTotals] = {}
+        self._statements: dict[tuple[str, str], StatementTotals] = {}
         self._max_samples, self._rng, self._stored_chars = max_samples, Random(0), 0
 
-    def __iter__(self) -> Iterator[NormalizedStatementTotals]:
+    def __iter__(self) -> Iterator[StatementTotals]:
         """Iterate over the statements, most frequent first."""
         return iter(sorted(self._statements.values(), key=lambda totals: (-totals.calls, totals.shape)))
 
     def add_unusable_calls(self, reason: str, calls: int = 1, time_ms: float = 0.0, database: str = "") -> None:
         """Count calls whose text is unusable, grouped by the reason."""
         totals = self._statements.setdefault(
-            (database, PLACEHOLDER + reason), NormalizedStatementTotals("", (), database, unusable_reason=reason)
+            (database, PLACEHOLDER + reason), StatementTotals("", (), database, unusable_reason=reason)
         )
         totals.calls += calls
         totals.time_ms += time_ms
@@ -134,7 +134,7 @@ class StatementAggregator:
 
     def _add_calls(
         self, shape: str, constants: tuple[str, ...], key_suffix: str, calls: int, time_ms: float, database: str
-    ) -> NormalizedStatementTotals | None:
+    ) -> StatementTotals | None:
         key = database, " ".join(shape.split()) + key_suffix
         if (totals := self._statements.get(key)) is None:
             if len(self._statements) >= _MAX_SHAPES or self._stored_chars > _MAX_STORED_CHARS:
@@ -142,13 +142,13 @@ class StatementAggregator:
                     "first seen after the limit on distinct statements was reached", calls, time_ms, database
                 )
                 return None
-            totals = self._statements[key] = NormalizedStatementTotals(shape, constants, database)
+            totals = self._statements[key] = StatementTotals(shape, constants, database)
             self._stored_chars += 2 * len(shape) + _estimate_stored_size(constants)
         totals.calls += calls
         totals.time_ms += time_ms
         return totals
 
-    def _add_sample(self, totals: NormalizedStatementTotals, constants: tuple[str, ...]) -> None:
+    def _add_sample(self, totals: StatementTotals, constants: tuple[str, ...]) -> None:
         totals.sampled_from += 1
         if len(totals.samples) < self._max_samples and (
             self._stored_chars < _MAX_STORED_CHARS / 2 or not totals.samples

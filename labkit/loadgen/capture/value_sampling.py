@@ -30,7 +30,7 @@ from labkit.loadgen.capture.normalization import (
     NUMBER,
     PLACEHOLDER,
     SQUASHED_LIST_SUFFIX,
-    NormalizedStatementTotals,
+    StatementTotals,
     UnusableStatement,
     escape_for_pgbench,
     fill_placeholders,
@@ -90,7 +90,7 @@ def make_dummy_literal(value: str, number: int = 0) -> str:
     return f"'{format_dummy_value(value)}'"
 
 
-def redact_secrets(totals: NormalizedStatementTotals, catalogue: ServerCatalogue | None) -> NormalizedStatementTotals:
+def redact_secrets(totals: StatementTotals, catalogue: ServerCatalogue | None) -> StatementTotals:
     """Return the statement with its secrets replaced, or the same object if it has none. Raises UnusableStatement."""
     if _PGCRYPTO_CALL.search(totals.shape):
         raise UnusableStatement("the statement passes a password or a key to pgcrypto")
@@ -157,7 +157,7 @@ class ScriptBody:
     remarks: list[str] = field(default_factory=list)
 
 
-def parameterize_statement(totals: NormalizedStatementTotals) -> tuple[str, list[int]]:
+def parameterize_statement(totals: StatementTotals) -> tuple[str, list[int]]:
     """Return the SQL with $1, $2, … for the constants that vary or are unknown, and the indexes of those constants."""
     samples = totals.samples or [totals.first]
     positions = [
@@ -174,7 +174,7 @@ def parameterize_statement(totals: NormalizedStatementTotals) -> tuple[str, list
 class ScriptBodyBuilder:
     """Builds the script body for one captured statement. Raises UnusableStatement."""
 
-    def __init__(self, totals: NormalizedStatementTotals, catalogue: ServerCatalogue | None, max_values: int) -> None:
+    def __init__(self, totals: StatementTotals, catalogue: ServerCatalogue | None, max_values: int) -> None:
         self._catalogue, self._max_values = catalogue, max_values
         self._body, self._names = ScriptBody(), Counter(AUTOMATIC_VARIABLES)
         self._totals = totals if totals.samples else self._guess_hidden_constants(totals)
@@ -320,7 +320,7 @@ class ScriptBodyBuilder:
 
     # -- values from pg_stats ---------------------------------------------------------------------------------
 
-    def _guess_hidden_constants(self, totals: NormalizedStatementTotals) -> NormalizedStatementTotals:
+    def _guess_hidden_constants(self, totals: StatementTotals) -> StatementTotals:
         """Guess hidden constants from the keyword before them, such as date_trunc or AT TIME ZONE.
 
         pg_stat_statements may hide a constant in the select list, but keep the same constant in GROUP BY. The two must

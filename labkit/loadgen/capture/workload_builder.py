@@ -19,17 +19,12 @@ from typing import Final
 from labkit._internal import files
 from labkit._internal.error_text import escape_controls
 from labkit._internal.number_formatting import MIB, format_quantity, join_with_and
-from labkit._internal.progress import show_waiting
+from labkit._internal.progress import show_step_in_notebook
 from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, read_connection_strings
 from labkit.errors import BadInput
 from labkit.loadgen.capture import sql_analysis, value_sampling
 from labkit.loadgen.capture.log_reader import LogReader, summarize_entry_counts
-from labkit.loadgen.capture.normalization import (
-    NormalizedStatementTotals,
-    StatementAggregator,
-    UnusableStatement,
-    normalize_sql,
-)
+from labkit.loadgen.capture.normalization import StatementAggregator, StatementTotals, UnusableStatement, normalize_sql
 from labkit.loadgen.capture.server_catalogue import (
     CATALOGUE_QUERIES,
     STATISTICS_QUERIES,
@@ -311,7 +306,7 @@ def capture_workload(request: CaptureRequest, servers: Mapping[str, str]) -> Cap
 
 def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCatalogue | None) -> tuple[str, list[str]]:
     """Read the logs. Return the database to capture (empty if the logs name none), and notes for the user."""
-    with show_waiting("reading the log", about_s=5):
+    with show_step_in_notebook("reading the log", about_s=5):
         empty = [log for log in request.logs if not reader.read(log)]
     if len(empty) == len(request.logs):
         raise reader.make_no_statements_error(empty)
@@ -345,7 +340,7 @@ def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, coun
         (server.fetch_statements(), server.fetch_dealloc_count()) if seconds else ({}, 0) for server in catalogues
     ]
     if seconds:
-        with show_waiting("counting calls", about_s=seconds):
+        with show_step_in_notebook("counting calls", about_s=seconds):
             sleep(seconds)
     notes = []
     if len(catalogues) > 1 and not seconds:
@@ -369,13 +364,13 @@ def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, coun
 def _build_workload(
     request: CaptureRequest,
     source: str,
-    statements: Sequence[NormalizedStatementTotals],
+    statements: Sequence[StatementTotals],
     database: str,
     catalogue: ServerCatalogue | None,
     notes: list[str],
 ) -> CapturedWorkload:
     scripts: list[CapturedScript] = []
-    by_reason: dict[str, list[NormalizedStatementTotals]] = {}
+    by_reason: dict[str, list[StatementTotals]] = {}
     for totals in statements:
         try:
             if totals.database not in ("", database):
@@ -417,7 +412,7 @@ def _build_workload(
     )
 
 
-def _sum_calls_and_time(statements: Sequence[NormalizedStatementTotals]) -> tuple[int, float]:
+def _sum_calls_and_time(statements: Sequence[StatementTotals]) -> tuple[int, float]:
     return sum(totals.calls for totals in statements), sum(totals.time_ms for totals in statements)
 
 
@@ -427,7 +422,7 @@ def _to_printable_line(text: str) -> str:
 
 
 def _build_script(
-    number: int, totals: NormalizedStatementTotals, catalogue: ServerCatalogue | None, values: int, notes: list[str]
+    number: int, totals: StatementTotals, catalogue: ServerCatalogue | None, values: int, notes: list[str]
 ) -> CapturedScript:
     """Build the script for one statement. Raises UnusableStatement."""
     sql, _ = parameterize_statement(totals)

@@ -105,7 +105,7 @@ class UserNames:
     absent_first: list[str]
     absent_second: list[str]
 
-    def of(self, user: int) -> tuple[str, str]:
+    def get_full_name(self, user: int) -> tuple[str, str]:
         """Return the first and second name of user number `user`."""
         return self.first_pool[self.first[user]], self.second_pool[self.second[user]]
 

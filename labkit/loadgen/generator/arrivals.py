@@ -71,7 +71,7 @@ class RampSchedule:
         self._times = [0.0, *itertools.accumulate(seconds for _, seconds in stages)]
         self._values = [start, *(value for value, _ in stages)]
 
-    def at(self, t: float) -> float:
+    def value_at(self, t: float) -> float:
         """Return the value at time t. At a step, return the value after the step."""
         i = bisect.bisect_right(self._times, t)
         if i == len(self._times):
@@ -85,7 +85,7 @@ class RampSchedule:
         for t0, t1, _, _ in self.segments():
             a, b = max(t0, begin), min(t1, end)
             if a < b:
-                area += self.at((a + b) / 2) * (b - a)  # a linear segment's mean is its value at the midpoint
+                area += self.value_at((a + b) / 2) * (b - a)  # a linear segment's mean is its value at the midpoint
         return min(max(area / (end - begin), min(self._values)), max(self._values))
 
     def segments(self) -> Iterator[tuple[float, float, float, float]]:

@@ -39,7 +39,7 @@ class BackgroundJob(Generic[T]):
         self.result: T | None = None
         """The result of the load, set by `stop`."""
 
-    def follow(self, node: Node) -> None:
+    def route_to(self, node: Node) -> None:
         """Route the load to another node. The generator notices within 10 ms."""
         assert self.route is not None
         target_selection.write_route_file(self.route, node.name)

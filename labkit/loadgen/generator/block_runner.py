@@ -137,7 +137,7 @@ class BlockRunner:
                 run, block_number, load, serving.targets, planned.when, planned.duration_s, self.timeout_s, seed
             ),
             warmup_s=self.warmup_s,
-            live_file=live.file(block_number) if live else None,
+            live_file=live.get_stats_path(block_number) if live else None,
             checked_share=planned.checked_share,
             beside=run.tables.new(extra_table, block_number) if extra_table else None,
         )
@@ -150,7 +150,7 @@ class BlockRunner:
             spec = serving.apply_routing(spec)
         files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
         if live:
-            live.begin(cell, planned.when, files)
+            live.begin_block(cell, planned.when, files)
         length_s, began, progress_before_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.done
         extra = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
 
@@ -163,7 +163,7 @@ class BlockRunner:
             self.on_block_start(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
 
         try:
-            shards = self.generators.load(spec, show_progress, on_start)
+            shards = self.generators.run_sharded_load(spec, show_progress, on_start)
         except LoadInterrupted as interrupt:
             if interrupt.results:
                 run.note_block(build_block_record(run, spec, cell, interrupt.results, **extra))
@@ -172,15 +172,15 @@ class BlockRunner:
             if spec.stop_file is not None:
                 spec.stop_file.unlink(missing_ok=True)
             if live:
-                live.end(files)
+                live.end_block(files)
         self.bar.update(progress_before_s + length_s)
         # An interrupt skips this step. The write log then stays in its own file, which labkit can also read.
         if spec.ledger is not None:
-            client_write_log.move_to_table(spec.ledger, run, block_number)
+            client_write_log.move_ledger_to_table(spec.ledger, run, block_number)
         block = build_block_record(run, spec, cell, shards, **extra)
         run.note_block(block)
         if self.live and not live:
-            self.live.add(block)
+            self.live.add_short_block(block)
         return block
 
 

@@ -82,7 +82,7 @@ class MultiHostSelector(HostSelector):
     def __init__(self, passes: Sequence[Sequence[str]], lifetime_s: float, *, in_order: bool = False) -> None:
         self._passes, self._lifetime_ns, self._in_order = passes, int(lifetime_s * 1e9), in_order
 
-    def candidates(self) -> list[tuple[int | None, str]]:
+    def list_candidate_hosts(self) -> list[tuple[int | None, str]]:
         if self._in_order:
             return [host for hosts in self._passes[::-1] for host in reversed([*enumerate(hosts)])]
         return [host for hosts in self._passes[::-1] for host in random.sample([*enumerate(hosts)], len(hosts))]

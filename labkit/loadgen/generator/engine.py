@@ -39,7 +39,7 @@ from labkit.loadgen.generator.socket_polling import OUT, WAIT_GRANULARITY_NS, mi
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.target_selection import RouteFile, add_latency_tracking, build_picker_factory
 from labkit.loadgen.generator.transports import create_transport
-from labkit.loadgen.generator.write_log_writer import open_ledger
+from labkit.loadgen.generator.write_log_writer import open_write_log
 from labkit.results.schema import LoadStats
 
 _TICK_NS = 10_000_000
@@ -85,7 +85,7 @@ class LoadEngine:
         self._pick = self._route.pick if self._route else make_picker(self._pools)
         if spec.policy == "latency-weighted":
             recorder.pack_into = add_latency_tracking(recorder.pack_into, self._pools)
-        self._ledger = open_ledger(spec)
+        self._ledger = open_write_log(spec)
         rng = np.random.default_rng(spec.seed)
         self._parameters, self._check = self._transport.requests(rng), self._transport.checker()
         self._timeout_ns = int(spec.timeout_s * 1e9)
@@ -167,7 +167,7 @@ class LoadEngine:
 
     def _start_arrivals(self) -> None:
         if isinstance(self._spec.arrivals, ClosedLoop):
-            self._add_users_up_to(round(self._schedule.at(0.0)), self._start_ns)
+            self._add_users_up_to(round(self._schedule.value_at(0.0)), self._start_ns)
         else:
             self._schedule_next_arrival()
 
@@ -320,7 +320,7 @@ class LoadEngine:
             heapq.heappush(self._timers, now + max(int(arrivals.think_s * 1e9), pause_ns))
 
     def _get_scheduled_user_count(self, now: int) -> int:
-        return round(self._schedule.at((now - self._start_ns) / 1e9))
+        return round(self._schedule.value_at((now - self._start_ns) / 1e9))
 
     def _add_users_up_to(self, user_count: int, now: int) -> None:
         while self._users < user_count:
@@ -468,5 +468,5 @@ class LoadEngine:
             self._add_users_up_to(self._get_scheduled_user_count(now), now)
         if is_slow_tick:
             self._next_slow_tick_ns = now + 100_000_000
-            self._live_stats.tick(now)
+            self._live_stats.write_if_due(now)
             self._stopped |= self._should_stop()

@@ -135,7 +135,7 @@ class GeneratorPool:
             return False
         return True
 
-    def load(
+    def run_sharded_load(
         self,
         spec: LoadSpec,
         while_waiting: Callable[[], None] = lambda: None,

@@ -26,7 +26,7 @@ class LiveStatsWriter:
         self._path, self._recorder = path, recorder
         self._next_ns = 0
 
-    def tick(self, now: int) -> None:
+    def write_if_due(self, now: int) -> None:
         """Write a line if a new second has begun. `now` is this machine's monotonic time in ns."""
         if self._path is None or now < self._next_ns:
             return
@@ -87,7 +87,7 @@ class LiveStatsReader:
         self._offsets = dict.fromkeys(paths, 0)
         self._seconds: defaultdict[int, PerSecondStats] = defaultdict(PerSecondStats)
 
-    def seconds(self) -> dict[int, PerSecondStats]:
+    def read_stats_by_second(self) -> dict[int, PerSecondStats]:
         """Return the statistics of all completed seconds in order, keyed by the second of the monotonic clock."""
         for path, offset in self._offsets.items():
             if not path.exists():

@@ -79,18 +79,18 @@ class LiveView:
         """Return whether a block of this length is shown second by second. Shorter ones go to `add_short_block`."""
         return duration_s >= _MIN_BLOCK_S
 
-    def add(self, block: LoadBlock) -> None:
+    def add_short_block(self, block: LoadBlock) -> None:
         """Add a bar for a finished short block, unless a per-second chart is already shown."""
         if not self._blocks:
             self._short_blocks = [*self._short_blocks, block][-_BAR_COUNT_RANGE[1] :]
             self._colours.setdefault(block.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
             self._display_chart(render_bar_chart(self._short_blocks, self._colours))
 
-    def file(self, block: int) -> Path:
+    def get_stats_path(self, block: int) -> Path:
         """Return the path of a block's statistics file. Each shard adds its number to the name."""
         return layout.live_stats_path(self._folder, block)
 
-    def begin(self, cell: BlockSchedulePosition, arrivals: Arrivals, files: Sequence[Path]) -> None:
+    def begin_block(self, cell: BlockSchedulePosition, arrivals: Arrivals, files: Sequence[Path]) -> None:
         """Start showing a new block, whose generators write their statistics to `files`."""
         self._reader = LiveStatsReader(files)
         newest = max((second for block in self._blocks for second in block.seconds), default=0)
@@ -103,7 +103,7 @@ class LiveView:
         if self._reader is None or time.monotonic() - self._shown_at < _REFRESH_S:
             return
         self._shown_at = time.monotonic()
-        self._blocks[-1].seconds = self._reader.seconds()
+        self._blocks[-1].seconds = self._reader.read_stats_by_second()
         self._first_second = self._first_second or min(self._blocks[-1].seconds, default=0)
         self._display_chart(render_time_series(self._blocks, self._colours, self._first_second))
 
@@ -118,7 +118,7 @@ class LiveView:
         if self._handle is not None:
             self._handle.update({"text/plain": ""}, raw=True)
 
-    def end(self, files: Sequence[Path]) -> None:
+    def end_block(self, files: Sequence[Path]) -> None:
         """Draw the finished block in full, and delete its statistics files."""
         self._shown_at = 0.0
         self.update()

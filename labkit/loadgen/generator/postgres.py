@@ -31,7 +31,7 @@ from labkit.loadgen.generator.wire_protocol import (
 from labkit.loadgen.workloads.base import ExpectedKeysFunction, Parameters, Workload, get_expected_keys_function
 
 STATEMENT_NAME = b"labkit"
-BINARY = 1
+BINARY_FORMAT = 1
 _MAX_CONNECTIONS_PER_HOST = 2
 """A slot may have two connections per host: the current one, and an abandoned one that is being cancelled."""
 
@@ -41,7 +41,7 @@ class PostgresTransport:
 
     def __init__(self, workload: Workload) -> None:
         self._workload, self._expected_keys = workload, get_expected_keys_function(workload)
-        self._prepared = PreparedStatement(STATEMENT_NAME, [BINARY] * len(workload.types), BINARY)
+        self._prepared = PreparedStatement(STATEMENT_NAME, [BINARY_FORMAT] * len(workload.types), BINARY_FORMAT)
 
     def requests(self, rng: np.random.Generator) -> Iterator[Sequence[Any]]:
         requests, keys = self._workload.requests(rng), self._expected_keys
@@ -49,7 +49,9 @@ class PostgresTransport:
 
     def _encode_batch(self, batch: list[Parameters], keys: ExpectedKeysFunction) -> Iterable[EncodedRequest]:
         prepared = self._prepared
-        return zip(batch, batch, itertools.repeat(0), itertools.repeat(prepared), prepared.messages(batch), keys(batch))
+        return zip(
+            batch, batch, itertools.repeat(0), itertools.repeat(prepared), prepared.encode_messages(batch), keys(batch)
+        )
 
     def checker(self) -> Callable[[Any, Any], bool]:
         check = self._workload.checker()
@@ -75,7 +77,7 @@ class HostSelector:
     def __init__(self, conninfo: str) -> None:
         self._conninfo = conninfo
 
-    def candidates(self) -> list[tuple[int | None, str]]:
+    def list_candidate_hosts(self) -> list[tuple[int | None, str]]:
         """Return (target index, conninfo) per host; the last is tried first. Index None keeps the slot's target."""
         return [(None, self._conninfo)]
 
@@ -124,7 +126,7 @@ class PostgresConnection(ConnectionSlot):
         self._cancellers: list[QueryCanceller] = []
 
     def start_connect(self) -> None:
-        self._remaining_hosts, self._connect_errors = self._hosts.candidates(), []
+        self._remaining_hosts, self._connect_errors = self._hosts.list_candidate_hosts(), []
         self._connect_to_next_host()
 
     def poll_connect(self) -> int:
@@ -220,7 +222,7 @@ class PostgresConnection(ConnectionSlot):
         send_prepared, flush = pgconn.send_query_prepared, pgconn.flush
 
         def send(parameters: Parameters) -> int:
-            send_prepared(STATEMENT_NAME, parameters, [BINARY] * len(parameters), BINARY)
+            send_prepared(STATEMENT_NAME, parameters, [BINARY_FORMAT] * len(parameters), BINARY_FORMAT)
             return flush()
 
         def send_encoded(request: EncodedRequest) -> int:

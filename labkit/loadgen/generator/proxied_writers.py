@@ -18,7 +18,7 @@ from psycopg import pq
 
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import RequestFailure
-from labkit.loadgen.generator.postgres import BINARY, HostSelector, PostgresConnection
+from labkit.loadgen.generator.postgres import BINARY_FORMAT, HostSelector, PostgresConnection
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.workloads.base import Workload
 
@@ -117,7 +117,9 @@ class ProxiedConnection(PostgresConnection):
 
     def _send_unprepared(self, values: Sequence[Any]) -> int:
         assert self._pgconn is not None
-        self._pgconn.send_query_params(self._statement, values, self._types, [BINARY] * len(values), BINARY)
+        self._pgconn.send_query_params(
+            self._statement, values, self._types, [BINARY_FORMAT] * len(values), BINARY_FORMAT
+        )
         return self.flush()
 
     def _get_result_and_identify_server(self) -> pq.abc.PGresult | None:

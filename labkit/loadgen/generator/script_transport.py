@@ -50,7 +50,7 @@ class ScriptTransport:
         self._connection_class = (
             single_statement_scripts.PresampledLookupConnection
             if self._presampled
-            else single_statement_scripts.LookupConnection
+            else single_statement_scripts.SingleStatementConnection
             if lookups_only
             else ScriptConnection
         )

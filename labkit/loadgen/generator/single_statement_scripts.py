@@ -39,7 +39,7 @@ def is_single_statement_script(script: Script) -> bool:
     )
 
 
-class LookupConnection(ScriptConnection):
+class SingleStatementConnection(ScriptConnection):
     """A connection that runs lookup scripts with its own variables."""
 
     __slots__ = ()
@@ -76,7 +76,7 @@ LookupRequest = tuple[StatementStep, Sequence[bytes] | None, int]
 """A statement, its parameter values, and the 1-based number of its script."""
 
 
-class PresampledLookupConnection(LookupConnection):
+class PresampledLookupConnection(SingleStatementConnection):
     """A connection for lookups whose values are sampled in advance, so that it needs no variables."""
 
     __slots__ = ()
@@ -94,7 +94,7 @@ def encode_requests(batch: list[LookupRequest]) -> list[EncodedRequest]:
     by_script: dict[StatementStep, list[Sequence[bytes] | None]] = {}
     for step, values, _ in batch:
         by_script.setdefault(step, []).append(values)
-    messages = {step: iter(step.prepared.messages(values)) for step, values in by_script.items()}
+    messages = {step: iter(step.prepared.encode_messages(values)) for step, values in by_script.items()}
     return [(step, values, script, step.prepared, next(messages[step]), b"") for step, values, script in batch]
 
 

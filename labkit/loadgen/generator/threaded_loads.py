@@ -35,12 +35,12 @@ class EndlessLoad:
         self._thread.start()
         try:
             self._started.wait()
-            self.check()
+            self.raise_if_failed()
         except BaseException:
             self.stop()
             raise
 
-    def check(self) -> None:
+    def raise_if_failed(self) -> None:
         """Raise the error that ended the load, if there is one."""
         if isinstance(self._failure, OSError):
             raise LoadError(f"the load has ended: {self._failure}") from self._failure

@@ -67,7 +67,7 @@ class PreparedStatement(dict[Any, bytes]):
         self.row_prefixes: dict[int, bytes] = {}
         """The `row_prefix` of verified single-row responses, by response length."""
 
-    def messages(self, requests: Sequence[Any]) -> list[bytes]:
+    def encode_messages(self, requests: Sequence[Any]) -> list[bytes]:
         """Encode requests, each given as its parameter values or None. A request that is too long becomes b""."""
         if {*map(len, filter(None, requests))} == {1} and all(requests):
             return [(template := self[len(value)]) and template % value for (value,) in requests]

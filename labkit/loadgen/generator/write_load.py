@@ -44,8 +44,8 @@ class WriteLoad(BackgroundJob[LoadStats]):
         """The number of transactions that have no outcome in the ledger because the generator was killed."""
         self._ledger = layout.ledger_path(run.path, spec.block)
 
-    def follow(self, node: Node) -> None:
-        super().follow(node)
+    def route_to(self, node: Node) -> None:
+        super().route_to(node)
         self.serving = node.name
 
     def wait_acknowledged(self, transactions: int = 1, deadline_s: float = 40.0) -> None:
@@ -70,7 +70,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
     def _on_stopped(self) -> None:
         if self.route is not None:
             self.route.unlink()
-        self.cut_off = client_write_log.move_to_table(self._ledger, self.run, self.spec.block)
+        self.cut_off = client_write_log.move_ledger_to_table(self._ledger, self.run, self.spec.block)
 
 
 def recreate_append_table(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) -> None:

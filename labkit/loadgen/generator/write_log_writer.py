@@ -16,7 +16,7 @@ from labkit.results.client_write_log import FAIL, OK, UNKNOWN, WARNED, Ledger
 _OUTCOMES = {records.OK: OK, records.FAIL: FAIL, records.UNKNOWN: UNKNOWN}
 
 
-class LedgerWriter:
+class WriteLogWriter:
     """Records the transactions of one load in its ledger."""
 
     def __init__(self, ledger: Ledger, rows: int) -> None:
@@ -39,7 +39,7 @@ class LedgerWriter:
         self._ledger.close()
 
 
-class ProxiedWriteLogWriter(LedgerWriter):
+class ProxiedWriteLogWriter(WriteLogWriter):
     """The write log for clients behind a proxy, where only the response reveals which server was reached."""
 
     _servers: ServerIdentifier | None = None
@@ -62,14 +62,14 @@ class ProxiedWriteLogWriter(LedgerWriter):
         super().close()
 
 
-def open_ledger(spec: LoadSpec) -> LedgerWriter | None:
+def open_write_log(spec: LoadSpec) -> WriteLogWriter | None:
     """Open the ledger of a load, or return None if it has none. Raises BadInput."""
     if spec.ledger is None:
         return None
     if not isinstance(spec.workload, AppendRows):
         raise BadInput(f"a ledger needs rows with client-generated keys; workload {spec.workload.name} has none")
     ledger = Ledger(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns, spec.ledger_transactions)
-    writer_class = ProxiedWriteLogWriter if spec.clients and spec.clients.through else LedgerWriter
+    writer_class = ProxiedWriteLogWriter if spec.clients and spec.clients.through else WriteLogWriter
     return writer_class(ledger, spec.workload.rows_per_tx)
 
 

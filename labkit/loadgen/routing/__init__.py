@@ -34,13 +34,15 @@ class ServingNodes:
     """Settings for every connection, in the form of libpq's `options`."""
 
     @property
-    def by_node(self) -> list[tuple[Node, int]]:
+    def connections_by_node(self) -> list[tuple[Node, int]]:
         """Each node with its share of the connections."""
         return [(node, compute_even_share(self.connections, i, len(self.nodes))) for i, node in enumerate(self.nodes)]
 
     @property
     def targets(self) -> tuple[Target, ...]:
-        return tuple(Target(node.name, self.conninfo(node), connections) for node, connections in self.by_node)
+        return tuple(
+            Target(node.name, self.conninfo(node), connections) for node, connections in self.connections_by_node
+        )
 
     def conninfo(self, node: Node) -> str:
         """Return the connection string that the load uses for `node`."""

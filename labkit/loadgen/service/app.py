@@ -41,7 +41,7 @@ def list_prepared_statements() -> list[str]:
 
 def make_app(nodes: NodePools, metrics: Metrics) -> Router:
     """Build the ASGI application on top of open node pools."""
-    document = openapi.build_document()
+    document = openapi.build_openapi_document()
     page = openapi.render_docs_page(document)
 
     async def handle_health_check(request: Request) -> Response:

@@ -20,7 +20,7 @@ from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
 from labkit.loadgen.routing.policies import NodePicker, make_node_picker
 from labkit.loadgen.service.asyncpg_connect import connect
 from labkit.loadgen.service.metrics import Metrics
-from labkit.loadgen.service.pool import CONNECT_ERRORS, NodeUnavailable, Pool, PoolExhausted
+from labkit.loadgen.service.pool import CONNECT_ERRORS, AsyncpgNodePool, NodeUnavailable, PoolExhausted
 from labkit.loadgen.service.spec import ServedNode, ServiceSpec
 from labkit.loadgen.service.timing import RequestTiming
 
@@ -40,9 +40,9 @@ class NodePools:
 
     def __init__(self, spec: ServiceSpec, statements: Sequence[str], metrics: Metrics) -> None:
         self._spec, self._statements, self._metrics = spec, statements, metrics
-        self.pools: list[Pool] = []
-        self._available: list[Pool] = []
-        self._lsns: dict[Pool, int] = {}
+        self.pools: list[AsyncpgNodePool] = []
+        self._available: list[AsyncpgNodePool] = []
+        self._lsns: dict[AsyncpgNodePool, int] = {}
         self._pick: NodePicker = int
         self._monitor_tasks: list[asyncio.Task[None]] = []
 
@@ -101,14 +101,14 @@ class NodePools:
         self.pools.sort(key=lambda other: other.name)
         await self._monitor_pool(pool)
 
-    async def _monitor_pool(self, pool: Pool) -> None:
+    async def _monitor_pool(self, pool: AsyncpgNodePool) -> None:
         """Monitor a pool and, if `max_lag_bytes` is set, its node's LSN."""
         monitors = [pool.monitor()]
         if self._spec.max_lag_bytes is not None:
             monitors.append(_poll_lsn(pool.dsn, partial(self._update_lag, pool)))
         await asyncio.gather(*monitors)
 
-    def _update_lag(self, pool: Pool, current_lsn: int) -> None:
+    def _update_lag(self, pool: AsyncpgNodePool, current_lsn: int) -> None:
         """Record a node's LSN, and exclude the nodes that lag too far behind the most advanced available node."""
         assert self._spec.max_lag_bytes is not None
         self._lsns[pool] = current_lsn
@@ -121,10 +121,10 @@ class NodePools:
         if lagging_before != [other for other in self.pools if other.lag_reason]:
             self._refresh_available_pools()
 
-    def _create_pool(self, node: ServedNode) -> Pool:
-        return Pool(node, self._statements, self._spec, self._metrics, self._refresh_available_pools)
+    def _create_pool(self, node: ServedNode) -> AsyncpgNodePool:
+        return AsyncpgNodePool(node, self._statements, self._spec, self._metrics, self._refresh_available_pools)
 
-    def _pick_pool(self, avoid: Pool | None = None) -> Pool:
+    def _pick_pool(self, avoid: AsyncpgNodePool | None = None) -> AsyncpgNodePool:
         available = self._available
         if not available:
             raise NodeUnavailable("no node responds")
@@ -165,7 +165,7 @@ async def _is_host_resolvable(host: str) -> bool:
     return True
 
 
-def _combine_connection_errors(errors: dict[Pool, BaseException]) -> ClusterError:
+def _combine_connection_errors(errors: dict[AsyncpgNodePool, BaseException]) -> ClusterError:
     """Combine the nodes' connection errors into one ClusterError."""
     remedies = []
     if any(isinstance(error, asyncpg.UndefinedTableError) for error in errors.values()):

@@ -37,7 +37,7 @@ def build_request_model(endpoint: HttpEndpoint) -> type[BaseModel]:
     return create_model("Request", **fields)
 
 
-def build_document() -> _Json:
+def build_openapi_document() -> _Json:
     """Build the OpenAPI 3.1 document."""
     alive = _build_response("The service is alive.", {"type": "object"})
     ready = _build_response("At least one node is up. Lists the state of each node.", {"type": "object"})

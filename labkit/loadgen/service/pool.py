@@ -94,7 +94,7 @@ class FifoSemaphore:
             self._waiting.popleft()
 
 
-class Pool:
+class AsyncpgNodePool:
     """The connection pool of one node.
 
     `down_reason` is empty while the node is up, and `on_change` is called when the node goes down or comes back.

@@ -67,7 +67,7 @@ class GetUser(base.ReadWorkload):
                 isinstance(user, dict)
                 and user.keys() == base.USER_KEYS
                 and user["id"] == request[0][len(_PATH) :].decode()
-                and (user["first_name"], user["second_name"]) == user_names.of(request[1])
+                and (user["first_name"], user["second_name"]) == user_names.get_full_name(request[1])
             )
 
         return is_correct

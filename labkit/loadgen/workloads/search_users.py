@@ -56,7 +56,7 @@ class SearchUsers(base.ReadWorkload):
             misses = rng.integers(0, base.BATCH_SIZE, (base.BATCH_SIZE, 2)).tolist()
             for hit, user, (i, j) in zip(hits, users, misses, strict=True):
                 if hit:
-                    first, second = names.of(user)
+                    first, second = names.get_full_name(user)
                     yield [encode(first[:_PREFIX_LENGTH]), encode(second[:_PREFIX_LENGTH])]
                 else:
                     yield [missing_firsts[i], missing_seconds[j]]

@@ -29,7 +29,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import Replication
 from labkit.results import client_write_log
 from labkit.results.layout import View
-from labkit.results.schema import LAB_KILLED, ManagedFailoverBlock, TrialBlock, Verdict
+from labkit.results.schema import SQLSTATE_LABKIT_KILLED, ManagedFailoverBlock, TrialBlock, Verdict
 from labkit.results.schema.base import TruthyVerdictString
 from labkit.results.store import Run
 
@@ -164,7 +164,7 @@ def _select_trials(run: Run, block: int | None) -> list[TrialBlock | ManagedFail
 def count_in_flight(run: Run) -> int:
     """Count the transactions that have no outcome because labkit was killed while they were in flight."""
     writes = client_write_log.read_writes(run)
-    return int((writes["sqlstate"] == LAB_KILLED).sum())
+    return int((writes["sqlstate"] == SQLSTATE_LABKIT_KILLED).sum())
 
 
 def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | None:

@@ -32,7 +32,7 @@ class RouteRequests:
         return RouteRequests(self.asked_ns[mask], self.latency_ns[mask], self.ok[mask], self.by_node[mask])
 
 
-def measure_impact(
+def measure_fault_impact(
     reads: RouteRequests,
     trouble_ns: int,
     back_ns: int | None,

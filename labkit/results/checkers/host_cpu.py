@@ -183,7 +183,7 @@ def find_disturbed_blocks(usages: Sequence[tuple[Block, HostCpu]]) -> dict[int, 
             else compute_average_usage([(usage, block.measured_s) for block, usage in group])
         )
         by_block |= {
-            block.block: group_usage.is_disturbed_and_saturated if block.measures_waiting else group_usage.disturbed
+            block.block: group_usage.is_disturbed_and_saturated if block.is_wait_bound else group_usage.disturbed
             for block, _ in group
         }
     return by_block

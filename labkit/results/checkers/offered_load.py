@@ -26,7 +26,7 @@ def has_too_many_errors(blocks: Sequence[LoadBlock]) -> bool:
     return failed > ERROR_LIMIT * sum(block.requests for block in blocks)
 
 
-def explain_load_limit(blocks: Sequence[LoadBlock]) -> str | None:
+def explain_why_limited_by_offered_load(blocks: Sequence[LoadBlock]) -> str | None:
     """Explain why only the offered load limited the throughput of these blocks; None if something else did.
 
     In an open loop, the responses must keep up with both the offered rate and the actual arrivals. The rate alone is

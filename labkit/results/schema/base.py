@@ -58,7 +58,7 @@ ReplicationMode = Annotated[str, AfterValidator(_validate_replication_mode)]
 # The load generator's own SQLSTATEs use class LK, to distinguish them from those of servers.
 DROPPED = "LK002"  # an open-loop request that was not sent because of max_in_flight
 SQLSTATE_WRONG_RESPONSE = "LK003"
-LAB_KILLED = "LK006"  # no outcome was recorded, because labkit was killed first
+SQLSTATE_LABKIT_KILLED = "LK006"  # no outcome was recorded, because labkit was killed first
 UNEXPLAINED = "LK007"  # a generator without per-request records, such as k6, counted a failure without a reason
 CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
 

@@ -80,7 +80,7 @@ class Block(StoredModel):
         return ""
 
     @property
-    def measures_waiting(self) -> bool:
+    def is_wait_bound(self) -> bool:
         """Whether timeouts, not CPU, determine the result. Other programs then matter only if they saturate the CPU."""
         return False
 
@@ -193,7 +193,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return self.warm_until_ns, self.to_ns
 
     @property
-    def widening(self) -> float:
+    def interval_widening_factor(self) -> float:
         """The factor by which to widen a confidence interval computed from this block; see `widened_by`."""
         return self.widened_by
 
@@ -210,7 +210,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     def has_error_data(self) -> bool:
         return True
 
-    def why_undecided(self, figure: str) -> str:
+    def explain_inconclusive_threshold(self, figure: str) -> str:
         """Explain why this block's data cannot decide a threshold on `errors`, `latency` or `requests/s`; else ""."""
         del figure
         return ""

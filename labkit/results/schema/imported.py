@@ -43,7 +43,7 @@ class ImportedBlock(LoadBlock):
     def has_error_data(self) -> bool:
         return self.errors_recorded
 
-    def why_undecided(self, figure: str) -> str:
+    def explain_inconclusive_threshold(self, figure: str) -> str:
         return self.undecided.get(figure, "")
 
     def throughput_weights(self, start_ns: Any, latency_ns: Any) -> Any:

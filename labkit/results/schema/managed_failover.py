@@ -99,7 +99,7 @@ class ManagedFailoverBlock(AuditedBlock):
     by_itself: bool | None = None  # the old primary rejoined as a replica without labkit's help; None: not awaited
 
     @property
-    def measures_waiting(self) -> bool:
+    def is_wait_bound(self) -> bool:
         """Always true: the trial measures the manager's timeouts, which other CPU load affects only at saturation."""
         return True
 

@@ -50,7 +50,7 @@ class RouteBlock(LoadBlock):
         return self.trouble is None and super().counts
 
     @property
-    def measures_waiting(self) -> bool:
+    def is_wait_bound(self) -> bool:
         """True for fault trials. They measure detection timeouts, which other CPU load affects only at saturation."""
         return self.trouble is not None
 

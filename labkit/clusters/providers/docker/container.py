@@ -125,7 +125,7 @@ class ContainerServer:
         self._wait_for_exit(10.0, "the container to exit")
         return SignalTiming(requested_ns)
 
-    def end_orphans(self) -> bool:
+    def kill_orphaned_backends(self) -> bool:
         """Return False: a container's backends cannot outlive its postmaster."""
         return False
 

@@ -214,7 +214,7 @@ def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, 
     changed_lines = {line for old in previous_texts.values() for line in set(old.splitlines()) ^ set(text.splitlines())}
     names = {line.split(" = ")[0] for line in changed_lines}
     if any(_get_container_server(cluster.node(name)).starts_as_primary() is not None for name in previous_texts):
-        startup_checks.check_fixed_settings(cluster, names)
+        startup_checks.check_settings_can_be_changed(cluster, names)
     for name in previous_texts:
         _get_container_server(cluster.node(name)).write_settings(text)
     running = [node for node in cluster.nodes if node.name in previous_texts and node.control.running()]

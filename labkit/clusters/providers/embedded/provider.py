@@ -340,7 +340,7 @@ class EmbeddedProvider:
         """
         before, after = recorded.settings, {key: str(value) for key, value in spec.settings.items()}
         differing = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
-        startup_checks.check_fixed_settings(self._build_cluster(recorded, recorded.nodes), differing)
+        startup_checks.check_settings_can_be_changed(self._build_cluster(recorded, recorded.nodes), differing)
         recorded.settings = after
         nodes = self._build_cluster(recorded, recorded.nodes).nodes
         try:
@@ -404,7 +404,7 @@ class EmbeddedProvider:
                 server.stop(mode)
             except WaitTimeout:  # the server is unresponsive; crash recovery will restore its commits
                 server.kill()
-            server.end_orphans()
+            server.kill_orphaned_backends()
 
     def _remove_cluster(self, recorded: ClusterState) -> None:
         server_account_files.kill_processes_and_delete_folder(recorded.servers)

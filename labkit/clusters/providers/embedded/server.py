@@ -94,7 +94,7 @@ class EmbeddedServer:
             if postmaster.status() == psutil.STATUS_STOPPED:
                 self.resume()
             return
-        self._clear_remains()
+        self._remove_crash_leftovers()
         if (self.state.data / _BACKUP_LABEL).exists():
             self.put("standby.signal", "")
         try:
@@ -122,13 +122,13 @@ class EmbeddedServer:
         """
         source = paths.configs_folder() / "postgresql" / ("primary" if self.starts_as_primary else "replica")
         for name in ("postgresql.conf", "pg_hba.conf"):
-            self._own(shutil.copyfile(source / name, self.state.folder / name))
+            self._restrict_to_server_account(shutil.copyfile(source / name, self.state.folder / name))
         if (extra_hba := self.state.folder / _EXTRA_HBA_FILE).exists():
             with (self.state.folder / "pg_hba.conf").open("a", encoding="utf-8") as hba:
                 hba.write(extra_hba.read_text(encoding="utf-8"))
         experiment = self.state.folder / "experiment.conf"
         experiment.write_text(conf_files.render_settings(self.settings), encoding="utf-8")
-        self._own(experiment)
+        self._restrict_to_server_account(experiment)
         # With -C the server reads and checks its whole configuration, prints one value and ends.
         result = processes.run_as_server_account(
             [*self._command(), "-C", "max_connections"], self.account, self.state.folder
@@ -148,7 +148,7 @@ class EmbeddedServer:
         after = re.sub(rf"(?m)^(primary_conninfo\b.*\bport='*){old_port}\b", rf"\g<1>{new_port}", before)
         if after != before:
             files.write_atomically(file, after)
-            self._own(file)
+            self._restrict_to_server_account(file)
             self.reload()
 
     def reload(self) -> None:
@@ -195,7 +195,7 @@ class EmbeddedServer:
         shared_memory.release_server_segments(self.state.data)
         return timing
 
-    def end_orphans(self) -> bool:
+    def kill_orphaned_backends(self) -> bool:
         """Kill backends that outlived their postmaster; return whether there were any. Raises WaitTimeout."""
         data = self.state.data
         shared_memory.release_server_segments(data)  # the backends may have exited by themselves
@@ -267,7 +267,7 @@ class EmbeddedServer:
         try:
             with path.open("a" if append else "w", encoding="utf-8") as file:
                 file.write(text)
-            self._own(path)
+            self._restrict_to_server_account(path)
         except OSError as error:
             raise ClusterError(f"{path} cannot be written ({error.strerror})", node=self.state.name) from error
 
@@ -334,9 +334,9 @@ class EmbeddedServer:
         # but one that ignores ALTER SYSTEM.
         if "PG_VERSION" not in self.list_files("."):
             raise ClusterError("its data is gone", node=self.state.name)
-        return self.program("postgres", *self._configuration(), "-C", name).strip()
+        return self.program("postgres", *self._build_config_arguments(), "-C", name).strip()
 
-    def _configuration(self) -> list[str]:
+    def _build_config_arguments(self) -> list[str]:
         """Return the command-line arguments with which `postgres` finds this server's settings."""
         return self._command()[1:]
 
@@ -385,7 +385,7 @@ class EmbeddedServer:
     def _make_not_running_error(self) -> ClusterError:
         return ClusterError("the server is not running", node=self.state.name, log_tail=self.log_tail(5))
 
-    def _clear_remains(self) -> None:
+    def _remove_crash_leftovers(self) -> None:
         """Kill a crashed server's leftover processes, and remove the pid and socket files that would block a start."""
         pid_file = self.state.data / "postmaster.pid"
         if pid_file.exists():
@@ -395,7 +395,7 @@ class EmbeddedServer:
         for socket_file in self.state.folder.glob(".s.PGSQL.*"):
             socket_file.unlink()
 
-    def _own(self, path: Path) -> None:
+    def _restrict_to_server_account(self, path: Path) -> None:
         """Make the server's user the owner of a file, and its only reader."""
         path.chmod(0o600)
         self.account.chown(path)

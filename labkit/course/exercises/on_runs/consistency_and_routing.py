@@ -21,7 +21,7 @@ from labkit.errors import BadInput
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, DEFAULT_POLICIES
 from labkit.experiments.read_consistency.tables import list_anomaly_predictions
 from labkit.experiments.routing.failure_stats import route_tradeoffs
-from labkit.experiments.service import attribution, pool_size
+from labkit.experiments.service import pool_size, request_breakdown
 from labkit.results.store import Run
 
 _ANOMALY_LABELS: Mapping[str, str] = {
@@ -94,7 +94,7 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 
 def _read_latency_breakdown(run: Run) -> pd.DataFrame:
     """Return the latency breakdown of the first workload on the first arm."""
-    shares = attribution.compute_latency_breakdown(run)
+    shares = request_breakdown.compute_latency_breakdown(run)
     if shares.empty:
         raise build_missing_data_error(run, "where the time went", "with a `checked_share` above 0 measures it")
     return filter_rows(shares, workload=shares["workload"].iloc[0], arm=shares["arm"].iloc[0])

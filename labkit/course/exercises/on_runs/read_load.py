@@ -48,7 +48,7 @@ def _compute_pool_wait_bounds(run: Run) -> tuple[float, float]:
 
 def _find_cpu_budget_with_speedup(run: Run) -> set[str]:
     """Return the CPU budget under which the largest cluster was significantly faster than the primary alone."""
-    speedups = cpu_budget.speedup(run)
+    speedups = cpu_budget.compute_speedups(run)
     largest = speedups[speedups["nodes"] == speedups["nodes"].max()]
     shared = largest["node_cpus"].isna()
     if shared.all() or not shared.any():
@@ -60,7 +60,7 @@ def _find_cpu_budget_with_speedup(run: Run) -> set[str]:
 
 
 def _compute_speedup_bounds(run: Run) -> tuple[float, float]:
-    speedups = cpu_budget.speedup(run).dropna(subset=["node_cpus"])
+    speedups = cpu_budget.compute_speedups(run).dropna(subset=["node_cpus"])
     if speedups.empty:
         raise build_missing_data_error(
             run, "the speedup with a CPU budget for each node", "under the budget `limited` measures it"
@@ -73,7 +73,7 @@ def _compute_overall_p99_bounds(run: Run) -> tuple[float, float]:
 
 
 def _count_false_positives(run: Run) -> tuple[float, float]:
-    comparisons = honesty.self_comparisons(run)
+    comparisons = honesty.compare_server_with_itself(run)
     if comparisons.empty:
         raise build_missing_data_error(run, "a comparison of a server with itself")
     false_positives = float(comparisons["differs"].sum())
@@ -120,14 +120,14 @@ def _build_cpu_budgets_worksheet(run: Run) -> Worksheet:
             f"{row.ratio:.2f}",
             "" if pd.isna(row.low) else f"{row.low:.2f} … {row.high:.2f}",
         ]
-        for row in iter_rows(cpu_budget.speedup(run))
+        for row in iter_rows(cpu_budget.compute_speedups(run))
     ]
     caption = "Requests per second, as a ratio to the primary alone under the same budget."
     return Worksheet(caption, ["budget", "nodes", "ratio", "95 % confidence interval"], rows, {"BUDGET": _BUDGETS})
 
 
 def _build_limited_cpu_worksheet(run: Run) -> Worksheet:
-    limited = cpu_budget.speedup(run).dropna(subset=["node_cpus"])
+    limited = cpu_budget.compute_speedups(run).dropna(subset=["node_cpus"])
     rows = [[row.arm, f"{row.nodes}", f"{row.requests_per_s:,.0f}"] for row in iter_rows(limited)]
     return Worksheet("Each node has a CPU budget of its own.", ["arm", "nodes", "requests/s"], rows)
 
@@ -146,7 +146,7 @@ def _build_percentiles_worksheet(run: Run) -> Worksheet:
 def _build_self_comparisons_worksheet(run: Run) -> Worksheet:
     rows = [
         [f"{number}", _format_change(row.relative), _format_interval(row.relative_low, row.relative_high)]
-        for number, row in enumerate(iter_rows(honesty.self_comparisons(run)), 1)
+        for number, row in enumerate(iter_rows(honesty.compare_server_with_itself(run)), 1)
     ]
     return Worksheet("One server compared with itself.", ["comparison", "change", "95 % confidence interval"], rows)
 

@@ -124,7 +124,7 @@ def read_current_exercise(cluster: Cluster) -> str:
         return ""
 
 
-def refuse_during_exercise(cluster: Cluster) -> None:
+def reject_exercise_cluster(cluster: Cluster) -> None:
     """Raise BadInput on an exercise's cluster, so that a labkit command cannot do the student's work."""
     if exercise := read_current_exercise(cluster):
         restart = build_start_exercise_remedy(exercise, cluster.name, discard=bool(read_unsolved_exercise(cluster)))

@@ -17,7 +17,7 @@ from labkit.course.exercises.on_servers.exercise import (
 )
 from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import ClusterError
-from labkit.ha.failover.faults import stop_wal_receiver
+from labkit.ha.failover.fault_injection import stop_wal_receiver
 
 _SPLIT_BRAIN_HINT = (
     "Two servers accept writes: what is written to one of them will be lost. A promotion cannot be undone; begin "

@@ -127,7 +127,7 @@ class ExerciseCardController:
                 state.points = ()
                 workspace.start()
             case "end", ClusterWorkspace(is_started=True) as workspace:
-                workspace.end()
+                workspace.delete_cluster()
             case "sql", ClusterWorkspace() as workspace:
                 workspace.run_sql(click.target, click.filled.get("sql", ""))
             case "log", ClusterWorkspace() as workspace:

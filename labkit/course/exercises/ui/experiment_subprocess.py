@@ -61,7 +61,7 @@ class ExperimentSubprocess:
         self._stop_pipe: list[int] = []
         self._is_stopped = False
 
-    def make(self, experiment: str, values: Mapping[str, object], on_progress: Callable[[str], None]) -> Run:
+    def run_experiment(self, experiment: str, values: Mapping[str, object], on_progress: Callable[[str], None]) -> Run:
         """Execute the run and return it, passing each progress line to `on_progress`. Raises LabkitError."""
         read_end, write_end = os.pipe()
         self._stop_pipe.append(write_end)

@@ -56,13 +56,13 @@ class ClusterWorkspace:
 
     def start(self) -> None:
         with self._lock, contextlib.ExitStack() as cleanup:
-            self.end()
+            self.delete_cluster()
             self.printed = []
             cluster = cleanup.enter_context(psql_console.create_exercise_cluster(self.task))
             ClusterWorkspace._active = _ActiveCluster(self.task.name, cluster, cleanup.pop_all())
 
     @classmethod
-    def end(cls) -> None:
+    def delete_cluster(cls) -> None:
         with cls._lock:
             active, cls._active = cls._active, None
             if active is not None:
@@ -96,7 +96,7 @@ class ClusterWorkspace:
         return active.cluster
 
 
-atexit.register(ClusterWorkspace.end)
+atexit.register(ClusterWorkspace.delete_cluster)
 
 
 class RunWorkspace:
@@ -144,8 +144,8 @@ class RunWorkspace:
     def record_run(self, filled: Mapping[str, str], on_progress: Callable[[str], None]) -> None:
         self._process = experiment_subprocess.ExperimentSubprocess()
         with experiment_subprocess.prepare_run_parameters(self.task, filled) as values:
-            background_tasks.stop_all()
-            self.use_run(self._process.make(self.task.experiment, values, on_progress))
+            background_tasks.stop_all_tasks()
+            self.use_run(self._process.run_experiment(self.task.experiment, values, on_progress))
 
     def stop(self) -> None:
         if self._process is not None:

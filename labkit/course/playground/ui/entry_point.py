@@ -69,7 +69,7 @@ def playground(
 def _open_in_cell(options: PlaygroundOptions) -> Playground:
     from labkit.course.playground.ui.widget import NotebookPlayground
 
-    background_tasks.stop_all("Another playground has replaced this one.")
+    background_tasks.stop_all_tasks("Another playground has replaced this one.")
     cell = NotebookPlayground(options)
     background_tasks.register_stop_callback(cell.end)
     return _DisplayedPlayground(cell.end)

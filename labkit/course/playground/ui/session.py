@@ -110,7 +110,7 @@ class FrameFeed:
         self.since, self._session = since, session
         self.last: Frame | None = None
 
-    def take_json(self) -> str:
+    def take_new_frames_json(self) -> str:
         """Return the unsent frames as JSON, or an empty string if there are none."""
         if self._session.engine is not None:
             self.since, frames = self._session.engine.frames(self.since)

@@ -105,7 +105,7 @@ async def _stream_events(session: PlaygroundSession, feed: FrameFeed) -> AsyncIt
     sent_at = time.monotonic()
     while not session.ended:
         session.idle_timer.reset()
-        if frames := feed.take_json():
+        if frames := feed.take_new_frames_json():
             yield f"id: {feed.since}\ndata: {frames}\n\n"
             sent_at = time.monotonic()
         elif time.monotonic() - sent_at > _KEEPALIVE_S:

@@ -174,7 +174,7 @@ def serve_playground(options: PlaygroundOptions, *, browser: bool, say: Callable
     Call this within `interrupts.raise_on_sigterm()`.
     """
     if options.manager:
-        managers.get_manager(options.manager).check()
+        managers.get_manager(options.manager).check_installed()
     session, lessons = PlaygroundSession(options), LessonPages()
 
     def announce_shutdown() -> None:

@@ -69,9 +69,11 @@ def _write_messages(session: PlaygroundSession, messages: queue.SimpleQueue[_Mes
                     send_to_widget(kind="answer", click=message.get("click"), refusal=refusal)
                 elif message.get("kind") == "watch":
                     send_to_widget(
-                        kind="frames", view=message.get("view"), frames=FrameFeed(session).take_json() or "[]"
+                        kind="frames",
+                        view=message.get("view"),
+                        frames=FrameFeed(session).take_new_frames_json() or "[]",
                     )
-            if (frames := feed.take_json()) or time.monotonic() - sent_at > _KEEPALIVE_S:
+            if (frames := feed.take_new_frames_json()) or time.monotonic() - sent_at > _KEEPALIVE_S:
                 send_to_widget(kind="frames", frames=frames or "[]")
                 sent_at = time.monotonic()
         send_to_widget(

@@ -17,7 +17,7 @@ from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.errors import ClusterError
 from labkit.ha.failover import progress_journal
 from labkit.ha.failover.switchover import check_successor, switch_over
-from labkit.ha.managers.builtin import log
+from labkit.ha.managers.builtin import watcher_log
 from labkit.ha.managers.builtin.watcher import STATUS_FILE
 from labkit.ha.managers.managed_cluster import (
     ClusterMember,
@@ -78,7 +78,7 @@ class BuiltinCluster(ManagedCluster):
         ]
 
     def _parse_failover_logs(self) -> Iterable[FailoverLogEntry]:
-        return log.parse_watcher_log(read_log_lines(self.watcher.log))
+        return watcher_log.parse_watcher_log(read_log_lines(self.watcher.log))
 
     def _read_log_tail(self) -> str:
         return self.watcher.log_tail()
@@ -123,7 +123,7 @@ class BuiltinCluster(ManagedCluster):
             self.watcher.relaunch()
 
     def _log_step(self, kind: str, **details: object) -> None:
-        if line := log.format_step(time.time(), kind, details):
+        if line := watcher_log.format_step(time.time(), kind, details):
             with self.watcher.log.open("a", encoding="utf-8") as log_file:
                 log_file.write(f"{line}\n")
 

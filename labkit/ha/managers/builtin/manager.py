@@ -13,7 +13,7 @@ from labkit.clusters.system import binaries
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.builtin.cluster import BuiltinCluster
 from labkit.ha.managers.embedded_manager import EmbeddedManager
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import BUILTIN
 from labkit.ha.managers.manager_record import ManagerRecord
 
@@ -26,10 +26,10 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
 
     declared = BUILTIN
 
-    def check(self) -> str:
+    def check_installed(self) -> str:
         return f"PostgreSQL {binaries.find_binaries().version}"
 
-    def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
+    def validate_spec(self, spec: ManagedClusterSpec) -> ManagedClusterSpec:
         return spec
 
     def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
@@ -40,9 +40,9 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
         pass
 
     def adopt(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
-        return self.resume(cluster, stored)
+        return self.start_adopted_cluster(cluster, stored)
 
-    def resume(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
+    def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
         """Start whichever of the relays, the servers and the watcher are not running yet."""
         record_changed = stored != manager_record.read(cluster.name)
         manager_record.write(cluster.name, stored)  # the watcher reads its timings from this record

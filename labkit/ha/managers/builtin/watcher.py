@@ -26,7 +26,7 @@ from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.errors import ClusterError, LabkitError
 from labkit.ha.failover import FailoverSteps, offline_state, progress_journal
 from labkit.ha.failover.failure_detector import FailureDetector
-from labkit.ha.managers.builtin import log, node_recovery
+from labkit.ha.managers.builtin import node_recovery, watcher_log
 
 STATUS_FILE = "watcher.json"
 """The file in the watcher's folder that names the primary and the streaming replicas."""
@@ -51,7 +51,7 @@ class FailoverWatcher:
         primary = None
         while True:
             try:
-                primary = self._watch(primary or self._find_primary())
+                primary = self._watch_primary(primary or self._find_primary())
             except LabkitError as error:
                 self._log_event(getattr(error, "node", None) or "-", "failed", error.reason)
                 primary = None
@@ -59,14 +59,14 @@ class FailoverWatcher:
 
     # --- while there is a primary -----------------------------------------------------------------------------------
 
-    def _watch(self, primary: Node) -> Node:
+    def _watch_primary(self, primary: Node) -> Node:
         """Watch the primary until it fails, fail over, and return the new one. Raises ClusterError if there is none."""
         with FailureDetector(primary, (), self._interval_s, self._timeout_s) as detector:
             self._log_event(primary.name, "watched", f"it is the primary, on timeline {detector.timeline}")
             next_check = 0.0
             while not (problem := detector.detect_failure()):
                 if time.monotonic() >= next_check and (streaming := detector.streaming_replicas()) is not None:
-                    self._look(detector, streaming)
+                    self._check_replicas(detector, streaming)
                     next_check = time.monotonic() + _CHECK_INTERVAL_S
                 time.sleep(self._interval_s)
             self._log_event(primary.name, "detected", problem)
@@ -86,7 +86,7 @@ class FailoverWatcher:
                 )
             )
 
-    def _look(self, detector: FailureDetector, streaming: set[str]) -> None:
+    def _check_replicas(self, detector: FailureDetector, streaming: set[str]) -> None:
         """Keep sessions to the streaming replicas ready for a promotion, and recover the other nodes one at a time."""
         replicas = [node for node in self.cluster.nodes if node is not detector.node]
         streaming_nodes = [node for node in replicas if node.application_name in streaming]
@@ -107,10 +107,10 @@ class FailoverWatcher:
         if to_recover:
             node = min(to_recover, key=lambda node: self._retry_at.get(node.name, 0.0))
             self._retry_at[node.name] = now + _RETRY_INTERVAL_S
-            self._returning = threading.Thread(target=self._bring_back, args=(node, detector.node), daemon=True)
+            self._returning = threading.Thread(target=self._recover_node, args=(node, detector.node), daemon=True)
             self._returning.start()
 
-    def _bring_back(self, node: Node, primary: Node) -> None:
+    def _recover_node(self, node: Node, primary: Node) -> None:
         try:
             if action := node_recovery.recover_node(self.cluster, node, primary):
                 self._log_event(node.name, "returned", action)
@@ -181,11 +181,11 @@ class FailoverWatcher:
     # --- logging ----------------------------------------------------------------------------------------------------
 
     def _log_step(self, kind: str, **details: object) -> None:
-        if line := log.format_step(time.time(), kind, details):
+        if line := watcher_log.format_step(time.time(), kind, details):
             print(line, flush=True)
 
-    def _log_event(self, node: str, event: log.EventKind, text: str) -> None:
-        print(log.format_line(time.time(), node, event, text), flush=True)
+    def _log_event(self, node: str, event: watcher_log.EventKind, text: str) -> None:
+        print(watcher_log.format_line(time.time(), node, event, text), flush=True)
 
 
 def _query_timeline(node: Node) -> int:

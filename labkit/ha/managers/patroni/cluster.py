@@ -347,7 +347,7 @@ class PatroniServer(EmbeddedServer):
         self.agent.kill()
         super().stop(mode)
 
-    def _configuration(self) -> list[str]:
+    def _build_config_arguments(self) -> list[str]:
         """Use the postgresql.conf that Patroni writes into the data directory, which includes labkit's."""
         return ["-D", self.data]
 

@@ -20,7 +20,7 @@ from labkit.ha.managers import manager_record
 from labkit.ha.managers.adoption_rollback import restore_cluster, save_node_state
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.ha.managers.manager_record import ManagerRecord
-from labkit.ha.managers.patroni import configuration, etcd, interpreter
+from labkit.ha.managers.patroni import configuration, etcd, python_interpreter
 from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.ha.managers.patroni.etcd import Etcd
 
@@ -156,7 +156,7 @@ class PatroniDeployment:
 
     def _start_agent(self, node: Node) -> None:
         user, server = server_account.choose_server_account(), get_embedded_server(node)
-        python, node_state = interpreter.find_interpreter(user), server.state
+        python, node_state = python_interpreter.find_interpreter(user), server.state
         if not server.running():
             server.write_settings()
         rest_port = self.known.ports[f"{node.name}.rest"]

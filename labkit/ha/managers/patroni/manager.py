@@ -16,10 +16,10 @@ from labkit.clusters.providers.embedded import state
 from labkit.clusters.system import program_versions, server_account
 from labkit.errors import BadInput
 from labkit.ha.managers.embedded_manager import EmbeddedManager
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import PATRONI
 from labkit.ha.managers.manager_record import ManagerRecord
-from labkit.ha.managers.patroni import deployment, etcd, interpreter
+from labkit.ha.managers.patroni import deployment, etcd, python_interpreter
 from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.ha.managers.patroni.deployment import PatroniDeployment
 
@@ -31,20 +31,22 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
 
     declared = PATRONI
 
-    def check(self) -> str:
+    def check_installed(self) -> str:
         return program_versions.check_all_programs(
             [
-                lambda: f"Patroni {interpreter.find_interpreter(server_account.choose_server_account()).version}",
+                lambda: (
+                    f"Patroni {python_interpreter.find_interpreter(server_account.choose_server_account()).version}"
+                ),
                 lambda: f"etcd {etcd.find_etcd()[1]}",
             ]
         )
 
-    def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
+    def validate_spec(self, spec: ManagedClusterSpec) -> ManagedClusterSpec:
         if spec.stores not in _ETCD_SIZES:
             raise BadInput(f"stores: etcd has 1 member or 3, not {spec.stores}", subject="cluster specification")
         return self.add_relays_if_needed(spec)
 
-    def build_manager_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:
+    def build_manager_record_fields(self, cluster: Cluster, spec: ManagedClusterSpec) -> dict[str, object]:
         # The passwords must exist before the manager record is written.
         state.add_passwords(paths.clusters_folder(), cluster.name, deployment.PASSWORD_NAMES)
         ports = deployment.allocate_ports(
@@ -60,7 +62,7 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
         patroni.adopt()
         return _start_cluster(patroni)
 
-    def resume(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster | None:
+    def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster | None:
         patroni = deployment.start_etcd_and_relays(cluster, stored)
         if stored.ready or patroni.has_config_in_etcd():
             return _start_cluster(patroni)

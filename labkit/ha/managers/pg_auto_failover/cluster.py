@@ -83,7 +83,7 @@ class PgAutoFailoverCluster(ManagedCluster):
 
     def members(self) -> list[ClusterMember]:
         """Return the monitor's view of the nodes. `state` is the last reported state, plus the goal if it differs."""
-        rows = self.monitor.nodes()
+        rows = self.monitor.query_nodes()
         primary = next((row for row in rows if _is_primary(row)), None)
         return [
             ClusterMember(
@@ -144,7 +144,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         """Restart a node's killed pg_autoctl, which then brings the server into the state that the monitor assigns."""
         server = self.server(node)
         if not server.running():
-            server.prepare()
+            server.prepare_to_start()
         server.keeper.run()
 
     def start_dcs(self) -> None:
@@ -154,7 +154,7 @@ class PgAutoFailoverCluster(ManagedCluster):
 
     def _describe_health_problem(self) -> str:
         """Return the nodes' states unless the cluster is healthy. Raises ClusterError if the monitor is down."""
-        rows = self.monitor.nodes()
+        rows = self.monitor.query_nodes()
         self._in_transition = [row["name"] for row in rows if row["reported"] != row["goal"]]
         states = ", ".join(f"{row['name']} {row['reported']} (goal: {row['goal']})" for row in rows)
         return "" if self._is_healthy(rows) else f"the monitor reports {states}"
@@ -188,7 +188,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         if problem := PG_AUTO_FAILOVER.why_sync_unsupported(wanted, len(others)):
             raise BadInput(f"mode: {problem}", subject="synchronous replication")
         deadline = time.monotonic() + deadline_s
-        old_quorum = {row["name"]: row["quorum"] for row in self.monitor.nodes()}
+        old_quorum = {row["name"]: row["quorum"] for row in self.monitor.query_nodes()}
         old_number = self.monitor.query_value(
             "SELECT number_sync_standbys FROM pgautofailover.formation WHERE formationid = %s", FORMATION
         )
@@ -250,7 +250,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         """
 
         def find_stable_primary() -> str | None:
-            rows = self.monitor.nodes()
+            rows = self.monitor.query_nodes()
             return next((row["name"] for row in rows if row["reported"] == row["goal"] in _STABLE_PRIMARY_STATES), None)
 
         left_s = max(0.0, deadline - time.monotonic())

@@ -37,7 +37,7 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.adoption_rollback import restore_cluster, save_node_state
 from labkit.ha.managers.embedded_manager import EmbeddedManager
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import PG_AUTO_FAILOVER
 from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.pg_auto_failover.cluster import PgAutoFailoverCluster
@@ -62,10 +62,10 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
     declared = PG_AUTO_FAILOVER
     extension = EXTENSION
 
-    def check(self) -> str:
+    def check_installed(self) -> str:
         return program_versions.check_all_programs([_check_pg_autoctl, _check_postgresql])
 
-    def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
+    def validate_spec(self, spec: ManagedClusterSpec) -> ManagedClusterSpec:
         if spec.stores != 1:
             reason = f"stores: pg_auto_failover has one monitor, not {spec.stores}"
             raise BadInput(reason, subject="cluster specification")
@@ -73,7 +73,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         _check_socket_path(spec)
         return spec
 
-    def build_manager_record_fields(self, cluster: Cluster, spec: ManagedSpec) -> dict[str, object]:  # noqa: ARG002
+    def build_manager_record_fields(self, cluster: Cluster, spec: ManagedClusterSpec) -> dict[str, object]:  # noqa: ARG002
         return {
             "ports": {MONITOR: local_ports.find_free_ports(1, 0, [MONITOR], [node.port for node in cluster.nodes])[0]}
         }
@@ -131,13 +131,13 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
                 server.wait_started()
                 description = f"{node.name} to be the monitor's first node"
                 wait_until(
-                    lambda: [row["reported"] for row in monitor.nodes()] == ["single"],
+                    lambda: [row["reported"] for row in monitor.query_nodes()] == ["single"],
                     _FIRST_NODE_TIMEOUT_S,
                     description,
                     node,
                 )
         managed.wait_healthy(_HEALTHY_TIMEOUT_S)
-        for row in monitor.nodes():
+        for row in monitor.query_nodes():
             managed.server(row["name"]).keeper.save_slot_name(row["slot"])
             managed.node(row["name"]).application_name = row["slot"]
         with primary.session() as connection:
@@ -148,7 +148,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         managed.set_timings(stored.all_timings)
         return managed
 
-    def resume(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster | None:
+    def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster | None:
         if not stored.ready:
             self.roll_back_adoption(cluster, stored)
             return None
@@ -206,7 +206,9 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
 
         def have_nodes_reported_running(group: list[str] = group) -> bool:
             reported = {
-                row["name"] for row in cluster.monitor.nodes() if row["is_running"] and row["last_report_s"] > began_s
+                row["name"]
+                for row in cluster.monitor.query_nodes()
+                if row["is_running"] and row["last_report_s"] > began_s
             }
             return reported.issuperset(group)
 
@@ -219,7 +221,7 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
             )
 
 
-def _check_socket_path(spec: ManagedSpec) -> None:
+def _check_socket_path(spec: ManagedClusterSpec) -> None:
     """Raise BadInput if the path of a server's Unix socket, which pg_autoctl uses, would be too long."""
     servers = server_account.choose_server_folder(
         state.get_cluster_folder(paths.clusters_folder(), spec.name) / "servers", server_account.choose_server_account()

@@ -124,7 +124,7 @@ class Monitor:
             reason = "; ".join(filter(None, messages)) or str(error).strip()
             raise ClusterError(reason, node=self.state.name) from error
 
-    def nodes(self) -> list[dict[str, Any]]:
+    def query_nodes(self) -> list[dict[str, Any]]:
         """Return the rows of pgautofailover.node, ordered by name. Raises ClusterError if the monitor is down."""
         with self.session() as connection, connection.cursor(row_factory=dict_row) as cursor:
             return cursor.execute(_NODES_SQL).fetchall()

@@ -143,13 +143,13 @@ class KeeperManagedServer(EmbeddedServer):
             super().start()  # resumes a paused server
             self.keeper.run()
             return
-        self.prepare()
+        self.prepare_to_start()
         self.keeper.run()
         self.wait_started()
 
-    def prepare(self) -> None:
+    def prepare_to_start(self) -> None:
         """Remove leftovers of a crash, check the port, and write the settings, so that the server can start."""
-        self._clear_remains()
+        self._remove_crash_leftovers()
         check_port_free(self.state.name, self.state.port)
         # A zombie postmaster named in the socket's lock file counts as alive, and pg_autoctl would wait for minutes.
         (self.state.folder / f".s.PGSQL.{self.state.port}.lock").unlink(missing_ok=True)
@@ -175,7 +175,7 @@ class KeeperManagedServer(EmbeddedServer):
         self.keeper.agent.stop()
         super().stop(mode)
 
-    def _configuration(self) -> list[str]:
+    def _build_config_arguments(self) -> list[str]:
         """Use the postgresql.conf in the data directory, as pg_autoctl does. It includes labkit's."""
         return ["-D", self.data]
 
@@ -201,13 +201,13 @@ class KeeperManagedServer(EmbeddedServer):
             "log_rotation_size": 0,
         }
         (folder / "server.conf").write_text(conf_files.render_settings(settings), encoding="utf-8")
-        self._own(folder / "server.conf")
+        self._restrict_to_server_account(folder / "server.conf")
         self.state.log.touch()
-        self._own(self.state.log)
+        self._restrict_to_server_account(self.state.log)
 
     def prepare_adoption(self, passwords: Mapping[str, str]) -> None:
         """Prepare a stopped embedded server for pg_autoctl. `passwords` are those of the roles that pg_autoctl uses."""
-        self.prepare()
+        self.prepare_to_start()
         self.put("postgresql.conf", _POSTGRESQL_CONF)
         self.keeper.passfile.unlink(missing_ok=True)
         lines = "\n".join(f"*:*:*:{name}:{password}" for name, password in passwords.items())

@@ -149,7 +149,7 @@ class RepmgrCluster(ManagedCluster):
     def _rejoin_single_node(self, node: str, deadline_s: float) -> None:
         control, source = self.controls[node], self.source_for(node)
         control.server.stop("fast")
-        control.server.prepare()
+        control.server.prepare_to_start()
         with source.session() as connection:
             # pg_rewind reads the timeline from the control file, which a promotion alone does not write at once.
             connection.execute("CHECKPOINT")

@@ -29,7 +29,7 @@ from labkit.errors import BadInput
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.adoption_rollback import read_newest_timeline
 from labkit.ha.managers.embedded_manager import EmbeddedManager
-from labkit.ha.managers.managed_cluster import ManagedSpec
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import REPMGR
 from labkit.ha.managers.manager_record import ManagerRecord
 from labkit.ha.managers.repmgr.cluster import RepmgrCluster
@@ -52,7 +52,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
     declared = REPMGR
     extension = EXTENSION
 
-    def check(self) -> str:
+    def check_installed(self) -> str:
         postgres = server_account.ensure_accessible_binaries(
             binaries.find_binaries(EXTENSION), server_account.choose_server_account()
         )
@@ -61,7 +61,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         )
         return f"repmgr {version}, PostgreSQL {postgres.version} in {postgres.folder}"
 
-    def validate_spec(self, spec: ManagedSpec) -> ManagedSpec:
+    def validate_spec(self, spec: ManagedClusterSpec) -> ManagedClusterSpec:
         if spec.stores != 1:
             raise BadInput("stores: repmgr keeps its state in the database itself", subject="cluster specification")
         return replace(
@@ -88,7 +88,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         managed.wait_healthy(_HEALTHY_TIMEOUT_S)
         return managed
 
-    def resume(self, cluster: Cluster, stored: ManagerRecord) -> None:
+    def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> None:
         """Start only the servers, and return None so that `up` runs the remaining steps as an adoption."""
         _start_servers(self._start_relays(cluster, stored))
 
@@ -124,7 +124,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         return self.wrap_cluster(cluster, stored)
 
 
-def _build_server_settings(spec: ManagedSpec, stored: ManagerRecord | None) -> dict[str, str]:
+def _build_server_settings(spec: ManagedClusterSpec, stored: ManagerRecord | None) -> dict[str, str]:
     """Add repmgr's library and the preset's wal_sender_timeout to the settings, and drop an outdated timeout."""
     settings = {**spec.settings, "shared_preload_libraries": ", ".join(_list_preload_libraries(spec.settings))}
     old_timeout = stored.all_timings.get(SENDER_TIMEOUT) if stored else None

@@ -55,11 +55,11 @@ class RepmgrServer(EmbeddedServer):
 
     def make_log_writable(self) -> None:
         """Let the servers' user write to the log file, which the user who runs labkit created."""
-        self._own(self.state.log)
+        self._restrict_to_server_account(self.state.log)
 
-    def prepare(self) -> None:
+    def prepare_to_start(self) -> None:
         """Remove leftovers of a crash that would keep the server from starting, and rewrite its settings."""
-        self._clear_remains()
+        self._remove_crash_leftovers()
         self.write_settings()
 
 

@@ -14,7 +14,12 @@ from labkit.errors import LoadError
 from labkit.loadgen.generator.records import RowBuffer, disable_garbage_collection
 from labkit.loadgen.generator.sessions.node_connections import NodeTracker, NotConnected
 from labkit.loadgen.generator.sessions.script_runner import SessionScripts
-from labkit.loadgen.generator.sessions.session import Session, SharedSessionState, SnapshotReader, open_row_buffers
+from labkit.loadgen.generator.sessions.session import (
+    RegisterSnapshotObserver,
+    Session,
+    SharedSessionState,
+    open_row_buffers,
+)
 from labkit.loadgen.generator.sessions.spec import SessionsSpec
 from labkit.results.schema import LoadStats
 
@@ -40,11 +45,11 @@ async def _run_clients_until_stopped(spec: SessionsSpec, operations: RowBuffer, 
     scripts = SessionScripts(spec.scripts, spec.seed) if spec.scripts else None
     sessions = [Session(number, spec, nodes, operations, state, scripts) for number in range(spec.sessions)]
     observers = [
-        SnapshotReader(number, nodes.names.index(name), spec, nodes, snapshots, state)
+        RegisterSnapshotObserver(number, nodes.names.index(name), spec, nodes, snapshots, state)
         for number, name in enumerate(spec.observed)
     ]
-    clients: list[Session | SnapshotReader] = [*sessions, *observers]
-    route_task = asyncio.create_task(nodes.follow_route())
+    clients: list[Session | RegisterSnapshotObserver] = [*sessions, *observers]
+    route_task = asyncio.create_task(nodes.watch_route_file())
     try:
         await _open_connections(spec, nodes, sessions, observers)
         from_ns = time.monotonic_ns() - spec.epoch_ns
@@ -86,13 +91,13 @@ async def _run_clients_until_stopped(spec: SessionsSpec, operations: RowBuffer, 
 
 
 async def _open_connections(
-    spec: SessionsSpec, nodes: NodeTracker, sessions: list[Session], observers: list[SnapshotReader]
+    spec: SessionsSpec, nodes: NodeTracker, sessions: list[Session], observers: list[RegisterSnapshotObserver]
 ) -> None:
     """Open every connection that will be needed. Raises LoadError if a node refuses one."""
     used_nodes = [nodes.primary] if spec.policy == PRIMARY_ONLY else range(len(nodes.names))
     semaphore = asyncio.Semaphore(_MAX_PARALLEL_CONNECTS)
 
-    async def open_connection(client: Session | SnapshotReader, node: int) -> None:
+    async def open_connection(client: Session | RegisterSnapshotObserver, node: int) -> None:
         async with semaphore:
             await client.open(node, _CONNECT_TIMEOUT_S)
 

@@ -59,7 +59,7 @@ class NodeTracker:
             self._reconnect_tasks[node] = asyncio.create_task(self._wait_until_reachable(node))
             self._update_replicas()
 
-    async def follow_route(self) -> None:
+    async def watch_route_file(self) -> None:
         """Poll the route file forever, and update the primary when it changes."""
         while True:
             primary = self.names.index(self._route.read_text(encoding="utf-8").strip())

@@ -281,7 +281,7 @@ class Session:
                 return node, (), FAIL if refused else no_response
 
 
-class SnapshotReader:
+class RegisterSnapshotObserver:
     """Repeatedly reads all shared registers on one node in a single statement, with the sessions' think time."""
 
     def __init__(

@@ -65,7 +65,7 @@ def parse_script(text: str, name: str, defined: Collection[str] = ()) -> Script:
     Raises BadInput with every problem, each with file, line and column.
     """
     parser = _ScriptParser(text, [*AUTOMATIC_VARIABLES, *defined])
-    return Script(name, parser.read(name), frozenset(parser.used_variables), parser.is_marked, text)
+    return Script(name, parser.parse(name), frozenset(parser.used_variables), parser.is_marked, text)
 
 
 def parse_setup(text: str, name: str) -> Script:
@@ -73,7 +73,7 @@ def parse_setup(text: str, name: str) -> Script:
 
     Raises BadInput with every problem, each with file, line and column.
     """
-    return Script(name, _SetupParser(text, ()).read(name))
+    return Script(name, _SetupParser(text, ()).parse(name))
 
 
 @dataclasses.dataclass

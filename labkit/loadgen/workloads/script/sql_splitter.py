@@ -134,7 +134,7 @@ class SqlParser(ABC):
         self._known_variables = set(variables)
         self._problems: list[tuple[int, str]] = []
 
-    def read(self, name: str) -> tuple[Step, ...]:
+    def parse(self, name: str) -> tuple[Step, ...]:
         """Parse the whole text into steps. Raises BadInput with every problem, each with file, line and column."""
         at, end = 0, len(self._text)
         while at < end:

@@ -94,11 +94,11 @@ def _find_installation_error() -> ProviderUnavailable | None:
 
 def find_interpreter(user: ServerAccount) -> PatroniInterpreter:
     """Return an interpreter that runs Patroni as `user`. Raises ProviderUnavailable, listing the candidates tried."""
-    return _find_cached(user, os.environ.get(PYTHON_VARIABLE, ""))
+    return _find_interpreter_cached(user, os.environ.get(PYTHON_VARIABLE, ""))
 
 
 @functools.cache
-def _find_cached(user: ServerAccount, requested: str) -> PatroniInterpreter:
+def _find_interpreter_cached(user: ServerAccount, requested: str) -> PatroniInterpreter:
     failures, installation_error = [], _find_installation_error()
     for program in _iter_candidate_interpreters(requested):
         probe = _probe_interpreter(program, user)

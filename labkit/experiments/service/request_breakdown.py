@@ -68,7 +68,7 @@ def compute_latency_breakdown(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=columns)
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_latency_breakdown(run: Run) -> pd.DataFrame:
     """Return each part's share of the client's latency with its 95 % CI, with a row per workload and part."""
     breakdown = compute_latency_breakdown(run)
     if breakdown.empty:
@@ -123,7 +123,7 @@ def compute_cpu_breakdown(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["workload", "through", "process", "us", "low", "high"])
 
 
-def cpu_table(run: Run) -> pd.DataFrame:
+def tabulate_cpu_per_request(run: Run) -> pd.DataFrame:
     """Return the CPU per request formatted for display, with a row per workload and path (service or direct)."""
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for row in iter_rows(compute_cpu_breakdown(run)):

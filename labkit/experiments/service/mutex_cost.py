@@ -24,7 +24,7 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.queueing import min_added_service_s
 from labkit.analysis.summaries import formatting
-from labkit.experiments.service.attribution import format_change
+from labkit.experiments.service.request_breakdown import format_change
 from labkit.results.schema.events import NodeSelectionTiming
 from labkit.results.store import Run
 
@@ -56,7 +56,7 @@ def read_reference_report_rates() -> ReferenceReportRates:
     return ReferenceReportRates(before, after)
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
     """Return each policy's time per pick (median, 95 % CI), and the factor it must grow by to explain the loss."""
     needed_ns = read_reference_report_rates().needed_ns
     rows: dict[str, dict[str, str]] = {}

@@ -21,7 +21,7 @@ def check_fault_supported(node: Node, fault: Injection) -> None:
         raise BadInput(f"fault: {fault} needs a provider that can inject it; {type(node.control).__name__} cannot")
 
 
-def inject(node: Node, fault: Injection) -> SignalTiming:
+def inject_fault(node: Node, fault: Injection) -> SignalTiming:
     """Inject a fault into the node, and return when it took effect. Raises BadInput, ClusterError.
 
     kill: send SIGKILL to all processes of the server or container at once.
