@@ -12,7 +12,7 @@ import pytest
 
 from labkit.cli import nbformat_import_speedup
 
-nbformat_import_speedup.defer_grammar_import()  # before a test imports nbformat, which then takes a tenth of the time
+nbformat_import_speedup.defer_grammar_import()  # before any test imports nbformat; makes that import 10x faster
 
 pytest_plugins = ["fix_cluster", "fix_consistency", "fix_driven", "fix_http", "fix_load", "fix_managed"]
 pytest_plugins += ["fix_managers", "fix_providers", "fix_runs", "fix_service", "fix_browser", "fix_neighbours"]
@@ -71,7 +71,7 @@ def _on_docker(item: pytest.Item) -> bool:
     return any("docker" in marker.args for marker in item.iter_markers("needs"))
 
 
-@pytest.hookimpl(tryfirst=True)  # before fixtures ask for the program
+@pytest.hookimpl(tryfirst=True)  # run before any fixture needs the external program
 def pytest_runtest_setup(item: pytest.Item) -> None:
     fix_programs.check(item)
 

@@ -31,7 +31,7 @@ def owned(lab_data: Path) -> Iterator[Cluster]:
         connection.execute("GRANT pg_monitor, pg_checkpoint TO guest")
         connection.execute("CREATE DATABASE guests OWNER guest")
     for node in made.nodes:
-        # The lab's own servers accept only labkit's users.
+        # Servers that labkit creates accept only labkit's own roles.
         with (made_folder(made, node.name) / "pg_hba.conf").open("a", encoding="utf-8") as file:
             file.write("host all all samehost scram-sha-256\n")
         node.reload()

@@ -32,7 +32,7 @@ def on_own(*words: str) -> Result:
 
 
 def judged(exercise: str, *words: str) -> list[bool]:
-    """Return whether each point of `labkit check` passes, and assert that repeated checks agree."""
+    """Return whether each criterion of `labkit check` passes, and assert that repeated checks agree."""
     every = [_judged(exercise, *words) for _ in range(CHECKS)]
     assert all(found == every[0] for found in every), every
     return every[0]

@@ -233,7 +233,7 @@ def prepared() -> Iterator[ClusterTemplate]:
 
 @pytest.fixture(scope="session")
 def prepared_small(prepared: ClusterTemplate) -> Iterator[ClusterTemplate]:
-    """The template of `small_clusters`."""
+    """Provide the cluster template that `small_clusters` copies."""
     assert prepared
     with folder_for_servers(in_memory()) as folder:
         with data_in(folder), pytest.MonkeyPatch.context() as patch:
@@ -244,7 +244,7 @@ def prepared_small(prepared: ClusterTemplate) -> Iterator[ClusterTemplate]:
 
 @pytest.fixture
 def small_clusters(prepared_small: ClusterTemplate) -> Iterator[None]:
-    """The test's own clusters lack the databases template0 and postgres: half as many files to copy and to rewind."""
+    """Create this test's clusters without the databases template0 and postgres, halving the files to copy or rewind."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(EmbeddedProvider, "_create", _copying(prepared_small))
         yield
@@ -306,7 +306,7 @@ paused = frozen_server
 def taken_port(port: int = 0) -> Iterator[int]:
     """Listen on `port`, or on any free port, and yield its number."""
     with socket.socket() as holder:
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # connections of its server may linger there
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # old connections may be in TIME_WAIT
         holder.bind((HOST, port))
         holder.listen()
         yield holder.getsockname()[1]

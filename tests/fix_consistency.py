@@ -94,7 +94,7 @@ def served(*commits_s: tuple[float, float], reads_s: tuple[float, float] = (0, 1
 
 
 def held(from_s: float, to_s: float) -> list[Disturbance]:
-    """Return the disturbance that the replay-held scenario records."""
+    """Return the record of a query that blocked WAL replay on pg2 from `from_s` to `to_s`."""
     return [
         Disturbance(cause="replay held by a query", node="pg2", from_ns=int(from_s * SECOND), to_ns=int(to_s * SECOND))
     ]
@@ -102,7 +102,7 @@ def held(from_s: float, to_s: float) -> list[Disturbance]:
 
 @pytest.fixture
 def consistency_run(tmp_path: Path) -> Callable[..., Run]:
-    """`consistency_run(blocks, **parameters)`: a complete run of these blocks, numbered in their order."""
+    """Return a factory, `consistency_run(blocks, **parameters)`, that writes a complete run of the given blocks."""
 
     def make(blocks: Sequence[ConsistencyBlock], **parameters: Any) -> Run:
         nodes = [a_server("pg1", "primary"), a_server("pg2"), a_server("pg3")]

@@ -25,7 +25,7 @@ def command(*words: str) -> list[str]:
 
 
 def with_parameters(*pairs: str) -> list[str]:
-    """`-p name=value` for each."""
+    """Return the command-line arguments `-p name=value` for each parameter."""
     return [word for pair in pairs for word in ("-p", pair)]
 
 
@@ -51,7 +51,7 @@ def interrupted(
     end_s: float,
     send: Callable[[int], None] = lambda pid: os.kill(pid, signal.SIGINT),
 ) -> tuple[subprocess.CompletedProcess[str], Run]:
-    """Start a command, send SIGINT once `so_far` is true of its run, and return the ended process and the run.
+    """Start a command, send SIGINT once `so_far(run)` is true, and return the ended process and the run.
 
     The command leads its own process group. `begin_s` is the deadline for `so_far`, and `end_s` for the exit. `send`
     replaces the SIGINT.

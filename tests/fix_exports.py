@@ -20,7 +20,7 @@ def _exporter(*, sanitize):
 def exports(notebook):
     """Yield the parsed page as nbconvert writes it, as a repository viewer shows it, and as `labkit lab` sanitizes it.
 
-    The second is the first, changed in place.
+    The second page is the same object as the first, modified in place.
     """
     page = _main(_exporter(sanitize=False).from_notebook_node(notebook)[0])
     yield "plain", page

@@ -13,7 +13,7 @@ from labkit.analysis.plots import Sheet
 def check_legible(sheet: Sheet) -> None:
     """Assert that a figure has alt text, and that its labels are large enough, inside it and do not overlap."""
     assert sheet.alt
-    sheet.draw_without_rendering()  # lays it out
+    sheet.draw_without_rendering()  # computes the layout
     assert not [text for text in sheet.findobj(Text) if text.get_text() and text.get_fontsize() < SMALL_FONT_PT]
     texts = [*sheet.texts, *(text for band in sheet.subfigs for text in band.texts)]
     texts += [text for legend in sheet.legends for text in legend.get_texts()]

@@ -44,13 +44,13 @@ class Scripted:
     def stop(self) -> None:
         """Close every socket at once, as if the process had died."""
         for one in (self._listening, *self._open):
-            with contextlib.suppress(OSError):  # the other side may have closed it
+            with contextlib.suppress(OSError):  # the client may have closed the socket
                 one.shutdown(socket.SHUT_RDWR)
             one.close()
         self._open.clear()
 
     def _accept(self, listening: socket.socket) -> None:
-        with contextlib.suppress(OSError):  # it was stopped
+        with contextlib.suppress(OSError):  # the server was stopped
             while True:
                 connection, _ = listening.accept()
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -59,7 +59,7 @@ class Scripted:
                 threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
 
     def _serve(self, connection: socket.socket) -> None:
-        with contextlib.suppress(OSError), connection:  # it was stopped, or the client has gone
+        with contextlib.suppress(OSError), connection:  # the server was stopped, or the client disconnected
             while request := connection.recv(4096):
                 found = re.match(rb"GET (\S+) HTTP/1.1\r\nHost: [^\r]+\r\n\r\n$", request)
                 assert found, request

@@ -33,7 +33,7 @@ DATA = dataset.DatasetSpec(5_000, "ru_RU")
 
 @pytest.fixture
 def seeded(cluster: Cluster) -> Cluster:
-    """The shared cluster with the users of `DATA`, on every node."""
+    """Return the shared cluster, with the users table of `DATA` on every node."""
     dataset.seed(cluster, DATA)
     cluster.wait_for_catchup(20)
     return cluster
@@ -68,7 +68,7 @@ class SteadyGenerator:
         self._patch.setattr("labkit.experiments.interleaved_time_slices.run_interleaved_loads", run)
 
     def lend(self, processes: int = 1, executor: Any = None) -> contextlib.AbstractContextManager[GeneratorPool]:
-        """Return the shared generator in the place of a single local one, and else new ones."""
+        """Return the shared generator if one local process is requested, and otherwise a new generator pool."""
         is_single = processes == 1 and executor is None
         return contextlib.nullcontext(self._generators) if is_single else GeneratorPool(processes, executor)
 
@@ -81,7 +81,7 @@ def shared_generator() -> Iterator[GeneratorPool]:
 
 @pytest.fixture
 def steady(shared_generator: GeneratorPool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SteadyGenerator:
-    """Read loads start no generator, leave most of the CPU idle, and outlast a stall of the machine."""
+    """Run read loads on the shared generator, at a low rate, extending each block until enough responses arrive."""
     made = SteadyGenerator(shared_generator, tmp_path, monkeypatch)
     made.set_terms()
     monkeypatch.setattr("labkit.experiments.read_load.GeneratorPool", made.lend)
@@ -93,7 +93,7 @@ def steady(shared_generator: GeneratorPool, tmp_path: Path, monkeypatch: pytest.
 
 
 def a_spec(workload: Any, to: Iterable[Target], when: Arrivals, folder: Path, **changes: Any) -> LoadSpec:
-    """A load of half a second, whose tables go into `folder`."""
+    """Return the spec of a half-second load that writes its tables to `folder`."""
     part = folder / "ops" / "part.parquet"
     return replace(LoadSpec(workload, tuple(to), when, 0.5, 0.0, 5.0, 1, part, epoch_ns=time.monotonic_ns()), **changes)
 
@@ -115,7 +115,7 @@ def with_connections(spec: LoadSpec, connections: int) -> tuple[Target, ...]:
 
 
 def drive(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> tuple[LoadStats, pd.DataFrame]:
-    """Run a load in this process and read its records. Once it is connected, `meet` returns the start time."""
+    """Run a load in this process and read its records. `meet` is called after connecting and returns the start time."""
     result = run_load(spec, meet)
     return result, Tables(spec.part.parent.parent).table("ops")
 

@@ -34,7 +34,7 @@ FAULTS = [
 
 
 def a_managed(rto_s: float | None = 20.0, **facts: Any) -> ManagedFailoverBlock:
-    """One trial in which the primary was lost, and rows were acknowledged again after `rto_s`; None: never."""
+    """Return a trial that lost its primary. Writes resumed after `rto_s` seconds, or never if that is None."""
     ends = None if rto_s is None else FAULT + int(rto_s * SECOND)
     whole: dict[str, Any] = {"block": 0, "manager": "patroni", "preset": "fastest", "timings": {"ttl": 20}}
     whole |= {"postgresql": "18.6", "fault": "node-killed", "seed": 1, "mode": "ANY 1", "level": "on", "old": "pg1"}
@@ -88,7 +88,7 @@ def watched(manager: str = "patroni", preset: str = "fastest", title: str = "Pat
 
 @pytest.fixture
 def managed_run(tmp_path: Path) -> Callable[..., Run]:
-    """`managed_run(blocks, managers, left_out)`: a complete run of these trials, numbered in their order."""
+    """Return a factory, `managed_run(blocks, managers, left_out)`, that writes a complete run of the given trials."""
 
     def make(
         blocks: Sequence[ManagedFailoverBlock], managers: Sequence[ManagerPreset] = (), out: Sequence[SkippedCase] = ()

@@ -195,7 +195,7 @@ class ManagedContract:
 
     def test_a_switchover_moves_the_primary_and_keeps_rows(self, cluster: ManagedCluster) -> None:
         old, before, wanted = cluster.primary().name, rows(cluster), cluster.replicas()[-1].name
-        as_json = cluster.manager == "labkit"  # the command is the same for all
+        as_json = cluster.manager == "labkit"  # --json is the same for every manager, so test it once
         done = invoke("switchover", "--name", cluster.name, "--to", wanted, *(["--json"] if as_json else []))
         assert done.exit_code == 0, done.output
         if as_json:

@@ -20,7 +20,7 @@ _BROKEN: WeakKeyDictionary[Cluster, str] = WeakKeyDictionary()
 
 def mend(shared: Cluster) -> None:
     """Undo every fault and start stopped nodes. Raise LabkitError unless the cluster is then healthy."""
-    cluster = up_down.find(shared.name, provider=shared.provider) or shared  # a manager may have taken it over
+    cluster = up_down.find(shared.name, provider=shared.provider) or shared  # a manager may now control it
     for control in (node.control for node in cluster.nodes if node.control.running()):
         if isinstance(control, Killable):
             control.resume()
@@ -40,10 +40,10 @@ def mend(shared: Cluster) -> None:
 
 @pytest.fixture(autouse=True)
 def mended(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Only fixtures of a wider scope are set up before this one, so the clusters that it finds are shared."""
+    """Repair shared clusters after a failed test. Only wider-scoped (shared) fixtures are set up before this one."""
     given = request.node.funcargs.values()
     shared = [each for each in given if isinstance(each, Cluster) and each.provider != "attach"]
-    shared = [each for each in shared if not isinstance(each, TemporaryCluster)]  # its `reset` repairs it
+    shared = [each for each in shared if not isinstance(each, TemporaryCluster)]  # `reset` repairs these
     for cluster in shared:
         if cluster in _BROKEN:
             pytest.fail(_BROKEN[cluster], pytrace=False)

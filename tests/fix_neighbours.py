@@ -1,4 +1,4 @@
-"""Two ordinary users on one machine: a student who runs labkit, and a neighbour. Only root can be both."""
+"""Two unprivileged OS users: a student who runs labkit, and another user. Switching between them requires root."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from fix_cli import LABKIT
 from fix_cluster import folder_for_servers, in_memory
 
-# Accounts that Debian has and that own nothing: tests add none to the machine.
+# Existing Debian accounts that own no files, so that the tests need not create accounts.
 ACCOUNTS = ("games", "news")
 
 

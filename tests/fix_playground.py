@@ -32,7 +32,7 @@ cli.main()
 
 @dataclass
 class Served:
-    """One playground that has printed its address."""
+    """A running playground process that has printed its URL."""
 
     process: subprocess.Popen[str]
     url: httpx.URL
@@ -59,7 +59,7 @@ class Served:
     def until(self, holds: Callable[[dict[str, Any]], object], what: str, within_s: float = 60) -> dict[str, Any]:
         """Return the first new frame that satisfies `holds`."""
         with contextlib.closing(self.frames()) as frames:
-            next(frames)  # the past
+            next(frames)  # skip the history
             return wait_until(lambda: frame if holds(frame := next(frames)) else None, within_s, what, interval_s=0)
 
     def family(self) -> list[psutil.Process]:

@@ -35,8 +35,8 @@ def on_path(program: str, package: str) -> Callable[[], object]:
 
 
 def docker() -> str:
-    """The image of PostgreSQL to run."""
-    # Slow to import, and only looked at here.
+    """Return the PostgreSQL Docker image to run."""
+    # Imported here because the import is slow and nothing else needs it.
     from labkit.clusters.providers.docker import compose_cli
     from labkit.clusters.providers.docker.engine import Engine
 
@@ -91,7 +91,7 @@ def missing(program: str) -> str:
 
 
 def check(item: pytest.Item) -> None:
-    """Skip a test whose programs are not here, or fail it in CI."""
+    """Skip a test whose required programs are not installed, or fail it in CI."""
     for marker in item.iter_markers("needs"):
         for program in marker.args:
             if reason := missing(program):
@@ -101,6 +101,6 @@ def check(item: pytest.Item) -> None:
 
 
 def in_one_line_each(skipped: Sequence[pytest.TestReport]) -> list[str]:
-    """How many tests were skipped for each reason."""
+    """Summarize the skipped tests: one line per reason, with a count."""
     reasons = Counter(str(report.longrepr[2] if isinstance(report.longrepr, tuple) else "") for report in skipped)
     return [f"{count} skipped, {reason.removeprefix('Skipped: ')}" for reason, count in reasons.most_common()]

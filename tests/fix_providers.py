@@ -20,7 +20,7 @@ EVERY_PROVIDER = [pytest.param("embedded"), pytest.param("docker", marks=needs("
 
 @pytest.fixture(scope="session")
 def docker_engine() -> str:
-    """The image of PostgreSQL to run, for a test that needs("docker")."""
+    """Return the PostgreSQL Docker image, for a test marked needs("docker")."""
     return fix_programs.docker()
 
 
@@ -51,7 +51,7 @@ def _base(variable: str, default: str) -> str:
 
 @pytest.fixture(scope="module", params=EVERY_PROVIDER)
 def each_provider(request: pytest.FixtureRequest, lab_data: Path) -> Provider:
-    """Every provider that owns its servers, one after the other."""
+    """Parametrize a test over every provider that creates its own servers."""
     assert lab_data
     if request.param == "docker":
         request.getfixturevalue("docker_engine")
@@ -60,7 +60,7 @@ def each_provider(request: pytest.FixtureRequest, lab_data: Path) -> Provider:
 
 @pytest.fixture(scope="module")
 def each_cluster(each_provider: Provider) -> Iterator[Cluster]:
-    """A primary and two replicas, shared by the tests of a module; each leaves all of them running and streaming."""
+    """Provide a primary and two replicas for a module. Each test must leave them running and streaming."""
     yield from temporary_cluster(each_provider, "contract")
 
 

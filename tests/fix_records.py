@@ -11,7 +11,7 @@ COUNTS |= {"contradicted": 0, "refused": 0, "duplicated": 0, "unexpected": 0}
 
 
 def a_load(**facts: Any) -> LoadBlock:
-    """One load of a second on the primary."""
+    """Return the record of a one-second load on the primary."""
     whole: dict[str, Any] = {"block": 0, "workload": "get-user", "arm": "primary-only", "round": 0}
     whole |= {"from_ns": 0, "warm_until_ns": 0, "to_ns": 1_000_000_000, "requests": 0, "measured": 0}
     whole |= {"generator_cpu_percent": 40.0, "pool_busy_fraction": 0.5, "nodes": ["pg1"], "connections": {"pg1": 4}}
@@ -19,7 +19,7 @@ def a_load(**facts: Any) -> LoadBlock:
 
 
 def a_trial(**facts: Any) -> TrialBlock:
-    """One failover in which nothing was lost."""
+    """Return the record of a failover trial that lost no rows."""
     whole: dict[str, Any] = {"block": 0, "mode": "ANY 1", "level": "on", "fault": "kill", "seed": 1}
     whole |= {"old": "pg1", "new": "pg2", "decision": [], "choices": {}, "overridden": [], "times": {}}
     whole |= {"fault_ns": 100, "promoted_ns": 200, "from_ns": 0, "to_ns": 300, "cut_off": 0, "sqlstates": {}}
@@ -34,7 +34,7 @@ def a_host() -> Host:
 
 
 def a_host_cpu(**parts: Any) -> HostCpu:
-    """Two cores of which a quarter is left; no other program uses any."""
+    """Return the CPU usage of a two-core host that is 25 % idle and runs no other program."""
     whole: dict[str, Any] = {"cores": 2, "servers": {"pg1": 0.8, "pg2": 0.05, "pg3": 0.05}, "generator": 0.5}
     return HostCpu(**whole | {"lab": 0.1, "others": 0.0, "idle": 0.5, "stolen": 0.0} | parts)
 

@@ -44,11 +44,11 @@ UNMEASURED = "the network is not accounted for by process"
 
 @dataclass
 class Recipe:
-    """What a synthetic run should hold. Rates are requests per second, latencies milliseconds."""
+    """The contents of a synthetic run. Rates are in requests per second, latencies in milliseconds."""
 
     workloads: tuple[str, ...] = ("get-user", "search-users")
     arms: tuple[str, ...] = ARMS
-    pools_to_each_node: bool = False  # as runs had them before connections were shared out
+    pools_to_each_node: bool = False  # as in old runs, which gave every node a full connection pool
     rounds: int = 3
     block_s: float = 2.0
     warmup_s: float = 1.0
@@ -56,15 +56,15 @@ class Recipe:
     vus: int = 50
     rates: Mapping[tuple[str, str], float] = field(default_factory=dict)  # (workload, arm) -> requests per second
     rate: float = 1000.0
-    failures: Mapping[tuple[str, str], int] = field(default_factory=dict)  # (workload, arm) -> in each block
+    failures: Mapping[tuple[str, str], int] = field(default_factory=dict)  # (workload, arm) -> failures per block
     wrong: int = 0  # wrong responses in the first block
     host_cpu_percent: float = 50.0
     generator_cpu_percent: float = 40.0
     pool_busy_fraction: float = 0.5
     wait_share: float = 0.2
-    server_cpu_percent: float = 60.0  # of one core, every server all the time
-    sqlstate: str = "57P01"  # of the failures
-    offered_per_s: float | None = None  # the requests per second that an open workload asked for
+    server_cpu_percent: float = 60.0  # percent of one core, constant for every server
+    sqlstate: str = "57P01"  # SQLSTATE of the failed requests
+    offered_per_s: float | None = None  # request rate of an open-loop load
     think_s: float = 0.0
     host_cpu: HostCpu | None = None  # recorded in every block
     # intervention -> factor on the rate, or one factor for each short round
@@ -105,7 +105,7 @@ def build(root: Path, recipe: Recipe) -> Run:
 
 
 def _short_rounds(run: Run, recipe: Recipe, rng: np.random.Generator, blocks: list[LoadBlock], now: int) -> int:
-    """Append the intervention rounds: each change and a control, on the first arm of every workload."""
+    """Append the bottleneck probing rounds: each intervention and a control, on the first arm of every workload."""
     changes = {"nothing": 1.0, **recipe.changes} if recipe.changes else {}
     for workload in recipe.workloads:
         for turn in range(recipe.short_rounds):
@@ -299,5 +299,5 @@ def make_run(tmp_path: Path) -> MakeRun:
 
 @pytest.fixture(scope="session")
 def recorded_run(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """One ordinary run for tests that only read."""
+    """Provide a default synthetic run, for tests that do not modify it."""
     return build(tmp_path_factory.mktemp("recorded") / "runs", Recipe())

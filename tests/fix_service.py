@@ -22,7 +22,7 @@ def spec_for(nodes: Iterable[Node], connections: int = 4, **changes: Any) -> Ser
 
 @pytest.fixture(scope="module")
 def served(cluster: Cluster) -> Cluster:
-    """The shared cluster with the users of `DATA`, on every node."""
+    """Return the shared cluster, with the users table of `DATA` on every node."""
     dataset.seed(cluster, DATA)
     cluster.wait_for_catchup(20)
     return cluster

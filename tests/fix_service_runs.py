@@ -25,7 +25,7 @@ CPU_US = {"pg1": 20.0, "service": 200.0, "generator": 25.0}
 
 @dataclass
 class Served:
-    """What a run through a service should hold. Rates are requests per second."""
+    """The contents of a synthetic run of the service experiment. Rates are in requests per second."""
 
     workloads: tuple[str, ...] = ("get-user",)
     rounds: int = 3
@@ -33,18 +33,18 @@ class Served:
     block_s: float = 0.5
     rates: Mapping[str, float] = field(default_factory=dict)  # arm -> requests per second
     through: float = 2000.0
-    several: float = 0.0  # through two processes; 0: not tried
+    several: float = 0.0  # rate with two service processes; 0 omits that arm
     hit_ratio: float = 0.0
     past: float = 10_000.0
-    parts: Mapping[str, float] = field(default_factory=lambda: PARTS)  # of the latency, shares
-    timed_slower: float = 1.0  # latency of the requests that were timed, as a multiple of that of all
+    parts: Mapping[str, float] = field(default_factory=lambda: PARTS)  # fractions of the total latency
+    timed_slower: float = 1.0  # latency of requests with timing data, relative to that of all requests
     pools: tuple[int, ...] = (1, 2, 4, 8)
     policies: tuple[str, ...] = (ROUND_ROBIN, "round-robin-locked", "random")
     seed: int = 1
 
 
 def build(root: Path, recipe: Served) -> Run:
-    """Write the run: latency is users / rate, so that Little's law holds; a pool of less than 4 gives less."""
+    """Write the run. Latency is users / rate (Little's law), and pools of under 4 connections lower the rate."""
     rng = np.random.default_rng(recipe.seed)
     parameters = ThroughAService(workloads=",".join(recipe.workloads), vus=recipe.vus, hit_ratio=recipe.hit_ratio)
     run = RunStore(root).create("service", parameters.as_dict(), host=a_host(), provider="embedded")

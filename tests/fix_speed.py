@@ -7,11 +7,11 @@ import asyncio
 from labkit.metrics.host_probes import CpuSpeedProbe
 
 _PIECES = 100
-_ALONE_S = 100e-6  # CPU of a piece on a core of its own, as measured when the limits were set
+_ALONE_S = 100e-6  # CPU time of one work unit on an idle core, measured when the limits were set
 
 
 def slowness() -> float:
-    """CPU time of the sampler's fixed work now, as a multiple of what it took when the limits were set; at least 1."""
+    """Return how many times slower the CPU is now than when the CPU limits of the tests were set; at least 1."""
     probe = CpuSpeedProbe()
     for _ in range(_PIECES):
         readings = asyncio.run(probe.read())

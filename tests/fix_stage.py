@@ -97,7 +97,7 @@ def settled_price(stage: PlaygroundEngine, name: str) -> int:
 
 
 def audited(stage: PlaygroundEngine) -> int:
-    """How many orders the last audit has found missing."""
+    """Return the number of orders that the last audit found missing."""
     until(stage, lambda _: stage.situation.reckoning and stage.situation.reckoning.lost is not None)
     found = stage.situation.reckoning
     assert found is not None

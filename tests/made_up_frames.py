@@ -1,4 +1,4 @@
-"""Frames of a made-up playground, for tests of the picture that need no server."""
+"""Synthetic playground frames, for testing the animation without servers."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def running(time_s: float, copies: int = 2) -> Frame:
 
 
 def dead(time_s: float, copies: int = 2) -> Frame:
-    """pg1 has died at second 10. pg2 lacks 26 orders, pg3 24."""
+    """Return a frame after pg1 died at second 10. pg2 lacks 26 orders, and pg3 lacks 24."""
     frame = running(10.0, copies)
     primary, *others = frame.servers
 
@@ -95,7 +95,7 @@ def dead(time_s: float, copies: int = 2) -> Frame:
 
 
 def taken_over(time_s: float) -> Frame:
-    """pg2 has taken over at second 14."""
+    """Return a frame after pg2 was promoted at second 14."""
     frame = running(time_s)
     first = replace(frame.servers[0], state="dead", lacks=694, offers=(REJOIN,))
     return replace(
@@ -112,7 +112,7 @@ def taken_over(time_s: float) -> Frame:
 
 
 def split(time_s: float) -> Frame:
-    """pg1 and pg2 both take orders."""
+    """Return a split-brain frame, in which both pg1 and pg2 accept writes."""
     frame = taken_over(time_s)
     _, second, third = frame.servers
     return replace(
@@ -125,14 +125,14 @@ def split(time_s: float) -> Frame:
 
 
 def managed(time_s: float) -> Frame:
-    """pg1 is dead, and its lease runs out at second 18."""
+    """Return a frame in which pg1 is dead and its leader lease expires at second 18."""
     frame = dead(time_s)
     servers = (frame.servers[0], *(replace(each, offers=HARMS) for each in frame.servers[1:]))
     return replace(frame, servers=servers, lease=LeaderLease("Patroni", "pg1", max(0.0, 18 - time_s), 10))
 
 
 def failover() -> list[Frame]:
-    """Twenty seconds, ten frames in each."""
+    """Return the frames of a 20-second failover, at ten frames per second."""
     return [(running if at < 100 else dead if at < 140 else taken_over)(at / 10) for at in range(200)]
 
 

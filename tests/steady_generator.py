@@ -26,13 +26,13 @@ _STEP_NS = 50_000_000
 
 @dataclass(frozen=True)
 class Terms:
-    """How loads run.
+    """Settings that control when a block ends and how fast a load runs.
 
     Attributes:
         hold: no block ends while this file exists.
         responses: the fewest correct responses in the measured part of a block, counted from the end of a hold.
         saturated_responses: the same for a closed load without think time.
-        pause_s: such a load sleeps so long before every poll, which limits its rate.
+        pause_s: sleep before every poll of a closed load without think time, to limit its rate.
     """
 
     hold: Path
@@ -54,7 +54,7 @@ class _PausingPoller:
 
 
 def apply(terms: Terms) -> None:
-    """Run every later load of this process on these terms."""
+    """Apply these settings to every later load of this process."""
 
     def loop(engine: LoadEngine, until: int, drain: bool = False, stopped: bool = False) -> None:
         arrivals = engine._spec.arrivals
@@ -88,7 +88,7 @@ def _measure(engine: LoadEngine, responses: int, hold: Path) -> None:
 
 
 def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> InterleavedResult:
-    """Run the turns that an idle machine would, however slow the warm-up was. None counts while `hold` exists."""
+    """Run as many time slices as an idle machine would. Slices do not count while the file `hold` exists."""
     engine = interleaving._PausableEngine
     warm_up, take_turn, elapsed_s = engine.warm_up, engine.take_turn, 0.0
     longest_s = (

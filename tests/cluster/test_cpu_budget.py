@@ -59,7 +59,7 @@ def test_cpu_limited_containers_are_measured_on_every_arm(docker_engine: str, la
     assert figures.plot_speedup_by_budget(run).svg().startswith("<?xml")
 
 
-def test_cpu_budget_on_attached_servers_is_refused_with_all_its_problems() -> None:
+def test_cpu_budget_experiment_on_attached_servers_reports_every_invalid_parameter() -> None:
     wrong = {"provider": "attach", "replicas": 1, "arms": "primary-only,replicas-round-robin-2", "connections": 1}
     with pytest.raises(BadInput) as refused:
         CpuBudget.build(wrong)

@@ -116,7 +116,7 @@ def test_scripts_on_attached_servers_run_read_only_as_an_unprivileged_user(
         labkit.read_scaling(labkit.ReadScaling.build(there | {"connections": 200}))
 
 
-def test_write_scripts_go_to_the_primary_and_read_scripts_follow_the_arm(
+def test_write_scripts_go_to_the_primary_and_read_scripts_to_the_nodes_under_test(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("labkit.experiments.explain_statements.EXPLAIN_BUDGET_S", 0.01)

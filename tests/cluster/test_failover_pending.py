@@ -43,7 +43,7 @@ def test_failover_kills_a_hung_replica_that_has_a_promote_request(own_cluster: C
     assert (pg2.role(), pg3.role()) == ("replica", "primary")
 
 
-def test_refusal_at_the_fence_step_leaves_the_killed_replica_a_standby(own_cluster: Cluster) -> None:
+def test_failover_refused_during_fencing_leaves_the_killed_replica_a_standby(own_cluster: Cluster) -> None:
     pg1, pg2, _ = own_cluster.nodes
     insert(pg1)
     own_cluster.wait_for_catchup(20)

@@ -167,7 +167,7 @@ def test_repair_command_runs_after_an_aborted_trial(
         assert table_ownership.is_created_by_labkit(connection, SCRATCH_TABLE) is None
 
 
-def test_stall_that_ends_before_fault_command_exits_counts_as_a_fault(
+def test_write_stall_that_ends_before_the_fault_command_exits_counts_as_an_outage(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attach(cluster, monkeypatch)

@@ -39,7 +39,9 @@ def generators() -> Iterator[GeneratorPool]:
         yield started
 
 
-def test_k6_block_appears_in_the_standard_tables(service: Service, generators: GeneratorPool, tmp_path: Path) -> None:
+def test_load_measured_by_k6_appears_in_the_standard_result_tables(
+    service: Service, generators: GeneratorPool, tmp_path: Path
+) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
     through = ServiceEndpoint(service.url, 10, behind=("pg2", "pg3"))
     with Progress("measuring", 2, "s") as bar:

@@ -93,7 +93,7 @@ def test_a_replica_shows_a_commit_that_the_primary_still_hides(make_cluster: Mak
         assert rows(primary) == 1
 
 
-def test_a_clean_stop_sends_everything_only_to_replicas_that_are_connected(own_cluster) -> None:
+def test_clean_shutdown_sends_all_wal_only_to_connected_replicas(own_cluster) -> None:
     """The glossary's entry on switchover: the shutdown checkpoint's LSN distinguishes the two cases."""
     primary, connected, away = own_cluster.nodes
     fault_injection.stop_wal_receiver(away)

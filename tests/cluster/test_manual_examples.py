@@ -85,7 +85,7 @@ def run_python(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str
 
 @pytest.mark.parametrize("page", list(filter(read_examples, fix_manual.PAGES)), ids=lambda page: page.stem)
 @pytest.mark.usefixtures("empty_data_folder")
-def test_python_examples_of_the_page_run(page: Path, tmp_path: Path) -> None:
+def test_python_examples_of_each_docs_page_run(page: Path, tmp_path: Path) -> None:
     program = "\n".join(read_examples(page))
     for old, new in REPLACEMENTS.get(page.name, {}).items():
         assert old in program

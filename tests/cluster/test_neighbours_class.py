@@ -124,7 +124,7 @@ def test_grading_prints_json_even_if_the_answers_file_is_corrupt(tmp_path, monke
     assert again() == (2, None)
 
 
-def test_make_private_keeps_the_mode_of_a_symlinked_folder(tmp_path, monkeypatch):
+def test_create_private_folder_keeps_the_permissions_of_a_symlinked_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
     for name in ("data", "shared"):
         (tmp_path / name).mkdir()

@@ -44,7 +44,7 @@ def towards(visitor: DiagramDriver, quest: str) -> Iterator[tuple[str, str]]:
     pytest.fail(f"{quest} is not done: {visitor.text('.header')}")
 
 
-def test_three_quests_complete_in_the_browser_and_match_the_audit(browser: Browser) -> None:
+def test_three_playground_tasks_complete_in_the_browser_and_match_the_audit(browser: Browser) -> None:
     with served("--quest", "lose", "--quest", "wait", "--quest", "split") as playground:
         browser.open(str(playground.url), 1360)
         browser.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-reduced-motion", "value": "reduce"}])

@@ -128,7 +128,7 @@ def test_stalled_connections_are_dropped_without_blocking_others(playground):
 
 
 @pytest.mark.long
-def test_quest_link_serves_the_rendered_lesson(playground):
+def test_link_of_a_playground_task_serves_the_rendered_lesson(playground):
     (quest,) = playground.until(lambda frame: frame["quests"], "the quests")["quests"]
 
     def rendered() -> str:

@@ -59,7 +59,7 @@ def seeded(postgres_session_cluster):
     tables(postgres_session_cluster, "of_the_class")
 
 class TestSnapshots:
-    def test_takes_its_own_snapshot(self, seeded, postgres_cluster):
+    def test_snapshot_taken_for_a_test_includes_the_tables_of_its_class(self, seeded, postgres_cluster):
         assert tables(postgres_cluster, "of_a_test") == {"of_the_class"}
 
     def test_previous_test_snapshot_is_dropped(self, seeded, postgres_session_cluster):
@@ -69,7 +69,7 @@ class TestSnapshots:
 def test_class_snapshot_is_dropped(postgres_session_cluster):
     assert tables(postgres_session_cluster) == set()
 
-def test_a_driver_fails(postgres_cluster):
+def test_driver_error_produces_a_failure_report(postgres_cluster):
     print(postgres_cluster.url)
     postgres_cluster.primary().kill()
     psycopg.connect(str(postgres_cluster.url))
@@ -79,11 +79,11 @@ def late(postgres_session_cluster):
     with psycopg.connect(postgres_session_cluster.url) as connection:
         yield connection
 
-def test_fixtures_come_after_the_reset(late, postgres_cluster):
+def test_session_fixture_is_set_up_after_the_cluster_reset(late, postgres_cluster):
     late.execute("SELECT")
     late.close()
 
-def test_labkit_fails(postgres_cluster):
+def test_labkit_error_produces_a_failure_report(postgres_cluster):
     os.environ["LABKIT_DATA"] = os.getcwd()
     postgres_cluster.primary().kill()
     postgres_cluster.nodes[0].role()

@@ -250,7 +250,7 @@ def test_attached_servers_are_measured_and_left_unchanged(
         assert list(paths.runs_folder().glob("*/*")) == before
 
 
-def test_register_table_owned_by_another_user_is_not_replaced(
+def test_consistency_check_table_owned_by_another_user_is_not_replaced(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LABKIT_ATTACH", str(write_attach_file(cluster, tmp_path, "app")))

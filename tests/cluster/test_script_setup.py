@@ -106,7 +106,7 @@ def test_missing_table_on_a_replica_is_reported_with_the_replica_lag(cluster: Cl
     assert f"behind {primary.name}" in why
 
 
-def test_setup_is_refused_if_no_synchronous_standby_can_acknowledge(cluster: Cluster, tmp_path: Path) -> None:
+def test_setup_script_is_refused_if_no_synchronous_standby_can_acknowledge(cluster: Cluster, tmp_path: Path) -> None:
     (file := tmp_path / "a.sql").write_text("SET statement_timeout = 1; SELECT pg_sleep(1);", encoding="utf-8")
     primary, waiting = cluster.primary(), {"synchronous_standby_names": "nobody", "synchronous_commit": "on"}
     before = primary.settings(waiting)

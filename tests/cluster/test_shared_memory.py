@@ -129,7 +129,7 @@ def test_a_server_killed_from_outside_is_cleaned_up_by_the_next_operation(make_c
     assert [file for file in files if file.exists()] == []
 
 
-def test_a_segment_stays_until_the_last_orphaned_backend_is_gone(make_cluster: MakeCluster) -> None:
+def test_shared_memory_segment_remains_until_the_last_orphaned_backend_exits(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=0)
     primary = server(cluster)
     segment = segment_of(primary)
@@ -154,7 +154,7 @@ def test_purge_frees_the_shared_memory_of_a_server_whose_data_directory_was_dele
 
 
 @pytest.mark.usefixtures("lab_data")
-def test_temporary_cluster_frees_its_segment_on_reset_and_exit() -> None:
+def test_temporary_cluster_frees_its_shared_memory_on_reset_and_exit() -> None:
     """The pytest plugin's fixtures are such clusters."""
     with labkit.cluster(replicas=0) as cluster:
         cluster.snapshot()
@@ -203,7 +203,9 @@ def unattached() -> Iterator[tuple[int, int]]:
         LIBC.shmctl(segment, IPC_RMID, None)
 
 
-def test_a_stale_pid_file_removes_no_other_segment(tmp_path: Path, unattached: tuple[int, int]) -> None:
+def test_stale_pid_file_does_not_cause_removal_of_unrelated_shared_memory(
+    tmp_path: Path, unattached: tuple[int, int]
+) -> None:
     def survives(pid: object, line: str) -> bool:
         (tmp_path / "postmaster.pid").write_text(f"{pid}\n{tmp_path}\n0\n5432\n\n\n{line}\n")
         shared_memory.release_server_segments(tmp_path)

@@ -220,7 +220,7 @@ def test_commits_from_before_a_rejoin_are_kept_or_the_failover_is_refused(
         assert (query(temporary.url, ORDERS), temporary.lost_commits) == ([1], 0)
 
 
-def test_commits_wait_for_the_old_primary_throughout_a_switchover(
+def test_switchover_does_not_lower_the_sync_quorum_before_the_old_primary_rejoins(
     temporary: TemporaryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     temporary.synchronous("ANY", 2)

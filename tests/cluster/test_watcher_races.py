@@ -91,7 +91,9 @@ def test_the_watcher_starts_a_new_primary_that_died_in_the_failover(own_cluster:
     assert commits(find_primary(FailoverWatcher(own_cluster, TIMINGS, tmp_path)))
 
 
-def test_watcher_replaces_a_diskless_primary_once_the_quorum_is_back(own_cluster: Cluster, tmp_path: Path) -> None:
+def test_watcher_replaces_a_primary_that_lost_its_disk_once_the_quorum_is_back(
+    own_cluster: Cluster, tmp_path: Path
+) -> None:
     pg1, _, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     watcher = FailoverWatcher(own_cluster, TIMINGS, tmp_path)

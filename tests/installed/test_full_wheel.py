@@ -40,13 +40,13 @@ def test_script_on_stdin_records_a_passing_run_that_opens_as_latest(capsys: pyte
     assert "pg1" in capsys.readouterr().out
 
 
-def test_compare_finds_no_p99_regression_in_the_faster_sample(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compare_finds_no_p99_regression_in_the_faster_sample_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two samples, of which the second is clearly faster."""
     monkeypatch.setattr(sys, "argv", ["two_runs.py", "777bd0", "bda1f1"])
     runpy.run_path(str(PROGRAMS / "two_runs.py"))
 
 
-def test_the_report_of_a_sample_is_not_written_into_the_package(tmp_path: Path) -> None:
+def test_report_of_a_bundled_sample_run_is_not_written_into_the_package(tmp_path: Path) -> None:
     run = labkit.open_run("7cfc1c")
     assert run.report().is_relative_to(tmp_path)
 

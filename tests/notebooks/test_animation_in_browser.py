@@ -156,7 +156,7 @@ def test_click_goes_to_the_button_shown_when_the_mouse_was_pressed(live: Watcher
     assert live.clicks[1:] == [["start", "pg1"]]
 
 
-def test_extra_buttons_stay_expanded_until_the_fault_is_over(live: Watcher) -> None:
+def test_expanded_action_buttons_of_a_server_collapse_only_when_its_fault_ends(live: Watcher) -> None:
     def verbs() -> list[str]:
         return live.evaluate_all("[data-server=pg1] .offer", "one.dataset.verb")
 

@@ -374,7 +374,7 @@ def test_interrupted_build_keeps_the_previous_site(tmp_path: Path, monkeypatch: 
     assert (tmp_path / "site" / "index.html").read_text() == "of last week"
 
 
-def test_site_refuses_an_unrelated_output_folder_and_an_unknown_own_machine(tmp_path: Path) -> None:
+def test_site_command_refuses_an_unrelated_output_folder_and_an_unknown_machine_name(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("mine")
     refused = invoke("site", "-o", str(tmp_path), "--own", "ane")
     assert refused.exit_code == 2

@@ -57,11 +57,11 @@ ON_A_CLUSTER = (
 """Lines that run on the stored cluster, in order."""
 
 ELSEWHERE = ("labkit run", "labkit switchover")
-"""Commands with --json that have no line: one prints what `report` does, the managers' tests cover the other."""
+"""Commands with --json that are not listed: one has the output of `report`; the manager tests cover the other."""
 
 
 def _has_no_script(run: Path) -> bool:
-    """A run of a script cannot be compared with one of labkit's own loads."""
+    """Return whether a run used a built-in workload; runs of custom scripts cannot be compared with such runs."""
     return not json.loads((run / "run.json").read_bytes()).get("scripts")
 
 
@@ -102,7 +102,7 @@ def keys(value: Any, path: str = "") -> Iterator[str]:
     """Yield the path of each value: `[].headline[].arm`."""
     if isinstance(value, dict) and value:
         for name, inner in value.items():
-            if "{" not in name:  # k6 has every metric again for each arm
+            if "{" not in name:  # k6 repeats every metric for each arm
                 yield from keys(inner, f"{path}.{name}" if path else name)
     elif isinstance(value, list) and value:
         for inner in value:

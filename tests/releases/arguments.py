@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 def written(thing: Any) -> str:
     """Format a callable's parameters, with `=` after the optional ones. Return an empty string for other objects."""
-    if not callable(thing) or hasattr(thing, "from_notebook"):  # parameters of experiments are given by name
+    if not callable(thing) or hasattr(thing, "from_notebook"):  # experiment parameters are keyword-only
         return ""
     try:
         every = list(inspect.signature(thing).parameters.values())
@@ -39,14 +39,14 @@ def lost(before: str, now: str) -> Iterator[str]:
     """Yield each change between two signatures that breaks existing callers."""
     then, today = _read(before), _read(now)
     known = {name for each in today for name in each.names}
-    # A `**` that is new may have taken their place; one that was there beside them is for other names.
+    # A new `**kwargs` may accept the removed parameters; one that already existed is meant for other names.
     takes_any = "**" in now and "**" not in before
     gone = [name for each in then for name in each.names if name not in known and not takes_any]
     yield from (f"takes no {name}" for name in gone)
     for each in today:
         if not each.optional and all(other.optional for other in then if each.names & other.names):
             yield f"must be given {min(each.names)}"
-    if not gone:  # else those behind it have moved as well
+    if not gone:  # a removal shifts all later parameters, so do not report those too
         places = [[each.names for each in every if each.by_place] for every in (then, today)]
         moved = [names for names, others in zip_longest(*places, fillvalue=frozenset()) if names and not names & others]
         yield from (f"takes {min(names)} at another place" for names in moved)

@@ -56,5 +56,5 @@ def _makes_a_table(name: str) -> bool:
 
 @functools.cache
 def _samples() -> dict[str, Run]:
-    """A sample of each experiment."""
+    """Return one sample run of each experiment."""
     return {folder.name: open_run(str(min(folder.iterdir()))) for folder in sorted(SAMPLES.iterdir())}

@@ -16,7 +16,7 @@ from labkit.results.schema import BLOCKS, RunRecord, Summary
 
 
 def parameters() -> Mapping[str, str]:
-    """Experiment and parameter -> the type of its default, and the words to choose from."""
+    """Map each experiment parameter to the type of its default and its allowed choices."""
     found = {}
     for name, experiment in EXPERIMENTS.items():
         for row in experiment.parameters.table():
@@ -31,7 +31,7 @@ def lost(before: str, now: str) -> Iterator[str]:
     first, *others = before.split(", ")
     if kind != first:
         yield f"its default is of type {kind}, and was {first}"
-    if words or kind != "str":  # else it takes any text
+    if words or kind != "str":  # a string parameter without choices accepts any text
         yield from (f"{word} is gone" for word in others if word not in words)
 
 
@@ -52,7 +52,7 @@ def stored() -> Mapping[str, str]:
 
 
 def _fields(model: type[BaseModel], path: str) -> Iterator[tuple[str, str]]:
-    """The names of a record's fields, and of those of the records in them."""
+    """List the field names of a record, including those of nested records."""
     schema = model.model_json_schema()
     records = schema.pop("$defs", {})
 

@@ -73,7 +73,7 @@ def gone(kind: Kind, before: Mapping[str, str]) -> Iterator[str]:
 
 
 def read(release: Path) -> dict[str, dict[str, Any]]:
-    """The list of a release."""
+    """Read the recorded interface (offered.json) of a release."""
     every: dict[str, dict[str, Any]] = json.loads((release / LIST).read_text(encoding="utf-8"))
     return every
 

@@ -15,7 +15,7 @@ from releases.shown import HOME
 
 
 def files() -> Mapping[str, str]:
-    """Notebooks with the parameters that papermill may set, and the files that commands are given."""
+    """List the notebooks with their papermill parameters, and the files in configs/."""
     notebooks = {f"notebooks/{file.name}": _parameters(file) for file in (HOME / "notebooks").glob("*.ipynb")}
     configs = (file for kind in ("*.yaml", "*.js") for file in (HOME / "configs").rglob(kind))
     return notebooks | {file.relative_to(HOME).as_posix(): "" for file in configs if "sample" not in file.parts}
@@ -28,7 +28,7 @@ def _parameters(notebook: Path) -> str:
 
 
 def make() -> Mapping[str, str]:
-    """Targets, and variables that may be set: those with a default, and those that only a user can know."""
+    """List the make targets and the settable variables: those with a `?=` default, and those never assigned."""
     text = (HOME / "Makefile").read_text(encoding="utf-8")
     with_default = [name for name in re.findall(r"(?m)^(\w+)\s*\?=", text) if f"$({name})" in text]
     made = re.findall(r"(?m)^(\w+)\s*:?=", text)
@@ -38,7 +38,7 @@ def make() -> Mapping[str, str]:
 
 
 def environment() -> Mapping[str, str]:
-    """Variables that the library reads, and that the manual or the help of a command names."""
+    """List the environment variables that labkit reads and that the manual or a help text mentions."""
     code = {file: file.read_text(encoding="utf-8") for file in (HOME / "labkit").rglob("*.py")}
     reads = re.findall(r"(?m)^(?:.*\benviron\b|[A-Z_, ]+ = ).*$", "\n".join(code.values()))
     told = "\n".join([*shown.pages().values(), *(text for file, text in code.items() if file.parent.name == "cli")])
@@ -61,7 +61,7 @@ def _of_service(service: Mapping[str, Any]) -> Iterator[str]:
 
 
 def installation() -> Mapping[str, str]:
-    """The extras of a checkout or its wheel, what pip puts on the path, and what pytest gets from its plugin."""
+    """List the extras of a checkout or wheel, its console scripts, and the interface of its pytest plugin."""
     project = tomllib.loads((HOME / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = [f"labkit[{extra}]" for extra in project["optional-dependencies"]]
     plugin = "".join(file.read_text(encoding="utf-8") for file in HOME.glob("pytest_labkit/*.py"))

@@ -1,4 +1,4 @@
-"""Python names: functions with their arguments, classes with their members, what notebooks import."""
+"""The Python interface: function signatures, class members, and the names that notebooks import."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _NAMED_IN_STRINGS = {"labkit.cli.kernels.PrivateKernel", "labkit.loadgen.service
 
 
 def names() -> list[str]:
-    """The public names, the members of public classes and modules that are documented, and all that is shown."""
+    """Return the public names, their documented members, and every name that the manual or a notebook uses."""
     public = {f"labkit.{name}" for name in labkit.__all__}
     members = {f"{name}.{member}" for name in public for member in _members(found(name))}
     exceptions = {f"labkit.errors.{name}" for name, value in vars(errors).items() if _is_exception(value)}
@@ -39,7 +39,7 @@ def _is_exception(value: object) -> bool:
 def look(name: str) -> str | None:
     """Return the formatted parameters of the object with this name, or None if it does not exist."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # an old name may say that there is a new one
+        warnings.simplefilter("ignore", DeprecationWarning)  # deprecated names still count
         with contextlib.suppress(ImportError, AttributeError):
             return arguments.written(found(name))
         with contextlib.suppress(ImportError, AttributeError):
@@ -69,13 +69,13 @@ def _members(thing: Any) -> Iterator[str]:
         return
     told = set(re.findall(r"\w+", thing.__doc__ or "")) | shown.attributes()
     for owner in _own(thing):
-        # A docstring in a class that is not public shows nothing to users, but for that of `build` and the like.
+        # Users do not see the docstrings of private base classes, except the one that defines `build`.
         documents = owner is thing or "from_notebook" in vars(owner)
         for name, value in vars(owner).items():
             by_itself = documents and (inspect.isfunction(value) or isinstance(value, _DOCUMENTED)) and value.__doc__
             if not name.startswith(("_", "model_")) and (by_itself or name in told):
                 yield name
-    if not hasattr(thing, "from_notebook"):  # those are the parameters, which have a list of their own
+    if not hasattr(thing, "from_notebook"):  # experiment parameters are listed in fields.py
         yield from _of_instances(thing) & (told | {*re.findall(r"\w+", arguments.written(thing))})
 
 
@@ -85,7 +85,7 @@ def _own(kind: type) -> list[type]:
 
 @functools.cache
 def _of_instances(kind: Any) -> set[str]:
-    """Attributes that only instances have: fields, and what `__init__` sets."""
+    """List the instance attributes of a class: its fields, and those that `__init__` sets."""
     found: set[str] = set()
     for owner in _own(kind) if inspect.isclass(kind) else []:
         found |= {name for name in vars(owner).get("__annotations__", {}) if not name.startswith("_")}

@@ -1,6 +1,6 @@
 """Record a release: `make release NAME=0.3.0` lists its interface, and saves small runs and a cluster.
 
-The code of a commit does both itself, in a checkout and a virtual environment of its own, which are removed again.
+Both steps run the code of the release's commit, in a temporary checkout and virtual environment.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def with_small_wal(place: Path) -> Path:
 
 
 def keep(data: Path, release: Path) -> None:
-    """Copy the runs of a data folder into that of a release, and pack the cluster."""
+    """Copy the runs of a data folder into that of a release, and compress the cluster."""
     shutil.copytree(data / "runs", release / "runs", ignore=shutil.ignore_patterns(*NOT_KEPT))
     # Databases are copies of one another, and so are nodes: xz finds that if it looks back far enough.
     with tarfile.open(release / "cluster.tar.xz", "w:xz", preset=9) as archive:

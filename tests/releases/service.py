@@ -11,7 +11,7 @@ from labkit.loadgen.service.metrics import Metrics
 
 
 def routes() -> Mapping[str, str]:
-    """Routes that are answered, as the OpenAPI document describes them, and the metrics."""
+    """List the served routes, as the OpenAPI document describes them, and the Prometheus metrics."""
     metrics = Metrics()
     app = make_app(None, metrics)
     paths, records = (

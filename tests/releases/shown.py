@@ -20,7 +20,7 @@ SAMPLES = HOME / "data" / "sample"
 
 @functools.cache
 def pages() -> Mapping[str, str]:
-    """Path -> text: the pages of the manual, and the code of the notebooks."""
+    """Map the path of each manual page to its text, and that of each notebook to its code."""
     manual = ["README.md", "data/README.md", *(f"docs/{page.name}" for page in (HOME / "docs").glob("*.md"))]
     every = {page: (HOME / page).read_text(encoding="utf-8") for page in manual}
     notebooks = [*HOME.glob("notebooks/*.ipynb"), *HOME.glob("notebooks/labs/*.ipynb")]
@@ -49,7 +49,7 @@ def _python(text: str) -> Iterator[ast.Module]:
     indented = [textwrap.dedent(part) for part in re.findall(r"(?m)(?:^(?:    .*)?\n)+", text)]
     for part in (text, "\n".join(fenced), *fenced, *indented):
         if "import labkit" in part or "from labkit" in part:
-            with contextlib.suppress(SyntaxError):  # a shell's lines, or prose
+            with contextlib.suppress(SyntaxError):  # shell commands or prose
                 yield ast.parse(part)
 
 

@@ -76,7 +76,9 @@ def test_custom_workload_is_named_and_its_errors_invalidate_the_run(consistency_
         ),
     ],
 )
-def test_a_policy_whose_servers_failed_gets_no_verdict(consistency_run: MakeRun, facts: Any, said: str) -> None:
+def test_read_policy_result_is_inconclusive_if_its_servers_failed(
+    consistency_run: MakeRun, facts: Any, said: str
+) -> None:
     run = consistency_run([a_policy("primary-only"), a_policy(), a_policy(round=1, **facts)])
     (problem,) = findings.validity(run)
     assert said in problem

@@ -66,7 +66,7 @@ def test_two_rounds_give_no_speedup_estimate(make_run: MakeRun) -> None:
     assert np.isnan(heights[1])
 
 
-def test_heading_names_its_workload_when_there_are_several(make_run: MakeRun) -> None:
+def test_summary_heading_names_its_workload_when_there_are_several(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(rounds=4, rates={("get-user", "replicas-round-robin"): 2000.0}), "cpu-budget")
     assert "get-user" in run.answer.says
     assert [row.label.partition(",")[0] for row in run.answer.rows] == ["get-user", "search-users"]

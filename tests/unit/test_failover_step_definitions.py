@@ -51,7 +51,9 @@ def test_each_step_has_an_implementation_and_a_documented_drill_method() -> None
         ({"synchronous_standby_names": "ANY 1 (pg3)", "synchronous_commit": "local"}, ": commits wait for no replica"),
     ],
 )
-def test_repair_without_changes_describes_the_current_settings(found: dict[str, str], expected: str) -> None:
+def test_failover_repair_step_reports_the_current_settings_when_it_changes_none(
+    found: dict[str, str], expected: str
+) -> None:
     """A failover that resumes an interrupted one finds the settings already applied."""
     repaired = build_event(failover_steps.REPAIR.name, took_ms=1.0, settings={}, found=found)
     assert repaired.describe() == (f"nothing to repair{expected}" if found else expected)
@@ -73,7 +75,7 @@ def test_repair_without_changes_describes_the_current_settings(found: dict[str, 
     ],
     ids=lambda each: getattr(each, "__name__", each),
 )
-def test_table_requested_too_early_names_the_required_step(
+def test_result_table_requested_too_early_names_the_required_failover_step(
     tmp_path: Path, table: Callable[[Run], object], first: str
 ) -> None:
     run = RunStore(tmp_path).create("failover", Failover().as_dict())

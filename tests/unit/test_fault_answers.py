@@ -92,7 +92,7 @@ def test_trials_with_cpu_interference_count_for_data_loss_but_not_for_timings() 
     assert "55 ms" not in answer_text(matrix(slow))
 
 
-def test_durability_matrix_notes_that_holding_writes_also_lengthens_synchronous_outages() -> None:
+def test_durability_summary_notes_that_the_hold_writes_setting_affects_outage_times() -> None:
     assert "reflect both the replication mode and that setting" in answer_text(sample(MATRIX))
     assert "hold_writes" not in answer_text(matrix(WAITS, {}, hold_writes=False))
 
@@ -197,7 +197,9 @@ def test_run_with_cpu_interference_reports_blocked_commits_but_does_not_grade_th
         st.tuples(st.floats(0.5, 2), st.lists(st.floats(0.9, 1.1), min_size=2, max_size=5)), min_size=1, max_size=4
     )
 )
-def test_cost_is_claimed_only_when_its_interval_excludes_zero(settings: list[tuple[float, list[float]]]) -> None:
+def test_sync_commit_slowdown_is_claimed_only_when_its_interval_excludes_zero(
+    settings: list[tuple[float, list[float]]],
+) -> None:
     rows = [
         paired_changes.build_paired_row("a", "ms", "less", [1] * len(noise), [by * n for n in noise])
         for by, noise in settings
@@ -227,7 +229,7 @@ def test_summary_quotes_no_crash_message_when_no_promotion_crashed() -> None:
     assert not re.search(r"\b0 of|all 0|terminating", answer_text(run))
 
 
-def test_skipped_setup_is_reported_as_unknown_with_its_reason() -> None:
+def test_skipped_promotion_crash_attempt_is_reported_as_unknown_with_its_reason() -> None:
     run = attempts(tried=False, reason="it takes root")
     assert run.answer.says == "Unknown."
     assert [row.value for row in run.answer.rows] == [None]

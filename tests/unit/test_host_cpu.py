@@ -105,7 +105,7 @@ def test_cpu_shares_sum_to_the_core_count_in_any_window(parts: list[float], begi
 @pytest.mark.parametrize(
     ("others", "stolen", "disturbed"), [(0.19, 0.0, False), (0.21, 0.0, True), (0.15, 0.1, True), (0.0, 0.3, True)]
 )
-def test_block_is_disturbed_when_other_and_stolen_cpu_exceed_a_tenth_of_the_cores(
+def test_cpu_interference_is_flagged_when_other_programs_and_steal_time_exceed_10_percent(
     others: float, stolen: float, disturbed: bool
 ) -> None:
     assert a_host_cpu(others=others, stolen=stolen).disturbed is disturbed
@@ -314,7 +314,7 @@ def test_kernel_thread_cpu_counts_from_the_first_read_and_is_rate_limited(
     assert used() == pytest.approx(7)
 
 
-def test_run_from_an_older_release_reports_its_cpu_disturbance(make_run: MakeRun) -> None:
+def test_run_from_an_older_release_reports_its_cpu_interference(make_run: MakeRun) -> None:
     run = make_run(host_cpu_percent=100.0, server_cpu_percent=0.0 + 41 / 3, generator_cpu_percent=33.0)
     assert [block.host_cpu for block in run.blocks] == [None] * 12
     found = frames.host_cpu(run)
@@ -327,7 +327,7 @@ def test_run_from_an_older_release_reports_its_cpu_disturbance(make_run: MakeRun
     assert tables.utilisation(run)["lab, cores"].tolist() == ["–"] * 4
 
 
-def test_only_disturbed_blocks_that_were_not_replaced_are_reported(make_run: MakeRun) -> None:
+def test_cpu_interference_is_reported_only_for_blocks_that_were_not_rerun(make_run: MakeRun) -> None:
     run = make_run(host_cpu=a_host_cpu())
     assert frames.disturbances(run) == []
     disturbed = [block.changed(host_cpu=a_host_cpu(others=0.9, idle=0.0)) for block in run.blocks[:3]]

@@ -76,7 +76,7 @@ def test_title_names_workload_round_arm_and_load(when: Arrivals, words: str) -> 
     assert "500/s, p99 1.99 ms" in texts(picture)
 
 
-def test_title_names_the_phase_and_the_intervention() -> None:
+def test_live_chart_title_names_the_phase_and_the_factor_being_changed() -> None:
     load = Load()
     assert texts(load.block([], phase="doubling"))[0] == "get-user · round 1 (doubling) · primary-only · 1,000 users"
     assert "no response yet" in texts(load.block([]))

@@ -36,7 +36,7 @@ def test_scripts_are_sampled_in_proportion_to_their_weights() -> None:
     assert sum(values is None for _, values, _ in requests) == pytest.approx(6000, abs=200)
 
 
-def test_text_variables_allow_presampling_and_writing_scripts_do_not() -> None:
+def test_variables_are_presampled_for_scripts_with_text_values_but_not_for_write_scripts() -> None:
     asked = load("\\set id random(1, 3)\nSELECT :id;", town="Riga", zip="01234")
     assert presample_lookups(asked) is not None
     assert presample_lookups(dataclasses.replace(asked, writer="pg1", writing=(True,))) is None

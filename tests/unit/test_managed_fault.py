@@ -17,7 +17,7 @@ def test_fault_round_trips_through_text(text: str) -> None:
 
 
 @pytest.mark.parametrize("name", FAULT_TYPES)
-def test_fault_without_an_amount_gets_its_default(name: str) -> None:
+def test_fault_parsed_without_a_numeric_argument_gets_the_default_value(name: str) -> None:
     fault = ManagedFault.parse(name)
     assert fault == ManagedFault(name, FAULT_TYPES[name].usual) == ManagedFault.parse(str(fault))
 

@@ -152,7 +152,7 @@ def test_every_outage_is_compared_with_the_documented_range(managed_run: MakeRun
     assert tables.tabulate_failover_phases(run)["detected"].tolist() == ["19 (19 … 21)"]
 
 
-def test_recommendation_excludes_a_preset_with_unknown_outages(managed_run: MakeRun) -> None:
+def test_recommendation_excludes_a_timing_preset_whose_outage_was_not_measured(managed_run: MakeRun) -> None:
     """ "Any but ..." would wrongly recommend the unmeasured preset too."""
     known = [watched("patroni", each) for each in ("default", "fastest", "pigsty-fast", "pigsty-wide")]
     quick = [timed({"preset": each}, *range(20, 26)) for each in ("default", "fastest")]
@@ -247,7 +247,7 @@ def test_loss_rate_bound_uses_only_the_failovers_of_one_preset(managed_run: Make
     assert "No trial had a failover" in answer_text(managed_run(stayed, BOTH))
 
 
-def test_builtin_failover_is_listed_last_as_a_lower_bound(managed_run: MakeRun) -> None:
+def test_outage_of_the_builtin_failover_is_listed_last_as_a_lower_bound(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(0.3, manager="labkit"), a_managed(20.0)])
     assert "labkit" not in run.answer.heading
     assert list(outages(run)) == ["Patroni", "labkit (lower bound)"]

@@ -46,7 +46,7 @@ def test_each_manager_gets_only_the_presets_modes_and_faults_it_supports() -> No
     ]
 
 
-def test_fenced_preset_applies_to_repmgr_without_skipping_other_managers() -> None:
+def test_preset_with_fencing_applies_to_repmgr_without_skipping_other_managers() -> None:
     p = build(manager="patroni,repmgr", presets="fastest,fastest-fenced")
     assert [preset for _, preset in sorted({cell.arm for cell in p.cells})] == ["fastest", "fastest", "fastest-fenced"]
     assert p.left_out == []

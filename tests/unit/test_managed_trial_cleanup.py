@@ -95,7 +95,7 @@ def a_program(*, runs: bool) -> Any:
         (True, True, False, False),
     ],
 )
-def test_node_is_abandoned_when_down_with_no_agent_to_restart_it(
+def test_stopped_node_is_detected_as_unsupervised_when_no_agent_can_restart_it(
     agent: bool | None, watcher: bool, server: bool, abandoned: bool
 ) -> None:
     """`agent` is whether the node's agent runs, or None if one program watches all nodes."""

@@ -66,7 +66,7 @@ def test_run_with_cpu_interference_reports_the_measured_stall_with_a_warning(hon
         (60.0, 480.0, "A closed loop hides most"),
     ],
 )
-def test_heading_claims_a_hidden_stall_only_when_the_closed_loop_hid_it(
+def test_summary_claims_coordinated_omission_only_when_the_closed_loop_hid_the_stall(
     honest: Run, monkeypatch: pytest.MonkeyPatch, closed: float, opened: float, says: str
 ) -> None:
     figures = frames.headline(honest)

@@ -135,7 +135,7 @@ def test_replication_settings_with_different_levels_are_unequal() -> None:
     assert {waits, waits.with_level("local"), waits.with_level("on")} == {waits.with_level("local"), waits}
 
 
-def test_quorum_commit_measures_only_local_levels_without_synchronous_replicas() -> None:
+def test_async_mode_is_measured_only_with_synchronous_commit_off_and_local() -> None:
     arms = QuorumCommit().arms
     assert [arm.level for arm in arms if arm.mode == "off"] == ["off", "local"]
     assert [arm.level for arm in arms if arm == Replication("ANY", 1, arm.level)] == list(LEVELS[2:])

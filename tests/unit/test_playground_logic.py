@@ -100,7 +100,7 @@ def test_hint_suggests_an_available_action_in_every_cluster_state(manager: str) 
         assert to_plain_text(frame_builder.build_frame(now, move).story)
 
 
-def test_hint_mentions_the_lease_only_while_the_manager_waits_for_it() -> None:
+def test_hint_mentions_the_leader_lease_only_while_patroni_waits_for_it_to_expire() -> None:
     def after(old: ServerState, vacant_s: float = 0.0) -> ClusterState:
         servers = (old, ServerState("pg2", "up", follows="pg1"), ServerState("pg3", "up", follows="pg1"))
         switches, readers = PlaygroundSettings().switches, ReaderStats((), 0)

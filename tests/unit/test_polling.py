@@ -12,7 +12,7 @@ from labkit.loadgen.generator.socket_polling import PollPoller, create_poller
 
 @pytest.mark.parametrize("make", [create_poller, PollPoller])
 @pytest.mark.parametrize("wait_s", [0.0003, 0.0042, 0.0101])
-def test_an_exact_wait_reaches_its_deadline_without_spinning(make, wait_s: float) -> None:
+def test_poll_with_an_exact_timeout_reaches_its_deadline_without_busy_waiting(make, wait_s: float) -> None:
     waits, (reader, writer) = make(), os.pipe()
     waits.register(reader, 1)
     calls = []

@@ -10,7 +10,7 @@ import pytest
 
 TEST = """
 from pytest_labkit import _read_options
-def test_it(pytestconfig):
+def test_plugin_options_are_parsed(pytestconfig):
     assert _read_options(pytestconfig) == (1, {"work_mem": "5MB"})
 """
 

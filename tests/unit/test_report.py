@@ -47,7 +47,7 @@ def page(tmp_path: Path) -> str:
     ).read_text()
 
 
-def test_report_omits_cells_tagged_by_hand(page: str) -> None:
+def test_report_omits_cells_tagged_for_interactive_use(page: str) -> None:
     assert "How to make a report" not in page
 
 

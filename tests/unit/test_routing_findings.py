@@ -140,7 +140,9 @@ def test_fairness_is_one_for_even_load_and_one_over_n_for_a_single_node(
     assert row.fairness == pytest.approx(fairness, abs=0.01)
 
 
-def test_failure_trials_rank_routes_and_stay_out_of_steady_state_figures(run_of: RunOf, tmp_path: Path) -> None:
+def test_failure_trials_rank_routing_methods_and_are_excluded_from_steady_state_results(
+    run_of: RunOf, tmp_path: Path
+) -> None:
     run = run_of({"round-robin": 1000, "libpq": 1000}, {"round-robin": 2.0, "libpq": 0.1})
     assert len(findings.headline(run)) == 2
     assert findings.validity(run) == []

@@ -258,7 +258,7 @@ def test_durability_exercises_require_a_safe_mode_and_a_nonzero_loss_bound(monke
     assert "not one of async/local" in invoke("check", "pay-for-safety", "ANY 1", *where).output
 
 
-def test_route_exercise_accepts_the_routes_with_least_downtime(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_routing_exercise_accepts_the_routing_methods_with_least_downtime(monkeypatch: pytest.MonkeyPatch) -> None:
     seconds = {"libpq": 4.0, "haproxy-leastconn": 1.2, "round-robin": 1.25, "pgpool-session": 9.0}
     known = pd.DataFrame({"route": list(seconds), "bad_s": list(seconds.values())})
     monkeypatch.setattr(consistency_and_routing, "route_tradeoffs", lambda _: known)

@@ -35,7 +35,7 @@ def test_every_experiment_has_a_recorded_sample() -> None:
 
 
 @pytest.mark.parametrize("path", SAMPLES, ids=lambda path: f"{path.parent.name}/{path.name}")
-def test_sample_runs_have_no_disturbed_blocks(path: Path) -> None:
+def test_sample_runs_have_no_cpu_interference(path: Path) -> None:
     assert path.parent.name in SHARED or frames.disturbed_blocks(read_run(path)) == frozenset()
 
 

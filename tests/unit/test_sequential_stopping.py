@@ -19,6 +19,6 @@ def test_sequential_intervals_keep_coverage_where_plain_t_intervals_do_not(scatt
 
 
 @pytest.mark.parametrize("given", [{"rate": 100}, {"arms": "primary-only"}])
-def test_within_percent_is_rejected_without_a_throughput_comparison(given: dict[str, Any]) -> None:
+def test_target_precision_parameter_is_rejected_without_a_throughput_comparison(given: dict[str, Any]) -> None:
     with pytest.raises(BadInput, match="within_percent"):
         ReadScaling.build(given | {"within_percent": 5})

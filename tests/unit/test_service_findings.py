@@ -165,7 +165,7 @@ def test_service_uses_one_process_when_parameters_leave_no_room_for_more(values:
 @pytest.mark.parametrize(
     ("hits", "label", "note"), [(0, "no hits", "match no rows"), (0.5, "50 % hits", "50 % of the")]
 )
-def test_searches_report_their_hit_ratio_and_only_misses_are_compared_with_the_reference_report(
+def test_search_hit_ratio_is_reported_and_only_empty_searches_are_compared_with_the_reference(
     make_service_run: MakeRun, hits: float, label: str, note: str
 ) -> None:
     run = make_service_run(workloads=("search-users",), hit_ratio=hits, pools=(), policies=())

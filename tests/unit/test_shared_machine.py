@@ -71,7 +71,7 @@ def test_killed_run_warns_about_missing_host_cpu_data(make_run: Callable[..., Ru
     assert re.search("1 of 4.*killed", frames.unaccounted(read_run(run.path))[0])
 
 
-def test_disturbance_is_unknown_when_local_server_cpu_cannot_be_measured(make_run: Callable[..., Run]) -> None:
+def test_cpu_interference_is_unknown_when_local_server_cpu_cannot_be_measured(make_run: Callable[..., Run]) -> None:
     run = make_run(host_cpu=a_host_cpu(servers=None, others=None))
     assert frames.disturbances(run) == []
     assert len(frames.unaccounted(run)) == 1
@@ -115,7 +115,7 @@ def test_host_cpu_is_recorded_once_for_the_blocks_of_every_timed_experiment(expe
     assert asked == [], "recorded usage is not measured again"
 
 
-def test_subsecond_block_is_not_marked_disturbed_on_its_own(tmp_path: Path) -> None:
+def test_single_subsecond_block_is_not_flagged_for_cpu_interference(tmp_path: Path) -> None:
     """A few ticks more or less make one of them look disturbed."""
     run = RunStore(tmp_path).create("quorum-commit", {})
     run.update(blocks=sample("quorum-commit", lambda _: None).blocks)

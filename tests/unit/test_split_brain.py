@@ -41,7 +41,7 @@ def test_clean_failover_is_not_a_split_brain(
 
 
 @given(commits, commits)
-def test_split_brain_is_found_exactly_when_no_switchover_time_explains_the_ledger(
+def test_split_brain_is_found_exactly_when_commits_on_two_primaries_must_have_overlapped(
     one: list[tuple[int, int, int]], other: list[tuple[int, int, int]]
 ) -> None:
     first, second = written("pg1", one), written("pg2", other)

@@ -19,7 +19,7 @@ def test_single_cluster_gets_every_trial_round_by_round() -> None:
     assert by_round == [list(range(len(CELLS))), list(range(len(CELLS), 2 * len(CELLS)))]
 
 
-def test_cluster_keeps_its_manager_while_the_round_has_trials_for_it() -> None:
+def test_trial_queue_gives_a_cluster_trials_of_the_same_manager_until_the_round_has_none() -> None:
     queue = TrialQueue(PLAN, len(CELLS))
     first, second = queue.take_next_trials(None), queue.take_next_trials(None)
     assert {cell.manager for _, cell in first} == {"labkit"}

@@ -58,7 +58,7 @@ OTHERS = [
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_only_a_complete_plain_response_is_parsed(seed: int) -> None:
+def test_simple_response_parser_rejects_truncated_responses_and_unexpected_messages(seed: int) -> None:
     rng, found = Random(seed), SimpleResponseParser()
     for _ in range(50):
         rows, columns = some_rows(rng)

@@ -3,6 +3,6 @@
     make walks WALKS=100 SEED=1
     PYTHONPATH=tests .venv/bin/python -m walks --again "3 nodes; kill the primary; labkit failover"
 
-A walk is a number of nodes and a list of steps by their names. One that breaks a rule is shortened as long as it still
-breaks that rule, and can be taken again as it was printed.
+A walk is a node count and a list of step names. A walk that breaks a rule (an invariant) is shrunk to a shorter one
+that breaks the same rule, and is printed in a form that `--again` replays.
 """

@@ -16,7 +16,7 @@ from walks.walk import Walk
 
 
 def main() -> int:
-    """0 if every walk held, else 1."""
+    """Run the walks. Return 0 if no walk violated an invariant, and otherwise 1."""
     parser = argparse.ArgumentParser(prog="walks", description=__doc__)
     parser.add_argument("walks", nargs="?", type=int, default=20, help="how many")
     parser.add_argument("--seed", default="1", help="each walk is drawn from this and its number")

@@ -1,4 +1,4 @@
-"""Run labkit commands in forked processes, injecting a kill or a node's return before any chosen side effect."""
+"""Run labkit commands in forked processes; before a chosen side effect, kill the command or restart a node."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Ended:
 
 
 class Commands:
-    """Runs commands one after another. To be made before this process has threads: it forks."""
+    """Runs commands sequentially. It forks, so create it before starting any thread."""
 
     def __init__(self) -> None:
         context = multiprocessing.get_context("fork")
@@ -133,7 +133,7 @@ def _wait_shortly() -> None:
 
 
 def _expect(surprise: Surprise, cluster: str) -> None:
-    """Patch the side effects to count calls and trigger the surprise before the chosen one."""
+    """Patch the functions with side effects to count calls and inject the `Surprise` before the chosen call."""
     done = 0
 
     def counted(original: Any) -> Any:
@@ -158,4 +158,4 @@ def _happen(surprise: Surprise, cluster: str) -> None:
     node = found.node(surprise.node)
     node.control.start()  # also resumes a frozen server
     node.wait_ready()
-    time.sleep(0.1)  # long enough for writers to find it
+    time.sleep(0.1)  # long enough for the writers to reconnect to the node

@@ -38,7 +38,7 @@ class Judge:
         self._asked, self._may_be_lower = world.asked, False
 
     def after_step(self) -> Broken | None:
-        """The rules in their order; each needs those before it to hold."""
+        """Check the rules in order; each rule assumes that the earlier ones hold."""
         self.world.look()
         if self.world.last is not None:
             self._stated += _stated(self.world.last.output)
@@ -90,13 +90,13 @@ class Judge:
         return f"{late[0].node} acknowledged a commit {after_s:.1f} s after {self._reigning.name} had become primary"
 
     def nothing_is_lost(self) -> str:
-        """Every acknowledged row is on the primary, unless labkit has said that some would be lost."""
+        """Every acknowledged row is on the primary, unless labkit reported data loss."""
         primary, acknowledged = self.world.primary(), list(self.world.writers.acknowledged)
         if primary is None:
             return ""
         try:
             there = _keys(primary)
-        except ClusterError:  # a crowd has taken all connections
+        except ClusterError:  # the `crowd` fault has used up max_connections
             return ""
         lost = {c.key for c in acknowledged} - there - self._gone
         stated, self._stated = self._stated, 0.0

@@ -26,7 +26,7 @@ def walkers(many: int) -> Iterator[Executor]:
     try:
         yield pool
     finally:
-        pool.shutdown(cancel_futures=True)  # after a signal only the walks end that have begun
+        pool.shutdown(cancel_futures=True)  # after a signal, finish only the walks that have started
         provider = EmbeddedProvider()
         for name in provider.names():
             provider.down(name, purge=True)

@@ -27,7 +27,7 @@ from walks.commands import Commands, Ended, Surprise
 from walks.writers import TABLE, Writers
 
 SETTINGS = {
-    "fsync": "off",  # processes are killed here, never the machine
+    "fsync": "off",  # walks kill processes, never the machine
     "synchronous_commit": "on",
     "shared_buffers": "16MB",
     "max_connections": "30",
@@ -62,7 +62,7 @@ class World:
         self._readers: list[sql.Connection] = []
         self.look()
 
-    # --- looking --------------------------------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
         """Query the role of every server, without waiting for suspended ones."""
@@ -140,7 +140,7 @@ class World:
         """Return whether a failover was interrupted."""
         return progress_journal.read_failover_progress(self.cluster) is not None
 
-    # --- doing ----------------------------------------------------------------------------------------------------
+    # --- actions --------------------------------------------------------------------------------------------------
 
     def settle(self) -> None:
         """Give the writers time to notice the last change."""

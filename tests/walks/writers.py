@@ -124,7 +124,7 @@ class Writers:
             self._over.wait(LOOK_AGAIN_S)
 
     def _insert(self, node: Node, connection: sql.Connection, source: str = "", patience_s: float = PATIENCE_S) -> bool:
-        """Insert a row and return whether it was acknowledged. A cancelled wait for replicas warns, and is not."""
+        """Insert a row and return whether it was acknowledged. A cancelled wait for replicas is unacknowledged."""
         warnings: list[object] = []
         connection.add_notice_handler(warnings.append)
         key, sent = next(self._keys), time.monotonic()

@@ -27,7 +27,7 @@ def cluster() -> Iterator[labkit.TemporaryCluster]:
         yield c
 
 
-def test_an_order_survives(cluster: labkit.TemporaryCluster) -> None:
+def test_replicated_order_survives_a_failover(cluster: labkit.TemporaryCluster) -> None:
     old = cluster.primary()
     App(old.url).save("x")
     cluster.wait_for_catchup()
