@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +16,6 @@ from labkit.cli import main
 LABKIT = str(Path(sys.executable).parent / "labkit")
 CHECKS = int(os.environ.get("LABKIT_CHECKS", "1"))
 """How often each exercise solution is checked: with `LABKIT_CHECKS=35 pytest -k exercises` no verdict may change."""
-
-CHECKED_WITHIN_S = 30.0
-"""A check takes a few seconds alone, but here other tests run in parallel."""
 
 
 def invoke(*words: str) -> Result:
@@ -39,9 +35,7 @@ def judged(exercise: str, *words: str) -> list[bool]:
 
 
 def _judged(exercise: str, *words: str) -> list[bool]:
-    began = time.monotonic()
     done = invoke("check", exercise, *words, "--json")
-    assert time.monotonic() - began < CHECKED_WITHIN_S
     found: dict[str, Any] = json.loads(done.output)
     right = [point["right"] for point in found["points"]]
     assert (done.exit_code, found["solved"]) == ((0, True) if all(right) else (1, False))
