@@ -19,7 +19,7 @@ import scipy
 
 from labkit.analysis.statistics import intervals
 from labkit.experiments.imported import run_writer
-from labkit.experiments.imported.recording import SECOND_NS, RequestRecording, build_request_rows
+from labkit.experiments.imported.parsed_log import SECOND_NS, RequestRecording, build_request_rows
 
 Vector = npt.NDArray[np.float64]
 Noise = Callable[[np.random.Generator], Vector]

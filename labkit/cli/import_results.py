@@ -22,7 +22,7 @@ from labkit.experiments import catalogue
 from labkit.experiments.imported import findings, log_import, run_writer
 from labkit.experiments.imported.k6 import is_json_log
 from labkit.loadgen.workloads import SERVICE_ENDPOINTS
-from labkit.results import k6_summary, labels
+from labkit.results import k6_summary, run_labels
 from labkit.results.checkers import completeness
 from labkit.results.store import open_run
 
@@ -90,9 +90,9 @@ def import_command(
         _print_k6_summaries(files, workload, run_names, as_json=as_json)
         return
     _reject_inapplicable_options(lambda name: name in _SUMMARY_OPTIONS, "applies to a k6 summary, not to request logs")
-    if problems := [*expectations.problems, *labels.validate_label_and_note(label, note)]:
+    if problems := [*expectations.problems, *run_labels.validate_label_and_note(label, note)]:
         raise BadInput(problems, subject="command")
-    with labels.label_new_runs(label, note):
+    with run_labels.label_new_runs(label, note):
         run = log_import.import_logs(tool, files, by=by, warmup_s=warmup_s, encoding=encoding)
     try:
         expectations.validate([run])

@@ -18,7 +18,7 @@ from labkit.cli.options import add_label_options, as_json_option, full_summary_o
 from labkit.errors import BadInput, LabkitError, RunError
 from labkit.experiments import quick_preset
 from labkit.experiments.parameters import Parameters, parse_assignments, read_yaml
-from labkit.results import labels
+from labkit.results import run_labels
 
 if TYPE_CHECKING:
     from labkit.analysis.thresholds.results import ThresholdReport
@@ -94,7 +94,7 @@ def run_experiment_command(
     from labkit.experiments import catalogue
 
     try:
-        with labels.label_new_runs(label, note):
+        with run_labels.label_new_runs(label, note):
             recorded = _run_experiment(parameters)
         verdicts = _evaluate_thresholds(recorded, expectations)
         page = None if no_report else catalogue.report(recorded, verdicts)
@@ -170,7 +170,7 @@ def _validate_arguments(
     """Return the experiment and its validated parameters. Raises BadInput listing every problem."""
     from labkit.experiments import catalogue
 
-    problems = labels.validate_label_and_note(label, note)
+    problems = run_labels.validate_label_and_note(label, note)
     values: dict[str, Any] = {}
     with _collect_input_problems(problems):
         values |= read_yaml(paths.resolve_in_project(file)) if file else {}
@@ -184,7 +184,7 @@ def _validate_arguments(
             from labkit.experiments.threshold_checks import find_problems_with_parameters
 
             problems += find_problems_with_parameters(expectations.thresholds, parameters)
-    problems += [*expectations.problems, *labels.find_ignored_labels(values, label, note)]
+    problems += [*expectations.problems, *run_labels.find_ignored_labels(values, label, note)]
     if problems:
         raise BadInput(problems, subject="command")
     return experiment, parameters

@@ -13,9 +13,9 @@ from labkit.analysis.thresholds import parser
 from labkit.errors import BadInput
 from labkit.experiments import catalogue, quick_preset, threshold_checks
 from labkit.experiments.parameters import Parameters
-from labkit.experiments.recorded_run import open_recorded_run
+from labkit.experiments.run_lookup import open_recorded_run
 from labkit.experiments.server_parameters import ServerParameters
-from labkit.results import labels
+from labkit.results import run_labels
 from labkit.results.store import Run
 
 
@@ -53,11 +53,11 @@ def run(
     problems += threshold_checks.find_problems_with_parameters(thresholds, validated) if thresholds else []
     if problems := [
         *problems,
-        *labels.validate_label_and_note(label, note),
-        *labels.find_ignored_labels(validated.as_dict(), label, note),
+        *run_labels.validate_label_and_note(label, note),
+        *run_labels.find_ignored_labels(validated.as_dict(), label, note),
     ]:
         raise BadInput(problems)
-    with labels.label_new_runs(label, note):
+    with run_labels.label_new_runs(label, note):
         result = open_recorded_run(validated) if validated.run_id else _execute_experiment(validated, executor)
     if thresholds:
         threshold_checks.raise_unless_thresholds_pass(thresholds, result)

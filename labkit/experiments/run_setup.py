@@ -26,7 +26,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.experiments.capacity_checks import check_resource_limits
-from labkit.experiments.recorded_run import open_recorded_run as open_recorded_run
+from labkit.experiments.run_lookup import open_recorded_run as open_recorded_run
 from labkit.experiments.server_parameters import ClusterParameters, ServerParameters
 from labkit.ha import cluster_leases, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster

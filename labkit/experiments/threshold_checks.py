@@ -19,7 +19,7 @@ from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.recorded_run import open_recorded_run
+from labkit.experiments.run_lookup import open_recorded_run
 from labkit.results.run_selection import RunReference, open_exact_run, resolve_runs
 from labkit.results.store import Run
 

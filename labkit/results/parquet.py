@@ -395,7 +395,7 @@ def _make_missing_table_error(
         return RunUnreadable(f"{message} of the requested block")
     contents = f"its tables are {', '.join(existing)}" if existing else "it has no tables"
     return RunUnreadable(
-        f"{message}: {contents}; run.table() has its figures, and run.requests() its measured requests"
+        f"{message}: {contents}; use run.table() for the results, or run.requests() for single requests"
     )
 
 

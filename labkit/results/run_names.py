@@ -9,7 +9,7 @@ from pathlib import Path
 from labkit._internal import paths
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.results import labels, layout
+from labkit.results import layout, run_labels
 
 SUGGESTED_EXPERIMENT = "read-scaling"
 """The experiment that error messages suggest when none is named."""
@@ -29,7 +29,7 @@ def find_run_directory(
     for path in filter(paths.is_accessible, (Path(text).expanduser(), root / text)):
         if (path / layout.RECORD).exists():
             return path.resolve()
-    if text != layout.LATEST and (labelled := labels.find_runs_with_label(root, text, experiment)):
+    if text != layout.LATEST and (labelled := run_labels.find_runs_with_label(root, text, experiment)):
         return labelled[-1].resolve()
     for path in filter(paths.is_accessible, (Path(text).expanduser(), root / text)):
         if path.is_dir() and text not in ("", "."):

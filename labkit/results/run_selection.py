@@ -14,7 +14,7 @@ from labkit._internal import paths
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.results import labels, layout, run_names, store
+from labkit.results import layout, run_labels, run_names, store
 from labkit.results.store import Run, RunStore, read_run
 
 RunReference = Run | str | Path
@@ -83,6 +83,6 @@ def open_labelled_runs(label: str) -> list[Run]:
     These are the newest run with the label, and the earlier complete runs with that label and experiment. The newest is
     included even if it failed, so that older runs cannot pass in its place. Raises RunUnreadable.
     """
-    folders = labels.find_runs_with_label(paths.runs_folder(), label)
+    folders = run_labels.find_runs_with_label(paths.runs_folder(), label)
     candidates = [read_run(path.resolve()) for path in folders if path.parent == folders[-1].parent]
     return [run for run in candidates[:-1] if run.state == "complete"] + candidates[-1:]

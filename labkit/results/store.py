@@ -24,7 +24,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import RunDamaged, RunError, RunNotFound, RunUnreadable
-from labkit.results import digests, json_files, labels, layout, run_names, sanitize
+from labkit.results import digests, json_files, layout, run_labels, run_names, sanitize
 from labkit.results.analysis_methods import RUN_MIME as RUN_MIME
 from labkit.results.analysis_methods import AnalysisMixin
 from labkit.results.json_files import EventLog, P, RunRecordWriter
@@ -336,7 +336,7 @@ class RunStore:
             digests={},
         )
         run = Run(path, record)
-        run.update(**(labels.get_current_label_and_note() | facts))
+        run.update(**(run_labels.get_current_label_and_note() | facts))
         log.info("%s: started, and recorded in %s", experiment, path)
         link, new_link = folder / layout.LATEST, folder / f".latest-{path.name}"
         with contextlib.suppress(OSError):  # On a file system without symlinks, skip the `latest` link.

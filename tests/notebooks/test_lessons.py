@@ -91,7 +91,7 @@ def test_displayed_parameter_values_match_those_that_run(jupyter, request, noteb
             assert variables[name] == value, name
 
 
-def test_batch_run_of_a_lesson_honours_quick_set_in_the_parameter_cell(jupyter):
+def test_batch_run_of_a_lesson_uses_the_quick_flag_from_its_parameter_cell(jupyter):
     assert start_lesson(jupyter, cell().replace("quick = None", "quick = True")).p.users == 20_000
 
 

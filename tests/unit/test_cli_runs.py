@@ -167,7 +167,7 @@ def test_unknown_run_error_suggests_runs_of_the_intended_experiment(run: Run) ->
 
 
 @pytest.mark.usefixtures("root")
-def test_unknown_run_error_without_own_runs_lists_samples_and_a_run_command() -> None:
+def test_unknown_run_error_suggests_sample_runs_when_the_user_has_no_runs() -> None:
     for words in (("report", "nosuch"), ("audit", "nosuch"), ("compare", "nosuch", "latest")):
         done = invoke(*words)
         assert done.exit_code == 2

@@ -122,7 +122,7 @@ def test_violated_policy_guarantee_is_reported(consistency_run: MakeRun) -> None
     assert tables.tabulate_guarantee_violations(run).loc["token-skip", "seen anyway"] == "own write missed"
 
 
-def test_shared_cpu_hides_throughput_costs_but_keeps_anomaly_rates(consistency_run: MakeRun) -> None:
+def test_report_omits_throughput_costs_when_cpu_is_shared(consistency_run: MakeRun) -> None:
     used = a_host_cpu(others=1.0, generator=0.0, idle=0.0)
     found = consistency_run([a_policy(seen=OWN, host_cpu=used), a_policy("token-wait")]).answer
     assert found.tag == "shared CPU"

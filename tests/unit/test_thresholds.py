@@ -20,7 +20,7 @@ from labkit.analysis.statistics import compare
 from labkit.analysis.thresholds import parser
 from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.errors import BadInput, RunError, RunNotFound
-from labkit.results import labels
+from labkit.results import run_labels
 from labkit.results.schema import HostCpu, NonDefaultSetting, ServerConfiguration
 from labkit.results.store import Run
 
@@ -74,7 +74,7 @@ def test_all_threshold_problems_are_reported_before_the_run_starts(tmp_path: Pat
 
 
 def test_verdicts_follow_the_interval_and_set_exit_code_and_junit_report(make_run: MakeRun, tmp_path: Path) -> None:
-    with labels.label_new_runs("<b> & co"):
+    with run_labels.label_new_runs("<b> & co"):
         run = make_run(workloads=ONE, rates={REPLICAS: 1500})
     p50 = run.table()["p50_ms"][0]
     texts = ["replicas: requests/s > +20 %", f"primary: p50 < {p50:.3f} ms", "primary: requests/s > 1200"]
@@ -114,7 +114,7 @@ def test_error_threshold_overrides_only_the_default_error_limit(make_run: MakeRu
 
 def test_comparison_by_label_fails_on_a_regression(make_run: MakeRun) -> None:
     def runs(label: str, rate: float, server: ServerConfiguration) -> list[Run]:
-        with labels.label_new_runs(label):
+        with run_labels.label_new_runs(label):
             made = [make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0, rate=rate, seed=n) for n in range(3)]
         for run in made:
             run.update(configured={"pg1": server})
@@ -142,11 +142,11 @@ def test_comparison_by_label_fails_on_a_regression(make_run: MakeRun) -> None:
 
 
 def test_label_resolves_to_its_newest_run_and_cannot_shadow_a_run_id(make_run: MakeRun) -> None:
-    with labels.label_new_runs("main"):
+    with run_labels.label_new_runs("main"):
         old, _ = (make_run(workloads=ONE, arms=ARMS[:1], block_s=1.0, rate=rate) for rate in (2000, 500))
     assert verdicts_of(labkit.expect("main", "requests/s > 900")) == ["broken"]
-    assert labels.validate_label_and_note(old.id)
-    assert labels.validate_label_and_note(old.id[-6:])
+    assert run_labels.validate_label_and_note(old.id)
+    assert run_labels.validate_label_and_note(old.id[-6:])
 
 
 def test_thresholds_never_fall_back_to_a_sample_or_a_partial_id(make_run: MakeRun) -> None:

@@ -31,7 +31,7 @@ from labkit.analysis.frames.request_stats import compute_latency_distribution, c
 from labkit.analysis.statistics import intervals
 from labkit.errors import BadInput, RunUnreadable
 from labkit.results.checkers.arm_comparisons import list_comparisons as of_blocks
-from labkit.results.labels import PREVIOUS
+from labkit.results.run_labels import PREVIOUS
 from labkit.results.run_selection import open_labelled_runs
 from labkit.results.schema import Comparison, LoadBlock, ServerConfiguration
 from labkit.results.schema.run_record import BLOCKS

@@ -113,7 +113,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
             *_warn_about_confounders(a, b),
             *cpu_warnings,
         ),
-        next=() if is_same_run else (_build_parameters_follow_up(a, b), _build_precision_follow_up(a, b)),
+        next=() if is_same_run else (_describe_parameter_differences(a, b), _build_precision_follow_up(a, b)),
         notes=() if is_same_run else (*_collect_user_notes(a, b), *compare.disturbances(a, b)),
         problems=problems,
     )
@@ -304,7 +304,7 @@ def _list_names(names: Sequence[str]) -> str:
     return ", ".join(names[:_MAX_LISTED]) + more
 
 
-def _build_parameters_follow_up(a: RunGroup, b: RunGroup) -> FollowUp:
+def _describe_parameter_differences(a: RunGroup, b: RunGroup) -> FollowUp:
     no_difference = (
         "No parameter differs. A difference would come from the machine, or from another version of the software."
     )

@@ -17,7 +17,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.step_summary import DrillStatus, StepSummary, summarize_step
-from labkit.experiments.recorded_run import open_recorded_run
+from labkit.experiments.run_lookup import open_recorded_run
 from labkit.ha.failover import Policy
 from labkit.results import failover_steps
 from labkit.results.failover_steps import StepDefinition

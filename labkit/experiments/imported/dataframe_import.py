@@ -13,8 +13,8 @@ import pandas as pd
 from pandas.api import types
 
 from labkit.errors import BadInput
-from labkit.experiments.imported import recording, run_writer
-from labkit.experiments.imported.recording import (
+from labkit.experiments.imported import parsed_log, run_writer
+from labkit.experiments.imported.parsed_log import (
     DEFAULT_VARIANT_NAME,
     DEFAULT_WORKLOAD,
     SECOND_NS,
@@ -22,7 +22,7 @@ from labkit.experiments.imported.recording import (
     RequestRecording,
     sanitize_name,
 )
-from labkit.results import labels
+from labkit.results import run_labels
 from labkit.results.schema import UNEXPLAINED
 from labkit.results.store import Run
 
@@ -97,9 +97,9 @@ def from_requests(
         raise BadInput(f"from_requests takes a pandas DataFrame, not a {type(frame).__name__}")
     if frame.empty:
         raise BadInput("the table has no requests")
-    recording.check_request_limit(len(frame), "the table")
+    parsed_log.check_request_limit(len(frame), "the table")
     reader = _RequestColumnReader(frame, time=time, latency=latency, side=side, round=round, workload=workload, ok=ok)
-    reader.problems += labels.validate_label_and_note(label, note)
+    reader.problems += run_labels.validate_label_and_note(label, note)
     if time_is not in ("start", "end"):
         reader.problems.append(f"time_is: {time_is!r} is neither 'start' nor 'end'")
     succeeded = reader.read_success_flags()
@@ -107,7 +107,7 @@ def from_requests(
     sides = reader.read_names("side", DEFAULT_VARIANT_NAME)
     workloads = reader.read_names("workload", DEFAULT_WORKLOAD)
     rounds = reader.read_round_numbers()
-    tick_ns = recording.detect_coarse_clock_resolution_ns(time_ns)
+    tick_ns = parsed_log.detect_coarse_clock_resolution_ns(time_ns)
     inferred_rounds = _infer_rounds_from_interleaving(sides, time_ns, tick_ns)
     order = reader.list_variants_in_order(
         sides if inferred_rounds is None else sides.take(np.argsort(time_ns, kind="stable"))
@@ -123,7 +123,7 @@ def from_requests(
     # time would give a less accurate rate.
     end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
     state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", UNEXPLAINED]))
-    groups = recording.build_request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(
+    groups = parsed_log.build_request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(
         [sides, rounds], observed=True
     )
     run_writer.check_import_limits(len(order), len(workloads.categories), groups.ngroups)
@@ -135,7 +135,7 @@ def from_requests(
         recordings[key[0]][int(key[1])] = RequestRecording(
             rows, tick_ns=tick_ns, errors_recorded="ok" in reader.by_role
         )
-    with labels.label_new_runs(label, note):
+    with run_labels.label_new_runs(label, note):
         return run_writer.store_run(recordings, "table", warmup_s)
 
 

@@ -11,9 +11,9 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.experiments.imported import log_parsing, recording
+from labkit.experiments.imported import log_parsing, parsed_log
 from labkit.experiments.imported.log_parsing import LogColumns
-from labkit.experiments.imported.recording import DEFAULT_WORKLOAD, SECOND_NS, ParsedLog, RequestRecording
+from labkit.experiments.imported.parsed_log import DEFAULT_WORKLOAD, SECOND_NS, ParsedLog, RequestRecording
 from labkit.results.schema import UNEXPLAINED
 
 Int64Array = npt.NDArray[np.int64]
@@ -43,11 +43,11 @@ def build_parsed_log(
     `cause_columns` name the columns of the HTTP status, the error message and, optionally, an assertion's message.
     `appends` means that the tool appends a new test to an existing file without any marker.
     """
-    tick_ns = recording.detect_coarse_clock_resolution_ns(time_ns)
+    tick_ns = parsed_log.detect_coarse_clock_resolution_ns(time_ns)
     end_ns = time_ns + (tick_ns // 2 if tick_ns else 0 if time_is_end else latency_ns)
     state, error = _build_error_columns(columns.rows[list(cause_columns)], succeeded)
     workload = columns.parse_workload_names(by) if by else DEFAULT_WORKLOAD
-    rows = recording.build_request_rows(end_ns, latency_ns, workload=workload, state=state, error=error)
+    rows = parsed_log.build_request_rows(end_ns, latency_ns, workload=workload, state=state, error=error)
     unsplit = RequestRecording(rows, (columns.name,), tick_ns=tick_ns, errors_recorded=errors_recorded)
     parts = (
         _split_into_tests(unsplit, np.searchsorted(columns.test_start_lines, columns.rows.index, "right"))

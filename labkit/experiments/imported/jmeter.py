@@ -19,7 +19,7 @@ import numpy as np
 from labkit.errors import BadInput
 from labkit.experiments.imported import http_log_recordings, jmeter_duplicates, log_parsing
 from labkit.experiments.imported.log_parsing import ColumnBuilder, LogColumns
-from labkit.experiments.imported.recording import ParsedLog
+from labkit.experiments.imported.parsed_log import ParsedLog
 
 _ATTRIBUTES = {
     "ts": "timestamp",

@@ -18,7 +18,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 from labkit.experiments.imported import http_log_recordings, log_parsing
 from labkit.experiments.imported.log_parsing import ColumnBuilder, LogColumns
-from labkit.experiments.imported.recording import ParsedLog
+from labkit.experiments.imported.parsed_log import ParsedLog
 
 _REQUEST, _DROPPED = "http_req_duration", "dropped_iterations"
 _REQUIRED_COLUMNS = ["metric_name", "timestamp", "metric_value"]

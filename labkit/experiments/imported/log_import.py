@@ -12,9 +12,9 @@ from typing import TextIO
 
 from labkit._internal import paths, text_decoding
 from labkit.errors import BadInput
-from labkit.experiments.imported import jmeter, k6, pgbench, recording, run_writer
+from labkit.experiments.imported import jmeter, k6, parsed_log, pgbench, run_writer
 from labkit.experiments.imported.log_parsing import NotALog
-from labkit.experiments.imported.recording import DEFAULT_VARIANT_NAME, ParsedLog, RequestRecording, sanitize_name
+from labkit.experiments.imported.parsed_log import DEFAULT_VARIANT_NAME, ParsedLog, RequestRecording, sanitize_name
 from labkit.results.store import Run
 
 READERS: dict[str, Callable[[Path, TextIO, str], ParsedLog]] = {
@@ -51,7 +51,7 @@ def import_logs(tool: str, arguments: Sequence[str], *, by: str = "", warmup_s: 
                 continue
             left_out += log.left_out
             for test in log.tests:
-                recording.check_request_limit(request_count := request_count + len(test.rows), "all files together")
+                parsed_log.check_request_limit(request_count := request_count + len(test.rows), "all files together")
                 digest = hashlib.sha256(test.rows["end_ns"].to_numpy().tobytes())
                 digest.update(test.rows["latency_ns"].to_numpy().tobytes())
                 if earlier := file_by_digest.get(digest.digest()):
@@ -139,4 +139,4 @@ def _group_into_rounds(recordings: Sequence[RequestRecording]) -> list[RequestRe
             rounds.append([test])
             since_ns = from_ns
         until_ns = max(until_ns, to_ns)
-    return [recording.merge_concurrent_recordings(group) for group in rounds]
+    return [parsed_log.merge_concurrent_recordings(group) for group in rounds]

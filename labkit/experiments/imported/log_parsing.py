@@ -21,7 +21,7 @@ import pyarrow.compute as pc
 
 from labkit.errors import BadInput
 from labkit.experiments.imported.dataframe_import import convert_to_ns, guess_unix_time_unit_ns
-from labkit.experiments.imported.recording import SECOND_NS, check_request_limit, sanitize_name
+from labkit.experiments.imported.parsed_log import SECOND_NS, check_request_limit, sanitize_name
 
 MAX_LINE_LENGTH = 1 << 20
 TRUNCATED_ROW = "the file ends in the middle of its last row"

@@ -22,7 +22,7 @@ from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 from labkit.experiments.imported import log_parsing
-from labkit.experiments.imported.recording import (
+from labkit.experiments.imported.parsed_log import (
     DEFAULT_WORKLOAD,
     SECOND_NS,
     UNKNOWN_NS,

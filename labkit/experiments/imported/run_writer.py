@@ -24,7 +24,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.errors import BadInput
-from labkit.experiments.imported.recording import (
+from labkit.experiments.imported.parsed_log import (
     DEFAULT_VARIANT_NAME,
     SECOND_NS,
     UNKNOWN_NS,

@@ -15,7 +15,7 @@ from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import caveats, formatting, offered_rates, paired_changes, read_load_summary
 from labkit.analysis.thresholds import measurements, parser
 from labkit.experiments.imported.findings import list_imported_blocks
-from labkit.experiments.imported.recording import DEFAULT_WORKLOAD
+from labkit.experiments.imported.parsed_log import DEFAULT_WORKLOAD
 from labkit.results.schema import ImportedBlock
 from labkit.results.schema.answer import Answer, BetterDirection, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run

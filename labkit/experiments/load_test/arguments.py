@@ -33,7 +33,7 @@ from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads import READ_WORKLOADS
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.script_files import ScriptMix, parse_variable_definitions
-from labkit.results import labels
+from labkit.results import run_labels
 from labkit.results.schema import SeedingStats
 
 INLINE_SCRIPT_NAME = "script"
@@ -158,7 +158,7 @@ def validate_load_test(
     known = LoadTestOptions.names()
     problems = [
         notebook_parameters.describe_unknown_parameter(name, known) for name in given if name not in known
-    ] + labels.validate_label_and_note(label, note)
+    ] + run_labels.validate_label_and_note(label, note)
     values = {
         name: _convert_to_plain_value(value) for name, value in given.items() if name in known
     } | _convert_workload_to_options(workload)

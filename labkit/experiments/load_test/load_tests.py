@@ -32,7 +32,7 @@ from labkit.loadgen.generator import generator_pool, write_load
 from labkit.loadgen.workloads import create_workload
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
-from labkit.results import labels, layout
+from labkit.results import layout, run_labels
 from labkit.results.schema.events import InsertTarget, UserOperation
 from labkit.results.store import Run
 
@@ -219,7 +219,7 @@ def _open_load_session(request: ValidatedLoadTest, bar: Progress) -> Iterator[Re
     with contextlib.ExitStack() as stack:
         stack.enter_context(interrupts.raise_on_sigterm())
         generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
-        with connection_reuse.reuse_connections(), labels.label_new_runs(request.label, request.note):
+        with connection_reuse.reuse_connections(), run_labels.label_new_runs(request.label, request.note):
             run = stack.enter_context(run_on_existing_cluster(p, cluster))
         stack.callback(_save_logs_after_operation_or_error, run, cluster)
         scripts, serving = user_scripts.prepare_workload(p, run, cluster, request.serving)

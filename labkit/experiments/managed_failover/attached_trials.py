@@ -136,7 +136,7 @@ def _stop_and_audit(observer: TrialObserver, cluster: Cluster) -> ManagedFailove
     final_primary, why_no_primary = _wait_for_primary(cluster)
     for node in map(cluster.node, observer.claims.current_primaries()):
         if node is not final_primary:
-            observer.read_other_primary(node)
+            observer.read_rows_from_second_primary(node)
     return observer.read_back(
         final_primary, why_no_primary, manager=EXTERNAL_MANAGER, preset=DEFAULT_PRESET, timings={}, phases=[]
     )
@@ -195,7 +195,9 @@ class UserCommandTrial:
                 )
                 self._keep_writing_during_fault(tail)
                 if observer.old.name in (primaries := observer.claims.current_primaries()) and len(primaries) > 1:
-                    observer.read_other_primary(observer.old)  # Read it now, because the repair may rewind it.
+                    observer.read_rows_from_second_primary(
+                        observer.old
+                    )  # Read it now, because the repair may rewind it.
             except BaseException:
                 self._repair_after_abort()
                 raise

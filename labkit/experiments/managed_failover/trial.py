@@ -89,7 +89,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
                 raise LoadError("the write load ended early")
             time.sleep(min(left_s, 0.25))
 
-    def read_other_primary(self, node: Node) -> None:
+    def read_rows_from_second_primary(self, node: Node) -> None:
         """Read the rows of a second primary before its manager rewinds it. Do nothing if it is unreachable."""
         with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
             self.views["old"] = (node.name, *readback.read_rows(connection, self._table))
@@ -194,7 +194,7 @@ class ManagedTrial(TrialObserver):
         """Read the old primary's rows if it is one of two primaries: its manager may rewind it at any moment."""
         primaries = self.claims.current_primaries()
         if old.name in primaries and len(primaries) > 1:
-            self.read_other_primary(old)
+            self.read_rows_from_second_primary(old)
 
     def _undo_fault(self, node: Node) -> tuple[str, int | None]:
         """Undo the fault. Return the error text (empty on success), and when it was undone (None if it was not)."""
