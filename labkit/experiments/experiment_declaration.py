@@ -27,7 +27,7 @@ class Experiment:
     parameters: type[ServerParameters]
     question: str
     notebook: str
-    """The file name of the lesson that teaches it. Only the course opens that file."""
+    """The file name of the lesson notebook that teaches this experiment. Only the course code opens that file."""
     duration: str
     """How long a run with the defaults takes on 2 cores, in words: `four minutes`."""
     key_parameters: tuple[str, ...]
@@ -63,7 +63,7 @@ class Experiment:
 
 @dataclass(frozen=True)
 class RunKind:
-    """The counterpart of `Experiment` for imports and load tests. `folder` holds their analysis and report.md."""
+    """Metadata of runs that are not experiments: imported logs and load tests. Their report code is in `folder`."""
 
     folder: str
     question: str

@@ -36,7 +36,7 @@ MAX_STATEMENTS = 4
 """The maximum number of statements that are explained per run."""
 _CPU_TEST_S, _MAX_CPU_TEST_SESSIONS = 8.0, 32
 _MIN_LOG_THROUGHPUT_GAP = 0.1
-"""The slow CPU speed test runs only if the logarithms of two arms' throughputs differ by more than this."""
+"""Primary and replica get a CPU speed test only if the logarithms of their throughputs differ by more than this."""
 _RECENT_BLOCKS = 6
 BufferCounts = Mapping[str, tuple[int, int]]
 """Node name -> cumulative numbers of pages hit in shared_buffers and read from outside it."""

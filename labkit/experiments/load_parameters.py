@@ -39,7 +39,7 @@ SCRIPTS_HELP = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql
 UNLIMITED_RATE_DESCRIPTION = "up to as much as the servers can serve"
 SPARE_CONNECTIONS = 10  # connections reserved for the sampler, replication and a reader
 OBSERVER_CONNECTIONS = 2
-"""The maximum number of observer connections to a node, in addition to those of the sessions."""
+"""The most connections per node that read-consistency opens for its observers, which only read, to detect anomalies."""
 
 
 class ScriptParameters(ClusterParameters):
@@ -67,7 +67,7 @@ class ScriptParameters(ClusterParameters):
 
     @property
     def pace(self) -> str:
-        """A description of the offered load, for messages."""
+        """A phrase for messages that says how fast the load sends requests."""
         return UNLIMITED_RATE_DESCRIPTION
 
     @property
@@ -77,7 +77,7 @@ class ScriptParameters(ClusterParameters):
 
     @property
     def asking(self) -> int:
-        """The number of client sessions; 0 if the load uses virtual users or a rate instead."""
+        """The number of simulated user sessions, as in read-consistency; 0 for a load of virtual users or a rate."""
         return 0
 
     @property
@@ -319,7 +319,7 @@ def find_connection_count_problems(
 
 
 def find_process_count_problems(processes: int, **shared: int) -> list[str]:
-    """Return a problem for each nonzero parameter in `shared` that is too small to divide among the generators."""
+    """Return a problem for each nonzero total in `shared` that is smaller than the number of load generators."""
     return [
         f"processes: {processes} load generators cannot share {name}: {limit}; use at most {limit}"
         for name, limit in shared.items()

@@ -60,10 +60,10 @@ def _build_figure_record(row: KeyFigure, arm_names: tuple[str, str]) -> dict[str
 
 
 def collect(folder: str | Path) -> pd.DataFrame:
-    """Collect the figures of all executed notebooks below a folder, one row per figure. The runs are not needed.
+    """Collect the results of all executed notebooks below a folder, one row per value. The runs are not needed.
 
     notebook, run, experiment: str. valid, disturbed: bool, None if unknown. problem: str, why the run is invalid or the
-    notebook did not finish; a notebook without figures gets one row with the reason. label, measure, unit: str, the
+    notebook did not finish; a notebook without results gets one row with the reason. label, measure, unit: str, the
     quantity measured. value, low, high: float, the value and its 95 % confidence interval. In a comparison, `value`
     belongs to the candidate named in `of`, and `before` to the baseline named in `against`. The interval then refers to
     value ÷ before − 1, in the columns change, change_low and change_high. These are followed by one column for each
@@ -94,7 +94,7 @@ def collect(folder: str | Path) -> pd.DataFrame:
 
 
 def _read_notebook(path: Path) -> dict[str, Any]:
-    """Return a notebook's last stored figures plus a `problem`, or papermill's parameters if it has no figures."""
+    """Return the results last stored in a notebook plus a `problem`, or papermill's parameters if it has no results."""
     empty: dict[str, Any] = {"valid": None, "disturbed": None, "parameters": {}, "changed": []}
     try:
         document = notebook_json.read_notebook(path)

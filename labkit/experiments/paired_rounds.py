@@ -98,7 +98,7 @@ class InterleavingParameters(PairedRoundsParameters):
             and self.interleaves
             and not self.run_id
         ):
-            vars(self)["comparison"] = "rounds"  # the user set `rounds` explicitly, to its default value
+            vars(self)["comparison"] = "rounds"  # the user set `rounds` explicitly, so do not interleave the arms
         super().model_post_init(context)
 
     def fitting(self) -> Iterator[DefaultAdjustment]:

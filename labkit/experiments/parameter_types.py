@@ -66,7 +66,7 @@ def one_of(*values: object) -> TextConversion:
     value_by_text = {str(value): value for value in values}
 
     def parse_choice(text: str) -> object:
-        # The reference report, which labkit reproduces, calls the primary `master`.
+        # Accept `master` for `primary`, as written in the 2023 homework report that labkit reproduces.
         word = re.sub(r"\bmaster\b", "primary", text)
         if word not in value_by_text:
             raise BadInput(f"{text!r} is not among {', '.join(value_by_text)}")

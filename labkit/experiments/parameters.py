@@ -106,7 +106,7 @@ class Parameters(BaseModel):
 
     @classmethod
     def checked_before(cls) -> Self | None:
-        """Return the parameters that an enclosing `in_notebooks` block has set, if they are of this class."""
+        """Return the already validated parameters that an enclosing `with p.in_notebooks()` set, if of this class."""
         return checked if isinstance(checked := _NOTEBOOK_PARAMETERS.get(), cls) else None
 
     def warn_of_ignored(self, names: Set[str], injected: Set[str]) -> None:
@@ -258,7 +258,7 @@ class Parameters(BaseModel):
 def _find_ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
     """Return a problem for each of `names` whose value differs from the recorded run that the parameters name.
 
-    Such a value would have no effect. It would also mislead, next to figures that were measured with another value.
+    Such a value would have no effect. It would also mislead, next to results that were measured with another value.
     """
     values = p.as_dict()
     run_parameter = next((name for name in _RUN_REFERENCES if values.get(name)), None)

@@ -74,7 +74,7 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
 
 
 def _compute_level_y_position(mode: int, level: int, levels: int) -> float:
-    """Return the y position of a level's line within the row of its mode."""
+    """Return the y position of a synchronous_commit level's line within the chart row of its replication mode."""
     return mode + (level - (levels - 1) / 2) * 0.72 / levels
 
 

@@ -67,7 +67,7 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def tabulate_outages(run: Run) -> pd.DataFrame:
-    """Return the outages of the undisturbed trials, by fault and by whether commits waited for a replica."""
+    """Tabulate outages by fault and by sync or async commit, skipping trials in which other programs used the CPU."""
     all_trials, undisturbed_blocks = trials(run), set(select_undisturbed_trials(run)["block"])
     rows = {}
     for (fault, waited), group in all_trials.assign(waited=is_synchronous(all_trials)).groupby(
@@ -99,5 +99,5 @@ def select_undisturbed_trials(run: Run) -> pd.DataFrame:
 
 
 def validity(run: Run) -> list[str]:
-    """Return the problems that invalidate the run: rows that were never written, or trials without a verdict."""
+    """Return the problems that invalidate the run: rows that should not exist, or inconclusive row audits."""
     return list_trial_validity_problems(trials(run))

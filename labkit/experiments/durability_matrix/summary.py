@@ -35,7 +35,7 @@ _FAULT_TITLES = {
 
 
 def summarize_run(run: Run) -> Answer:
-    """Compare the losses of commits that waited for a replica with the others. CPU noise does not affect the counts."""
+    """Compare the rows lost under synchronous and asynchronous commit. Other programs' CPU use does not affect them."""
     results = _load_results_with_sync_flag(run)
     groups = _split_sync_from_async(results)
     (first_waited, subset), *others = groups.items()
@@ -70,12 +70,12 @@ def _load_results_with_sync_flag(run: Run) -> pd.DataFrame:
 
 
 def _split_sync_from_async(rows: pd.DataFrame) -> dict[bool, pd.DataFrame]:
-    """Split the rows by whether commits waited for a replica, with those that waited first."""
+    """Split the result rows into those of synchronous commits (first) and those of asynchronous commits."""
     return {waited: rows[rows["waited"] == waited] for waited in WAITING_LABELS if (rows["waited"] == waited).any()}
 
 
 def _count_trials(subset: pd.DataFrame) -> tuple[int, int, int]:
-    """Return the numbers of trials that lost rows, that have an audit verdict, and that have no verdict."""
+    """Return three counts of trials: those that lost rows, those with a conclusive row audit, and those without."""
     return int(subset["losing"].sum()), int(subset["judged"].sum()), int(subset["unknown"].sum())
 
 
@@ -114,9 +114,9 @@ def _build_loss_rows(results: pd.DataFrame) -> list[KeyFigure]:
 
 
 def _warn_of_slow_kill(run: Run) -> list[Caveat]:
-    """Warn if an older labkit lost rows after killing the primary's processes one by one.
+    """Warn if rows were lost in a run of an older labkit version, which killed the primary's processes one by one.
 
-    It killed the WAL senders up to 15 ms before the other processes. Such runs have no `signalled_ms`.
+    That version killed the WAL senders up to 15 ms before the other processes. Such runs have no `signalled_ms`.
     """
     if (
         run.parameters.get("provider") != "embedded"

@@ -208,7 +208,7 @@ class FailoverDrill:
     # --- helpers --------------------------------------------------------------------------------------------------
 
     def _reset_replica_choice(self, to: str) -> None:
-        """Undo an earlier choice of a replica other than `to`, or print that it is too late to do so."""
+        """Undo an earlier choice of the replica to promote, unless it was `to`. Print a notice if it is too late."""
         if self._steps is not None:
             replicas = [node.name for node in self._steps.cluster.nodes if node.name != self._steps.old.name]
             if to not in replicas:
@@ -256,7 +256,7 @@ class FailoverDrill:
                 f"{step}() was {interrupts.describe_interrupt(error)}" if interrupted else f"{step}() {outcome}"
             )
             if step in failover_steps.FAILOVER:
-                # The survey of the replicas may be out of date, so the failover must start over.
+                # The replicas' WAL positions may have changed since they were read, so restart the failover.
                 self._completed = [
                     completed_step
                     for completed_step in self._completed

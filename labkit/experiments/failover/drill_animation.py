@@ -1,4 +1,4 @@
-"""The current state of a running drill as an animation frame, read from the servers and the writers' ledger."""
+"""An animation frame of a running failover drill, built from the servers' state and the writers' log of commits."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ Its write test ran 10 users for 5 minutes, during which the primary was killed.
 
 
 def read_trial(run: Run) -> TrialBlock:
-    """Return the run's only trial. Raises RunUnreadable if the run has not reached `read_back`."""
+    """Return the run's only trial. Raises RunUnreadable if the rows have not been audited yet (step `read_back`)."""
     trials = run.blocks_of(TrialBlock)
     if not trials:
         raise _build_step_not_reached_error(run, READ_BACK)
@@ -129,7 +129,7 @@ def tabulate_step_times(run: Run) -> pd.DataFrame:
 
 
 def tabulate_promotion_candidates(run: Run) -> pd.DataFrame:
-    """Return each surviving replica's WAL positions and the managers that would choose it. Needs the `decide` step."""
+    """Tabulate each surviving replica's WAL positions, and which HA managers would promote it. Needs step `decide`."""
     rows = []
     for row in read_trial(run).decision if run.blocks else _read_latest_decision_table(run):
         rows.append(
@@ -165,7 +165,7 @@ def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
 
 
 def tabulate_writes_by_outcome(run: Run) -> pd.DataFrame:
-    """Count transactions and rows by the outcome that the writer saw, next to the reference report's counts."""
+    """Count transactions and rows by the outcome that the writer saw, next to `REFERENCE_REPORT_COUNTS`."""
     block, writes = read_trial(run), client_write_log.read_writes(run)
     outcome_labels = {
         "ok": "acknowledged",
@@ -294,7 +294,7 @@ def acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return the run's key figures as one row.
+    """Return the run's main results as one row.
 
     Columns: workload, arm, requests_per_s and p99_ms (before the fault), rto_ms, acknowledged, lost, recovered and gone
     (rows with an unknown outcome that are present and absent), verdict. Row counts are None if nothing was read back.
@@ -315,7 +315,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def validity(run: Run) -> list[str]:
-    """Return the reasons why the run is invalid: a failed or inconclusive audit, unless the mode allows the loss."""
+    """Return why the run is invalid: an inconclusive row audit, or errors that the replication mode does not allow."""
     block = read_trial(run)
     audited = _audit_new_primary(run)
     skipped_replica_audit = audit_all_servers(run).get("other") if find_skipped_better_replica(block) else None

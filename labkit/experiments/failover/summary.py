@@ -105,7 +105,7 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp
         return FollowUp(question="How sure is this?", answer=audit_scope + caveat, section=_LOSS_SECTION)
     reason = f"Commits had to wait for {format_quantity(required_acks, 'replica')}, yet {trial.new} lacks them"
     reason = reason if required_acks else "No commit waited for a replica"
-    # Name the disconnection as the cause only if it hit every replica; otherwise an up-to-date one was available.
+    # Blame the test's disconnection of replicas only if it hit all of them; otherwise one was up to date.
     if better_replica := findings.find_skipped_better_replica(trial):
         reason += f": {better_replica} had received more WAL but was not promoted"
     elif trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):

@@ -175,7 +175,7 @@ class FailoverTrialSteps:
         self._recorder.stop_writers(self.load)
 
     def read_back(self) -> None:
-        """Read the new primary's rows, and audit every write in the ledger against them."""
+        """Read the new primary's rows, and check them against the ledger (the writers' own log of their writes)."""
         recorder, decision, read_ns = self._recorder, self.failover.decision, self.run.now_ns()
         assert decision is not None
         assert recorder.fault_timing is not None

@@ -86,7 +86,7 @@ def from_requests(
         round: independent repetitions. Without it, if the sides alternated, each side's nth stretch of requests is
             its round n. A side with fewer than three rounds is split into time windows. These are correlated, so its
             confidence intervals are widened.
-        workload: kinds of requests, each with its own figures.
+        workload: kinds of requests, each with its own results.
         ok: whether the request succeeded. Without it, errors are unknown.
         warmup_s: the seconds to discard at the beginning of each round.
         label, note: a name for the run, and a comment that is stored with it.

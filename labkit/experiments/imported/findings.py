@@ -22,7 +22,7 @@ def list_imported_blocks(run: Run) -> list[ImportedBlock]:
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return `frames.headline` without the columns that were not recorded."""
+    """Return the run's main results per workload and arm, without the metrics that the imported log lacks."""
     frame = frames.headline(run).drop(columns=_list_unrecorded_columns(run))
     return frame.drop(columns=[name for name in frame if name not in tables.FIGURES and frame[name].isna().all()])
 

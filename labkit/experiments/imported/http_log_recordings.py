@@ -1,4 +1,4 @@
-"""Turn the columns of an HTTP load generator's log into recordings, one for each test that the file holds."""
+"""Split the parsed log of an HTTP load generator (k6, JMeter) into one set of requests for each test in the file."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ def _classify_transactions(
     # A transaction's elapsed time may exclude timers. Its row follows its samples, unless they are its sub-results.
     idle = read_idle_time_ms(columns)[rows]
     previous_end = pd.Series(timeline.end).groupby(timeline.thread).shift(fill_value=0).to_numpy()[rows]
-    previous_end *= not idle.any()  # If the log records idle time, ignore the previous row's end.
+    previous_end *= not idle.any()  # Logged idle time already gives the transaction's true end.
     start, end = timeline.start[rows], np.maximum(timeline.end[rows] + idle, previous_end)
 
     def sum_within_transactions(parts: Mask, values: npt.NDArray[np.generic]) -> Int64Array:

@@ -41,7 +41,7 @@ def import_logs(tool: str, arguments: Sequence[str], *, by: str = "", warmup_s: 
             try:
                 log = read_log(tool, file, by.strip().lower(), encoding)
             except BadInput as error:
-                # Skip script files even if they are named explicitly: the shell may have expanded `a.*` to them.
+                # Skip load test scripts (.sql, .js, .jmx) even if named explicitly: a shell glob may match them.
                 is_empty = isinstance(error, pgbench.EmptyLog) and file.suffix[1:].isdigit()
                 empty += [sanitize_name(file.name)] * is_empty
                 if isinstance(error, NotALog) and (by_pattern or is_empty or file.suffix in (".sql", ".js", ".jmx")):

@@ -68,7 +68,7 @@ class RecordingSegment:
 def split_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[RecordingSegment]:
     """Return the segments of all variants, ordered by variant, workload and round."""
     unsplit_rounds = [sorted(rounds) for rounds in sides.values() if len(rounds) >= MIN_ROUNDS]
-    # Number the time windows like the rounds of an unsplit variant, so that windows and rounds can be paired.
+    # A variant with too few rounds is split into time windows. Reuse another variant's round numbers, to pair them.
     numbers = max(unsplit_rounds, key=len, default=list(range(SEGMENTS)))
     return [
         segment for side, rounds in sides.items() for segment in _split_variant_into_segments(side, rounds, numbers)

@@ -29,7 +29,7 @@ _MEASURES: dict[str, tuple[str, BetterDirection]] = {
 }
 _NOUNS = {_RATE: "throughput", _MEAN: "mean latency", _P50: "median latency", _P99: "p99 latency"}
 _SummaryTexts = tuple[str, str, str]
-"""The fields `says`, `adds` and `short` of an `Answer`."""
+"""The texts of a run's summary: its main sentence, a second sentence, and a short form for lists of runs."""
 
 
 def summarize_run(run: Run) -> Answer:
@@ -216,7 +216,7 @@ def _describe_change(row: KeyFigure, *, with_label: bool = True) -> str:
 
 def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) -> Iterator[Caveat]:
     all_blocks = list_imported_blocks(run)
-    if different_load_rows and not frames.validity(run):  # Failed requests would also lower the throughput.
+    if different_load_rows and not frames.validity(run):  # Failed requests could explain the lower rate instead.
         yield offered_rates.DIFFERENT_LOADS_WARNING
     for phrase in dict.fromkeys(phrase for block in all_blocks for phrase in block.doubts):
         yield Caveat(phrase=phrase, tag="see the log")

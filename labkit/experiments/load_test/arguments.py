@@ -84,7 +84,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
 
     @property
     def measured(self) -> tuple[Arm, ...]:
-        """An empty tuple: a load test's targets are running nodes, which `validate_load_test` checks."""
+        """The arms to validate: none, because a load test names running nodes, which `validate_load_test` checks."""
         return ()
 
     @property

@@ -197,7 +197,7 @@ class UserCommandTrial:
                 if observer.old.name in (primaries := observer.claims.current_primaries()) and len(primaries) > 1:
                     observer.read_rows_from_second_primary(
                         observer.old
-                    )  # Read it now, because the repair may rewind it.
+                    )  # The repair may run pg_rewind on the old primary, which removes these rows.
             except BaseException:
                 self._repair_after_abort()
                 raise

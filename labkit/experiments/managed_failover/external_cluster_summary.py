@@ -27,7 +27,7 @@ _MAX_BARS = 12
 
 
 def uses_fault_command_or_proxy(run: Run) -> bool:
-    """Return whether the run used `fault_command` or `through`."""
+    """Return whether the user supplied a shell command that causes the fault, or a proxy to write `through`."""
     return bool(run.parameters.get("fault_command") or run.parameters.get("through"))
 
 
@@ -72,7 +72,7 @@ def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
     warnings, trial_count = [], format_quantity(result.trials, "trial")
     if count := int((~trials(run)["failed_over"]).sum()):
         warnings.append(Caveat(phrase=f"In {count} of {trial_count} no other server became primary", tag="no failover"))
-    # This list has one entry per outage that ended after the repair began: True if it also started after that.
+    # One entry per outage that ended after the repair command began. True means that it also began after that command.
     began_after_repair = [
         (block.last_before_ns or 0) > block.healed_ns
         for block in run.blocks_of(ManagedFailoverBlock)

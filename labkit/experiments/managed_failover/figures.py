@@ -148,7 +148,7 @@ def _compute_phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
 
 
 def _draw_documented_ranges(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFrame, end_s: float) -> None:
-    """Draw each arm's documented range as a bracket, or as an arrow if the range extends beyond the axis."""
+    """Draw the outage range that each arm's manager documents: a bracket, or an arrow if it exceeds the axis."""
     positions = {trials["arm"].iloc[0]: position for position, trials in enumerate(arms)}
     for row in iter_rows(cells[cells["promised_high_s"].notna()].drop_duplicates("arm")):
         y = positions[row.arm] + 0.4

@@ -48,14 +48,14 @@ __all__ = [
 ]
 _GROUPING_COLUMNS = ["manager", "preset", "arm", "fault", "mode", "level"]
 _TOLERANCE_MS = 100.0
-"""Tolerance when an outage is compared with a documented range, which is given in whole seconds."""
+"""Tolerance when a measured outage is compared with the range in a manager's documentation, given in whole seconds."""
 _MIN_OUTAGE_MS = 1000.0
 """If the old primary survives the fault, a shorter pause between two rows does not count as an outage."""
 _MILESTONES_SINCE_FAULT = ("silent", *PHASES, "writable", "written", "back")
 _RTO_COLUMNS = ("rto_p50_ms", "rto_low_ms", "rto_high_ms")
 _NET_COLUMNS = ("net_p50_ms", "net_low_ms", "net_high_ms")
 _NOT_RECOMMENDED = (BUILTIN_MANAGER, "external")
-"""Managers that are never recommended. The built-in failover is only a lower bound, and `external` is not a choice."""
+"""Never recommended: labkit's built-in failover, which is only a baseline, and `external`, the user's own cluster."""
 
 SHORTEST_OUTAGE_GOAL = "Shortest outage"
 INCONCLUSIVE = "inconclusive"
@@ -204,7 +204,7 @@ def _collect_tested_settings(group: pd.DataFrame) -> set[tuple[str, str, str]]:
 
 
 def _find_longest_outage_row(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
-    """Return the row with the longest median outage among the settings in `common`. An unknown outage ranks highest."""
+    """Return the row with the longest median outage whose (fault, mode, level) is in `common`. NaN ranks longest."""
     candidates = [row for row in iter_rows(group) if (row.fault, row.mode, row.level) in common]
     if not candidates:
         return {"fault": "", "mode": "", "level": "", "timed": 0} | dict.fromkeys(
@@ -315,7 +315,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def validity(run: Run) -> list[str]:
-    """Return the problems that invalidate the run: rows that were never written, or trials without a verdict."""
+    """Return the problems that invalidate the run: rows that should not exist, or inconclusive row audits."""
     return list_trial_validity_problems(trials(run))
 
 
@@ -341,7 +341,7 @@ def recommend_managers(arms: pd.DataFrame) -> list[ManagerRecommendation]:
 
 
 def _recommend_fastest(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
-    """Recommend the arms with the shortest median outage after their worst fault. Only shared faults count."""
+    """Recommend the arms whose worst median outage is shortest, over the faults that all arms were tested with."""
     timed = list(iter_rows(candidates[candidates["timed"] > 0].sort_values("net_p50_ms", kind="stable")))
     if len(timed) < 2:
         return []

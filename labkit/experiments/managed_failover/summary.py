@@ -84,7 +84,7 @@ def _find_shared_preset(run: Run) -> str:
 
 
 def _apply_display_names(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
-    """Remove the shared preset from the arm names, because a label like `Patroni fastest` reads as a ranking."""
+    """Drop the timing preset from arm names if all arms use the same one: `Patroni fastest` reads as a ranking."""
     names = rows["arm"].str.removesuffix(f" {_find_shared_preset(run)}")
     return rows.assign(arm=names.mask(rows["manager"] == BUILTIN_MANAGER, "the built-in failover"))
 
@@ -169,7 +169,7 @@ def _format_duration_range(times: pd.Series[float]) -> str:
 
 
 def _describe_split_brain_or_loss(results: pd.DataFrame, shown: pd.DataFrame) -> str:
-    """Return a sentence on split brain or data loss. The rows in `shown` take precedence over other `results`."""
+    """Return a sentence on split brain or data loss, preferring the results that the summary displays (`shown`)."""
     if split_brains := int(shown["divided"].sum()):
         return f"Two primaries took writes in {split_brains} of {format_quantity(int(shown['trials'].sum()), 'trial')}."
     if losing := int(shown["losing"].sum()):
@@ -312,7 +312,7 @@ def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -
     notes = []
     if disturbed := int(results["disturbed"].sum()):
         notes.append(f"Times exclude the {format_quantity(disturbed, 'trial')} that other programs disturbed.")
-    # A delay in the rows shown is already reported as a warning, so add this note only for the other rows.
+    # Note writers that were slow to find the new primary, unless a warning on the `shown` results already does.
     if results["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS:
         delay = formatting.format_duration(float(results["client_ms"].max()))
         notes.append(f"Writers found the new primary up to {delay} later (a median). The times here exclude that.")

@@ -168,7 +168,7 @@ def tabulate_injected_faults(run: Run) -> pd.DataFrame:
 
 
 def _has_documented_range(row: Any) -> bool:
-    """Return whether a result row has both a documented outage range and a timed trial to compare with it."""
+    """Return whether a result row has a measured outage, and an outage range from the manager's documentation."""
     return not np.isnan(row.promised_high_s) and row.timed > 0
 
 

@@ -90,7 +90,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
             time.sleep(min(left_s, 0.25))
 
     def read_rows_from_second_primary(self, node: Node) -> None:
-        """Read the rows of a second primary before its manager rewinds it. Do nothing if it is unreachable."""
+        """In a split brain, read the old primary's rows before its manager runs pg_rewind. Skip it if unreachable."""
         with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
             self.views["old"] = (node.name, *readback.read_rows(connection, self._table))
 
@@ -266,7 +266,7 @@ class ManagedTrial(TrialObserver):
 
 
 def is_down_without_supervisor(cluster: ManagedCluster, node: Node) -> bool:
-    """Return whether a node is down and nothing can restart it: its agent, or the cluster's watcher, is down too."""
+    """Return whether a node is down, and so is the HA manager's process that could restart it."""
     agent = cluster.agents.get(node.name)
     supervisors = cluster.stores if agent is None else [agent]
     return not any(supervisor.running() for supervisor in supervisors) and not node.control.running()

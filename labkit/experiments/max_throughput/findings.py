@@ -31,7 +31,7 @@ def validity(run: Run) -> list[str]:
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return the pooled trials at the rate that was found, with the columns of `frames.headline`.
+    """Return the combined results of the trials at the highest sustained rate, with the columns of `frames.headline`.
 
     The frame is empty if no rate passed.
     """

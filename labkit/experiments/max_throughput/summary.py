@@ -133,7 +133,7 @@ def _build_rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[Ke
 
 
 def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, failed: Any) -> tuple[str, str, str]:
-    """Return the summary's `says`, `adds` and `short` for a search that confirmed a rate."""
+    """Return the summary's main sentence, second sentence and short form, for a search that confirmed a rate."""
     rate_text, pass_count = formatting.format_number(rate), _describe_pass_count(_select_trials_at_rate(trials, rate))
     short = f"{rate_text}/s with a p99 within {_format_p99_limit(run)}"
     if failed is None:
@@ -151,7 +151,7 @@ def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, fai
 
 
 def _describe_unsuccessful_search(run: Run, trials: pd.DataFrame) -> tuple[str, str, str]:
-    """Return the summary's `says`, `adds` and `short` for a search that confirmed no rate."""
+    """Return the summary's main sentence, second sentence and short form, for a search that confirmed no rate."""
     passed_rates = trials.loc[trials["holds"], "offered_per_s"]
     if run.status not in ("measured", "complete"):
         progress = (

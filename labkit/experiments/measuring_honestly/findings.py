@@ -28,7 +28,7 @@ validity = frames.validity
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Tabulate throughput, latency and errors of every arm, except the arms of the self-comparisons."""
+    """Tabulate throughput, latency and errors of every arm, except those that compare the server with itself."""
     frame = headline(run)
     frame = frame[~frame["arm"].isin(SELF_COMPARISON)]
     return pd.DataFrame(
@@ -44,7 +44,7 @@ WARM_AFTER_S = 1.0
 
 
 def cold_start_table(run: Run) -> pd.DataFrame:
-    """Tabulate the latencies of the first second after the restart, and of the rest of that block."""
+    """Tabulate the latency in the first second after a server restart (cold caches), and in the rest of that block."""
     parts = list(_find_block_of_arm(run, COLD_START_ARM).iter_request_chunks())
     latency = np.concatenate([rows.successful_ms("latency") for rows in parts])
     due_s = np.concatenate([rows.due_s[rows.ok] for rows in parts])

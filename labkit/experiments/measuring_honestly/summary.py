@@ -27,7 +27,7 @@ _CHART_COLUMNS = 100
 
 
 def summarize_run(run: Run) -> Answer:
-    """Summarize the two blocks in which the server stalled. The other pitfalls become follow-up questions."""
+    """Summarize how a server stall shows in the p99 of a closed and an open workload. Other results are follow-ups."""
     loads = _index_results_by_arm(run)
     stalls = {arm: stall for arm in loads if (stall := findings.find_stall_interval(run, arm))}
     noise_question, notes = _build_false_positive_follow_up(run)
@@ -103,7 +103,7 @@ def _index_results_by_arm(run: Run) -> dict[str, Any]:
 
 
 def _explain_incomparable_loads(loads: dict[str, Any], stalls: dict[str, tuple[float, float]]) -> str:
-    """Return the reason why the two workloads cannot be compared; empty if they can."""
+    """Return why the closed-loop and the open-loop measurement cannot be compared; empty if they can."""
     if len(loads) < len(_ARM_LABELS):
         return "The run was interrupted before both loads were measured."
     if missed := [f"the {name}" for arm, name in _ARM_LABELS.items() if arm not in stalls]:
@@ -161,7 +161,7 @@ def _warn_of_littles_law_deviation(run: Run) -> tuple[Caveat, ...]:
 
 
 def _build_false_positive_follow_up(run: Run) -> tuple[FollowUp, tuple[str, ...]]:
-    """Return a follow-up question on false positives in the self-comparisons, and a note on the detectable effect."""
+    """Report how often the server seemed to differ from itself (false positives), and the detectable effect size."""
     comparisons, notes = findings.compare_server_with_itself(run), []
     false_positives, max_by_chance = int(comparisons["differs"].sum()), binomial_upper_quantile(len(comparisons))
     text = (

@@ -24,7 +24,7 @@ REFERENCE_REPORT_ERROR = "terminating connection because of crash of another ser
 
 
 def list_tried_setups(run: Run) -> list[PromotionAttemptBlock]:
-    """Return the set-ups that were tried, leaving out those that need privileges that labkit did not have."""
+    """Return the run's pg_promote() attempts, without those for which standby.signal could not be tampered with."""
     return [block for block in run.blocks_of(PromotionAttemptBlock) if block.tried]
 
 
@@ -34,7 +34,7 @@ def describe_outcome(block: PromotionAttemptBlock) -> str:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Return one row per set-up: the preflight's verdict, the result of pg_promote(), and the role after repair."""
+    """Tabulate each standby.signal state's pre-promotion check, pg_promote() result and node role after repair."""
     rows = {}
     for block in run.blocks_of(PromotionAttemptBlock):
         if not block.tried:
@@ -50,7 +50,7 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def tabulate_client_and_server_errors(run: Run) -> pd.DataFrame:
-    """Return the psql output of each set-up, next to the server log line that explains it."""
+    """Return psql's output for each pg_promote() attempt, next to the server log line that explains it."""
     rows = {}
     for block in list_tried_setups(run):
         reason = [line for line in block.log if "standby.signal" in line or "ERROR" in line]
@@ -62,7 +62,7 @@ def tabulate_client_and_server_errors(run: Run) -> pd.DataFrame:
 
 
 def tabulate_preflight_warnings(run: Run) -> pd.DataFrame:
-    """Return the preflight's warnings for each set-up."""
+    """Return the warnings of labkit's pre-promotion check for each tested state of standby.signal."""
     rows = {
         CAUSE_DESCRIPTIONS[block.cause]: "; ".join(block.preflight) or "no objection"
         for block in list_tried_setups(run)
@@ -87,7 +87,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def validity(run: Run) -> list[str]:
-    """Return a problem for each crash that the preflight missed, and each replica that could not be repaired."""
+    """Return a problem for each crash that the pre-promotion check missed, and each replica that stayed broken."""
     problems = []
     for block in list_tried_setups(run):
         if block.crashed and not block.preflight:

@@ -46,7 +46,7 @@ _DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
 
 
 def promotion_crash(parameters: PromotionCrash) -> Run:
-    """Test each set-up on a new cluster. Record the reason for any set-up that this machine does not allow.
+    """Run pg_promote() on a new cluster for each state of standby.signal. Record why any state cannot be set up.
 
     With `run_id`, return the recorded run instead. Raises LabkitError.
     """
@@ -69,7 +69,7 @@ def _test_crash_cause(number: int, cause: TamperingCause, cluster: Cluster) -> P
         with temporarily_damage_standby_signal(replica, cause):
             with replica.session() as connection:
                 warnings = [f"{replica.name}: {problem}" for problem in promotion.find_preflight_problems(connection)]
-            if not warnings:  # The preflight replaced the damaged file with an ordinary one, so damage it again.
+            if not warnings:  # The check above repaired standby.signal, so damage it again.
                 damage_standby_signal(replica, cause)
             result = attempt_promotion(replica)
             alive = replica.control.running()

@@ -85,7 +85,7 @@ def _build_preflight_follow_up(tried: list[PromotionAttemptBlock]) -> FollowUp:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Return a grid with the outcome of each set-up."""
+    """Return a grid with the outcome of pg_promote() for each tested state of standby.signal."""
     rows = {
         _CAUSE_LABELS[block.cause]: _build_outcome_grid_cells(block) for block in run.blocks_of(PromotionAttemptBlock)
     }

@@ -155,7 +155,7 @@ def _build_stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
 
 
 def _build_prediction_note(run: Run) -> tuple[str, ...]:
-    """Return a note that compares the user's prediction, `expect_times`, with the measurement."""
+    """Return a note comparing the measured slowdown of synchronous commits with the user's guess, `expect_times`."""
     expected = float(run.parameters.get("expect_times") or 0)
     if not expected or frames.disturbed_blocks(run) or not (limits := findings.compute_slowdown_confidence_limits(run)):
         return ()

@@ -34,7 +34,7 @@ class AnomalyExample:
 
     @property
     def commits(self) -> dict[int, tuple[str, int]]:
-        """For each register (row), the label of its commit (A or B) and the newest version that any operation saw."""
+        """Map each row in this example to a letter for its commit (A, B) and the newest version that was seen."""
         newest: dict[int, int] = {}
         for operation in self.operations:
             for register, version in operation.versions.items():
@@ -42,7 +42,7 @@ class AnomalyExample:
         return {register: (chr(ord("A") + place), newest[register]) for place, register in enumerate(newest)}
 
     def commit_visibility(self, operation: ExampleOperation) -> dict[str, bool]:
-        """Return whether an operation saw each commit, by label, for the registers that it accessed."""
+        """Return, by commit letter, whether the operation saw that commit. Only rows that it accessed are included."""
         commits = self.commits
         return dict(sorted((commits[r][0], version >= commits[r][1]) for r, version in operation.versions.items()))
 

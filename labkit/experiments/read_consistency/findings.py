@@ -35,7 +35,7 @@ __all__ = [
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return each policy's throughput, latency and anomaly rates in the first scenario, with the standard columns."""
+    """Return each read policy's throughput, latency and anomaly rates in the first scenario (usually no fault)."""
     frame = filter_first_scenario(compute_policy_costs(run)).reset_index(drop=True)
     rates = filter_first_scenario(compute_anomaly_rates(run))
     shares = rates.pivot_table(index="policy", columns="anomaly", values="share", dropna=False)
@@ -60,7 +60,7 @@ def validity(run: Run) -> list[str]:
 
 
 def _list_unexpected_failures(run: Run) -> list[str]:
-    """Describe the failures that no scenario caused. For each unavailable server, only the first block is named."""
+    """Describe failures that no injected fault explains. An unavailable server is reported once, at its first block."""
     first_block_by_node = {
         name: block for block in reversed(list_completed_blocks(run)) for name in list_unavailable_nodes(run, block)
     }

@@ -34,7 +34,7 @@ _RULED_OUT_BY_POLICY: Mapping[ReadPolicy, Set[Anomaly]] = {
     "token-wait": _SESSION_ANOMALIES,
     "wait-for-lsn": _SESSION_ANOMALIES,
     "token-any": frozenset(),
-    "remote-apply": frozenset(),  # `list_ruled_out_anomalies` handles commits that wait for all replicas.
+    "remote-apply": frozenset(),  # Depends on the replication mode: see `list_ruled_out_anomalies`.
 }
 _RULED_OUT_BY_REMOTE_APPLY: Set[Anomaly] = {"stale-own-write", "unseen-write"}
 

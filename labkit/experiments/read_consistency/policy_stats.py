@@ -117,7 +117,7 @@ def _describe_commit_levels(group: Iterable[ConsistencyBlock]) -> str:
 
 
 def filter_first_scenario(frame: pd.DataFrame) -> pd.DataFrame:
-    """Return the rows of the first scenario, which is `steady` if that scenario was requested."""
+    """Return the rows of the run's first fault scenario, which is `steady` (no fault) if that was requested."""
     first: pd.DataFrame = frame[frame["scenario"] == frame["scenario"].iloc[0]]
     return first
 

@@ -85,7 +85,7 @@ def summarize_run(run: Run) -> Answer:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Chart the rate of each anomaly under each policy. Anomalies shown to be absent are only counted, in the hint."""
+    """Chart each anomaly's rate under each read policy. Anomalies absent under all policies appear only as a count."""
     rates = filter_first_scenario(compute_anomaly_rates(run))
     shown = [
         name

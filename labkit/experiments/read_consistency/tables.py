@@ -37,7 +37,7 @@ _LEVEL_COLUMN = "synchronous_commit"
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Tabulate each policy's cost and anomaly rates in the first scenario."""
+    """Tabulate each read policy's cost and anomaly rates in the run's first scenario (usually no fault)."""
     return _build_table_by_policy(
         run,
         lambda row, rate_by_anomaly: (
@@ -160,7 +160,7 @@ class AnomalyPrediction:
 
     @property
     def false(self) -> frozenset[str]:
-        """The predicted policies that rule the anomaly out, and under which it did not occur."""
+        """The policies for which the user wrongly predicted the anomaly: they rule it out, and it did not occur."""
         return (self.expected & self.ruled_out) - self.found
 
 

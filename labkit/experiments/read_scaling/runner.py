@@ -194,7 +194,7 @@ def _find_reason_to_stop(
 
 
 def _add_round_rates(run: Run, number: int, rates: dict[str, _PairedRates]) -> Comparison | None:
-    """Append one round's throughput to `rates`, and return the comparison that the summary reports, if there is one."""
+    """Append one round's throughputs to `rates`. Return the pair of arms that the run's summary compares, or None."""
     pairs = list_comparisons(run.experiment, run.blocks)
     pair = min(pairs, key=lambda pair: NODES not in [difference.thing for difference in pair.differs], default=None)
     for block in run.blocks_of(LoadBlock):

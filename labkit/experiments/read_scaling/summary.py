@@ -58,7 +58,7 @@ def _build_summary(run: Run) -> Answer:
     arm, against = arm_label(pair.arm), format_arm_with_article(pair.against)
     verb = "Do" if arm.startswith(("replicas", "all")) or arm.endswith("replicas") else "Does"
     predicate = "serve reads faster" if frames.is_open(run) else "serve more reads"
-    # The bottleneck limits throughput; it does not explain the latency of an open workload.
+    # At a fixed request rate the result is a latency, which the throughput bottleneck does not explain.
     limit_explains_result = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [
@@ -220,7 +220,7 @@ def _build_script_latency_notes(run: Run) -> list[str]:
 
 
 def _build_original_report_notes(run: Run, pair: Comparison) -> list[str]:
-    """Return a note with the result of the reference report, if this run is comparable with it."""
+    """Return a note with the gain in the 2023 homework report that labkit reproduces, if this run is comparable."""
     if (
         (pair.against, pair.arm) != compare.ARMS
         or frames.is_open(run)
@@ -314,7 +314,7 @@ def _describe_skipped_quota(run: Run) -> str:
 
 
 def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
-    """Return the extra comparison that `quota_cpus` requests. It is the only one whose workload has no blocks."""
+    """Return the interleaved comparison made under a CPU quota (`quota_cpus`), whose workload appears in no block."""
     workloads = {block.workload for block in list_result_blocks(run)}
     return next(
         (result for result in run.record.interleaved if result.node_cpus and result.workload not in workloads), None

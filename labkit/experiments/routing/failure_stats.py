@@ -31,12 +31,12 @@ _FAILURE_LABELS: Mapping[str, str] = {
 
 
 def is_write_trial(kind: str) -> bool:
-    """Return whether a trial kind refers to the writes during a failure rather than the reads."""
+    """Return whether a kind of failure trial measures the writes during the failure, rather than the reads."""
     return kind.endswith(WRITES_SUFFIX)
 
 
 def describe_failure(kind: str) -> str:
-    """Return the description of a kind of failure."""
+    """Return the phrase that reports use for a kind of injected failure."""
     return _FAILURE_LABELS[kind.removesuffix(WRITES_SUFFIX)]
 
 

@@ -42,7 +42,7 @@ def find_usable_routes(routes: Sequence[ReadRoute]) -> tuple[dict[ReadRoute, str
 
 
 class OpenRoutes:
-    """The open routes of a run. `replicas` holds the nodes that were replicas when the routes were opened."""
+    """The routes (ways to reach a replica, such as a balancer) in use. `replicas` is fixed when they are opened."""
 
     def __init__(self, cluster: Cluster, running: Mapping[ReadRoute, RunningBalancer], route_file: Path) -> None:
         self.cluster, self.replicas = cluster, cluster.replicas()

@@ -35,7 +35,7 @@ _CONDITION_LABELS: Mapping[ReplicaCondition, str] = {
 
 
 def format_workload_label(load: str, state: ReplicaCondition) -> str:
-    """Return the name under which frames and figures show a workload in a replica condition."""
+    """Return a workload's name in tables and charts, including the condition of one replica (slowed or lagging)."""
     return f"{load}, {_CONDITION_LABELS[state]}"
 
 
