@@ -81,7 +81,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
                     click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_integer(count):>12}")
                 for name in audit.DEFECT_CLASSES:
                     _print_key_ranges(name, getattr(result, name))
-        # Ignore an unreadable run here: the trial's verdict has already reported it.
+        # Skip the count of in-flight writes if the run is unreadable: the audit has already printed that error.
         with contextlib.suppress(RunUnreadable):
             in_flight = audit.count_in_flight(run)
         if in_flight:
@@ -161,7 +161,7 @@ def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | 
 
 
 def _format_combination_suffix(run: Run, trial: TrialBlock | ManagedFailoverBlock | None) -> str:
-    """Return a space and the name of the trial's combination of settings; "" if the experiment has only one."""
+    """Return the trial's settings as a suffix for its title; "" if the experiment does not vary its settings."""
     if run.experiment not in ("durability-matrix", "managed-failover") or trial is None:
         return ""
     return f" {trial.cell}"

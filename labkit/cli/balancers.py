@@ -18,7 +18,7 @@ from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 _POLL_INTERVAL_S = 0.5
-# Pgpool-II recognizes a writing client by its application_name.
+# The printed connection strings include application_name, because Pgpool-II uses it to recognize a writing client.
 _SHOWN_KEYS = ("host", "port", "dbname", "user", "application_name")
 
 

@@ -310,7 +310,7 @@ def _check_for_blocked_commits(cluster: Cluster, primary: Node) -> list[ClusterE
 
 
 def _build_exercise_notice(cluster: Cluster, task: str) -> ClusterError:
-    """Return the problem to show for an exercise's cluster, without revealing the fault that the student must find."""
+    """Return the status message for an exercise's cluster. It does not reveal the fault that the student must find."""
     if any(node.control.running() for node in cluster.nodes):
         return ClusterError(f"the exercise {task}: find out what is wrong here, and fix it")
     return ClusterError(f"the exercise {task}, stopped", remedy=build_start_exercise_remedy(task, cluster.name))

@@ -70,7 +70,8 @@ def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -
     else:
         from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
 
-        # The last lesson compares runs of other experiments, so point to the experiment's own notebook.
+        # Suggest the exercise's lesson notebook. The last lesson only compares runs, so for its exercises suggest the
+        # experiment's notebook instead.
         notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == outline.LESSONS[-1] else task.lesson
         arguments = "".join(f" -p {parameter}" for parameter in task.parameters)
         click.echo(f"\nMake a run:   labkit run {task.experiment}{arguments}, or its notebook, {notebook}")
@@ -133,7 +134,7 @@ def check_command(
 
 @contextlib.contextmanager
 def _report_check_errors(name: str, as_json: bool) -> Iterator[None]:
-    """Report any error as "could not be checked".
+    """Report any error in the with-block as "the solution could not be checked".
 
     A grading script still gets JSON, and the exit code is never 1, which would mean "not solved".
     """
@@ -152,7 +153,7 @@ def _report_check_errors(name: str, as_json: bool) -> Iterator[None]:
 
 
 def _check_submission(task: registry.AnyExercise, submission: Submission) -> tuple[str, list[RubricPoint]]:
-    """Check a submission. Return the name of the cluster or run that was checked, and the result of each point."""
+    """Check a student's solution. Return the name of the checked cluster or run, and the result of each criterion."""
     answer, name, run_name = submission.answer, submission.cluster or DEFAULT_CLUSTER, submission.run
     if len(answer) != len(task.answer):
         raise BadInput(f"{task.name} is checked with `{_format_check_command(task)}`")
@@ -186,7 +187,7 @@ def _check_submission(task: registry.AnyExercise, submission: Submission) -> tup
 
 
 def _save_submission(task: registry.AnyExercise, submission: Submission, points: Sequence[RubricPoint]) -> None:
-    """Save a submission for --again. Skipped without a data folder, as when only a sample run is checked."""
+    """Save a submission so that `labkit check --again` can repeat it. Do nothing if the data folder does not exist."""
     if not paths.data_folder().is_dir():
         return
     try:
@@ -197,9 +198,9 @@ def _save_submission(task: registry.AnyExercise, submission: Submission, points:
 
 
 def _load_last_submission(task: registry.AnyExercise, current: Submission) -> Submission:
-    """Return the last checked submission, or `current` if there is none and the task takes no answer.
+    """Return the student's previous submission, for `labkit check --again`. Raises BadInput.
 
-    Raises BadInput.
+    If there is none, and the exercise needs no answer on the command line, return `current`.
     """
     if current.answer or current.run:
         raise BadInput("--again repeats the last check: do not pass an answer or --run")

@@ -91,7 +91,7 @@ def _copy_missing_files(originals: Iterable[Path], target: Path) -> int:
     missing = [path for path in originals if path.is_file() and not (target / path.name).exists()]
     for original in missing:
         content = original.read_bytes()
-        if original.suffix == ".md":  # point links at the user's copies; the originals are not in this folder
+        if original.suffix == ".md":  # make the docs link to the user's notebooks: the originals are not copied
             content = content.replace(b"](../notebooks/", f"](../{paths.USER_NOTEBOOKS}/".encode())
         files.write_atomically(target / original.name, content, mode=0o600, durable=False)
     return len(missing)

@@ -26,7 +26,7 @@ from labkit.cli.options import as_json_option, make_older_than_option, print_res
 from labkit.clusters import private_folders
 from labkit.results import cleanup, layout, run_names
 
-_SHORT_EXPERIMENT_WIDTH = 17  # experiment names are truncated to this if the results need the space
+_SHORT_EXPERIMENT_WIDTH = 17  # experiment names are truncated to this if the table is too wide
 _MAX_NAME_WIDTH = 22  # a longer run name overflows its column, so that it can still be copied
 RunListRow = dict[str, Any]
 """A run's entry in the list, as JSON values. Always includes `state`."""
@@ -54,7 +54,7 @@ class _RunListCache:
         return self
 
     def get(self, form: str, path: Path) -> RunListRow:
-        """Return the row of the run at `path` in the given form, from the cache if it is up to date."""
+        """Return a run's row for the text table or for JSON (`form`), from the cache if it is up to date."""
         key, fingerprint = (form, str(path)), f"{self._source_hash} {_compute_folder_fingerprint(path)}"
         if key in self._rows and self._rows[key][0] == fingerprint:
             return self._rows[key][1]

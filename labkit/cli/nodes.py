@@ -129,7 +129,7 @@ def psql_command(context: click.Context, node: str, arguments: tuple[str, ...], 
     environment = os.environ | ({"PGPASSWORD": password} if password else {})
     if owns_servers:
         environment["PGREQUIREAUTH"] = SCRAM
-    # A `-d NAME` among the arguments replaces the whole connection string. psql must still reach this node.
+    # Also pass the connection options as PG* variables, because a user's `-d NAME` replaces the connection string.
     for option in pq.Conninfo.get_defaults():
         if option.envvar and (value := keywords.get(option.keyword.decode())):
             environment[option.envvar.decode()] = str(value)

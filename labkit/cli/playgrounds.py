@@ -11,7 +11,7 @@ from labkit.course.playground.settings import DEFAULT_QUESTS, MANAGERS, QUESTS, 
 
 
 def _add_playground_switch_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add an option for each playground switch.
+    """Add a command-line option for each setting that the playground's web page shows as a switch.
 
     `click.Choice` is not used, because it would report only one invalid value at a time.
     """

@@ -29,7 +29,7 @@ class ReadOnlyOriginalsManager(AsyncLargeFileManager):  # type: ignore[misc]
         return saved
 
     async def get(self, path: str, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Return a file or folder listing. Notebook names of earlier releases are not listed, but still open."""
+        """Return a file or folder listing. Notebooks' names from older releases are hidden, but can still be opened."""
         model: dict[str, Any] = await super().get(path, *args, **kwargs)
         if (
             model["type"] == "directory"

@@ -89,7 +89,7 @@ def run_experiment_command(
         return
     if not no_report:
         click.echo(_describe_duration(spec, parameters), err=True)
-    # Imported late, so that invalid parameters are rejected without the wait.
+    # Imported late, so that invalid parameters are rejected before these slow imports.
     from labkit.cli import summary_output
     from labkit.experiments import catalogue
 
@@ -125,8 +125,8 @@ def _run_experiment(parameters: Parameters) -> Run:
     except BaseException as error:
         interrupts.run_cleanups(f"the experiment ended with {type(error).__name__}")
         if isinstance(error, LabkitError | OSError | psutil.AccessDenied) or not isinstance(error, Exception):
-            raise  # the `labkit` command has a message for each of these
-        # Python would exit with 1, which here means that the run finished but is not valid.
+            raise  # the root command prints its own message for these exceptions
+        # Wrap the exception: uncaught, it would exit with 1, which `labkit run` uses for a finished but invalid run.
         raise RunError(f"the experiment failed unexpectedly:\n{traceback.format_exc().rstrip()}") from error
     if not parameters.as_dict().get("run_id"):
         # Store the summary, so that `labkit runs` need not read every request.
@@ -135,7 +135,7 @@ def _run_experiment(parameters: Parameters) -> Run:
 
 
 def _describe_duration(experiment: Experiment, parameters: Parameters) -> str:
-    """Describe the next steps and their duration. If the parameters give no estimate, quote the default duration."""
+    """Describe what the experiment is about to do and how long it takes, or else how long it takes by default."""
     values = parameters.as_dict()
     if values.get("run_id"):
         return "Rendering the report of a recorded run; nothing is measured."
@@ -176,7 +176,7 @@ def _validate_arguments(
         values |= read_yaml(paths.resolve_in_project(file)) if file else {}
     with _collect_input_problems(problems):
         parse_assignments(pairs)
-    values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)  # check the well-formed pairs anyway
+    values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)  # still validate each NAME=VALUE
     with _collect_input_problems(problems):
         experiment = catalogue.get_experiment(name)
         parameters = experiment.parameters.build(quick_preset.apply_preset(experiment.parameters, values))

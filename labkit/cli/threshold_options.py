@@ -33,7 +33,7 @@ class ThresholdOptions:
     junit: Path | None
 
     def open_run(self, name: str) -> Run:
-        """Open a recorded run. With thresholds, the name must be unambiguous. Raises RunNotFound, RunUnreadable."""
+        """Open a recorded run. With --expect, `name` must match only one run. Raises RunNotFound, RunUnreadable."""
         from labkit.results import run_selection, store
 
         return run_selection.open_exact_run(name) if self.thresholds else store.open_run(name)

@@ -406,8 +406,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
         with nothing changed, if synchronous commits may be lost, another replica has more WAL than `to`, or more than
         16 MiB of WAL are missing; `accept_data_loss` promotes anyway.
 
-        If fewer replicas remain than synchronous commits wait for, that number is lowered until `rejoin`, with a
-        warning.
+        If too few replicas remain for synchronous_standby_names, its required number of replicas is lowered until
+        `rejoin`, with a warning.
 
         With `fence=False` the old primary is left as it is: once it responds there are two primaries, until one
         rejoins. `on_promoted` is called with the new primary as soon as it accepts writes, before replicas follow it.

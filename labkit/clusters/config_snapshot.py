@@ -83,7 +83,7 @@ def _read_configuration(connection: sql.Connection) -> ServerConfiguration:
 
 
 def _format_setting(value: str, unit: str | None) -> str:
-    """Format a setting as SHOW does, for example 16384 of 8kB as 128MB. SHOW itself cannot display defaults."""
+    """Format a pg_settings value as SHOW would: 16384 with unit 8kB is 128MB. SHOW cannot display default values."""
     multiplier, base_unit = re.findall(r"(\d*)(.*)", unit or "")[0]
     sizes = next((units for units in _UNITS if base_unit in units), None)
     if sizes is None or not value.isdecimal() or not int(value):

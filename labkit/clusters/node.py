@@ -37,7 +37,8 @@ ROLE_NAMES: Mapping[User, str] = {"app": "labkit_app", "admin": "labkit_admin", 
 DATABASE = "labkit"
 SCRAM = "scram-sha-256"
 _CONNECT_TIMEOUT_S = 5
-_DIAGNOSE_AFTER_S = 0.1  # most replicas stream within this time; diagnosing sooner would take CPU from them
+# Wait this long before checking why a replica is not streaming. Most start sooner, and the check competes for CPU.
+_DIAGNOSE_AFTER_S = 0.1
 _AUTO_CONF = "postgresql.auto.conf"
 _RECONNECT_S = 10.0
 _LABKIT_CONNECTION_OPTIONS = ("application_name", "connect_timeout")
@@ -69,7 +70,7 @@ class Node:
         self.name, self.host, self.port, self.control = name, host, port, control
         self._peer = peer or (host, port)
         self.relay: Callable[[], tuple[str, int] | None] | None = None
-        """A function that returns the address of the relay currently in front of this node, if there is one."""
+        """A function that returns the address of the fault-injecting TCP relay in front of this node, if any."""
         self._socket = {self._peer: (socket, port)} if socket else {}
         self.passfile = passfile
         """The server's file with the replication user's password; None if primary_conninfo must contain it."""

@@ -41,7 +41,7 @@ def create_private_folder(folder: Path) -> None:
 def _restrict_mode(path: Path, max_mode: int) -> None:
     with contextlib.suppress(OSError):
         status = path.lstat()
-        if stat.S_ISLNK(status.st_mode):  # the link's target and its permissions are the owner's choice
+        if stat.S_ISLNK(status.st_mode):  # do not chmod through a symlink: the user manages its target
             return
         if status.st_uid == os.geteuid() and status.st_mode & 0o777 & ~max_mode:
             path.chmod(stat.S_IMODE(status.st_mode) & max_mode)

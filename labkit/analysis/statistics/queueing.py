@@ -86,7 +86,7 @@ def solve_open_model(arrivals_per_s: float, rates: Vector) -> SteadyState | None
     if load >= 1:
         return None
     steps = np.concatenate([[0.0], np.cumsum(np.log(arrivals_per_s / rates))])
-    # With all connections in use, each further request is `load` times as likely as the one before.
+    # Sum the geometric tail: once all connections are in use, P(n + 1 requests) = `load` × P(n requests).
     steps[-1] -= np.log1p(-load)
     probabilities = scipy.special.softmax(steps)
     waiting = float(probabilities[-1]) * load / (1 - load)
@@ -115,11 +115,11 @@ class PoolModel(FitQuality):
     """
 
     busy_s: float
-    """A request's service time at the saturated resource."""
+    """A request's service time at the bottleneck, such as the HTTP service's event loop or a CPU core."""
     elsewhere_s: float
-    """The remaining time for which a request holds its connection, if no other connection is in use."""
+    """The time for which a request holds its connection outside the bottleneck, for example on the network."""
     crowding: float
-    """The fraction by which `busy_s` grows with each additional connection that queues for the resource."""
+    """The fraction by which `busy_s` grows with each additional connection that queues at the bottleneck."""
 
     def rates(self, connections: int) -> Vector:
         """Return the requests per second with 1 … `connections` connections in use."""

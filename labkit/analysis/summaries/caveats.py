@@ -56,7 +56,7 @@ def _warn_about_cpu_quota(run: Run) -> list[Caveat]:
 
 
 def warn_about_unknown_cpu_use(run: Run) -> list[Caveat]:
-    """Warn if other programs' CPU use was not measured, unless some block already shows that they used CPU."""
+    """Warn that other programs' CPU use was not measured. Skip this if the run is already known to be disturbed."""
     phrase = "The run did not record whether other programs used the machine"
     return (
         [Caveat(phrase=phrase, tag="")] if frames.unaccounted(run) and summarize_cpu_interference(run) is None else []

@@ -30,7 +30,7 @@ NON_CAUSES: tuple[Cause, ...] = ("no difference", "cannot tell")
 _Evidence = dict[Cause, str]
 """The evidence for each cause, the main cause first."""
 _DIFFERENT_FACTOR, _SIMILAR_FACTOR = 1.05, 1.15
-"""Two times differ if their ratio's confidence interval is entirely beyond `_DIFFERENT_FACTOR`.
+"""Two execution times differ if the confidence interval of their ratio is entirely beyond `_DIFFERENT_FACTOR`.
 
 Otherwise they count as equal if the interval is within `_SIMILAR_FACTOR`.
 """
@@ -151,7 +151,7 @@ def list_scan_types(timings: StatementTimings) -> str:
 
 
 def _find_fastest_per_batch(took_ms: tuple[float, ...]) -> list[float]:
-    """Return the fastest execution time in each batch. Interference only adds time, so the minimum is most reliable."""
+    """Split the execution times into batches and return each batch's minimum, because noise only adds time."""
     return _aggregate_per_batch(took_ms, min)
 
 
@@ -175,7 +175,7 @@ def _estimate_time_ratio(
     ratio, low, high = map(float, intervals.paired_ratio(per_batch(before), per_batch(after)))
     if len(before) < _BATCHES:
         return ratio, math.nan, math.nan
-    return (ratio, ratio, ratio) if math.isnan(low) else (ratio, low, high)  # low is NaN if all ratios are equal.
+    return (ratio, ratio, ratio) if math.isnan(low) else (ratio, low, high)  # NaN: all batches had the same ratio
 
 
 def _are_times_different(low: float, high: float) -> bool:
@@ -218,8 +218,8 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
     if not remaining_low > (_DIFFERENT_FACTOR if evidence else 1):
         return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. It may get less CPU."}
     extra_ms = _estimate_typical_ms(slow.took_ms) * (1 - 1 / remaining_ratio)
-    # Checking a row's visibility is cheaper than generating and counting a row, as the control statement does.
-    # So a larger extra cost per row must have another cause.
+    # Visibility checks on the replica cost less per row than the CPU calibration query, which generates and counts
+    # rows. If the replica's extra time per row exceeds that query's, visibility checks cannot be the cause.
     if slow is primary or extra_ms > primary.all_visible_rows * _estimate_typical_ms(replica.control_ms) / CONTROL_ROWS:
         why = "" if slow is primary else ", and no sequential scan reads enough all-visible pages to explain it"
         hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)
@@ -238,7 +238,7 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
 
 
 def _normalise_by_control_time(timings: StatementTimings) -> tuple[float, ...]:
-    """Divide each batch's fastest time by that of the control statement, which reads no table."""
+    """Normalise for CPU speed: divide each batch's fastest time by that of a query that reads no table."""
     return tuple(
         took / control
         for took, control in zip(

@@ -100,14 +100,14 @@ def format_value_interval(low: float, high: float) -> str:
 
 
 def format_row_interval(row: KeyFigure) -> str:
-    """Format the row's 95 % confidence interval; empty if it has none."""
+    """Format a summary row's 95 % confidence interval; empty if it has none."""
     if row.low is None or row.high is None:
         return ""
     return format_value_interval(row.low, row.high) if row.before is None else format_change_interval(row.low, row.high)
 
 
 def explain_machine_drift(rows: Sequence[KeyFigure]) -> list[str]:
-    """Return a note if a row's change disagrees with the two rates printed next to it.
+    """Return a note if a summary row's relative change disagrees with the two throughputs printed next to it.
 
     This happens with interleaved arms. The change is then measured in short time slices, but the rates come from whole
     rounds, between which the machine's speed drifts.

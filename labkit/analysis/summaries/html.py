@@ -1,4 +1,4 @@
-"""HTML rendering of an Answer, for the top of a report and for notebooks."""
+"""HTML rendering of a run's summary (an `Answer` object), for the top of a report and for notebooks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _LONG_HEADING_CHARS = 160  # a longer heading gets a smaller font
 
 
 def render_answer(answer: Answer, picture: Chart | None, anchor: Callable[[str], str], heading: str = "h1") -> Markup:
-    """Render the question, the conclusion, the main warning, the chart and the follow-up questions.
+    """Render a run's summary as HTML: its question, conclusion, main warning, chart and follow-up questions.
 
     `anchor` maps a section's heading to its id, or to an empty string if the page has no such section.
     """
@@ -40,14 +40,14 @@ def render_answer(answer: Answer, picture: Chart | None, anchor: Callable[[str],
 
 
 def render_for_notebook(answer: Answer, picture: Chart | None, below: str = "") -> str:
-    """Render an Answer with its style sheet. Links use JupyterLab's anchors: the heading with hyphens for spaces."""
+    """Render a summary with its style sheet. Links use JupyterLab's anchors: the heading with hyphens for spaces."""
     return with_style_sheet(
         render_answer(answer, picture, lambda section: section.replace(" ", "-"), "p") + tag("small", below)
     )
 
 
 def build_summary_output(answer: Answer) -> CellOutput:
-    """Return the summary's conclusion and its most serious warning, as a notebook shows them above the figure."""
+    """Return the summary's conclusion and its most serious warning, for display above a notebook's chart."""
     return html_output(
         *(tag("strong", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)),
         tag(
@@ -62,7 +62,7 @@ def build_summary_output(answer: Answer) -> CellOutput:
 
 
 def build_follow_ups_output(answer: Answer, below: str) -> CellOutput:
-    """Return the follow-up questions and their answers, as a notebook shows them below the figure."""
+    """Return the summary's follow-up questions and their answers, for display below a notebook's chart."""
     items = [
         tag(
             "li",

@@ -20,10 +20,10 @@ _LARGE_CHANGE = 0.1
 
 @dataclass(frozen=True)
 class OfferedLoadRows:
-    """The throughput rows that reflect the offered load, and so do not show whether the candidate is faster."""
+    """The rows of a comparison whose throughput reflects the rate at which clients sent, not the server's speed."""
 
     undeciding: tuple[KeyFigure, ...] = ()
-    other_loads: tuple[KeyFigure, ...] = ()  # These rows of `undeciding` show clearly different offered loads.
+    other_loads: tuple[KeyFigure, ...] = ()  # the subset in which the clients clearly sent at different rates
 
 
 def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedBlock]) -> OfferedLoadRows:
@@ -36,7 +36,8 @@ def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedB
     latency alone shifts the computed rate slightly.
     """
     rates, means, p99_rows = ([r for r in rows if r.measure == name] for name in ("requests/s", "mean, ms", "p99, ms"))
-    # Take the bounds over all workloads, because a slow workload delays the others if they share clients.
+    # Bound the throughput ratio that the latency changes can explain. Use the latencies of all workloads, because a
+    # slow workload delays the others if they share clients.
     min_ratio = min([1.0, *(1 / (1 + row.high) for row in means if row.high is not None)])
     max_ratio = max([1.0, *(1 / (1 + row.low) for row in means if row.low is not None and row.low > -1)])
     unexplained = [row for row in rates if 1 + (row.low or 0) > max_ratio or 1 + (row.high or 0) < min_ratio]

@@ -21,7 +21,7 @@ from labkit.results.schema.answer import MAX_SHORT_LENGTH, BetterDirection, KeyF
 from labkit.results.store import Run
 
 MAX_SUMMARY_ROWS = 6
-"""The maximum number of rows in an Answer."""
+"""The maximum number of table rows in a run's summary."""
 INCONCLUSIVE_GAIN = 0.3
 """A result is inconclusive if its confidence interval includes both zero and a gain this large (0.3 is 30 %)."""
 METRIC_LABELS_AND_DIRECTIONS: dict[str, tuple[str, BetterDirection]] = {
@@ -95,9 +95,10 @@ def build_arm_comparison_rows(run: Run, arm: str, against: str, metric: str) -> 
 
 
 def format_rate(row: KeyFigure) -> str:
-    """Format the row's throughput, such as `13,300/s`.
+    """Format a summary row's throughput, such as `13,300/s`.
 
-    Return "" for interleaved arms: their change is measured separately from the rate, so the two may disagree.
+    Return "" if the arms alternated in short time slices. The row's relative change then comes from those slices,
+    and may disagree with the throughput, which comes from whole rounds.
     """
     return "" if row.interleaved else f"{formatting.format_number(row.value)}/s"
 
@@ -121,7 +122,7 @@ def pair_values_by_round(
 
 @dataclass(frozen=True)
 class GainVerdict:
-    """The conclusion from several rows of one metric: a headline (`says`), a detail (`adds`) and a short form."""
+    """Whether a metric improved between two arms, as a headline (`says`), a detail (`adds`) and a short form."""
 
     shown: Literal["gain", "some gain", "no gain", "some loss", "loss", "nothing"]
     says: str
@@ -169,7 +170,7 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
 def describe_no_effect(
     effect: str, rows: Sequence[KeyFigure], max_effect: float, where: str, of: str = ""
 ) -> tuple[str, str, str]:
-    """Return an Answer's headline, detail and short form for rows without a significant effect.
+    """Return a summary's headline, detail sentence and short form when no row shows a significant change.
 
     `effect` is a noun such as "gain". `max_effect` is the largest effect within any of the confidence intervals.
     """
@@ -209,7 +210,7 @@ def explain_no_interval(n: int, unit: str = "round") -> str:
 
 
 def truncate_short_summary(short: str) -> str:
-    """Truncate an Answer's `short` to its maximum length. It may contain user-defined names of any length."""
+    """Truncate a run's one-line result to `MAX_SHORT_LENGTH`. It may contain user-defined names of any length."""
     return short if len(short) <= MAX_SHORT_LENGTH else f"{short[: MAX_SHORT_LENGTH - 1]}…"
 
 

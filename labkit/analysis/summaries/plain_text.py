@@ -1,4 +1,4 @@
-"""Plain-text rendering of an Answer, for terminals."""
+"""Plain-text rendering of a run's summary (an `Answer` object), for terminals."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SCALE_HEADER = "less │ more"
 _TYPICAL_HEADER = "in a typical round"
 _TURNS_HEADER = "change is from turns"
 _MAX_PROBLEMS = 3
-_MIN_CELL_WIDTH = 12  # A cell is never truncated to fewer characters.
+_MIN_CELL_WIDTH = 12  # A table cell is never truncated to fewer characters.
 
 Style = Callable[[str], str]
 Column = tuple[list[str], str]
@@ -24,7 +24,7 @@ Column = tuple[list[str], str]
 
 
 def list_all_sentences(answer: Answer) -> Sentences:
-    """Return all sentences of an Answer: validity problems, heading, warnings, follow-up questions and notes."""
+    """Return all sentences of a summary: validity problems, heading, warnings, follow-up questions and notes."""
     warnings = [f"{warning.phrase}." for warning in answer.doubts]
     follow_ups = [f"{item.question} {item.answer}" for item in answer.next]
     return Sentences(
@@ -67,7 +67,7 @@ def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, 
 
 
 def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style = str) -> str:
-    """Render the complete Answer, without truncation."""
+    """Render a run's complete summary as text, without truncation."""
     head = wrap_lines(f"{answer.question}  ({answer.setup})" if answer.setup else answer.question, width)
     head += [line for item in describe_validity_problems(answer.problems) for line in wrap_lines(item, width, "  ")]
     head += map(bold, _wrap_heading(answer, width))

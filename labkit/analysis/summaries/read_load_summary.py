@@ -72,7 +72,7 @@ def describe_load(run: Run) -> str:
 
 
 def build_margin_of_error_question(rows: Sequence[KeyFigure], section: str) -> FollowUp:
-    """Build the follow-up question about precision: the number of rounds and the margin of error."""
+    """Build the summary's question and answer about precision: the number of rounds and the margin of error."""
     n = min((len(row.rounds) for row in rows), default=0)
     widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
     margin = f"The change is known to about ± {formatting.format_abs_percent(max(widths))} %." if widths else ""
@@ -104,16 +104,17 @@ def explain_early_stopping(run: Run) -> list[str]:
 
 
 def explain_skipped_interleaving(run: Run) -> list[str]:
-    """Explain why workloads were compared in whole rounds although the user asked for finely interleaved arms."""
+    """Explain why a workload's arms were compared in whole rounds, not in the short time slices that were requested."""
     workloads = {block.workload for block in list_result_blocks(run)}
     skipped = (result for result in run.record.interleaved if result.skipped and result.workload in workloads)
     return [f"{result.workload} was compared in rounds, not in turns: {result.skipped}." for result in skipped]
 
 
 def build_bottleneck_question(run: Run, arm: str, question: str, section: str = "What was the bottleneck?") -> FollowUp:
-    """Build the follow-up question about an arm's bottleneck.
+    """Build the summary's question and answer about an arm's bottleneck.
 
-    A bottleneck is stated only if an intervention has confirmed it. Otherwise a saturated CPU is only suggested.
+    The answer names a bottleneck as a fact only if an intervention experiment confirmed it. Otherwise a saturated CPU
+    is mentioned as a possible cause.
     """
     table = bottleneck(run)
     limits = dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
@@ -135,7 +136,10 @@ def build_bottleneck_question(run: Run, arm: str, question: str, section: str = 
 
 
 def describe_reference_report_gain(run: Run) -> str:
-    """Describe how replicas changed these workloads' throughput in the reference report; empty if it lacks them."""
+    """Describe the throughput gain from replicas that the reference report measured for this run's workloads.
+
+    That report is the student's solution that labkit reproduces (docs/homework.md). Return "" if it has none of them.
+    """
     original = original_differences(run).query("metric == 'requests_per_s'").dropna()
     original = original[original["workload"].isin(frames.headline(run)["workload"])]
     return " and ".join(

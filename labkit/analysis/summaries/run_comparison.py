@@ -120,7 +120,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
 
 
 def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: RunGroup, b: RunGroup) -> Answer:
-    """Replace an inconclusive heading with the thresholds' verdict, if one is broken or all of them held.
+    """Replace a comparison's inconclusive heading if one of the user's thresholds is violated, or all are met.
 
     If the verdict relies on an assumed noise between runs, the new heading states that assumption.
     """
@@ -142,7 +142,7 @@ def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: RunG
 
 
 def build_comparison_chart(summary: Answer) -> Chart | None:
-    """Chart each change with its confidence interval, or the values of A and B as bars if there are no intervals."""
+    """Chart each change with its confidence interval. Without intervals, chart baseline and candidate as bars."""
     rows = summary.rows
     if any(row.low is not None for row in rows):
         return ChangeChart(rows, summary.sides, "run")
@@ -210,7 +210,7 @@ def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]
 def _state_conclusion(
     by_measure: dict[_MetricWording, list[KeyFigure]], candidate: str, *, disturbed: bool
 ) -> _ComparisonConclusion:
-    """State what the confidence intervals show.
+    """State whether the candidate runs differ from the baseline runs, judging by the confidence intervals.
 
     Unlike rounds, runs are not paired, so other programs' CPU use can cause or hide any difference. The result is then
     inconclusive. If that CPU use is unknown, as with attached servers on this machine, the result only gets a warning.
@@ -287,7 +287,7 @@ def _warn_about_confounders(a: RunGroup, b: RunGroup) -> list[Caveat]:
 def _list_differing_parameters(a: RunGroup, b: RunGroup) -> list[str]:
     rows = [row for row in iter_rows(compare.parameters(a, b)) if row.parameter != "seed"]
     priorities = {name: priority for priority, name in enumerate(_LOAD_PARAMETERS)}
-    # List parameters that an earlier release did not record last: they may not differ at all.
+    # Sort a parameter last if a run from an older labkit release did not record it: its values may really be equal.
     rows.sort(
         key=lambda row: (row.A is None or row.B is None, priorities.get(row.parameter.split()[0], len(priorities)))
     )

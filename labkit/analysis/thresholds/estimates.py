@@ -51,9 +51,9 @@ def _make_unbounded_estimate(value: float, unit: str = "rounds", low: float = 0.
 
 
 def estimate_mean(value: float, rounds: Values, unit: str = "rounds") -> Estimate:
-    """Return the pooled `value` with the confidence interval of the rounds' mean.
+    """Return `value`, a metric over all rounds together, with the confidence interval of the per-round mean.
 
-    If `value` differs from that mean, the interval is extended towards `value` by their ratio.
+    If `value` differs from that mean, the limit on the side of `value` is multiplied by `value` ÷ mean.
     """
     known = [result for result in rounds if math.isfinite(result)]
     if len(known) < MIN_ROUNDS:

@@ -26,7 +26,7 @@ from labkit.results.store import Run
 T = TypeVar("T")
 RunGroup = Sequence[Run]
 Measurement = tuple[str, Estimate, str]
-"""The title of the measured load or kind of trial, the estimate, and a remark."""
+"""The input for one threshold verdict: a title for what was measured, the metric's estimate, and a remark."""
 
 
 def decide_verdict(threshold: Threshold, estimate: Estimate) -> ThresholdVerdict:
@@ -123,14 +123,17 @@ def _collect_by_target(
 def _match_targets(
     candidates: Sequence[ThresholdTarget], baselines: Sequence[ThresholdTarget]
 ) -> dict[ThresholdTarget, ThresholdTarget]:
-    """Map each candidate target to its baseline. One candidate and one baseline match even if names differ."""
+    """Pair each target (workload and arm, or kind of trial) of the candidate runs with the same one of the baseline.
+
+    If the candidate and the baseline have one target each, the two are paired even if their names differ.
+    """
     if len(candidates) == len(baselines) == 1:
         return {candidates[0]: baselines[0]}
     return {target: target for target in candidates if target in baselines}
 
 
 def _match_arms(runs: RunGroup, candidates: Sequence[ThresholdTarget]) -> dict[ThresholdTarget, ThresholdTarget]:
-    """Map each target of a single run to the same load on its baseline arm."""
+    """Within a single run, pair each workload on an arm with the same workload on that arm's baseline arm."""
     if len(runs) > 1 or targets.has_failover_trials(runs[0].experiment):
         return {}
     against = {pair.arm: pair.against for pair in reversed(compare.comparisons(runs[0]))}
@@ -223,7 +226,8 @@ def _build_result(
     if verdict == "held" and not is_valid and threshold.metric not in ("lost", "losing"):
         verdict, why = "cannot tell", "the run is not valid"
     elif verdict != "cannot tell" and threshold.of == "change" and against:
-        # Other programs can only slow a run down, so they matter only if they disturbed the slower runs.
+        # Other programs' CPU use only slows runs down. It casts doubt on a verdict against the candidate if it hit the
+        # candidate runs, and on a verdict in the candidate's favour if it hit the baseline runs.
         is_worse = (estimate.value < threshold.limit) == (threshold.metric == "requests/s")
         if any(map(frames.disturbed_blocks, runs if is_worse else against)):
             verdict, why = "cannot tell", "other programs slowed baseline or candidate, and may be the cause"

@@ -25,7 +25,10 @@ Blocks = Sequence[MeasuredBlock]
 
 @cache_per_run
 def group_blocks_by_target(run: Run) -> dict[ThresholdTarget, list[MeasuredBlock]]:
-    """Group blocks by workload, arm and, in a sweep, user count. A load test's single block is split into segments."""
+    """Group a run's blocks by workload and arm, and by user count if the run varies it.
+
+    If a load test has only one block, that block is split into time segments, which serve as rounds.
+    """
     if run.experiment == LOAD_TEST and len(all_blocks := measured_blocks.read_measured_blocks(run)) == 1:
         return {
             ThresholdTarget.for_load(
@@ -41,7 +44,7 @@ def group_blocks_by_target(run: Run) -> dict[ThresholdTarget, list[MeasuredBlock
 
 
 def group_trials_by_target(run: Run) -> dict[ThresholdTarget, list[AuditedBlock]]:
-    """Group the run's trials by manager and preset (if any), mode, level and fault."""
+    """Group failover trials by HA manager and its preset (if any), replication mode, synchronous_commit and fault."""
 
     def identify_target(trial: AuditedBlock) -> ThresholdTarget:
         manager = (trial.manager, trial.preset) if isinstance(trial, ManagedFailoverBlock) else ()
@@ -75,7 +78,8 @@ def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estim
     estimate = _estimate_from_units(threshold, units)
     if threshold.is_exact and any(load_block.sample_weight > 1 for load_block in load_blocks):
         return estimate._replace(high=math.inf, why="the log holds only a sample of the requests")
-    # Widen only if the units are single segments. A whole run is independent of others, even if it was segmented.
+    # Widen the interval only if the observations are time segments of one recording, which are autocorrelated.
+    # Whole runs are independent of each other, even if each was split into segments.
     estimate = _widen_for_segments(
         estimate, max((unit[0].facts.interval_widening_factor for unit in units if len(unit) == 1), default=1.0)
     )
@@ -87,7 +91,7 @@ def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estim
 
 
 def _widen_for_segments(estimate: Estimate, factor: float, zero: float = 0.0) -> Estimate:
-    """Widen the interval for rounds that are segments of one recording. `zero` is the metric's lower bound."""
+    """Widen a confidence interval that comes from autocorrelated time segments. `zero` is the metric's lower bound."""
     if factor == 1 or not estimate.value > zero:
         return estimate
     value = estimate.value - zero
@@ -145,7 +149,10 @@ def _compute_latency_percentiles(blocks: Blocks, percents: Sequence[float]) -> l
 
 
 def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run: Run | None = None) -> Estimate:
-    """Estimate the change between two arms from their common rounds. Throughput uses time slices, if recorded."""
+    """Estimate a metric's change between two arms, from the rounds that both completed.
+
+    If the arms also alternated in short time slices, a change in throughput is estimated from those slices instead.
+    """
     if run is not None and threshold.metric == "requests/s":
         baseline, candidate = before[0].facts, after[0].facts
         if rates := interleaved_time_slices.get_paired_throughputs(
@@ -176,7 +183,10 @@ def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: S
 
 
 def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
-    """Return the metric of each round. For segments of one recording, inflate the variance for autocorrelation."""
+    """Return the threshold's metric for each round.
+
+    If the rounds are time segments of one recording, the values are spread out to allow for their autocorrelation.
+    """
     values = [compute_pooled_metric(threshold, item) for item in group_blocks_by_round(run).values()]
     factor = run[0].facts.interval_widening_factor
     if factor == 1 or not all(item > 0 for item in values):

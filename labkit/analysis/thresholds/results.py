@@ -75,13 +75,13 @@ class ThresholdReport:
     experiment: str
     name: str
     rows: tuple[ThresholdResult, ...]
-    problems: tuple[str, ...]  # why a run is not valid, excluding `allowed`
+    problems: tuple[str, ...]  # the reasons why a run is not valid, except those listed in `allowed`
     notes: tuple[str, ...]
     strict: bool
-    allowed: tuple[str, ...] = ()  # error-rate problems that a threshold on errors waives
+    allowed: tuple[str, ...] = ()  # high error rates that do not invalidate the run, because a threshold allows them
 
     def applied_to(self, answer: Answer) -> Answer:
-        """Return the run's summary with the error-rate problems that a threshold allows downgraded to warnings."""
+        """Return the run's summary, with any error rate that the user's thresholds allow downgraded to a warning."""
         allowed = [Caveat(phrase=f"Allowed by your threshold: {why}", tag="errors") for why in self.allowed]
         problems = tuple(why for why in answer.problems if why not in self.allowed)
         return answer.changed(problems=problems, doubts=(*allowed, *answer.doubts))

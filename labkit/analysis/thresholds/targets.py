@@ -30,7 +30,7 @@ class ThresholdTarget:
         return cls((workload, arm, *([] if vus is None else [format_quantity(round(vus), "user").replace(",", "")])))
 
     def with_arm(self, arm: str) -> ThresholdTarget:
-        """Return the target for the same load on another arm."""
+        """Return a copy of this target with the same workload and user count, but another arm."""
         return ThresholdTarget((self.names[0], arm, *self.names[2:]))
 
     def is_selected_by(self, threshold: Threshold) -> bool:
@@ -64,7 +64,7 @@ def list_unmatched_threshold_errors(
     compared: Sequence[ThresholdTarget] | None,
     no_baseline_message: str = _NO_BASELINE_MESSAGE,
 ) -> list[str]:
-    """Return an error message for each threshold that applies to nothing.
+    """Return an error message for each threshold that matches no workload, arm or kind of trial.
 
     `compared` lists the targets that have a baseline. Pass None for `targets` or `compared` if they are not known
     yet.

@@ -143,7 +143,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
 
 
 def _repoint_to_sockets(cluster: Cluster) -> None:
-    """Point primary_conninfo at the Unix socket where `Node.upstream` prefers it. Older releases always used TCP."""
+    """Switch primary_conninfo to a Unix socket if `Node.upstream` is one. Older labkit releases always wrote TCP."""
     for node in cluster.nodes:
         if node.upstream != node.peer:
             with node.session() as connection:

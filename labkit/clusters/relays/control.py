@@ -136,7 +136,7 @@ class Relays:
         self.wait_until_rules_applied(number, _APPLY_TIMEOUT_S)
 
     def wait_until_rules_applied(self, number: int, deadline_s: float) -> None:
-        """Wait until the relays have applied rule set `number` or a later one. Raises ClusterError, WaitTimeout."""
+        """Wait until version `number` or later of the fault rules is in effect. Raises ClusterError, WaitTimeout."""
 
         def are_rules_applied() -> bool:
             try:

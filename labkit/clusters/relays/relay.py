@@ -46,7 +46,7 @@ from labkit.clusters.relays import connection_owner, port_owner
 ROUTES_FILE, RULES_FILE, APPLIED_RULES_FILE = "links.doors.json", "links.rules.json", "links.obeyed"
 """The files that hold the routes, the traffic rules, and the sequence number of the rules in effect."""
 NO_NODE = ""
-"""The owner of a route that belongs to no node."""
+"""The placeholder node name for an address that belongs to no node, such as a DCS member's."""
 RouteKind = Literal["server", "rest", "store", "primary"]
 
 _READ_BUFFER = bytearray(256 * 1024)  # shared by all streams: each sends or copies the data right after reading it
@@ -257,7 +257,7 @@ class RelayedConnection:
         self.ends: connection_owner.ConnectionEnds = client_address, route.listen
         self.known = False
         self.between: frozenset[str] = frozenset()
-        """The owners of the connection's two ends; empty if no rule applies, as within one node."""
+        """The nodes at the connection's two ends; empty if network faults do not apply, as within one node."""
         self._on_close = closed
         self._connecting: asyncio.Task[None] | None = None
         self._connected = self._closed = self._blackholed = False
@@ -268,16 +268,16 @@ class RelayedConnection:
         )
 
     def apply_rules(self, rules: TrafficRules) -> None:
-        """Apply new rules. While any fault is in effect, nothing passes until the client has been identified."""
+        """Apply new network faults. While any is in effect, forward nothing until the client's node is known."""
         self._rules = rules
         passes = self.between.isdisjoint(rules.cut) if self.known else not rules
         if passes and self._connecting is None:
             self._connecting = asyncio.create_task(self._connect())
         self._set_blackhole(self.known and not passes)
         if not self._connected:
-            return  # the streams are still frozen, and freezing again would remove sock_connect's writer callback
+            return  # still connecting: freezing the streams again would remove sock_connect's writer callback
         for stream in self._streams:
-            if self._closed:  # the first stream found the connection broken
+            if self._closed:  # resuming one direction may have found the connection broken and closed it
                 return
             stream.delay_s = max((rules.delay_ms.get(end, 0.0) for end in self.between), default=0.0) / 1000
             if passes:
@@ -312,7 +312,7 @@ class RelayedConnection:
 
     def _on_end(self, broken: bool) -> None:
         if broken and (delay_s := self._streams[0].delay_s):
-            # Delay the reset too, so that it arrives after the data sent before it.
+            # Apply the simulated delay to the TCP reset too, so that it arrives after the data sent before it.
             for stream in self._streams:
                 stream.stop_reading()
             asyncio.get_running_loop().call_later(delay_s + 0.005, self.close)

@@ -41,7 +41,7 @@ class AttachedNode(Node):
         keywords: dict[str, str | int] = {"application_name": "labkit", "connect_timeout": 5}
         keywords |= {name: value for name, value in options.items() if name != "dbname"}
         if "options" in keywords:
-            # The options may make the session read-only, which target_session_attrs would mistake for a replica.
+            # Disable target_session_attrs: if `options` makes the session read-only, libpq would reject a primary.
             keywords |= {"options": self._append_options(keywords["options"]), "target_session_attrs": "any"}
         return make_conninfo(self._dsn, **keywords)
 

@@ -243,7 +243,7 @@ class ContainerServer:
     def read_file(self, name: str, offset: int, length: int) -> bytes:
         """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
         container, path, end = self.container(), f"{DATA_DIRECTORY}/{name}", offset + length
-        # Copy the whole file: even for a WAL segment, that is faster than starting a sidecar container.
+        # Fetch the whole file: even for a WAL segment, that is faster than starting a container to read only the range.
         return self._fetch_with_cache(
             container, path, lambda: (engine.read_bytes(container, path) or b"")[offset:end], offset, end
         )

@@ -135,7 +135,7 @@ class ComposeProvider:
         try:
             startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
         except ClusterError:
-            # Restore the old settings: the new ones may be the cause, because stopped servers did not validate them.
+            # Restore the old settings. The new ones may have caused the failed start: stopped nodes did not check them.
             for name, text in settings_before.items():
                 _get_container_server(cluster.node(name)).write_settings(text)
             raise

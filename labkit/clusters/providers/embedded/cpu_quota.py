@@ -33,11 +33,11 @@ class CpuQuota:
 
     @property
     def throttled_s(self) -> float:
-        """The seconds for which the throttle has kept the server stopped."""
+        """The seconds for which the server has been suspended to enforce its CPU quota."""
         return float(os.pread(self._throttled_time_fd, 64, 0) or 0)
 
     def enforce(self, postmaster: int) -> None:
-        """Start the throttle, and return once it is working. Raises ClusterError."""
+        """Start the process that throttles the server's CPU use, and wait until it is ready. Raises ClusterError."""
         self.release()
         self._throttle = throttle = subprocess.Popen(
             [
@@ -53,7 +53,7 @@ class CpuQuota:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             pass_fds=[self._throttled_time_fd],
-            start_new_session=True,  # Ctrl-Z must not suspend the throttle while the server is stopped
+            start_new_session=True,  # otherwise Ctrl-Z could suspend the throttle and leave the server frozen
         )
         assert throttle.stdout is not None
         try:
@@ -69,7 +69,7 @@ class CpuQuota:
         if (throttle := self._throttle) is not None:
             self._throttle = None
             with contextlib.suppress(BrokenPipeError):  # the throttle has already exited with its server
-                throttle.communicate(b"\n")  # closing the pipe is not enough if a forked child has inherited it
+                throttle.communicate(b"\n")  # a newline tells it to exit; a forked child could prevent EOF
 
 
 _QUOTAS: dict[Path, CpuQuota] = {}

@@ -32,7 +32,7 @@ from labkit.errors import ClusterError
 
 DEADLINE_S = 1800.0
 INITIALIZATION_SETTINGS = {"fsync": "off", "shared_buffers": "16MB", "wal_keep_size": "0", "wal_recycle": "off"}
-"""Temporary settings for `initialize_primary`. They postpone fsync, and keep no spare WAL segments to copy."""
+"""Settings for a new primary's setup only. They postpone fsync, and leave no spare WAL segments to copy to replicas."""
 _FSYNC_THREADS = 8  # a file system completes concurrent fsyncs with a single flush
 
 

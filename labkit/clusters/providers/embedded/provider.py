@@ -123,8 +123,8 @@ class EmbeddedProvider:
             with primary.session() as connection:
                 get_embedded_server(target).check_base_backup(connection)
             get_embedded_server(target).stop("immediate")
-            # Keep the node in cluster.json: after an interrupted rebuild it may be streaming, and hold the only copy of
-            # a commit.
+            # Delete the node's data, but keep its entry in cluster.json. If the rebuild is interrupted, the node may
+            # already be streaming, and may later hold the only copy of a commit.
             get_embedded_server(target).clear()
             pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target_state])
             self._add_replicas(recorded, pair, [target_state], postgres, account)
@@ -255,7 +255,7 @@ class EmbeddedProvider:
         creation.check_matches_spec(recorded, spec, postgres)
         without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:
-            # An earlier attempt to add this node was interrupted.
+            # Remove the remains of an interrupted attempt to add this node.
             server_account_files.kill_processes_and_delete_folder(node.folder)
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = postgres.folder, postgres.version

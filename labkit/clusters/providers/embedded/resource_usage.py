@@ -37,7 +37,7 @@ _SHARED_SEGMENT_PATTERN = re.compile(rb"^(\S+) rw-s .* /dev/zero \(deleted\)$", 
 """A postmaster's main shared memory segment, as it appears in /proc/PID/maps."""
 _PSS_SHMEM = re.compile(rb"^Pss_Shmem: +(\d+) kB$", re.MULTILINE)
 _SCAN_PAUSE_FACTOR = 100
-"""The pause between scans of all processes' shared pages, as a multiple of the time that a scan took."""
+"""After summing the shared memory of all server processes, wait this many times as long before doing it again."""
 
 
 class UsageMeter:
@@ -83,7 +83,7 @@ class UsageMeter:
     def _measure_shared_memory(self, pid: int) -> int:
         """Return the resident bytes of the server's shared memory, whichever process has touched them.
 
-        Root can read the figure directly from /proc/PID/map_files. Other users must add up each process's proportional
+        Root can read this number directly from /proc/PID/map_files. Other users must add up each process's proportional
         share (Pss_Shmem). That takes half a millisecond per process, so it is done rarely, and the maximum is kept.
         """
         try:
