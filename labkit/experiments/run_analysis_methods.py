@@ -88,7 +88,7 @@ def write_report(run: Run, path: str | Path | None) -> Path:
 
 
 def tabulate_figures(run: Run) -> pd.DataFrame:
-    """Return the report's figures, one row per workload and arm (and per step of a sweep). Warn if there are none."""
+    """Return the run's main results, one row per workload, arm and step of a sweep. Warn if there are none."""
     frame = (
         _compute_figures_or_block_medians(run, tabulate_sweep_steps)
         if block_timeline.is_sweep(run)
@@ -118,7 +118,7 @@ def _build_experiment_headline(run: Run) -> pd.DataFrame:
 
 
 def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
-    """Return `figures_of(run)`. If a required table is missing, warn and use the medians of the blocks in run.json."""
+    """Compute the results with `figures_of`. If a table is missing, warn and use the block medians from run.json."""
     if completeness.make_no_results_error(run):
         return pd.DataFrame(columns=_HEADLINE_COLUMNS)
     try:
@@ -138,7 +138,7 @@ def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.D
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return the main figures of any run, one row per workload and arm. The frame is empty if nothing was measured.
+    """Return the main results of any run, one row per workload and arm. The frame is empty if nothing was measured.
 
     workload, arm: str. requests_per_s, p99_ms: float. The other columns depend on the experiment; `frames.headline`
     lists those of a read load. Unlike `run.table()`, this pools all rates of max-throughput and all steps of a sweep.

@@ -63,7 +63,7 @@ def compare(
     unit is "round" (a round or a trial), and a warning says that the limits exclude the noise between runs.
 
     In three cases the limits are -1 and inf, so that an assertion on them fails: n is below three, the unit is "round"
-    and a run was disturbed, or a figure is 0.
+    and a run was disturbed, or a value is 0.
 
     Raises BadInput if the runs belong to different experiments, have nothing in common, or are incomplete or invalid. A
     run that lost rows is compared even if it is invalid; the limits are then -1 and inf.
@@ -173,10 +173,10 @@ def _build_normalized_table(run: Run) -> pd.DataFrame:
 
 
 def _build_per_round_table(run: Run) -> pd.DataFrame:
-    """Return the figures behind `run.table()`, with one row per round or trial."""
+    """Return the metrics of `run.table()` separately for each round or trial, one row each."""
     if not isinstance(run.blocks[0], LoadBlock):
         blocks = block_timeline.tabulate_block_times(run).assign(step=0.0)
-        return blocks[blocks["phase"].isin(blocks["phase"].head(1))]  # the table covers only the first scenario
+        return blocks[blocks["phase"].isin(blocks["phase"].head(1))]  # like run.table(), use the first scenario
     is_sweep = block_timeline.is_sweep(run)
     rows = [
         {"workload": workload, "arm": arm, "step": step} | compute_request_stats(round_blocks)

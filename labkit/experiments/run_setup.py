@@ -165,7 +165,7 @@ def _check_no_ha_manager_interferes(p: ServerParameters) -> None:
 def _show_startup_progress(p: ServerParameters, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
     if not providers.get_provider(p.provider).declared.owns_servers:
         return show_step_in_notebook("connecting to your servers", about_s=2)
-    # "Starting" covers both new servers and servers that an earlier run has left.
+    # The label says "starting" whether the servers are new or were left by an earlier run.
     label = f"starting {format_quantity(servers, 'server')}" if servers else "creating new servers"
     return show_step_in_notebook(label, about_s=5 if p.provider == EMBEDDED.name else 15)
 
@@ -192,7 +192,7 @@ def open_interrupted_run(name: str, experiment: str) -> Run:
 def run_on_fresh_clusters(
     p: ServerParameters, resumed: Run | None = None
 ) -> contextlib.AbstractContextManager[tuple[Run, Callable[[int], Cluster]]]:
-    """Yield a run and `recreate(replicas)`, like `run_on_custom_clusters` but with the provider's plain clusters.
+    """Yield a new run (or `resumed`) and a function `recreate(replicas)` that replaces its cluster with a fresh one.
 
     Embedded clusters are copied from one template cluster.
     """

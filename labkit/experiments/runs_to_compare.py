@@ -16,7 +16,8 @@ from labkit.results.store import Run, RunStore
 def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], list[Run]]:
     """Return the baseline and candidate runs that a notebook's parameters `a` and `b` name. Pass `globals()`.
 
-    If `previous` and `latest` cannot be compared, use the newest two runs that can: the user's own, or else samples.
+    If the parameters name the runs `previous` and `latest`, and these cannot be compared, use the newest two runs that
+    can: the user's own, or else labkit's sample runs.
     Raises BadInput (also for a misspelt parameter), RunNotFound and RunUnreadable.
     """
     names = notebook_parameters.read_required_parameters(namespace, a, b)

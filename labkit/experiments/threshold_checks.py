@@ -70,7 +70,7 @@ def find_problems_with_runs(
 
 
 def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerParameters) -> list[str]:
-    """Return the reasons, known in advance, why the thresholds will not apply to a run with these parameters."""
+    """Return the reasons why the thresholds could not be evaluated on a future run with these parameters."""
     if p.run_id:
         open_exact_run(p.run_id, p.experiment)
         return find_problems_with_runs(thresholds, [open_recorded_run(p)])

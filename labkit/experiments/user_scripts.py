@@ -105,7 +105,7 @@ def _announce_writes(p: ScriptParameters, load: ScriptWorkload, cluster: Cluster
 
 
 def prepare_session_scripts(p: ScriptParameters, run: Run, cluster: Cluster) -> ScriptWorkload:
-    """Prepare the scripts for client sessions, whose read policy picks the node for each read-only script.
+    """Prepare pgbench scripts for simulated client sessions, in which a read policy picks the node for each read.
 
     Raises BadInput listing every statement that a server rejects, or if all scripts write.
     """

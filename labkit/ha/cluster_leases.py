@@ -69,7 +69,7 @@ def lease_cluster(
         write_marker(provider, name, "unfinished", run)
         try:
             yield cluster
-        except (BadInput, Declined):  # these errors leave the cluster healthy
+        except (BadInput, Declined):  # a rejected request leaves the cluster healthy
             remove_markers(provider, name, "unfinished")
             raise
     remove_markers(provider, name, "unfinished")

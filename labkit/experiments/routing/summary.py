@@ -30,7 +30,7 @@ _CONDITION_PHRASES = {"alike": "Without faults", "slowed": "With one slow replic
 
 
 def summarize_run(run: Run) -> Answer:
-    """Compare the load balancers with round-robin on the first workload, or the other routes if no balancer ran."""
+    """Compare each load balancer (or, if none ran, each route) with client-side round-robin on the first workload."""
     route_stats = cost_per_route(run)
     condition = "alike" if (route_stats["condition"] == "alike").any() else str(route_stats["condition"].iloc[0])
     workloads = route_stats.loc[route_stats["condition"] == condition, "workload"].unique()
@@ -68,7 +68,7 @@ def summarize_run(run: Run) -> Answer:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Plot CPU per request against seconds of disruption, or the change in requests/s if those are unknown."""
+    """Plot each route's CPU per request against its disrupted seconds in failures, or else its change in requests/s."""
     tradeoffs = route_tradeoffs(run).dropna()
     if tradeoffs.empty:
         summary = summarize_run(run)
@@ -131,7 +131,10 @@ def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
 
 
 def _describe_trials(run: Run) -> str:
-    """Describe which failures the reported seconds cover. They are the mean per kind of failure, summed over kinds."""
+    """Return the words that introduce the seconds of disruption, such as `In one failure` or `Across 3 failures`.
+
+    The reported seconds are the mean for each kind of failure, summed over all kinds.
+    """
     summary = summarize_failure_trials(run)
     reads = summary[~summary["trouble"].map(is_write_trial)]
     kinds, min_trials, max_trials = reads["trouble"].nunique(), reads["trials"].min(), reads["trials"].max()

@@ -27,23 +27,23 @@ _PROCESS_COMPARISONS = {
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Return the results of the two service arms next to those of the reference report."""
+    """Return the results through the HTTP service, next to those of the 2023 report that labkit reproduces."""
     return tables.headline(run, compare.ARMS)
 
 
 def filter_service_arms(frame: pd.DataFrame) -> pd.DataFrame:
-    """Return the rows of `frame` for the two arms that go through the service, as in the reference report."""
+    """Return the rows of `frame` for the two main arms: reads through the HTTP service from primary and replicas."""
     return frame[frame["arm"].isin(compare.ARMS)].reset_index(drop=True)
 
 
 def resource_usage_with_pool_wait(run: Run) -> pd.DataFrame:
-    """Return `frames.resources` for the two service arms, plus the wait for a connection as the metric acquire_ms."""
+    """Return the resource usage of the two main HTTP arms, plus the wait for a pooled connection as `acquire_ms`."""
     usage = filter_service_arms(frames.resources(run))
     return pd.concat([usage, http_service.pool_wait_over_time(usage)], ignore_index=True)
 
 
 def compare_replicas_with_primary(run: Run) -> pd.DataFrame:
-    """Return the rows of `compare.arms` that compare the replicas with the primary, both through the service."""
+    """Return how the metrics change when the HTTP service reads from the replicas instead of the primary."""
     return filter_rows(compare.arms(run), arm=REPLICAS, against=PRIMARY)
 
 

@@ -33,31 +33,38 @@ LOCKED_POLICY: Policy = "round-robin-locked"
 
 @dataclass(frozen=True)
 class ReferenceReportRates:
-    """The reference report's get-user requests/s: from the primary, and from the replicas through the mutex."""
+    """The get-user requests/s in the 2023 report that labkit reproduces.
+
+    `before_per_s` was measured on the primary, and `after_per_s` on replicas behind a balancer that uses a mutex.
+    """
 
     before_per_s: float
     after_per_s: float
 
     @property
     def lost_share(self) -> float:
-        """The share of throughput that was lost."""
+        """The share of throughput that was lost when the reads moved from the primary to the replicas."""
         return 1 - self.after_per_s / self.before_per_s
 
     @property
     def needed_ns(self) -> float:
-        """The minimum time that the mutex must have added to each request to cause the loss."""
+        """The minimum time that the balancer's mutex must add to each request to explain the drop in throughput."""
         return 1e9 * min_added_service_s(self.before_per_s, self.after_per_s)
 
 
 def read_reference_report_rates() -> ReferenceReportRates:
-    """Return the reference report's get-user rates. Raises RunUnreadable if they are missing."""
+    """Return the get-user requests/s of the 2023 report that labkit reproduces. Raises RunUnreadable if missing."""
     rates = frames.reference().set_index(["workload", "arm"])["requests_per_s"]
     before, after = (float(rates[names.GET_USER, arm]) for arm in compare.ARMS)
     return ReferenceReportRates(before, after)
 
 
 def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
-    """Return each policy's time per pick (median, 95 % CI), and the factor it must grow by to explain the loss."""
+    """Return each routing policy's time to pick a replica (median, 95 % CI).
+
+    The table also shows how many times slower a pick would have to be to explain the throughput drop in the 2023 report
+    that labkit reproduces.
+    """
     needed_ns = read_reference_report_rates().needed_ns
     rows: dict[str, dict[str, str]] = {}
     for cost in run.events_of(NodeSelectionTiming):
@@ -79,13 +86,16 @@ def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
 
 
 def estimate_max_locked_pick_ns(run: Run) -> float | None:
-    """Return the upper confidence limit of the time of a pick with the mutex, or None if none was timed."""
+    """Return the upper confidence limit of the time to pick a replica under a mutex, or None if it was not timed."""
     locked = [cost.pick_ns for cost in run.events_of(NodeSelectionTiming) if cost.policy == LOCKED_POLICY]
     return max((formatting.finite_or_none(float(intervals.median(ns)[2])) or max(ns) for ns in locked), default=None)
 
 
 def build_mutex_cost_notes(run: Run) -> list[str]:
-    """Return a note on how much of the reference report's loss the mutex can explain. Empty if no pick was timed."""
+    """Return a note on how much of a throughput drop the balancer's mutex can explain; none if it was not timed.
+
+    The drop is the one in the 2023 report that labkit reproduces.
+    """
     if (slowest_ns := estimate_max_locked_pick_ns(run)) is None:
         return []
     original = read_reference_report_rates()

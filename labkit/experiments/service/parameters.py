@@ -82,7 +82,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
 
     @property
     def goes_past(self) -> bool:
-        """Whether the nodes are also measured directly, which k6 cannot do because it speaks only HTTP."""
+        """Whether the run also reads from the nodes directly, bypassing the HTTP service. k6 speaks only HTTP."""
         return self.generator != "k6"
 
     @property

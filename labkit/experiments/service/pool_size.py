@@ -44,7 +44,7 @@ class SufficientPoolSize:
 
 
 def list_pool_size_blocks(run: Run) -> list[MeasuredBlock]:
-    """Return the blocks of the sweep, which differ only in the service's pool size."""
+    """Return the blocks of the pool size sweep, which differ only in the size of the service's connection pools."""
     return [
         block
         for block in read_measured_blocks(run)
@@ -114,7 +114,7 @@ class QueueingModel:
 
     @property
     def fits_data(self) -> bool:
-        """Whether the model fits the sweep. False if the noise between rounds exceeds the allowed fit error."""
+        """Whether the model fits the measured throughput. False if the rounds vary by more than the allowed error."""
         return self.pool.fits and self.pool.scatter <= MISFIT_TOLERANCE
 
     def per_s(self, connections: int) -> float:

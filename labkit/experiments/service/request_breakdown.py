@@ -93,7 +93,7 @@ def _format_share(row: Any) -> str:
 
 
 def format_change(row: Any) -> str:
-    """Format the relative change in a row of `compare.arms`, such as `+2 % (−6 … +11 %)`."""
+    """Format the relative change between two arms with its confidence interval, such as `+2 % (−6 … +11 %)`."""
     change = formatting.format_relative_change(formatting.finite_or_none(row.relative))
     if np.isnan(row.relative_low):
         return change

@@ -96,7 +96,7 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
 def _plan_pool_size_and_policy_sweeps(
     p: ThroughAService, replicas: ServingNodes
 ) -> dict[str, dict[str, tuple[ServingNodes, Policy]]]:
-    """Return the sweeps that follow the main arms, as phase -> arm -> (replica connections, routing policy)."""
+    """Return the arms that vary the pool size or the routing policy, as phase -> arm -> (replicas, policy)."""
     pools = {size: dataclasses.replace(replicas, connections=size * len(replicas.nodes)) for size in p.pool_sizes}
     return {
         "pool size": {pool_size_arm_name(size): (pool, p.policies[0]) for size, pool in pools.items()},

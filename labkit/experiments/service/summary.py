@@ -42,7 +42,7 @@ def summarize_run(run: Run) -> Answer:
         )
     ]
     has_intervals = bool(rates) and all(row.low is not None for row in rates)
-    # If the workloads' results differ, the second sentence must describe the other workload instead.
+    # If only some workloads changed, the summary needs its second sentence for the others, not for the latency parts.
     breakdown = (
         _describe_largest_latency_part(run) if has_intervals and gain.shown not in ("some gain", "some loss") else ""
     )

@@ -79,8 +79,8 @@ def _load_wal_positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
 def plot_row_visibility(run: Run) -> Sheet:
     """Plot the share of rows that a read found, by the time between the commit and the read.
 
-    There is one panel per replica and one line per level, based on `invisible_duration_ms`.
-    The value at 0 is the share that the table reports as found at once.
+    There is one panel per replica and one line per synchronous_commit level.
+    The value at 0 ms is the share of rows that no read missed after the commit was acknowledged.
     """
     longest_ms = max(
         1.0, *(invisible_duration_ms(visibility).max() for visibility in require_events(run, CommitVisibilityDelays))

@@ -93,7 +93,7 @@ def invisible_duration_ms(visibility: CommitVisibilityDelays) -> npt.NDArray[np.
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return the commit cost of each level: workload (`commit`), arm (the level), requests_per_s, p50_ms, p99_ms."""
+    """Return the commit rate and latency (requests_per_s, p50_ms, p99_ms), one arm per synchronous_commit level."""
     rows = []
     for commits in require_events(run, CommitLatencies):
         count = len(commits.latency_ms)
@@ -106,7 +106,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Return the commit latency and how long rows stayed invisible, per level and replica, formatted for display."""
+    """Return a display table of commit latency and time until a row is visible, per synchronous_commit and replica."""
     cost = {row.arm: row.p50_ms for row in iter_rows(headline(run))}
     rows = {
         (row.level, f"{row.node}{' (synchronous)' if row.synchronous else ''}"): {
@@ -124,7 +124,7 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def tabulate_node_states(run: Run, when: str = "before") -> pd.DataFrame:
-    """Return each node's role, WAL position, replication state and slot. `when` is `before` or `after` the steps."""
+    """Return each node's role, WAL position, replication state and slot, `before` or `after` the experiment."""
     rows: dict[str, dict[str, object]] = {}
     for node in require_events(run, NodeSnapshot):
         if node.when == when:
@@ -174,12 +174,12 @@ def tabulate_recovery_conflict(run: Run) -> pd.DataFrame:
 
 
 def _format_found_at_once(row: Any) -> str:
-    """Format the writes found at once as a count, because a percentage would round 1,999 of 2,000 to 100 %."""
+    """Format how many rows were immediately visible on a replica. A percentage would round 1,999 of 2,000 to 100 %."""
     return f"{round(row.visible_share * row.commits):,} of {row.commits:,}"
 
 
 def validity(run: Run) -> list[str]:
-    """Return the problems that invalidate the run: it did not finish, or the slot was never lost."""
+    """Return why the run is invalid: it did not finish, or it failed to provoke the loss of a replication slot."""
     if problems := completeness.find_problems(run):
         return problems
     last = require_events(run, SlotSample)[-1].wal_status

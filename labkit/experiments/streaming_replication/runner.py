@@ -50,7 +50,7 @@ _MISSING_WAL_PHRASES = ("can no longer", "been removed", "been invalidated")
 
 
 def streaming_replication(parameters: StreamingReplication) -> Run:
-    """Run every step and return the run. Settings that a step changes are restored.
+    """Run the streaming replication experiment and return the run. Server settings that it changes are restored.
 
     With `run_id`, return the recorded run instead. Raises LabkitError, and then marks the run as failed.
     """

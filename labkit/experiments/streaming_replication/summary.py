@@ -95,7 +95,7 @@ def summarize_run(run: Run) -> Answer:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Chart how many reads missed the row at each level, and for how long."""
+    """Chart how many replica reads missed a just-committed row, and for how long, per synchronous_commit level."""
     if not (levels := _group_reads_by_commit_level(run)):
         return None
     bars = [

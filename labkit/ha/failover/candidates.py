@@ -50,7 +50,7 @@ class PromotionDecision:
         remedies: suggestions for resolving `refusals` and `impossible`.
         loss: the known loss from promoting `chosen`. None if nothing is lost, or if the loss is unknown; a refusal says
             so in that case.
-        unconfirmed: commits that only the primary has although the quorum is proven. None of them was acknowledged,
+        unconfirmed: commits that only the primary has, made under quorum commit. None of them was acknowledged,
             unless its session had a lower synchronous_commit or its wait was cancelled.
         unproven: why the commits in `loss` may have been acknowledged, although the last setting requires a quorum.
     """
@@ -134,7 +134,7 @@ def choose_candidate(
     timeline_problems = rules.find_timeline_refusals(chosen, survivors, primary.timeline)
     loss = primary.lacks(chosen) if primary.lacks else UnreplicatedWal(lag_bytes) if lag_bytes else None
     unconfirmed, unproven = None, ""
-    # The quorum guarantees every commit only on the replica with the most WAL, which may not be the chosen one.
+    # Quorum commit guarantees only that the replica with the most WAL has every commit. Another may have been chosen.
     has_most_wal = not rules.list_replicas_ahead_of(chosen, survivors)
     if (
         not timeline_problems
@@ -147,7 +147,8 @@ def choose_candidate(
     refusals = timeline_problems or rules.find_data_loss_refusals(
         chosen, survivors, sync_settings, primary_lsn if primary.is_end else None, loss
     )
-    # Treat an unproven quorum like asynchronous replication: refuse unless the size of the loss is known.
+    # If quorum commit may not have been in force, treat the replication as asynchronous: refuse to promote unless the
+    # end of the primary's WAL, and so the size of the loss, is known.
     if unproven and not primary.is_end:
         refusals.append(
             FailoverSafetyRule.NO_DATA_LOSS.cite(

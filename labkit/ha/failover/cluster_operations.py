@@ -138,7 +138,7 @@ def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
 
 @contextlib.contextmanager
 def _freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
-    """Freeze the nodes that a relay has partitioned.
+    """Freeze the processes of the nodes that are partitioned by blocking labkit's TCP relays between the nodes.
 
     The failover's connections bypass the relays. Without freezing, it would reach nodes that their peers cannot.
     """

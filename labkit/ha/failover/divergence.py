@@ -50,7 +50,7 @@ def find_diverged_nodes(
     undetermined = {name for name, other in others.items() if reference.conflicts_with(other) is None}
     if primary.name in recorded:  # a diverged node was promoted by hand, so the other nodes are now the diverged ones
         recorded = undetermined - recorded
-    # A second primary on the same timeline has diverged. So have its replicas, which are found from its slot names.
+    # A second primary on the same timeline has diverged, and so have its replicas. Its slots carry their names.
     for name in others.keys() - recorded:
         node, is_rejoining = cluster.node(name), progress_journal.read_rejoin_state(cluster, name).begun
         if others[name].timeline == reference.timeline and not is_rejoining and _would_start_as_primary(node):
@@ -84,7 +84,7 @@ def find_split_brain_nodes(
 
 
 def _has_unresolved_split_brain_commits(node: Node, last_primary: Node) -> bool:
-    """Return whether `node` is an unfenced earlier primary that may have commits which `last_primary` never had."""
+    """Return whether `node` would still start as a primary, and may have commits that `last_primary` never had."""
     if node is last_primary or not _would_start_as_primary(node):
         return False
     last_history = offline_state.read_timeline_history(last_primary)
@@ -102,7 +102,7 @@ def read_diverged_nodes(cluster: Cluster) -> set[str]:
 
 
 def record_diverged_nodes(cluster: Cluster, names: Iterable[str]) -> None:
-    """Mark these nodes as diverged in the journal, and clear the mark of all other nodes."""
+    """Mark these nodes as diverged from the primary in the on-disk failover journal, and unmark all other nodes."""
     diverged = set(names)
     for name in diverged ^ read_diverged_nodes(cluster):
         progress_journal.write_rejoin_state(

@@ -41,14 +41,14 @@ class FollowingReplicas:
 
     @property
     def available(self) -> list[str]:
-        """Return the replicas that are not left behind, and so can serve as synchronous standbys."""
+        """Return the replicas that can follow the new primary, and so can serve as synchronous standbys."""
         return [name for name in self._names if name not in self.left_behind]
 
     def describe_left_behind(self) -> dict[str, str]:
         return {name: str(error) for name, error in self.left_behind.items()}
 
     def exclude_replicas_unable_to_follow(self, survivors: Sequence[SurveyedReplica], new: Node) -> None:
-        """Leave behind the replicas that cannot follow `new` in their current state."""
+        """Record in `left_behind` the replicas that cannot follow the new primary `new` in their current state."""
         responsive = [s for s in survivors if s.answers and s.name != new.name]
         self._names, source = [s.name for s in responsive], self._sessions[new.name]
         self.left_behind.clear()
@@ -66,7 +66,7 @@ class FollowingReplicas:
                     raise error
 
     def repoint(self, new: Node, deadline_s: float) -> None:
-        """Point every replica that needs no rejoin at `new`, and wait until the available ones stream."""
+        """Point the replicas at the new primary, except those that need a rejoin. Wait until healthy ones stream."""
         source = self._sessions[new.name]
         # A diverged replica would report the end of its own WAL, and so acknowledge commits that it never receives.
         excluded = {*divergence.read_diverged_nodes(self._cluster), *self._need_rejoin}
@@ -84,7 +84,10 @@ class FollowingReplicas:
     def _exclude_replica_on_error(
         self, name: str, new: Node, wait_s: float = 0.0
     ) -> Iterator[tuple[Node, sql.Connection]]:
-        """Yield a replica's node and session. An error leaves the replica behind, unless `new` itself has failed."""
+        """Yield a replica's node and session. On an error, continue the failover without this replica.
+
+        The error is raised only if the new primary `new` has failed.
+        """
         session = self._sessions[name]
         try:
             with enforce_timeout(wait_s + STATEMENT_TIMEOUT_S, {name: session}):

@@ -83,7 +83,7 @@ class SyncReplicationHistory:
         return "the primary's log does not show that commits waited for synchronous_standby_names"
 
     def find_evidence_of_acknowledged_loss(self, missing_since: float | None) -> str:
-        """Return log evidence that the missing commits may have been acknowledged; "" if the log shows none."""
+        """Return log evidence that commits which no replica has may have been acknowledged; "" if there is none."""
         if self.external_standbys:
             return f"{join_with_and(sorted(self.external_standbys))}, outside this cluster, could acknowledge commits"
         if self.weaker_until is not None and (missing_since or 0) <= self.weaker_until:
@@ -116,10 +116,10 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
                 history.in_force_since, history.has_sync_standby = parse_timestamp(prefix) or math.inf, False
                 history.weaker_until = parse_timestamp(prefix) or history.weaker_until
             standbys_by_setting[name] = _count_required_standbys(name, value, replicas_needed)
-    # The last logged value is weaker than the configuration files, which were changed without a reload.
+    # If the last logged setting waits for fewer standbys than the configuration files, they were never reloaded.
     if min(standbys_by_setting.values(), default=math.inf) < replicas_needed:
         history.weaker_until = math.inf
-    if not has_start:  # a standby outside the cluster may have become synchronous before these lines
+    if not has_start:  # the log lacks the server's start, so it may omit a sync standby outside the cluster
         history.in_force_since = math.inf
     return history
 
@@ -202,7 +202,8 @@ def _find_end_of_valid_wal(
     stop = compute_record_end_lsn(parse_lsn(last[1]), int(record[1]), segment_bytes)
     if _DAMAGED.search(message):
         return stop, True
-    # A zeroed range looks like the end of WAL, so check the following pages. It may cover the next page's header too.
+    # Zeroed bytes in damaged WAL look like its end, so look for records on the next two pages: the damage may include
+    # the first one's header.
     for page in range(stop // PAGE_BYTES + 1, min(stop // PAGE_BYTES + 3, end // PAGE_BYTES)):
         with contextlib.suppress(ClusterError):
             return stop, bool(dump((page * PAGE_BYTES, end), "--limit=1"))

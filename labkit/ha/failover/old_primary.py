@@ -126,7 +126,7 @@ class OldPrimary:
     def mark_diverged_replicas(
         self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
     ) -> list[SurveyedReplica]:
-        """Return the survivors with `stray` set on those that have diverged.
+        """Return the surviving replicas, with `stray` set on those whose WAL history has diverged.
 
         They are compared with the old primary's timeline history, or with that of a survivor that is already promoted.
         """
@@ -146,7 +146,7 @@ class OldPrimary:
     def gather_evidence(
         self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
     ) -> None:
-        """Collect the missing facts, and set `sync_setting` to the strictest setting that may have been in force.
+        """Collect the old primary's state, and set `sync_setting` to the strictest one that may have been in force.
 
         Another unresponsive node may have been primary more recently, or the user may have named the wrong node. So the
         loss is measured against the node with the newest timeline and, among those, the most WAL.
@@ -220,7 +220,7 @@ class OldPrimary:
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
 
     def has_restarted(self) -> bool:
-        """Return whether the server was started after `gather_evidence`, which shows as new lines in its log."""
+        """Return whether the old primary has restarted since the failover inspected it, judging by its log."""
         return self.node.control.log_tail(1) != self._last_log_line
 
     def newest_timeline(self, survivors: Sequence[SurveyedReplica]) -> int:
@@ -237,7 +237,7 @@ class OldPrimary:
     def decide_after_promotion(
         self, decision: PromotionDecision, promoted: sql.Connection, *, by_hand: bool
     ) -> PromotionDecision:
-        """Update the decision for a node that is already promoted, counting the loss from where the timelines fork.
+        """Update the failover decision for an already promoted node, counting lost commits from the timeline fork.
 
         After a manual promotion (`by_hand`), the old primary may have kept committing, acknowledged by its remaining
         synchronous replicas.
@@ -251,7 +251,7 @@ class OldPrimary:
             return decision
         old_history = None if self.node.name in self.diverged else offline_state.read_timeline_history(self.node)
         fork_lsn = timeline_history.read_from_server(promoted).common_wal_end(old_history) if old_history else 0
-        # The old primary has already rejoined.
+        # The timeline histories do not fork, so the old primary has already rejoined.
         if fork_lsn is None:
             return decision
         end = offline_state.read_primary_wal_end(self.node)
@@ -269,7 +269,7 @@ class OldPrimary:
 def _read_sync_replication_history(
     cluster: Cluster, primary: Node, settings: Sequence[Replication]
 ) -> SyncReplicationHistory:
-    """Parse a primary's log, checking it against the weakest of the `settings` that it may have had."""
+    """Read from a primary's log when its commits waited for as many standbys as the weakest of `settings` requires."""
     needed = rules.pick_weakest_sync_setting(settings).guaranteed_replicas
     if not needed:
         return SyncReplicationHistory()
@@ -298,7 +298,7 @@ def _explain_unproven_quorum(
 ) -> str:
     """Explain why commits that a replica lacks may have been acknowledged; return "" if they cannot have been."""
     # If the primary's WAL is unreadable, no commit is known to be missing. Its log was probably lost with the same
-    # disk, so refuse only if the log has evidence against the quorum, not if it is merely inconclusive.
+    # disk. So refuse to promote only if the log shows that commits may have been acknowledged without a replica.
     if not wal_was_read:
         return log.find_evidence_of_acknowledged_loss(replayed_until)
     if loss is None or loss.commits == 0:

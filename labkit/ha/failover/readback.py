@@ -151,7 +151,7 @@ class FailoverTrialRecorder:
         )
 
     def read_primary(self, node: Node, table: str = AppendRows.table) -> None:
-        """Read the primary's rows, against which the ledger of writes is audited. Raises ClusterError."""
+        """Read the primary's rows, to check later which of the clients' writes survived. Raises ClusterError."""
         keys, xids = read_primary_rows(node, table)
         self.record_step(trial_events.RowsReadBack, node=node.name, rows=len(keys))
         # Discard the rows that an interrupted attempt has read.
@@ -166,7 +166,7 @@ class FailoverTrialRecorder:
     def audit_trial(
         self, load: WriteLoad, old: Node, new: Node | None, read_ns: int, why_not_read: str = ""
     ) -> dict[str, Any]:
-        """Store the rows read from each node, audit every logged write, and return the fields of an `AuditedBlock`.
+        """Store the rows read from each node, check which writes survived, and return the fields of an `AuditedBlock`.
 
         Call `stop_writers` first.
         """

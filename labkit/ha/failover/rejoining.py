@@ -106,7 +106,7 @@ def rejoin(
     progress_journal.remove_rejoin_state(cluster, old.name)
     failover = progress_journal.read_failover_progress(cluster)
     if failover and failover.old == old.name and not cluster.detached_replicas():
-        # The failover was interrupted at its very end, so nothing is left to resume.
+        # An interrupted failover has no work left once the old primary and all replicas follow, so delete its record.
         progress_journal.remove_failover_progress(cluster)
     if log is not None:
         log(trial_events.Rejoined.default_kind(), node=old.name, how=method)

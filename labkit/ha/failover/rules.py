@@ -63,7 +63,7 @@ class SurveyedReplica:
     delayed: bool = False
     """Whether recovery_min_apply_delay is set."""
     lacks: Mapping[str, int] = field(default_factory=dict)
-    """The required value of each setting that is lower than the primary's. Replay is paused until they are raised."""
+    """Setting -> required value, where the replica's value is below the primary's. Replay pauses until it is raised."""
     stray: bool = False
     """Whether its WAL history has diverged from the primary's, so that its timeline and LSNs are not comparable."""
 

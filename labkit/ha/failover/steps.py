@@ -213,7 +213,7 @@ class FailoverSteps:
             self._apply_to_nodes_or_refuse(suspects, old_primary.check_unresponsive)
             # Record the diverged nodes first: after fencing, their files no longer show that they were primaries.
             divergence.record_diverged_nodes(self.cluster, self._old_primary.diverged)
-            # If the failover is refused, standby.signal is removed again from these nodes only.
+            # Remember which nodes get a new standby.signal, so that an aborted failover removes only those files.
             without_standby_signal = [node for node in suspects if node not in replicas]
             details["unfenced"] = unfenced = [
                 problem for node in without_standby_signal if (problem := self._write_standby_signal(node))
@@ -310,7 +310,7 @@ class FailoverSteps:
         self._lock.close()
 
     def serves_again(self) -> bool:
-        """Return whether `old` is the only primary again after an interrupted failover. If so, call `give_up`."""
+        """Return whether the failed primary is back as the only primary. The caller should then call `give_up`."""
         return self._is_resumed and old_primary.is_only_primary(self.cluster, self.old)
 
     def give_up(self) -> None:
@@ -408,7 +408,7 @@ class FailoverSteps:
         return self._old_primary.decide_after_promotion(decision, self._get_session(self._promoted), by_hand=by_hand)
 
     def _recheck_decision(self) -> PromotionDecision:
-        """Survey and decide again, because the old primary may have committed more since the first survey."""
+        """Query the replicas and choose the candidate again: the old primary may have committed more meanwhile."""
         self._survey_nodes()
         self.decision = decision = candidates.keep_earlier_choice(
             self._decide_on_candidate(), self._require_chosen_replica().name
@@ -451,7 +451,7 @@ class FailoverSteps:
         return None
 
     def _choose_next_candidate(self, crash: ClusterError) -> None:
-        """Decide again without the candidate that crashed. The survey is still valid: no WAL has arrived since."""
+        """Choose another replica after the candidate crashed. The known LSNs still hold, as no WAL has arrived."""
         self._survivors = [replace(s, priority=0) if s.name == crash.node else s for s in self._survivors]
         self.decision = decision = self._decide_on_candidate()
         reason = f"{crash.node}: {crash.reason}"
@@ -473,7 +473,7 @@ class FailoverSteps:
         )
 
     def _choose_sync_setting(self, *, hold_writes: bool) -> Replication:
-        """Choose the new primary's synchronous replication setting, which is asynchronous without `hold_writes`."""
+        """Choose the new primary's synchronous replication setting. It is asynchronous if `hold_writes` is off."""
         followers = (
             len(self._followers.available) + (self.policy.old_returns or self._has_old_primary_rejoined())
             if hold_writes
@@ -512,7 +512,7 @@ class FailoverSteps:
         return problem
 
     def _apply_to_nodes_or_refuse(self, nodes: Sequence[Node], action: Callable[[Node], T]) -> list[T]:
-        """Call `action` for each node and return the results. A ClusterError refuses the failover."""
+        """Call `action` for each node and return the results. A ClusterError aborts the failover with Refused."""
         try:
             return [action(node) for node in nodes]
         except ClusterError as error:

@@ -80,7 +80,7 @@ def _read_commit_records(old: Node, start: int, end: int, timeline: int) -> dict
 
 
 def record_unreplicated_rows(run: Run, block: int, unreplicated: UnreplicatedRows) -> None:
-    """Write the rows to the run's `ghosts` table."""
+    """Write the rows that only the failed primary has to the run's table for them, `ghosts`."""
     timestamps, codes = np.unique(np.array(unreplicated.commit_utc, dtype=str), return_inverse=True)
     with run.writer("ghosts", block) as writer:
         writer.write(

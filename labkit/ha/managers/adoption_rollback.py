@@ -23,7 +23,7 @@ _AUTO_CONF, _SLOT_FOLDER = "postgresql.auto.conf", "pg_replslot"
 
 
 def save_node_state(node: Node, manager: str) -> None:
-    """Save a node's role, replication slots and postgresql.auto.conf before the adoption changes them."""
+    """Save a node's role, replication slots and postgresql.auto.conf before an HA manager takes over the node."""
     server = get_embedded_server(node)
     saved = {"primary": server.starts_as_primary, "slots": server.list_files(_SLOT_FOLDER)}
     files.write_atomically(_get_saved_state_path(node, manager, "json"), json.dumps(saved), mode=0o600)
@@ -35,7 +35,7 @@ def save_node_state(node: Node, manager: str) -> None:
 
 
 def restore_cluster(name: str, manager: str) -> None:
-    """Give a stopped cluster its saved settings, its slots and a primary again, and delete its manager record.
+    """Undo an HA manager's takeover of a stopped cluster: restore settings, slots and a primary; delete manager.json.
 
     The servers are left stopped. The saved files are deleted last, so that the next `up` repeats an interrupted
     restore.
@@ -62,7 +62,7 @@ def restore_cluster(name: str, manager: str) -> None:
     primary_changed = not _read_saved_node_state(primary, manager).get("primary", True)
     for other in cluster.without(primary.name).nodes:
         with primary.session() as connection:
-            sql.create_slot(connection, other.name)  # the adoption replaced labkit's slots with the manager's
+            sql.create_slot(connection, other.name)  # the HA manager had replaced labkit's slots with its own
         _drop_slots(
             other, names if primary_changed else names - set(_read_saved_node_state(other, manager).get("slots", names))
         )
@@ -112,7 +112,7 @@ def _repoint_stopped_replica(replica: Node, primary: Node) -> None:
 
 
 def _read_saved_node_state(node: Node, manager: str) -> dict[str, Any]:
-    """Return the node's saved role and slots; empty if the adoption ended before saving them."""
+    """Return the role and slots that the node had before an HA manager took over; empty if they were not saved."""
     file = _get_saved_state_path(node, manager, "json")
     return dict(json.loads(file.read_text(encoding="utf-8"))) if file.exists() else {}
 

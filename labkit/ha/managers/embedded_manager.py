@@ -58,11 +58,11 @@ class EmbeddedManager(ABC, Generic[C]):
 
     @abstractmethod
     def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> C | None:
-        """Start the stopped components of an already managed cluster. Return None if it needs a new adoption."""
+        """Start the stopped processes of a managed cluster. Return None if the manager must take it over again."""
 
     @abstractmethod
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:
-        """Undo the changes that an unfinished `adopt` has made."""
+        """Undo the changes made by an unfinished attempt to put the cluster under this manager."""
 
     def build_manager_record_fields(self, cluster: Cluster, spec: ManagedClusterSpec) -> dict[str, object]:  # noqa: ARG002
         """Return the manager-specific fields of a new manager record, such as ports."""
@@ -113,7 +113,7 @@ class EmbeddedManager(ABC, Generic[C]):
                 raise
 
     def add_relays_if_needed(self, spec: ManagedClusterSpec) -> ManagedClusterSpec:
-        """Return `spec`, with relays enabled if PostgreSQL is too old for `require_auth`.
+        """Return `spec`, with TCP relays between the nodes enabled if PostgreSQL is too old for `require_auth`.
 
         Without `require_auth`, libpq sends its password in clear text to any server that asks for it. The relays
         prevent that leak, because they never forward a connection to another user's process. A cluster that is already

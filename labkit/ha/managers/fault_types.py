@@ -41,7 +41,7 @@ class FaultType:
 
     @property
     def required_components(self) -> list[Component]:
-        """The components that the fault targets. The agent is not required if the fault also targets the server."""
+        """The cluster components that the fault needs. A fault that hits server and HA agent needs only the server."""
         return [part for part in get_args(Component) if getattr(self, part) and not (part == "agent" and self.server)]
 
 

@@ -16,7 +16,7 @@ SELECT {START_TIME_SQL}, current_database(), current_setting('synchronous_commit
 
 
 def validate_uri(through: str) -> list[str]:
-    """Return the reasons why `through` is not a valid URI for one host. The messages never contain a password."""
+    """Return why the proxy address (parameter `through`) is not a valid URI for one host, never quoting a password."""
     if problem := find_syntax_problem(through):
         return [problem]
     keywords = conninfo_to_dict(through)
@@ -31,7 +31,7 @@ def build_writer_conninfo(through: str) -> str:
 
 
 def check_reaches_primary(through: str, primary: Node, table: str) -> None:
-    """Raise BadInput unless `through` reaches `primary` and can write to `table` there. Raises ClusterError."""
+    """Raise BadInput unless the proxy address reaches `primary` and can write to `table` there. Raises ClusterError."""
     with primary.session() as connection:
         ((start_time, database, level, oid, _),) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table])
     try:

@@ -64,7 +64,7 @@ class RoleMonitor:
         return [name for name, is_primary in self._is_primary.items() if is_primary]
 
     def list_claims(self) -> list[PrimaryClaim]:
-        """Return all claims so far in time order, each with the time of its probe commit."""
+        """Return each period in which a node reported itself as primary, with the time of a test commit, in order."""
         spans = [(begin, end, name) for name, node_spans in self._spans.items() for begin, end in node_spans]
         return [
             PrimaryClaim(node=name, from_ns=begin, to_ns=end, committed_ns=self._committed.get((name, begin)))

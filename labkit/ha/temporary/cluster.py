@@ -41,7 +41,7 @@ class TemporaryNode(Node):
         )
 
     def url_for(self, user: User) -> Url:
-        """Return the node's URL through its relay.
+        """Return the node's URL, which points at labkit's TCP relay in front of the server.
 
         The relay keeps its port while the server is down. Another user could then listen on the server's own port and
         ask for passwords.
@@ -113,7 +113,8 @@ class TemporaryCluster(Cluster):
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
         if reason := explain_why_not_following_primary(node, self.without(self.primary().name).nodes):
-            # The node may stream from another replica. Its own status is unreliable: it notices a lost WAL sender late.
+            # The node may stream from another replica, so check whether it replays the WAL anyway. Its own streaming
+            # status is unreliable, because it notices a lost WAL sender late.
             try:
                 wait_until(
                     lambda: (sql.read_wal_position(connection).replayed or 0) >= target,
@@ -159,7 +160,7 @@ class TemporaryCluster(Cluster):
     # --- helpers ----------------------------------------------------------------------------------------------------
 
     def remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
-        """Return a remedy phrased as a Python call, because labkit's commands refuse a cluster that is in use."""
+        """Return an error's suggested fix as a Python call, because the CLI refuses a cluster that a test is using."""
         call = _PYTHON_CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
         return make_text_remedy(f"`{call}` {effect}".strip())
 

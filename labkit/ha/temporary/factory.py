@@ -27,14 +27,14 @@ from labkit.ha.temporary.cluster import TemporaryCluster
 from labkit.ha.temporary.snapshot import BackgroundDeletionFolder
 
 DEFAULT_SETTINGS = {
-    # With PostgreSQL's default, a killed server keeps every acknowledged commit.
+    # Keep PostgreSQL's default, `on`, so that a killed server loses no acknowledged commit.
     "synchronous_commit": "on",
     # fsync matters only if the machine crashes, which ends the test anyway.
     "fsync": "off",
     "shared_buffers": "32MB",
     "wal_retrieve_retry_interval": "50ms",
 }
-"""Overrides of configs/postgresql/, which is tuned for benchmarks."""
+"""PostgreSQL settings for test clusters. They override configs/postgresql/, which is tuned for benchmarks."""
 _HBA_ANY_ROLE = "host all all samehost scram-sha-256\n"
 passwords: set[str] = set()
 """The passwords of all temporary clusters of this process: the pytest plugin keeps them out of its reports."""

@@ -37,7 +37,8 @@ class BuiltinCluster(ManagedCluster):
     manager = "labkit"
 
     def __init__(self, cluster: Cluster, folder: Path, links: Relays | None) -> None:
-        # The relays identify a process by its working directory, so the watcher must not run in a node's folder.
+        # The TCP relays attribute a connection to a node by the process's working directory, so give the watcher a
+        # directory that belongs to no node.
         self.watcher = BackgroundAgent("watcher", folder / "watcher")
         super().__init__(cluster, {}, [self.watcher], links)
         self.servers = cluster

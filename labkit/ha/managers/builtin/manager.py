@@ -1,4 +1,4 @@
-"""Adoption of existing clusters by the built-in manager, and their restart."""
+"""Putting existing clusters under labkit's built-in HA manager (adoption), and restarting them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from labkit.ha.managers.manager_record import ManagerRecord
 class BuiltinManager(EmbeddedManager[BuiltinCluster]):
     """The built-in HA manager.
 
-    A failed adoption needs no rollback: the next `up` continues where the failed one stopped.
+    A failed takeover of a cluster needs no rollback: the next `up` continues where the failed one stopped.
     """
 
     declared = BUILTIN
@@ -43,7 +43,7 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
         return self.start_adopted_cluster(cluster, stored)
 
     def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
-        """Start whichever of the relays, the servers and the watcher are not running yet."""
+        """Start the cluster's TCP relays, its servers and the failover watcher, unless they are already running."""
         record_changed = stored != manager_record.read(cluster.name)
         manager_record.write(cluster.name, stored)  # the watcher reads its timings from this record
         cluster_state, embedded = manager_record.read_cluster_state(cluster.name), EmbeddedProvider()
@@ -70,7 +70,7 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
 
 
 def _repoint_to_peer_address(cluster: Cluster) -> None:
-    """Point every replica at the primary's peer address, which is its relay if the cluster has relays."""
+    """Point every replica at the primary, through the primary's TCP relay if the cluster has relays."""
     primary = cluster.primary()
     for node in cluster.replicas():
         with node.session() as connection:

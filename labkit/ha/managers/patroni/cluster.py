@@ -54,7 +54,7 @@ _ACCEPTS_WRITES = "LOG:  database system is ready to accept connections"
 
 
 def parse_patroni_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEntry]:
-    """Yield the `detected` and `elected` entries of a Patroni log.
+    """Yield the entries of a Patroni log that report a detected failure (`detected`) or a new leader (`elected`).
 
     `detected` means that the node's primary server has exited, that it has lost the DCS, or that there is no leader.
     """
@@ -348,7 +348,7 @@ class PatroniServer(EmbeddedServer):
         super().stop(mode)
 
     def _build_config_arguments(self) -> list[str]:
-        """Use the postgresql.conf that Patroni writes into the data directory, which includes labkit's."""
+        """Start postgres with the postgresql.conf that Patroni writes, which includes labkit's configuration file."""
         return ["-D", self.data]
 
 

@@ -27,7 +27,7 @@ _ETCD_SIZES = (1, 3)
 
 
 class PatroniManager(EmbeddedManager[PatroniCluster]):
-    """The Patroni HA manager. Rolling back an adoption leaves the servers stopped."""
+    """The Patroni HA manager. If it fails to take over a cluster, the rollback leaves the servers stopped."""
 
     declared = PATRONI
 
@@ -66,7 +66,7 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
         patroni = deployment.start_etcd_and_relays(cluster, stored)
         if stored.ready or patroni.has_config_in_etcd():
             return _start_cluster(patroni)
-        patroni.roll_back_adoption()  # the interrupted `up` may have reset settings
+        patroni.roll_back_adoption()  # an interrupted takeover by Patroni may have reset server settings
         return None
 
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:

@@ -57,7 +57,7 @@ _HEALTHY_TIMEOUT_S, _FIRST_NODE_TIMEOUT_S, _REPORT_TIMEOUT_S = 120.0, 60.0, 30.0
 
 
 class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
-    """The pg_auto_failover HA manager. Rolling back an adoption leaves the servers stopped."""
+    """The pg_auto_failover HA manager. If it fails to take over a cluster, the rollback leaves the servers stopped."""
 
     declared = PG_AUTO_FAILOVER
     extension = EXTENSION

@@ -176,7 +176,7 @@ class KeeperManagedServer(EmbeddedServer):
         super().stop(mode)
 
     def _build_config_arguments(self) -> list[str]:
-        """Use the postgresql.conf in the data directory, as pg_autoctl does. It includes labkit's."""
+        """Start postgres as pg_autoctl does, with the data directory's postgresql.conf. It includes labkit's file."""
         return ["-D", self.data]
 
     def write_settings(self) -> None:
@@ -186,7 +186,7 @@ class KeeperManagedServer(EmbeddedServer):
         hba_file = folder / "pg_hba.conf"
         hba_file.write_text(hba_file.read_text(encoding="utf-8") + _HBA_RULES, encoding="utf-8")
         settings = {
-            # pg_autoctl wants pg_stat_statements, which labkit does not load under the other HA managers.
+            # Keep pg_autoctl from preloading pg_stat_statements, which is not loaded under the other HA managers.
             "shared_preload_libraries": "",
             "include": folder / "postgresql.conf",
             "hba_file": hba_file,

@@ -47,7 +47,7 @@ _HEALTHY_TIMEOUT_S = 60.0
 
 
 class RepmgrManager(EmbeddedManager[RepmgrCluster]):
-    """The repmgr HA manager. Rolling back an adoption leaves the servers running."""
+    """The repmgr HA manager. If it fails to take over a cluster, the rollback leaves the servers running."""
 
     declared = REPMGR
     extension = EXTENSION
@@ -89,7 +89,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         return managed
 
     def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> None:
-        """Start only the servers, and return None so that `up` runs the remaining steps as an adoption."""
+        """Start only the servers. Return None, so that `up` repeats the idempotent repmgr setup for the rest."""
         _start_servers(self._start_relays(cluster, stored))
 
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:  # noqa: ARG002
@@ -109,7 +109,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         primary = unmanaged.primary()
         for replica in unmanaged.replicas():
             replica.repoint(primary)
-        # Delete the record only now: after an earlier interruption, the next `up` needs it to restart the relays.
+        # Delete manager.json only now: after an earlier interruption, the next `up` needs it to restart the TCP relays.
         manager_record.delete(cluster.name)
         with primary.session(dbname="postgres") as connection:
             connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
