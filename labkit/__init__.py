@@ -15,7 +15,7 @@ Names are loaded on first use, so that a load generator's process does not impor
 """
 
 from labkit._internal import (
-    missing_packages as missing_packages,  # first: it says what helps where one of the others is not installed
+    missing_packages as missing_packages,  # imported first, to explain how to install a missing dependency
 )
 
 # isort: split
@@ -25,7 +25,7 @@ from labkit import _layer_hooks
 from labkit._internal import frozen_time as _frozen_time  # `labkit.frozen_time` is a deprecated alias
 
 # isort: split
-from labkit._compat import audit as audit  # these two were modules, and are now also functions
+from labkit._compat import audit as audit  # `audit` and `compare` are functions that also act as modules
 from labkit._compat import compare as compare
 
 _layer_hooks.register_layer_hooks()
@@ -43,5 +43,5 @@ _SHOWN = (
 
 
 def __dir__() -> list[str]:
-    """The names to begin with; the others of `__all__` work as well. While time is frozen, the loaded ones."""
+    """List the main names of `__all__`, for tab completion. While freezegun is active, list only those imported."""
     return [name for name in _SHOWN if name in globals() or not _frozen_time.is_time_frozen()]

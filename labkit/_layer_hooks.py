@@ -1,4 +1,4 @@
-"""Connects the two places where a lower layer calls a higher one. Both higher modules are imported on first use."""
+"""Lets low-level modules call two higher-level ones, imported on first use: Run's analysis and deprecated aliases."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from labkit.results import analysis_hook
 
 
 def register_layer_hooks() -> None:
-    """Register the loaders. `labkit/__init__.py` calls this once."""
+    """Register the functions that import Run's analysis methods and the deprecated aliases. Called once, on import."""
     analysis_hook.register_loader(_load_run_api)
     deprecation.register_alias_loader(_load_aliases)
 

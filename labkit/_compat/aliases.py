@@ -44,7 +44,7 @@ class _Loader(Loader):
             __getattr__=functools.partial(resolve_legacy_name, module.__name__),
             __dir__=lambda: [] if frozen_time.is_time_frozen() else _list_names(module.__name__),
         )
-        # Python is about to bind the module to its name, which today may be that of a function: `labkit.cluster`.
+        # Importing an old module such as `labkit.cluster` hides today's function of that name, so make it callable.
         name = module.__name__.removeprefix("labkit.")
         if name in vars(labkit)["__all__"] and inspect.isfunction(function := getattr(labkit, name)):
             make_module_callable(module.__name__, function.__module__)
@@ -93,7 +93,7 @@ def _locate(module: str, name: str) -> tuple[str | None, str]:
 
 
 def _suggest_replacement(home: str, name: str, value: object) -> str:
-    """Return the public spelling of a name, or the replacement of a removed one. Return "" if there is neither."""
+    """Return the replacement that a deprecation warning suggests, such as `labkit.up`; "" if there is none."""
     if home == "labkit._compat.functions":
         from labkit._compat.functions import INSTEAD  # imported late: it loads pandas and the analysis code
 

@@ -8,18 +8,18 @@ from typing import Any
 
 from labkit._internal import deprecation, frozen_time
 
-_STATISTICS = "labkit.analysis.statistics.compare"  # by its name: `import labkit` loads no pandas
+_STATISTICS = "labkit.analysis.statistics.compare"  # a string, so that `import labkit` does not load pandas
 
 
 def __dir__() -> list[str]:
-    """List the names, unless that would load pandas: tools such as freezegun inspect every loaded module."""
+    """List this module's public names, unless that would import pandas: freezegun calls `dir` on every module."""
     is_harmless = _STATISTICS in sys.modules or ("pandas" in sys.modules and not frozen_time.is_time_frozen())
     return _public() if is_harmless else []
 
 
 def _public() -> list[str]:
     public = {name: value for name, value in vars(importlib.import_module(_STATISTICS)).items() if name[0] != "_"}
-    globals().update(public)  # `inspect.getattr_static` finds what is listed
+    globals().update(public)  # `inspect.getattr_static` must find every name that `dir` lists
     return list(public)
 
 

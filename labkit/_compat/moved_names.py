@@ -227,7 +227,7 @@ NAMES |= {
 }
 NAMES |= {f"analysis.report.sentences.{name}": f"_compat.sentences.{name}" for name in _SENTENCES.split()}
 
-# `labkit.sentences` and `labkit.tables` had imported these, so programs could take them from there.
+# Names that `labkit.sentences` and `labkit.tables` used to import. Older programs may import them from there.
 _IMPORTED = {
     "Run": "results.store.Run",
     "Words": "analysis.formatting.TextTable",

@@ -114,7 +114,7 @@ def _describe_difference(row: Any, other: str, against: str, what: str, unit: st
 
 
 def limits(found: pd.DataFrame, where: str = "") -> list[str]:
-    """Name the bottleneck and its evidence for the rows of `bottleneck`. Rows with equal results share a sentence."""
+    """Return sentences that name what limited each arm's throughput, and why. Equal results share a sentence."""
     alike: dict[tuple[str, str], list[str]] = {}
     for row in iter_rows(found):
         alike.setdefault((row.limit, row.reason), []).append(f"{row.workload} on {format_arm_with_article(row.arm)}")
@@ -125,7 +125,7 @@ def limits(found: pd.DataFrame, where: str = "") -> list[str]:
 
 
 def piled_up(run: Run) -> list[str]:
-    """Warn about open loads whose queue kept growing, so that their latency depends on the run's length."""
+    """Warn about fixed-rate loads whose request queue kept growing: their latency depends on the run's length."""
     return [
         f"{capitalize_first(format_arm_with_article(row.arm))} answered "
         f"{row.ended_per_s:,.0f} of the {row.offered_per_s:,.0f} "

@@ -42,7 +42,7 @@ def support_legacy_names(module: str) -> Callable[[str], Any]:
 
     def __getattr__(name: str) -> Any:
         folders = vars(sys.modules[module]).get("__path__")
-        # `from package import module` calls this before it looks for the file.
+        # `from package import module` tries `__getattr__` first. Raise for a real submodule, so that it is imported.
         if name.startswith("_") or (folders and PathFinder.find_spec(f"{module}.{name}", folders)):
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         return _load_aliases().resolve_legacy_name(module, name, level=4)

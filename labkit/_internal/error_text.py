@@ -13,7 +13,7 @@ from typing import Protocol
 from labkit._internal.remedies import DEFAULT_PROVIDER, REMEDY_TEMPLATES, Remedy, RemedyArgument
 
 RemedyFormatter = Callable[[Remedy], str]
-"""A function that formats a remedy's verb and arguments."""
+"""A function that formats a remedy (a suggested fix for an error) as a command, a call or an instruction."""
 
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")  # Surrogates represent undecodable file name bytes.
 _NON_DEBIAN_PACKAGES = {"etcd-server": "etcd", "etcd-client": "etcd", "haproxy": "haproxy", "pgbouncer": "pgbouncer"}

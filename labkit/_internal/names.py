@@ -39,7 +39,7 @@ LIBPQ: Final = "libpq"
 """The routing method in which libpq chooses a host for each connection."""
 
 ReplicaCondition = Literal["alike", "slowed", "behind"]
-"""The replicas' state while routes are compared: identical, one with half its CPU time, or one lagging."""
+"""The replicas' state in a comparison of routing methods: identical, one with half its CPU time, or one lagging."""
 
 RouteFault = Literal["killed", "paused", "behind", "failover", "patroni-failover"]
 """A fault injected while reads are routed to replicas. In `failover` and `patroni-failover` the primary is lost, and

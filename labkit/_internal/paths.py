@@ -13,7 +13,7 @@ PACKAGE = Path(__file__).resolve().parents[1]
 USER_NOTEBOOKS = "my_notebooks"
 """The subfolder of the working folder that holds the user's copies of the notebooks. Git ignores it."""
 LABS = "labs"
-"""The subfolder for the labs, both in the shipped notebooks and in the user's copies."""
+"""The subfolder for the lab exercises, both in the shipped notebooks and in the user's copies."""
 _WORKING_FOLDER_MARKERS = (
     USER_NOTEBOOKS,
     "data/clusters/.*.lock",
@@ -71,7 +71,7 @@ def working_folder() -> Path:
 
 
 def reference_data_folder() -> Path:
-    """Return the folder with the reference report's figures and the project's recorded results."""
+    """Return data/reference/, which holds labkit's recorded results and those of the report that it reproduces."""
     return project_folder() / "data" / "reference"
 
 

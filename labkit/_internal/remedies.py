@@ -10,7 +10,7 @@ RemedyVerb = str
 """A key of `REMEDY_TEMPLATES`."""
 RemedyArgument = str | int | float | bool
 DEFAULT_PROVIDER = "embedded"
-"""The provider of a cluster that does not name one."""
+"""The default provider, which is the backend that creates and runs a cluster's servers."""
 
 
 class RemedyTemplate(NamedTuple):
@@ -34,7 +34,7 @@ class RemedyTemplate(NamedTuple):
 REMEDY_TEMPLATES: Mapping[RemedyVerb, RemedyTemplate] = {
     "up": RemedyTemplate("up", call="labkit.up({arguments})"),
     "down": RemedyTemplate("down", call="labkit.down({arguments})"),
-    "recreate": RemedyTemplate("up", call="labkit.up({arguments})"),  # The remedy first shows `down` with `purge`.
+    "recreate": RemedyTemplate("up", call="labkit.up({arguments})"),  # shown after a `down` that purges the cluster
     "status": RemedyTemplate("status"),
     "failover": RemedyTemplate("failover"),
     "switchover": RemedyTemplate("switchover"),

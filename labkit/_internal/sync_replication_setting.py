@@ -123,10 +123,10 @@ class Replication(str):
 
 
 def choose_strictest_setting(settings: Sequence[Replication]) -> Replication:
-    """Return the first setting with the most guaranteed replicas, then the highest level; `off` if there is none.
+    """Return the most durable of these synchronous replication settings (the first of a tie); `off` if there is none.
 
-    The number of replicas in synchronous_standby_names ranks between those two, even if the level does not wait for
-    them. The list still matters then, because a session may raise its own synchronous_commit.
+    Settings rank by `guaranteed_replicas`, then by the count in synchronous_standby_names, then by synchronous_commit.
+    The count matters even at a level that waits for no replica, because a session may raise its own level.
     """
 
     def rank_by_durability(setting: Replication) -> tuple[int, int, int]:

@@ -1,4 +1,4 @@
-"""The texts on a server's card, shared by the playground and replays."""
+"""The captions of a server in the animated cluster diagram, for the live playground and for failover replays."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ class ActionButton:
     wide: bool = False
     """Give the button its own line, for an action that resolves the current fault."""
     urged: bool = False
-    """Highlight the button, because the hint refers to it."""
+    """Highlight the button, because the hint shown to the user suggests clicking it."""
     explanation: str = ""
     """One sentence, for a tooltip and for screen readers."""
     spare: bool = False
@@ -153,9 +153,9 @@ class Quest:
     done: bool = False
     explanation: str = ""
     lesson: str = ""
-    """The text of the link."""
+    """The text of the link to the lesson that covers this goal."""
     link: str = ""
-    """A notebook's file name or a URL; see `lessonHref`. Without it, `lesson` is plain text."""
+    """The target of the lesson link: a notebook's file name or a URL. If empty, `lesson` is shown as plain text."""
 
 
 @dataclass(frozen=True, slots=True)

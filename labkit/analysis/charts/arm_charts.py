@@ -1,4 +1,4 @@
-"""Charts that compare the arms of a load: throughput next to the reference report's, and relative changes."""
+"""Charts that compare the arms of a load test: the throughput of each arm, and the relative changes between arms."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from labkit.results.store import Run
 def throughput_chart(run: Run) -> Chart:
     """Chart the mean requests per second of each arm, for each workload.
 
-    With three or more rounds, the bars have 95 % confidence intervals. If the reference report measured the workload,
-    its results appear alongside, on their own scale.
+    With three or more rounds, the bars have 95 % confidence intervals. If data/reference/original_report.csv (the
+    report that labkit reproduces) has results for the workload, they appear alongside, on their own scale.
     """
     rounds, reference = frames.rounds(run), frames.reference(run)
     rows = []
@@ -51,7 +51,7 @@ def _build_throughput_bars(title: str, rounds: pd.DataFrame) -> BarChart:
 
 
 def changes_chart(run: Run) -> Chart:
-    """Chart the change in throughput, p50 and p99 for each pair of arms, with 95 % confidence intervals and rounds."""
+    """Chart the change in throughput, p50 and p99 for each pair of arms, with 95 % CIs and a dot for each round."""
     charts = []
     for pair in compare.comparisons(run):
         if rows := [

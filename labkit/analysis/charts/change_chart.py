@@ -1,4 +1,4 @@
-"""A chart of an Answer's rows: each relative change with its 95 % confidence interval, and a dot for each round."""
+"""A chart of the relative changes in a run's summary, each with its 95 % confidence interval and a dot per round."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ class Axis:
         return ", ".join(filter(None, (self.name, self.unit)))
 
     def scale(self, values: Iterable[float | None], margin: float = 0.06) -> Scale:
-        """Return a scale for these values. `margin` is the padding beyond the largest, as a fraction of the length."""
+        """Return a scale that covers `values`. `margin` is the padding at the top, as a fraction of the axis length."""
         finite = [
             value for value in values if value is not None and math.isfinite(value) and (value > 0 or not self.log)
         ]

@@ -161,7 +161,7 @@ def _render_series(series: Series, x: Scale, y: Scale) -> Markup:
         )
     elif series.shape != "dots":
         pieces = itertools.groupby(zip(series.x, series.y, strict=True), lambda point: math.isfinite(sum(point)))
-        # "h0" makes an isolated point visible as a dot.
+        # The SVG command "h0", a line of length zero, makes an isolated point visible as a dot.
         path = "".join(
             f"M{' '.join(to_svg_xy(*point) for point in piece)}h0" for is_finite, piece in pieces if is_finite
         )

@@ -108,7 +108,7 @@ class FailoverRecord:
     """The synchronous replication setting; None if it is unknown or differs between writers."""
     rows_per_tx: int = 1
     estimated: bool = False
-    """True if the run stores only row counts and time spans, so that the rows are assumed to be evenly spaced."""
+    """True if commit times are estimated as evenly spaced, because the run stores only row counts and time spans."""
     lost: int | None = None
     """The number of lost rows according to the audit; None without an audit."""
     missed: Mapping[str, MissingRows] = field(default_factory=dict)
@@ -117,7 +117,7 @@ class FailoverRecord:
     healed_ns: int = NEVER_NS
     back_ns: int = NEVER_NS
     held_back_ns: Mapping[str, int] = field(default_factory=dict)
-    """For each replica that was held back, the time at which it stopped receiving WAL."""
+    """For each replica that was made to lag on purpose, the time at which it stopped receiving WAL."""
     follow_ns: int = NEVER_NS
     """The time at which the other replicas were repointed to the new primary."""
     claims: Sequence[PrimaryClaim] = ()

@@ -100,7 +100,7 @@ class PrimaryTenure:
 
 
 def find_primary_tenures(record: FailoverRecord) -> list[PrimaryTenure]:
-    """Return the old primary's tenure, followed by one for each promotion of a different node."""
+    """Return the periods in which a node was primary: the old primary's, then one per promotion of a different node."""
     starts = [(claim.from_ns, claim.node) for claim in record.claims]
     for node, samples in record.samples.items():
         starts += [(at_ns, node) for at_ns in _find_promotion_times(samples)]
@@ -212,7 +212,7 @@ class LossEstimator:
         return NodeObservation(next_sample, next_sample.wal_end if is_timely else min(earlier_lsn, next_sample.wal_end))
 
     def potential_losses(self, at_ns: int) -> dict[str, RowCountBounds]:
-        """Bound the number of the newest primary's rows that each other node is missing. Omit nodes without data."""
+        """Return bounds on the rows that promoting each other node at `at_ns` would lose. Omit nodes without data."""
         tenure = self.tenure_at(at_ns)
         others = [node for node in self.record.nodes if node != tenure.node]
         observations = {node: observation for node in others if (observation := self.observe_node(node, at_ns))}

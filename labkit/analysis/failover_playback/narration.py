@@ -22,7 +22,7 @@ from labkit.analysis.summaries.formatting import format_duration
 
 
 def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int) -> tuple[RichText, RichText]:
-    """Return the headline and the hint for one moment."""
+    """Return the headline and the explanatory hint that a failover replay shows at the time `at_ns`."""
     record, tenure = views.record, views.losses.tenure_at(at_ns)
     primaries = [server.name for server in servers if server.role == "primary" and server.state == "up"]
     step = next((text for since_ns, text in reversed(record.steps) if since_ns <= at_ns), "")
@@ -42,7 +42,7 @@ def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_n
     if tenure is not views.losses.tenures[0]:
         preposition = (
             "after" if record.samples or record.claims or record.promoted_ns else "within"
-        )  # Without these records, only the time of the new primary's first commit is known.
+        )  # Say "within" if the promotion time is unknown: the new primary's first commit is only an upper bound.
         takeover = (
             f"{tenure.node} took over {preposition} "
             f"{format_duration((tenure.from_ns - _failure_time_ns(record)) / NS_PER_MS)}. "

@@ -92,7 +92,7 @@ def read_failover(run: Run, block: Block) -> FailoverRecord | None:
 def _read_audited_trial(
     run: Run, block: TrialBlock | ManagedFailoverBlock, spans: list[tuple[str, int, int, int]]
 ) -> FailoverRecord:
-    """Read the data that all audited trials share. Without a stored write log, estimate rows from `spans`."""
+    """Build the FailoverRecord of a trial with a data-loss audit. Without a write log, estimate rows from `spans`."""
     writes = run.table("writes", block=block.block) if run.has("writes", block.block) else None
     confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
     # Without the write log, commit times are estimates, so WAL samples cannot bound the lost rows.
@@ -303,7 +303,8 @@ def _read_samples(run: Run, block: int) -> dict[str, list[NodeSample]]:
         index=False, name=None
     ):
         samples = by_node.setdefault(node, [])
-        # A streaming replica may hide its timeline from this database user, so do not reuse its last known one.
+        # If a sample has no timeline, keep the previous one, unless the replica is streaming: then this database user
+        # may be unable to see its timeline, which may have changed.
         timeline = (
             reported_timeline if reported_timeline > 0 else samples[-1].timeline if samples and not streams else None
         )

@@ -42,7 +42,7 @@ _MIN_ROWS_PER_RATE = 40
 
 
 def build_clip(record: FailoverRecord, label: str, description: str = "") -> Clip:
-    """Build the clip of a failover.
+    """Build the animation of one failover, as a Clip of frames.
 
     The first frame shown is the split brain, if there was one. Otherwise it is the frame just before the promotion
     or, without a promotion, the frame with the most rows at risk.

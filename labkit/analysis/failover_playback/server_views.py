@@ -15,7 +15,7 @@ _CLAIM_INTERVAL_NS = 150 * NS_PER_MS  # polling interval of the monitor that rec
 
 
 class ServerViewBuilder:
-    """A builder of ServerViews for any moment. `recovered_ns` is when the faulted node responded again."""
+    """Computes each server's state at any moment of a failover. `recovered_ns` is when the failed node came back."""
 
     def __init__(self, losses: LossEstimator) -> None:
         self.losses, self.record = losses, losses.record
@@ -153,7 +153,7 @@ class ServerViewBuilder:
             and missed
             and 0 < bounds.least < sum(len(part.done_ns) for part in missed.rows.values())
         ):
-            # An estimate is not a bound, so it is not shown as a potential loss.
+            # This row count is only an estimate, so show it as approximate and not as the loss of a promotion.
             return dataclasses.replace(view, holds=(failure_span(_format_approximate_rows(bounds.least)), " missing"))
         holds: RichText = ()
         if bounds.most and not bounds.least:

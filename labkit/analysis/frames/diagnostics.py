@@ -71,7 +71,7 @@ _CORE_COLUMNS = ("generator_cores", "lab_cores", "kernel_cores", "others_cores",
 
 
 def tabulate_utilisation_percent(run: Run) -> pd.DataFrame:
-    """Return the CPU utilisation of each workload and arm in percent, for the result of `bottleneck`.
+    """Return the CPU utilisation of each workload and arm in percent, as supporting data for the bottleneck analysis.
 
     - workload, arm (str).
     - client_cpu_percent (float): the busiest load generator, in percent of one core.

@@ -50,7 +50,7 @@ def trials(run: Run) -> pd.DataFrame:
 def summarize_trials_by_settings(
     trials: pd.DataFrame, key: list[str], summarize_extra: Callable[[pd.DataFrame], dict[str, Any]]
 ) -> pd.DataFrame:
-    """Return one row per value of the `key` columns, combining `summarize_data_loss` and `summarize_extra`."""
+    """Group trials by the `key` columns. Return each group's data loss, plus the columns from `summarize_extra`."""
     groups = trials.groupby(key, sort=False)
     return pd.DataFrame(
         [
@@ -88,7 +88,7 @@ def summarize_data_loss(trials: pd.DataFrame) -> dict[str, Any]:
 
 
 def add_headline_columns(cells: pd.DataFrame, arm: pd.Series[str]) -> pd.DataFrame:
-    """Add the columns that every experiment's headline has: workload, arm, requests_per_s and p99_ms."""
+    """Add the columns that every experiment's main result table has: workload, arm, requests_per_s and p99_ms."""
     frame = cells.drop(columns="arm", errors="ignore")
     frame.insert(0, "workload", APPEND_ROWS)
     frame.insert(1, "arm", arm)

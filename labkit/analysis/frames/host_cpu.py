@@ -134,7 +134,7 @@ def unaccounted(run: Run) -> list[str]:
 
 
 def uneven_speed(run: Run) -> list[str]:
-    """Return a one-sentence warning if the CPU speed varied between rounds of the same kind; otherwise empty.
+    """Return a one-sentence warning if the CPU speed varied between rounds with equal settings; otherwise empty.
 
     The list is also empty if the speed is unknown.
     """
@@ -148,7 +148,7 @@ def uneven_speed(run: Run) -> list[str]:
 
 
 def compute_slowest_relative_cpu_speed(run: Run) -> float:
-    """Return the lowest CPU speed of any round, relative to the fastest round of the same kind; 1 if unknown."""
+    """Return the lowest CPU speed of any round, relative to the fastest round with equal settings; 1 if unknown."""
     speeds: dict[str, list[float]] = {}
     for block, usage in _measured_blocks_with_usage(run):
         if usage is not None and usage.speed is not None:

@@ -41,7 +41,7 @@ def latency_breakdown_by_block(run: Run) -> pd.DataFrame:
 
 
 def _mean_latency_parts(run: Run, block: MeasuredBlock) -> dict[str, Any]:
-    """Return the mean of each latency part over the timed requests due in the measured part; empty without any."""
+    """Return a block's mean latency breakdown in ms, after the warm-up; empty if the service reported no timings."""
     sums, timed = np.zeros(len(LATENCY_PARTS)), 0
     for batch in run.batches("timings", ["start_ns", "latency_ns", *_NS_COLUMNS], block.facts.block):
         measured = batch[block.facts.due_mask(batch["start_ns"], batch["latency_ns"])]

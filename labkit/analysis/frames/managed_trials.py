@@ -153,7 +153,7 @@ def _summarize_new_primary(block: ManagedFailoverBlock, *, fatal: bool) -> dict[
     failed_over = bool(new_primary_claims or block.false_failover) or block.new not in (None, block.old)
     restarted = fatal and bool(later_claims) and later_claims[0].node == block.old
     outage_start_ns, outage_end_ns = block.last_before_ns, block.first_after_ns
-    # A writer may commit on the new primary before the client that probes each node does.
+    # A writer may commit on the new primary before the probing client does, so use the earlier of the two times.
     if failed_over:
         claims = new_primary_claims
         acknowledged_ns = [span.from_ns for span in block.acknowledged if span.node != block.old]

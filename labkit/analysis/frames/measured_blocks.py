@@ -44,7 +44,7 @@ _COLUMNS = (*_TIME_COLUMNS, "sqlstate")
 
 @dataclass(frozen=True)
 class RequestArrays:
-    """One block's requests as parallel arrays: those that were due in its measured part or completed in it."""
+    """The requests that were scheduled or completed in a block's measured part (after warm-up), as parallel arrays."""
 
     done_s: Float32Array  # time of the response, since the end of the warm-up
     latency_ms: Float32Array
@@ -118,9 +118,9 @@ class MeasuredBlock:
     """Totals of the requests that were due in a block's measured part, with access to the individual requests."""
 
     facts: LoadBlock
-    begins_s: float  # start of the measured part on the arm's time axis
-    answers: float = 0.0  # successful responses, each weighted by its overlap with the measured part
-    ended: float = 0.0  # responses including errors, weighted in the same way
+    begins_s: float  # start of the measured part, if the arm's blocks are joined end to end
+    answers: float = 0.0  # successful responses; one that partly overlaps the measured part counts in proportion
+    ended: float = 0.0  # like `answers`, but including error responses
     requests: int = 0
     errors: Counter[str] = field(default_factory=Counter)  # SQLSTATE -> number of failed requests
     latency_ms: float = 0.0  # the total latency of all requests
@@ -284,7 +284,7 @@ def choose_time_bin_widths(blocks: Sequence[LoadBlock]) -> list[float]:
 
 @cache_per_run
 def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
-    """Read the requests of `list_result_blocks`, in the order the blocks ran.
+    """Read the requests of the load blocks that count towards the run's results, in the order the blocks ran.
 
     Raises RunUnreadable if there are none.
     """
@@ -310,7 +310,7 @@ def list_intervention_blocks(run: Run) -> list[LoadBlock]:
 
 
 def read_intervention_blocks(run: Run) -> list[MeasuredBlock]:
-    """Read the requests of `list_intervention_blocks`."""
+    """Read the requests of the short extra rounds that look for the bottleneck."""
     load_blocks = list_intervention_blocks(run)
     numbers = [block.block for block in load_blocks if block.reported is None]
     return _read_blocks(

@@ -65,7 +65,7 @@ class _UnreachableSpan:
 
 @cache_per_run
 def find_outages(run: Run) -> list[NodeOutage]:
-    """List the outages of nodes that were under load, except the faults of routing trials and injected stalls."""
+    """List the outages of nodes under load. Skip injected stalls, and faults that the `routing` experiment injects."""
     loads = [block for block in run.blocks if isinstance(block, LoadBlock)]
     blocks = [block for block in loads if not (isinstance(block, RouteBlock) and block.trouble)]
     interleaved_nodes = {
@@ -120,7 +120,7 @@ def _is_injected_outage(run: Run, span: _UnreachableSpan) -> bool:
 
 
 def _is_between_blocks(blocks: Sequence[LoadBlock], span: _UnreachableSpan) -> bool:
-    """Return whether a failure was noticed after the first block, and outside all blocks."""
+    """Return whether a node was found unreachable while no block was running, at some time after the first block."""
     during = any(block.from_ns <= span.noticed_ns <= block.to_ns for block in blocks)
     return not during and span.noticed_ns > blocks[0].to_ns
 

@@ -61,13 +61,13 @@ def by_node(run: Run) -> pd.DataFrame:
 
 
 def _to_load_block(block: Any) -> LoadBlock:
-    """Convert any row of `tabulate_block_times`, even a trial, to the minimal LoadBlock for `resources_during`."""
+    """Wrap the start and end of any block or trial in a minimal LoadBlock, the type that `resources_during` takes."""
     times = {"from_ns": block.from_ns, "warm_until_ns": block.from_ns, "to_ns": block.to_ns}
     return LoadBlock.model_construct(workload=block.workload, arm=block.arm, round=block.round, **times)
 
 
 def _to_run_clock(seconds: Float64Array, blocks: pd.DataFrame) -> Float64Array:
-    """Convert seconds on an arm's time axis to ns since the run's epoch."""
+    """Convert an arm's measured seconds (its blocks joined end to end) to ns since the run's epoch."""
     block_index = np.searchsorted(blocks["begins_s"], seconds, side="right") - 1
     return np.asarray(
         blocks["from_ns"].to_numpy()[block_index] + 1e9 * (seconds - blocks["begins_s"].to_numpy()[block_index])
@@ -107,7 +107,7 @@ def _build_frame_per_node(
 
 
 def _average_in_bins(middles: Float64Array, samples: pd.DataFrame | None, reach_s: Float64Array) -> Float64Array:
-    """Average the samples in each bin. A bin without any takes the nearest sample within its reach, or else NaN."""
+    """Average the samples in each bin. An empty bin takes the nearest sample within `reach_s` seconds, or NaN."""
     if samples is None:
         return np.full(len(middles), np.nan)
     times, values, width_s = samples["second"].to_numpy(), samples["value"].to_numpy(), 2 * middles[0]

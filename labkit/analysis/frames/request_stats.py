@@ -59,7 +59,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 @cache_frame_per_run
 def tabulate_sweep_steps(run: Run) -> pd.DataFrame:
-    """Return the columns of `headline` plus vus (float), with one row per workload, arm and number of users."""
+    """Return throughput, latency and errors (the columns of `headline`) per workload, arm and user count (`vus`)."""
     return pd.DataFrame(
         {"workload": workload, "arm": arm, "vus": vus, **compute_request_stats(step)}
         for workload, arm, blocks in group_blocks_by_workload_and_arm(run)
@@ -81,7 +81,7 @@ def rounds(run: Run) -> pd.DataFrame:
 
 
 def compute_request_stats(blocks: Sequence[MeasuredBlock]) -> dict[str, Any]:
-    """Return the statistics of `headline` for the pooled requests of some blocks."""
+    """Return throughput, latency and errors (the columns of `headline`) for the pooled requests of some blocks."""
     return {
         name: value for name, value in _compute_stats_with_pool_waits(blocks).items() if not name.startswith("wait_")
     }

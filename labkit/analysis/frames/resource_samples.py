@@ -39,7 +39,7 @@ _SAMPLE_COLUMNS = ("t_ns", "node", "metric", "value")
 _MIN_SAMPLES_PER_BLOCK = 20  # Downsampling keeps at least this many samples of each block.
 _MAX_LATENESS = 0.25  # how long after a block's end a sample may still be used, as a fraction of its duration
 _DOCKER_STATS_INTERVAL_S = 1.0
-_INTERVALS_FOR_A_RATE = 2.2  # A rate needs two samples. A block of this many intervals always has them.
+_INTERVALS_FOR_A_RATE = 2.2  # A block that lasts this many sampling intervals has the two samples that a rate needs.
 _DISK_SPACE_METRICS = ["data_directory_bytes", "pg_wal_bytes"]
 _MAX_BUFFERED_BATCHES = 32  # row groups that are held in memory before they are downsampled
 _COLUMNS = ["workload", "arm", "round", "second", "node", "metric", "value"]
@@ -64,7 +64,7 @@ def resources(run: Run) -> pd.DataFrame:
 
 
 def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
-    """Return `resources` for the measured parts of the given blocks, which must be in time order."""
+    """Return the sampled metrics, as in `resources`, for the measured parts of `blocks`, given in time order."""
     if not run.has("samples") or not blocks:
         return _empty_frame()
     samples = _read_downsampled(run, blocks)

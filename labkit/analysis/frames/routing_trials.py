@@ -1,4 +1,4 @@
-"""The trials of a `routing` run as a DataFrame: the effect of each fault on the requests of each route."""
+"""The trials of a `routing` run as a DataFrame: how each fault affected each routing method (route)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Labels and notes that state the hit ratio of a run's searches.
+"""Labels and notes that state a run's hit ratio: the fraction of its search queries that look for an existing name.
 
 A search without a hit reads only the index and no table row, so its results must be marked as such.
 """

@@ -106,7 +106,7 @@ def side_by_side(
 
 @dataclass(frozen=True)
 class _FigureColumn:
-    """One workload on one arm of a run."""
+    """One column of the figure, which shows one workload on one arm of a run."""
 
     title: str
     run: Run

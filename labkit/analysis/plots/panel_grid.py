@@ -83,7 +83,7 @@ def beside(
     keys = [key for key in ("workload", "arm") if key != columns]
     groups = list(dict.fromkeys(frame[keys].itertuples(index=False, name=None))) or [("",) * len(keys)]
     rows = [(group, panel) for group in groups for panel in panels]
-    # A panel without data takes one line of text for all workloads.
+    # Keep a panel without data only once, not once per workload: it is shown as one line of text.
     rows = [r for i, r in enumerate(rows) if len(r[1].rows(frame)) or r[1] not in [panel for _, panel in rows[:i]]]
     titles = [wrap_arm_label(name, _TITLE_CHARS // _count_grid_columns(names)) for name in names]
     row_in = _count_grid_rows(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))

@@ -208,7 +208,7 @@ ORIGINAL = {
         _define_resource_panel("Sent traffic", "sent_bytes_per_s", "MiB/s", scale=MIB),
     )
 }
-"""The fourteen charts of the reference report, with its titles and in its order.
+"""The fourteen charts of the homework report that labkit reproduces, with its titles and in its order.
 
 The first five draw `per_second`. The others draw `resources`, including a service's `pool_wait_over_time`.
 """

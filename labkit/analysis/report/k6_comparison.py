@@ -1,4 +1,4 @@
-"""A table that compares k6 summaries with labkit's runs and with the figures of the reference report."""
+"""A table that compares k6 summaries with labkit's runs and the measurements in data/reference/original_report.csv."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def _summarize_main_arms(run: Run) -> pd.DataFrame:
 
 
 def format_k6_comparison_table(results: pd.DataFrame) -> pd.DataFrame:
-    """Format the result of `collect_k6_and_run_results` for display, with one column for each of its rows."""
+    """Format the metrics of k6 tests and labkit runs for display. Each row of `results` becomes a column."""
     formatted = pd.DataFrame(tables.figures(results, *tables.FIGURES))
     arms = [arm_label(arm) if arm else "" for arm in results["arm"]]
     arms = ["(iterations)" if unit == "iterations" else arm for arm, unit in zip(arms, results["counted"], strict=True)]

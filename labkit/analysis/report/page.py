@@ -130,7 +130,7 @@ def _render_html_document(title: str, body: Markup) -> str:
 
 
 def _render_thresholds(verdicts: ThresholdReport | None) -> Markup:
-    """Render the threshold verdicts, expanded unless all held. They come first, for readers who arrive from CI."""
+    """Render the pass/fail results of the thresholds, collapsed if all passed. They come first, for CI users."""
     if verdicts is None:
         return Markup()
     tones = {"broken": "red", "cannot tell": "yellow", "held": "green"}

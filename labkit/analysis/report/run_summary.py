@@ -68,7 +68,7 @@ def was_disturbed(run: Run) -> bool | None:
 
 
 def add_run_warnings(run: Run, findings: Findings, answer: Answer) -> Answer:
-    """Add the run's outages, validity problems and warnings about the machine to an experiment's Answer."""
+    """Add the run's outages, validity problems and warnings about the machine to its summary (`answer`)."""
     if down := node_outages.describe_down_nodes(run):
         # Describe only injected outages here. The others are listed, with their duration, among the problems.
         conclusion = (

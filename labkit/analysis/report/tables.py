@@ -69,12 +69,12 @@ def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.Da
 
 
 def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
-    """Tabulate every metric of every arm, the difference with its 95 % CI, and the reference report's figures.
+    """Tabulate every metric of every arm, and the differences between arms with their 95 % confidence intervals.
 
     Rows are workload and metric. The first columns are the run's arms, each over all requests of its rounds. `typical
     round` has the geometric means of the rounds, as in the summary. `paired difference` and `95 % interval` give the
     change between these means, from `compare.arms`. With several comparisons, each has one column that holds all three.
-    The reference report's figures come last; they are single runs and have no confidence interval.
+    The results of the report that labkit reproduces come last; they are single runs and have no confidence interval.
 
     An open-loop workload adds the offered rate, the dropped requests and the service time (latency without queueing).
     `arms` limits the table to these arms and the comparisons among them.
@@ -115,7 +115,7 @@ def _filter_arms(frame: pd.DataFrame, arms: Collection[str]) -> pd.DataFrame:
 
 
 def original_differences(run: Run | None = None) -> pd.DataFrame:
-    """Return the effect of replicas in the reference report. `run` is passed to `frames.reference`.
+    """Return how replicas changed each metric in the report that labkit reproduces, read by `frames.reference(run)`.
 
     Columns: workload, arm, metric, and relative (the change as a fraction).
     """
@@ -165,7 +165,7 @@ def _format_difference_cells(comparison: Any, typical: str, *, alone: bool) -> d
 
 
 def turns(run: Run) -> pd.DataFrame:
-    """Tabulate the alternating time slices by workload and arm. Their rates are lower than under continuous load."""
+    """Tabulate the throughput measured while the arms alternated in short time slices. Switching lowers these rates."""
     rows = {
         (result.workload, arm_label(name)): {
             "nodes": ", ".join(arm.nodes),
@@ -352,7 +352,7 @@ def conditions(run: Run) -> pd.DataFrame:
 
 
 def conditions_of(a: RunGroup, b: RunGroup) -> pd.DataFrame:
-    """Tabulate `conditions` for all runs of A and B, one column per run: A, or A 1, A 2 … for several runs."""
+    """Tabulate the machine, versions and parameters of the baseline (A) and candidate (B) runs, a column per run."""
     columns = {
         f"{group_name} {number}" if len(runs) > 1 else group_name: pd.Series(_collect_run_conditions(run))
         for group_name, runs in compare.pair_display_names_with_runs(a, b)

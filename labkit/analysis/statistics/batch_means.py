@@ -17,8 +17,9 @@ _SAFETY_MARGIN = 0.5  # standard errors added to the correlation, because a few 
 
 
 def compute_interval_widening_factor(slices: npt.ArrayLike, segments: int) -> float:
-    """Return the factor (at least 1) by which to widen a t interval over the segments, given a value per slice.
+    """Return the factor (at least 1) by which autocorrelation widens a t interval over the segments of one recording.
 
+    `slices` has one value per time slice, and a segment consists of several slices.
     The factor is the true standard error divided by the one estimated from the segments, assuming that the slices
     follow an AR(1) process. Slices without a finite value are skipped.
     """

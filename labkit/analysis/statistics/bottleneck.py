@@ -67,7 +67,7 @@ _INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
     "one load generator more": ("client", "one more load generator"),
     "CPU limit doubled": ("servers", "twice the CPU limit"),
 }
-"""Intervention -> the limit that it reveals if it raises throughput, and its description."""
+"""Changed setting -> (the bottleneck that a throughput gain would reveal, a description of the change)."""
 LIMIT_DESCRIPTIONS = {
     "offered": "the offered load",
     "pool": "the number of connections",
@@ -84,7 +84,9 @@ _ARM_COLUMNS = ["workload", "arm", "other", "before", "after", *_COLUMNS[3:]]
 
 @cache_frame_per_run
 def interventions(run: Run) -> pd.DataFrame:
-    """Return one row per workload, arm and change tried in the short rounds; empty if nothing was changed.
+    """Return the effect on throughput of each setting that was changed to find the bottleneck; empty if none was.
+
+    The changes are tried in short extra rounds. There is one row per workload, arm and change.
 
     - workload, arm, intervention (str).
     - before_per_s, after_per_s (float): successful responses per second without and with the change.
@@ -191,7 +193,7 @@ def _workload_and_arm(block: LoadBlock) -> tuple[str, str]:
 
 
 def _blocks_with_same_load(measured: Sequence[LoadBlock], short: Sequence[LoadBlock]) -> list[LoadBlock]:
-    """Return the measured blocks with the same load as the short control rounds, or all of them if none matches."""
+    """Return the `measured` blocks with the same users and rate as a control block in `short`; all if none matches."""
     unchanged = [block for block in short if block.intervention == "nothing"]
     matching = [block for block in measured if any(_has_same_load(block, other) for other in unchanged)]
     return matching or list(measured)
@@ -204,7 +206,7 @@ def _has_same_load(one: LoadBlock, other: LoadBlock) -> bool:
 
 @dataclass(frozen=True)
 class _InterventionEffect:
-    """One intervention and its effect on throughput, as fractions, measured in `n` short or regular rounds."""
+    """One changed setting and the relative change in throughput that it caused, measured in `n` rounds."""
 
     limit: str
     description: str
@@ -237,7 +239,10 @@ class _InterventionEffect:
 
 
 def _collect_intervention_effects(short: Sequence[Any], larger_pools: Sequence[Any]) -> list[_InterventionEffect]:
-    """Collect the effects from short rounds and from arms with more connections. Doubled connections count once."""
+    """List each tested change's effect on throughput, from the short extra rounds and from arms with more connections.
+
+    If an arm has twice the connections, skip the extra rounds that test the same change.
+    """
     changes = [
         _InterventionEffect("pool", _describe_connections(row), row.relative, row.low, row.high, row.n, "measured")
         for row in larger_pools
@@ -260,7 +265,7 @@ def _identify_bottleneck(
     has_short_rounds: bool,
     changes: Sequence[_InterventionEffect],
 ) -> tuple[str, str]:
-    """Return the limit and the reason for it.
+    """Return the resource that limited throughput, and the reason for that conclusion.
 
     `evidence` maps a phrase such as `while it was measured` to the blocks of that period. The limit is identified for
     the blocks of its first entry.

@@ -39,7 +39,7 @@ from labkit.results.store import Run, open_run
 from labkit.results.store import runs as recorded
 
 MIN_SAMPLES_FOR_INTERVAL = intervals.MIN_ROUNDS  # the minimum number of rounds or runs for a confidence interval
-ARMS = (PRIMARY_ONLY, REPLICAS)  # the arms of the reference report, baseline first
+ARMS = (PRIMARY_ONLY, REPLICAS)  # the arms of the report that labkit reproduces, baseline first
 METRICS = ("requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms", "errors")
 COMPARISON_COLUMNS = [
     "baseline",
@@ -73,7 +73,7 @@ class ServerDifference(NamedTuple):
 
 
 def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDifference]:
-    """List the differences in properties that all runs recorded. Older runs recorded only the version."""
+    """List how the servers of runs `a` and `b` differ, as far as all recorded it. Older runs have only the version."""
     records = [run.record for run in (*a, *b)]
     nodes = [name for name in records[0].configured if all(name in record.configured for record in records)]
 
@@ -82,7 +82,7 @@ def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDi
         return [ServerDifference(property_name, *distinct_values)] if len(set(values)) > 1 else []
 
     def compare_nodes(property_name: str, value: Callable[[ServerConfiguration], str]) -> Iterator[ServerDifference]:
-        """Yield the differences in one property, grouping nodes that agree. If all agree, name no node."""
+        """Yield how one server property differs between runs. Name the nodes, unless all have the same difference."""
         nodes_by_difference: dict[ServerDifference, list[str]] = {}
         for node in nodes:
             for difference in compare_values(property_name, [value(record.configured[node]) for record in records]):
@@ -217,7 +217,7 @@ def _compare_all_arms(run: Run) -> pd.DataFrame:
 
 
 def _use_interleaved_turns(row: dict[str, Any], before: list[float], after: list[float]) -> dict[str, Any]:
-    """Replace the throughput change in a row of `paired` with the one measured in alternating time slices."""
+    """Replace a comparison's throughput change with the one measured while the arms alternated in short time slices."""
     if row["metric"] != "requests_per_s" or len(before) < MIN_SAMPLES_FOR_INTERVAL:
         return row
     relative, low, high = (float(limit) - 1 for limit in intervals.paired_ratio(before, after))
@@ -318,7 +318,7 @@ def _find_common_arms(all_runs: RunGroup) -> list[tuple[str, str]]:
 
 
 def pooled(a: RunGroup, b: RunGroup) -> pd.DataFrame:
-    """Return the `headline` statistics by workload and arm, pooled separately for baseline and candidate."""
+    """Return throughput, latency and errors by workload and arm, pooled separately for baseline and candidate runs."""
     return pd.DataFrame(
         [
             {"side": name, "workload": key[0], "arm": key[1]}

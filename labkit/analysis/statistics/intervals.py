@@ -220,7 +220,7 @@ def bonferroni_factor(intervals: int, values: int) -> float:
 
 
 def early_stopping_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
-    """Return `paired_ratio`, widened for rounds that end by the rule of `can_stop_early`."""
+    """Return the ratio after ÷ before as in `paired_ratio`, with its interval widened to allow for early stopping."""
     return widen_interval(paired_ratio(before, after), EARLY_STOP_WIDENING)
 
 
