@@ -100,7 +100,7 @@ class CpuSpeedProbe(Probe):
 
     node, name = HOST, "speed"
     _WORK = range(2_000)  # The computation takes about 0.1 ms.
-    _TRIES = 2  # The faster of two tries is used, because the other may have been interrupted.
+    _TRIES = 2  # Time the computation twice and keep the faster time, in case one try was interrupted.
 
     def __init__(self) -> None:
         self._computation_count, self._cpu_ns = 0, 0

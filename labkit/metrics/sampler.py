@@ -56,11 +56,11 @@ _ProbeResult = tuple[int, "list[Reading] | Exception"]
 """The time of a read on the run's clock, and its readings or its error."""
 
 _BEFORE_END_S = 0.1
-"""A block's last sample is taken up to this long before its end, while the load's connections are still open."""
+"""A block's last sample is taken up to this many seconds early, while the load's connections are still open."""
 
 
 class TickSchedule:
-    """The due times of ticks, in seconds on the monotonic clock. `missed` counts the ticks that were skipped."""
+    """The times at which samples are due ("ticks"), in monotonic seconds. `missed` counts the skipped ticks."""
 
     def __init__(self, interval_s: float, start: float) -> None:
         self.missed = 0
@@ -78,9 +78,9 @@ class TickSchedule:
         return self.next_due == self._block_start
 
     def align(self, start: float, end: float) -> None:
-        """Put ticks at both boundaries of a block, and space them evenly in between, close to the usual interval."""
+        """Schedule samples at a block's start and end, and evenly in between at about the usual interval."""
         spans = max(1, round((end - start) / self._interval_s))
-        # Round so that no warm-up tick falls just before the start of the block.
+        # Round to the nearest count, so that the last warm-up sample is not taken just before the block's first.
         warmup_ticks = math.floor((start - self.next_due) / self._interval_s + 0.5)
         warmup = (self.next_due + tick * self._interval_s for tick in range(warmup_ticks))
         inner = (start + (end - start) * span / spans for span in range(spans))
@@ -88,7 +88,7 @@ class TickSchedule:
         self._block_start, self._regular = start, end + self._interval_s
 
     def advance(self, began: float, ended: float) -> None:
-        """Advance the schedule after a sample. Overdue regular ticks are skipped; overdue ticks in a block run late."""
+        """Advance the schedule after a sample. Overdue samples are taken late within a block, and skipped outside."""
         was_due, elapsed_ticks = self.next_due <= began, 0
         while self._in_block and self._in_block[0] <= began:
             self._in_block.popleft()
@@ -143,7 +143,7 @@ class Sampler:
             self._every_tick += [KernelThreadProbe()] if KernelThreadProbe.is_available() else []
         if proxies := find_docker_proxies({node.port for node in nodes}):
             self._every_tick.append(ProcessProbe(DOCKER_PROXY, proxies))
-        # The CPU time of a local server that cannot be measured would be attributed to other programs.
+        # Flag local servers whose CPU time is unknown, so that it is not mistaken for that of unrelated programs.
         self._has_unmeasured_servers = any(
             not isinstance(n.control, SupportsUsageMetrics) and is_local_host(n.host) for n in nodes
         )
@@ -226,7 +226,7 @@ class Sampler:
         return self._cpu_s / self._duration_s if self._duration_s else 0.0
 
     def summary(self) -> SamplerOverhead:
-        """Return the sampler's counts of ticks and rows, and its CPU cost so far."""
+        """Return the counts of samples taken and missed and of rows written, and the sampler's CPU cost so far."""
         return SamplerOverhead(
             interval_s=self.interval_s,
             ticks=self.ticks,
@@ -355,7 +355,7 @@ class Sampler:
             self._record_event(ProbeFailed(node=probe.node, probe=probe.name, reason=reason))
 
     def _record_event(self, event: Event) -> None:
-        if not self._cpu_only:  # Record no events with `cpu_only`, because servers may then be killed on purpose.
+        if not self._cpu_only:  # In CPU-only mode servers may be killed on purpose, so probe failures are expected.
             self._run.note(event)
 
     def _write_buffered_samples(self) -> None:

@@ -92,7 +92,7 @@ class DiskUsageProbe(Probe):
 
 
 def explain_unmeasurable_metrics(node: Node) -> dict[str, str]:
-    """Return metric name -> the reason why it is missing, for a node whose provider measures nothing."""
+    """Return the metrics that cannot be measured on a server that labkit did not start, each with the reason."""
     reason = "labkit did not start this server: labkit can query it, but cannot see its processes and files"
     reasons = dict.fromkeys((*USAGE_METRICS.values(), *DISK_METRICS), reason)
     if node.application_name is None:

@@ -29,8 +29,8 @@ class AnalysisMixin:
     def passed(self) -> bool:
         """Whether the run is complete and valid, and no acknowledged row was lost. If not, `problem` says why.
 
-        A loss counts even where the replication mode allows it. To check only whether the measurement is valid, use
-        `answer.problems`. The rows of a load test are checked by `labkit.audit`, whose result is not part of the run.
+        Lost rows fail the run even if the replication mode allows data loss. To check only whether the measurement is
+        valid, use `answer.problems`. For a load test, lost rows are not covered here: check them with `labkit.audit`.
         """
         return self.problem is None
 

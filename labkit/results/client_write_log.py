@@ -39,7 +39,7 @@ _MAGIC = b"labkit ledger 1\n"
 
 
 class Ledger:
-    """The writer of a ledger file. Times are stored as ns since the run's epoch. `close` fsyncs the file.
+    """The writer of the client-side transaction log. Times are ns since the run's epoch. `close` fsyncs the file.
 
     If `most_transactions` is given, the file is rotated after that many, so only a `LedgerTail` sees all records.
     """

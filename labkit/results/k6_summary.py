@@ -58,7 +58,7 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
         measured_s = requests / rate
     errors = _count_errors(summary, requests, over_http=over_http)
     trend = _find_success_duration_metric(summary, errors) if over_http else summary.metric("iteration_duration")
-    # labkit exports its requests as iterations.
+    # In a summary that labkit exported, each k6 iteration is one request.
     counts_requests = over_http or any(map(_LABKIT_METRIC.fullmatch, summary.metrics))
     if errors == requests or not counts_requests:  # k6 writes zeros for a metric without samples
         trend = None

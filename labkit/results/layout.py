@@ -14,7 +14,7 @@ Table = Literal[
 ]
 """The name of a table of a run. Each table is a folder of Parquet files, called parts."""
 BLOCK_TABLES: tuple[Table, ...] = tuple(table for table in get_args(Table) if table != "samples")
-"""The tables whose parts belong to one block each."""
+"""The tables in which each Parquet file belongs to one block."""
 
 View = Literal["promoted", "other", "old"]
 """The node that rows were read back from: the new primary, the other replica, or the failed primary."""
@@ -39,7 +39,7 @@ def list_runs(root: Path) -> list[Path]:
 
 
 def block_prefix(block: int, view: View | None = None) -> str:
-    """Return the file name prefix of a block, or of one view of its read-back rows."""
+    """Return the prefix of a block's file names. `view` adds the node from which the block's rows were read back."""
     return f"{_BLOCK}{block:05d}" + (f"-{view}" if view else "")
 
 
@@ -49,12 +49,12 @@ def optional_block_prefix(block: int | str | None, view: View | None = None) -> 
 
 
 def part_path(folder: Path, table: Table, name: str) -> Path:
-    """Return the path of a table's part."""
+    """Return the path of a part, one of a table's Parquet files."""
     return folder / table / f"{name}{_PART}"
 
 
 def list_parts(folder: Path, table: Table, prefix: str = "") -> list[Path]:
-    """Return the finished parts of a table whose names start with `prefix`, sorted."""
+    """Return a table's finished Parquet files whose names start with `prefix`, sorted."""
     with contextlib.suppress(FileNotFoundError):
         # This runs for each block on thousands of files. Building a Path for each would take four times as long.
         names = os.listdir(folder / table)  # noqa: PTH208
@@ -63,33 +63,33 @@ def list_parts(folder: Path, table: Table, prefix: str = "") -> list[Path]:
 
 
 def list_tables(folder: Path) -> list[Table]:
-    """Return the tables that have at least one part."""
+    """Return the tables that have at least one Parquet file."""
     return [table for table in get_args(Table) if list_parts(folder, table)]
 
 
 def partial_part_path(path: Path) -> Path:
-    """Return the temporary path of a part that is still being written."""
+    """Return the temporary path of a Parquet file that is still being written."""
     return path.with_suffix(_PARTIAL)
 
 
 def shard_path(path: Path, number: int) -> Path:
-    """Return the path of one load generator's file, where several generators write the same part."""
+    """Return the path of one load generator's Parquet file (a shard), in a load with several generators."""
     return path.with_stem(f"{path.stem}-{number}")
 
 
 def is_shard(part: Path, of: Path) -> bool:
-    """Return whether `part` is one load generator's shard of the part `of`."""
+    """Return whether `part` is one of the per-generator files into which the Parquet file `of` is split."""
     is_load_table = of.parent.name in ("ops", "timings", "scripts")
     return part.parent == of.parent and is_load_table and part.stem.removeprefix(f"{of.stem}-").isdecimal()
 
 
 def ledger_path(folder: Path, block: int) -> Path:
-    """Return the path of the writers' ledger for a block in progress."""
+    """Return the path of the client-side transaction log (ledger) of a block in progress."""
     return folder / LEDGERS / f"{block_prefix(block)}{_LEDGER}"
 
 
 def list_ledgers(folder: Path, prefix: str = "") -> list[Path]:
-    """Return the remaining ledger files whose names start with `prefix`, sorted."""
+    """Return the client-side transaction logs still on disk whose names start with `prefix`, sorted."""
     return sorted((folder / LEDGERS).glob(f"{prefix}*{_LEDGER}"))
 
 
@@ -99,13 +99,13 @@ def writer_route_path(folder: Path, block: int) -> Path:
 
 
 def parse_block_number(path: Path) -> int | None:
-    """Return the block number in the name of a ledger or part; None if the name has none."""
+    """Return the block number in the name of a transaction log or Parquet file; None if the name has none."""
     number = path.stem.removeprefix(_BLOCK).split("-")[0]
     return int(number) if number.isdecimal() and path.stem.startswith(_BLOCK) else None
 
 
 def list_block_files(folder: Path) -> list[Path]:
-    """Return the files of all blocks, finished or not: table parts, ledgers and route files."""
+    """Return the files of all blocks, finished or not: Parquet files, transaction logs and writers' route files."""
     return [file for name in (*BLOCK_TABLES, LEDGERS) for file in sorted((folder / name).glob(f"{_BLOCK}*"))]
 
 

@@ -50,7 +50,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
     "timings": pa.schema(  # requests to the HTTP service; the columns after latency_ns add up to latency_ns
         {
             "block": pa.int32(),
-            "start_ns": pa.int64(),  # as in ops
+            "start_ns": pa.int64(),  # the intended send time, as in the table `ops`
             "latency_ns": pa.int64(),
             "wait_ns": pa.int64(),
             "way_in_ns": pa.int64(),  # from sending until the service's application was called
@@ -60,7 +60,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "way_out_ns": pa.int64(),  # from the application's response until the client read it
         }
     ),
-    # Remote load generators and the fault trials of routing do not write this table.
+    # `scripts` is not written by remote load generators, nor in the routing experiment's fault trials.
     "scripts": pa.schema(  # each request's script, in a load of several scripts; "" if it was never sent
         {"block": pa.int32(), "script": TEXT, "start_ns": pa.int64(), "latency_ns": pa.int64(), "outcome": TEXT}
     ),
@@ -96,7 +96,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
     ),
     "positions": pa.schema(  # one row per poll of a node; a missing LSN or timeline is -1
         {
-            "block": pa.int32(),  # the trial; in routing, the trial's first block
+            "block": pa.int32(),  # the trial's block number; in the routing experiment, its first block
             "asked_ns": pa.int64(),  # the time just before all nodes were queried, since the run's epoch
             "t_ns": pa.int64(),  # when the node's response was read
             "node": TEXT,
@@ -169,8 +169,9 @@ class Tables:
         self._created: set[Path] = set()  # parts that this process writes; they get digests when their block ends
 
     def new(self, table: Table, part: int | str | None = None, view: View | None = None) -> Path:
-        """Return the path for a new part, named after a block and view, a given name, or the next number.
+        """Return the path for a new Parquet file of `table`.
 
+        `part` is a block number, a file name, or None for the next number. `view` is the node that rows were read from.
         Raises RunUnreadable if the part already exists.
         """
         if part is None:
@@ -183,7 +184,7 @@ class Tables:
         return path
 
     def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
-        """Return whether a table, or one block or view of it, has a part on disk or listed in run.json."""
+        """Return whether a table has a file on disk or in run.json, optionally for one block or node (`view`)."""
         prefix = layout.optional_block_prefix(block, view)
         folder_exists = (self._folder / table).exists()
         return bool(
@@ -295,7 +296,7 @@ class Tables:
         return part in self._created or any(layout.is_shard(part, created) for created in self._created)
 
     def _is_unfinished(self, part: Path) -> bool:
-        """Return whether an unlisted part belongs to an unfinished block. Digests are recorded when a block ends."""
+        """Return whether a file has no digest because its block did not finish; digests are recorded at block end."""
         assert self._record is not None
         finished = {block.block for block in self._record.blocks}
         return self._record.status != "complete" and layout.parse_block_number(part) not in finished

@@ -89,7 +89,7 @@ def make_run_not_found_error(
 
 
 def suggest_numeric_id_remedies(name: str) -> list[Remedy]:
-    """Return the remedy for a name that may be a run id converted to a number, as 230e76 is to 2.3e+78."""
+    """Return advice to quote the run id if it seems to have been parsed as a number (230e76 becomes 2.3e+78)."""
     if not re.fullmatch(r"\d+(?:\.\d+)?(?:e\+\d+)?|inf", name):
         return []
     return [

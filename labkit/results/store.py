@@ -221,12 +221,12 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     # --- tables ---------------------------------------------------------------------------------------------------
 
     def writer(self, table: Table, part: int | str | None = None, view: View | None = None) -> PartWriter:
-        """Return a writer for a new part of `table`, named after a block and view, a given name, or the next number."""
+        """Return a writer for a new Parquet file of `table`. `Tables.new` describes how the file is named."""
         return PartWriter(self.tables.new(table, part, view), table)
 
     @deprecation.accept_legacy_arguments(prefix="block")
     def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
-        """Return whether a table, or one block or view of it, has data on disk or listed in run.json."""
+        """Return whether a table has data on disk or in run.json, optionally for one block or source node (`view`)."""
         return self.tables.has(table, block, view)
 
     @deprecation.accept_legacy_arguments(prefix="block")
@@ -237,10 +237,10 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         block: int | None = None,
         view: View | None = None,
     ) -> pd.DataFrame:
-        """Return the report's figures, a row per workload and arm: requests_per_s, p99_ms and experiment-specific ones.
+        """Return the run's results, a row per workload and arm: requests_per_s, p99_ms and experiment-specific columns.
 
         vus: float, the users of a read load; a sweep has a row for each number of users. passed: bool, whether that row
-        passed. It warns if the run has no figures.
+        passed. It warns if the run has no results.
 
         Given the name of a `table`, it returns that raw table (see docs/run_format.md), warm-up included; with
         `block`, only that block's rows. Text columns are categories. Raises RunUnreadable.

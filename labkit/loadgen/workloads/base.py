@@ -72,9 +72,9 @@ class Workload(Protocol):
 def get_expected_keys_function(workload: Workload) -> ExpectedKeysFunction | None:
     """Return the workload's optional `keys` method, or None.
 
-    A read workload defines `keys` if a result is correct whenever it is one row with the expected first column. `keys`
-    returns the expected values, all of equal length, for a batch of requests. The workload's checker may then use
-    only `ntuples` and `get_value`. An inherited `keys` is ignored, because a subclass may check more.
+    `keys` returns the expected first column for each request in a batch; these values all have the same length. A read
+    workload defines it if any single row with that first column is a correct result. The workload's checker may then
+    use only the result's `ntuples` and `get_value`. An inherited `keys` is ignored, because a subclass may check more.
     """
     return getattr(workload, "keys", None) if "keys" in vars(type(workload)) else None
 
@@ -154,7 +154,7 @@ class ReadWorkload:
     types: ClassVar[tuple[int, ...]]
     endpoint: ClassVar[HttpEndpoint | None] = None
     k6_script: ClassVar[str] = "paths.js"
-    """The script in configs/k6 that k6 runs. The default one samples from the first 10,000 `http_requests`."""
+    """The k6 script, in configs/k6. The default one requests random paths among the workload's first 10,000."""
 
     def requests(self, rng: Rng) -> Iterator[Parameters]:
         raise NotImplementedError

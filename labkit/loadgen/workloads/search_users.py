@@ -16,8 +16,8 @@ _PREFIX_LENGTH = 4
 class SearchUsers(base.ReadWorkload):
     """A workload that selects all users whose first and second names begin with two given prefixes.
 
-    A hit uses the first four characters of both names of a random user; a miss uses four letters with which no name
-    begins. The homework report that labkit reproduces measured misses.
+    A search that should find rows uses the first four characters of both names of a random user. A search that should
+    miss uses four letters with which no name begins. The student report that labkit reproduces measured only misses.
     """
 
     name = names.SEARCH_USERS

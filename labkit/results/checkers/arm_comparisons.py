@@ -29,11 +29,11 @@ SettingsByArm = Mapping[str, Mapping[Hashable, Settings]]
 """Each block's settings, by arm and position in the schedule. Blocks at the same position are compared."""
 
 NODES, CONNECTIONS = "nodes that serve reads", "connections"
-CLOSED, OPEN = "closed loop", "open, constant rate"  # arms of measuring-honestly
+CLOSED, OPEN = "closed loop", "open, constant rate"  # the arms of the measuring-honestly experiment
 SELF_COMPARISON = ("A", "A again")  # the A/A test: the server compared with itself
 ACCESS_PATH_LABEL, POLICY, ROUTE = "way to them", "policy", "route"
-ROUND_ROBIN: Policy = "round-robin"  # Load generators also use this policy for several nodes.
-_RELATIVE_TOLERANCE = 0.01  # users and rates are means over the measured part, so stages make them vary slightly
+ROUND_ROBIN: Policy = "round-robin"  # also how a load generator spreads requests when it queries nodes directly
+_RELATIVE_TOLERANCE = 0.01  # user counts and rates within 1 % count as equal: their means vary in a ramped load
 
 
 def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:
@@ -87,7 +87,7 @@ def _group_settings_by_arm(blocks: Sequence[LoadBlock]) -> SettingsByArm:
     settings: dict[str, dict[Hashable, Settings]] = {}
     for block in blocks:
         by_position = settings.setdefault(block.arm, {})
-        # In a sweep, a round has several blocks per arm, in the same order for all arms.
+        # A sweep over load levels has several blocks per arm and round. Match them across arms by their order.
         positions = ((block.workload, block.round, n) for n in itertools.count())
         by_position[next(position for position in positions if position not in by_position)] = _get_block_settings(
             block
@@ -156,7 +156,7 @@ def _format_setting(value: Setting) -> str:
 
 
 def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[Comparison]:
-    """Compare each synchronous_commit level with the next lower one, and each mode's lowest level with local."""
+    """Pair each synchronous_commit level with the next lower one; a synchronous mode's lowest with async/local."""
     levels_by_mode: dict[str, list[str]] = {}
     for block in sorted(blocks, key=lambda block: LEVELS.index(block.level)):
         levels = levels_by_mode.setdefault(block.mode, [])
@@ -172,7 +172,7 @@ def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[
         )
         for before, after in steps
     ]
-    # If level `local` was not measured, a mode's first level differs from async/off in two settings. Drop such pairs.
+    # Drop pairs that differ in both replication mode and synchronous_commit. They occur if `local` was not measured.
     return [candidate for candidate in candidates if len(candidate.differs) == 1]
 
 

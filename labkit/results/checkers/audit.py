@@ -55,14 +55,14 @@ class Audit:
     duplicated: Keys
     unexpected: Keys
     was_read: bool = True
-    """False if the rows were not read back. All classes are then empty."""
+    """False if the rows were not read back from the server. All key arrays (kept, lost, …) are then empty."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "verdict", TruthyVerdictString(self.verdict))
 
     @property
     def counts(self) -> dict[str, int | None]:
-        """The number of rows in each class; None if nothing was read back."""
+        """The number of rows in each class (kept, lost, …); None if no rows were read back from the server."""
         return {name: len(getattr(self, name)) if self.was_read else None for name in ROW_CLASSES}
 
     @property
@@ -75,9 +75,9 @@ ROW_CLASSES = ("kept", "lost", "recovered", "gone", "contradicted", "refused", "
 
 
 def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None) -> Audit:
-    """Audit a ledger (key, rows, outcome, done_ns) against `present`, the keys read back (None if unavailable).
+    """Compare the client's write log (key, rows, outcome, done_ns) with `present`, the keys read back (None if unread).
 
-    `read_ns` is when they were read, on the ledger's clock. A row acknowledged later makes the verdict unknown.
+    `read_ns` is when they were read, on the log's clock. A row acknowledged later makes the verdict unknown.
     """
     ok = writes["outcome"] == "ok"
     acknowledged = collect_distinct_keys(writes[ok])
@@ -114,7 +114,7 @@ def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None
 
 
 def classify_keys(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys) -> dict[str, Keys]:
-    """Return the keys of each class, given the keys of each outcome and the keys that were read back."""
+    """Classify keys as kept, lost and so on, from their transaction's outcome and whether they were read back."""
     distinct, occurrences = np.unique(present, return_counts=True)
     classes: dict[str, Keys] = {}
     classes["kept"], classes["lost"] = _split_by_membership(acknowledged, distinct)
@@ -221,7 +221,7 @@ def is_loss_allowed(audit: Audit, replication: Replication) -> bool:
 
 
 def collect_distinct_keys(writes: pd.DataFrame) -> Keys:
-    """Return the sorted, distinct keys of a ledger's transactions."""
+    """Return the sorted, distinct keys of all rows in these logged transactions."""
     return np.unique(_expand_keys(writes))
 
 

@@ -71,7 +71,8 @@ def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotCon
         columns = np.ascontiguousarray(versions[chain].T)
         has_all, has_none = np.full(len(versions), len(chain)), np.zeros(len(versions), np.int64)
         for column, snapshot_versions in zip(columns, versions.T, strict=True):
-            # Chain entries before index has_all are no newer than the snapshot. Entries from has_none on are no older.
+            # `chain` lists snapshots from oldest to newest. Those before index has_all are no newer than the snapshot
+            # being checked, and those from has_none on are no older. Any in between conflict with it.
             has_all = np.minimum(has_all, np.searchsorted(column, snapshot_versions, side="right"))
             has_none = np.maximum(has_none, np.searchsorted(column, snapshot_versions, side="left"))
         conflicting = np.flatnonzero((has_none > has_all) & (first_conflict < 0))
@@ -151,7 +152,7 @@ def check_row_consistency(
         _summarize_anomaly("stale-own-write", missed_own_writes, ops, node),
         _summarize_anomaly("older-than-before", session_guarantees.find_non_monotonic_reads(ops), ops, node),
         _summarize_anomaly("reply-before-original", session_guarantees.find_causality_violations(ops), ops, node),
-        # The histograms cover all stale reads, including those within the bound.
+        # Only reads staler than the allowed bound count as anomalies, but the histograms cover all stale reads.
         _summarize_anomaly("unseen-write", beyond_bound, ops, node).changed(**_compute_staleness_fields(all_stale)),
         _summarize_long_forks(snapshots, ops, node),
     ]

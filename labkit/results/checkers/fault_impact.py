@@ -13,7 +13,7 @@ from labkit.results.schema import FaultImpact
 BIN_NS = 100_000_000
 HANG_THRESHOLD_NS = 1_000_000_000
 _WINDOW_NS = 500_000_000
-"""The window in which a node's share of the reads is measured.
+"""The length of the sliding time window over which a recovered node's share of the reads is measured.
 
 At 100 requests/s the window has 50 requests, so each of two replicas should serve 25.
 """
@@ -65,7 +65,7 @@ def _compute_misrouted_share(reads: RouteRequests, from_ns: int, to_ns: int) -> 
 
 
 def _measure_rebalance_time_s(reads: RouteRequests, back_ns: int, to_ns: int, replicas: int) -> float | None:
-    """Return the seconds from the node's return until it serves at least half of its fair share of a 0.5 s window."""
+    """Return the seconds until a recovered node serves at least half its fair share of reads, over a 0.5 s window."""
     for begin_ns in range(back_ns, to_ns - _WINDOW_NS + 1, BIN_NS):
         window = reads.select(reads.ok & (reads.asked_ns >= begin_ns) & (reads.asked_ns < begin_ns + _WINDOW_NS))
         if len(window.ok) and window.by_node.mean() >= 0.5 / replicas:

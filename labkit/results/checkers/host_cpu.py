@@ -164,8 +164,8 @@ def find_disturbed_blocks(usages: Sequence[tuple[Block, HostCpu]]) -> dict[int, 
     """Return, by block number, whether other programs disturbed the block; None if unknown.
 
     The kernel counts CPU time in ticks, which are too coarse for a short block, so short blocks are averaged in groups.
-    Intervention rounds are grouped by workload and arm. Other blocks of less than a second are grouped with their
-    repetitions.
+    Diagnostic rounds, which change one setting to find the bottleneck, are grouped by workload and arm. Other blocks
+    of less than a second are grouped with their repetitions.
     """
     groups: dict[Hashable, list[tuple[Block, HostCpu]]] = {}
     for block, usage in usages:

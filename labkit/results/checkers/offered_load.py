@@ -10,7 +10,7 @@ from labkit.results.schema import DROPPED, LoadBlock
 
 ERROR_LIMIT = 0.01  # the highest tolerated share of failed requests
 _MIN_SERVED_SHARE = 0.99  # Below this fraction of the offered rate, requests queue up.
-_MIN_THINK_SHARE = 0.9  # Users must think for this fraction of their time for the load to be the limit.
+_MIN_THINK_SHARE = 0.9  # If think time exceeds this share of a user's time, the servers are not the bottleneck.
 
 
 def kept_up_with_rate(responses: float, offered_per_s: float, seconds: float) -> bool:
@@ -63,7 +63,7 @@ def explain_why_limited_by_offered_load(blocks: Sequence[LoadBlock]) -> str | No
 
 
 def _kept_up_with_arrivals(blocks: Sequence[LoadBlock]) -> bool:
-    """Return whether the responses in the measured parts match the arrivals expected there.
+    """Return whether about as many requests completed during the measurement as are expected to have arrived in it.
 
     The tolerance is 1 % plus two binomial standard deviations, and at most 10 %.
     """

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 PAUSE_NS = 1_000_000_000
-"""A gap longer than this between a node's acknowledgements ends a span: the node may have been demoted meanwhile."""
+"""A node that acknowledges no write for longer than this may have been demoted, so its period as primary ends."""
 Span = tuple[int, int]
 
 

@@ -58,7 +58,7 @@ class SessionOperations:
         self.writes: Int64Array = np.flatnonzero(ok & self.is_write)  # the rows of acknowledged writes
 
     def compute_session_register_ids(self, rows: Int64Array, key: Int64Array | None = None) -> Int64Array:
-        """Return an id for each row's (session, register) pair. `key` replaces the rows' own registers."""
+        """Return an id for each row's (session, register) pair. If given, `key` supplies the registers instead."""
         registers = int(self.key.max(initial=0)) + 2  # leaves room for key -1, from a reply without an original
         ids: Int64Array = self.session[rows] * registers + (self.key[rows] if key is None else key)
         return ids
@@ -118,13 +118,14 @@ def find_bounded_staleness_violations(ops: SessionOperations, bound_ns: int = 0)
 
 
 def find_stale_reads(due: TimedVersions, returned: TimedVersions) -> StaleReads:
-    """Find the reads that returned an older version than the one due at their start, in O(n log n)."""
+    """Find the reads that missed a version that was acknowledged or read before they began, in O(n log n)."""
     register = _compute_dense_ranks(np.concatenate([due.register, returned.register]))
     versions, rank = np.unique(np.concatenate([due.version, returned.version]), return_inverse=True)
-    rank, ranks = rank + 1, len(versions) + 1  # Rank 0 means that no version was due.
+    rank, ranks = rank + 1, len(versions) + 1  # Rank 0 means that the read need not see any version.
     is_read = np.arange(len(register)) >= len(due.register)
     order = np.lexsort((is_read, np.concatenate([due.at_ns, returned.at_ns]), register))
-    # Running maximum of the due version. The register is the high part of the number, so each register starts afresh.
+    # Compute the newest version that each read must see, as a running maximum. Adding `register * ranks` makes the
+    # maximum restart for each register.
     newest = np.maximum.accumulate(register[order] * ranks + np.where(is_read, 0, rank)[order])
     positions = np.flatnonzero(is_read[order])
     needed, seen = newest[positions] % ranks, rank[order[positions]]

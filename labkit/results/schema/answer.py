@@ -14,7 +14,7 @@ MAX_SHORT_LENGTH = 80
 class KeyFigure(StoredModel):
     """A measured value that supports a run's conclusion. None means unknown, and integers are counts."""
 
-    label: str  # the subject: a workload, a mode or a manager
+    label: str  # what was measured: a workload, a replication mode or a failover manager
     measure: str  # the metric and its unit: `requests/s`, `p99, ms`
     value: int | float | None
     before: int | float | None = None  # the baseline's value
@@ -50,7 +50,7 @@ class FollowUp(StoredModel):
     question: str
     answer: str
     section: str = ""  # the heading in the report and notebook that has the details
-    command: str = ""  # the command that measures the answer, if no section has it
+    command: str = ""  # the labkit command that would answer the question, if the report does not
 
 
 class Answer(StoredModel):
@@ -79,7 +79,7 @@ class Answer(StoredModel):
 
     @property
     def heading(self) -> str:
-        """The answer in its one or two sentences."""
+        """The run's conclusion, in one or two sentences."""
         return f"{self.says} {self.adds}".strip()
 
     @property
@@ -89,5 +89,5 @@ class Answer(StoredModel):
 
     @property
     def tag(self) -> str:
-        """The short warning that the list of runs shows next to the answer."""
+        """The short warning that the list of runs shows next to the run's conclusion."""
         return "not valid" if self.problems else self.doubts[0].tag if self.doubts else ""

@@ -96,7 +96,7 @@ class Block(StoredModel):
 
 
 Intervention = Literal["nothing", "connections doubled", "users halved", "one load generator more", "CPU limit doubled"]
-"""The one setting that is changed in a short diagnostic round; `nothing` in the control rounds."""
+"""The one setting that a short extra round changes to find the bottleneck; `nothing` in the control rounds."""
 
 
 class BlockSchedulePosition(StoredModel):
@@ -108,8 +108,9 @@ class BlockSchedulePosition(StoredModel):
     budget: str = ""  # cpu-budget only: shared or limited
     node_cpus: float | None = None  # cpu-budget only: CPUs that each node may use; None: no limit
     node_connections: int | None = None  # connections per node under a CPU quota; None: all arms have the same total
-    # The stage of the experiment. In max-throughput: doubling, bisection or confirmation. In service: pool size or
-    # policy. In routing: the name of a condition. In a diagnostic round: intervention.
+    # The part of the experiment that the block belongs to. The values depend on the experiment: doubling, bisection or
+    # confirmation (max-throughput); pool size or policy (service); a condition's name (routing). A short round that
+    # changes one setting to find the bottleneck has the value intervention.
     phase: str = ""
     intervention: Intervention | None = None  # the setting changed in a short diagnostic round
     pools: dict[str, int] = {}  # the HTTP service's connections to each node; empty: nodes were queried directly
@@ -154,7 +155,7 @@ class LoadStats(StoredModel):
     host: str = ""  # the generator's host, if it ran on another machine
     clock_offset_ns: int = 0  # how far that machine's clock is ahead; recorded times are already corrected
     clock_bound_ns: int = 0  # the error bound of the offset
-    reported: GeneratorSummary | None = None  # the summary of a generator such as k6, whose requests are not in ops
+    reported: GeneratorSummary | None = None  # the totals from a generator, such as k6, that logs no single requests
 
     @property
     def measured_s(self) -> float:
@@ -183,7 +184,8 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     connections: dict[str, int]  # connections opened to each node, or to the service
     shards: list[LoadStats] = []  # the statistics of each process, if the load ran in several
     replaced: bool = False  # discarded and rerun, because other programs disturbed it or its paired block
-    # This factor widens the confidence interval if the rounds are time windows of one recording, or stopped early.
+    # Confidence intervals are widened by this factor. It corrects for rounds that are not independent (time windows of
+    # one recording), or for a run that may stop early.
     widened_by: float = Field(default=1.0, ge=1, le=20)
     holds: bool = True  # max-throughput only: whether the rate was sustained
     reasons: list[str] = []  # max-throughput only: why the rate was not sustained
@@ -211,7 +213,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return True
 
     def explain_inconclusive_threshold(self, figure: str) -> str:
-        """Explain why this block's data cannot decide a threshold on `errors`, `latency` or `requests/s`; else ""."""
+        """Explain why a limit on `errors`, `latency` or `requests/s` cannot be checked for this block; "" if it can."""
         del figure
         return ""
 
@@ -358,7 +360,7 @@ class CandidateRow(StoredModel):
     timeline: int | None
     replay_paused: bool
     priority: int
-    chosen_by: str  # the managers whose rule would promote it, comma-separated
+    chosen_by: str  # the failover managers that would promote this node, comma-separated
 
 
 class AuditRowCounts(StoredModel):
@@ -414,7 +416,7 @@ class TrialBlock(AuditedBlock):
     counts: AuditRowCounts
     decision: list[CandidateRow]
     choices: dict[str, str | None]  # manager -> the node that its rule would promote; None if it would refuse
-    overridden: list[str]  # reasons to refuse that accept_data_loss overrode
+    overridden: list[str]  # objections to the failover that were overridden with accept_data_loss
     times: dict[str, int]  # the end time of each step, under the key `<step>_ns`
     promoted_ns: int
     lost_late: int | None = None  # lost rows that were acknowledged after the fault's first signal

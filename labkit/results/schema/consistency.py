@@ -75,7 +75,7 @@ class ConsistencyResult(StoredModel):
     commit_p99_ms: float | None
     on_primary: float | None  # share of the reads that the primary served; None: there were no reads
     found: list[AnomalySummary]
-    # These summaries cover the whole block. The list is empty if no such reads occurred or were counted.
+    # The reads that directly follow a session's own write, over the whole block. Empty if none occurred or was counted.
     first_reads: list[ReadsAfterWrite] = []
     served: list[ServingSpan]  # These spans cover the whole block, including the warm-up.
 
@@ -130,7 +130,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
 
     @property
     def write_read_p50_ms(self) -> float | None:
-        """The median time of a write plus the next read, either of which may wait. None if levels are mixed."""
+        """The median latency of a write plus the next read; None if several synchronous_commit levels were used."""
         return self.first_reads[0].both_p50_ms if len(self.first_reads) == 1 else None
 
     @property

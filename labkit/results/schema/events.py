@@ -13,7 +13,7 @@ from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.results.schema.base import StoredModel
 
 CONTROL_ROWS = 20_000
-"""The control statement counts this many rows and reads no table, so its time shows the speed of the CPU."""
+"""The number of rows that the control query counts. That query reads no table, so its time shows the CPU's speed."""
 MIN_EXPLAIN_EXECUTIONS = 6
 """The minimum number of EXPLAIN executions on each server for a confidence interval."""
 
@@ -24,7 +24,7 @@ class StatementTimings(StoredModel):
     node: str
     plan: tuple[str, ...]  # the plan nodes from the top down, indented by depth
     took_ms: tuple[float, ...]
-    control_ms: tuple[float, ...]  # time per `CONTROL_ROWS` rows; the control runs about as long as the statement
+    control_ms: tuple[float, ...]  # time per `CONTROL_ROWS` rows of a CPU-only query of similar duration
     hit: int  # pages found in shared_buffers
     read: int  # pages read from outside shared_buffers
     temporary: int  # pages of temporary files
@@ -110,7 +110,7 @@ class InsertTarget(Event):
 # --- a failover, and the trial around it --------------------------------------------------------------------------
 
 
-# The events of its steps are in trial_events.py.
+# The events of the individual failover steps are in trial_events.py.
 
 
 class TrialEvent(Event):
@@ -289,7 +289,7 @@ class ReplicaRebuilt(Event):
 # --- read-scaling with early stopping -------------------------------------------------------------------------------
 
 StopReason = Literal["within_percent", "time_limit_s", "rounds"]
-"""The parameter that stopped the rounds."""
+"""The parameter whose limit ended a run's rounds: the target precision, the time limit or the number of rounds."""
 
 
 class RoundsEnded(Event):
@@ -327,4 +327,4 @@ class ServersCompared(Event):
     kind: str = "servers_compared"
     primary: ServerLoadStats
     replica: ServerLoadStats
-    sessions: int = 0  # sessions that ran the control statement concurrently
+    sessions: int = 0  # concurrent sessions that ran the CPU-only query that measures CPU speed

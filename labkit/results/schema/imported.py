@@ -24,11 +24,11 @@ class ImportedBlock(LoadBlock):
     files: list[str] = []  # the names of the source files
     cut: bool = False  # whether the block is a time window of a longer recording
     one_in: float = Field(1.0, ge=1)  # sampling ratio of the log: one in this many requests was recorded
-    paced: bool = False  # the log shows that requests were sent at a rate
+    paced: bool = False  # whether the log shows that requests were sent at a target rate (open loop)
     waits_recorded: bool = False  # If false, the log has no wait times, and wait_ns is -1.
     errors_recorded: bool = True  # If false, the log does not record which requests failed.
     undecided: dict[str, str] = {}  # errors, latency or requests/s -> why the log cannot prove a threshold on it
-    doubts: list[str] = []  # warnings about the reliability of the log's figures
+    doubts: list[str] = []  # warnings about the reliability of the log's measurements
     remarks: list[str] = []  # notes on how the log was parsed and what was left out
 
     @property

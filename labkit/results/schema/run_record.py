@@ -226,7 +226,7 @@ class RunRecord(StoredModel, Generic[B]):
     label: str = ""  # the user's name for the run; repeats of one measurement share it
     note: str = ""  # the user's free-text note
     blocks: list[B] = []
-    planned: dict[str, int] | None = None  # Block.cell -> block count; None for an adaptive run, or if not recorded
+    planned: dict[str, int] | None = None  # planned blocks per set of conditions; None if adaptive or not recorded
     digests: dict[str, str] | None = None  # Parquet file -> its digest; None: the run predates digests
     events: LinesDigest | None = None  # the digest of events.jsonl; None: the run predates digests
     scripts: dict[str, str] = {}  # script name -> digest of its text, which is saved among the logs

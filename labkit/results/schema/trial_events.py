@@ -17,8 +17,8 @@ class StepEvent(TrialEvent):
     """An event recorded by a step. labkit.results.failover_steps lists the events of each step."""
 
     caption: ClassVar[str] = ""
-    mark: ClassVar[str] = ""  # its label in the outage chart, if it is marked there
-    fact: ClassVar[str] = ""  # for an event that is never recorded: the field of the trial's block with its time
+    mark: ClassVar[str] = ""  # the event's label in the outage chart; empty if the chart omits the event
+    fact: ClassVar[str] = ""  # for an event that is derived, not logged: the trial's field that holds its time
 
     def label(self) -> str:
         """Return the event's label in the failover's timeline; "" if it is not shown there."""
@@ -126,7 +126,7 @@ class CandidateChosen(StepCompleted):
     chosen: str
     table: list[CandidateRow] = []
     choices: dict[str, str | None] = {}  # manager -> the node that its rule would promote
-    refusals: list[str] = []  # reasons to refuse that accept_data_loss overrode
+    refusals: list[str] = []  # objections to the failover that were overridden with accept_data_loss
     loss: str = ""  # describes the data that only the old primary has; empty if none, or unknown
     caption = "candidate chosen"
 
@@ -160,7 +160,7 @@ class OldPrimaryFenced(StepCompleted):
     """The old primary was fenced, so that it cannot return as a second primary."""
 
     kind: str = "fence"
-    unfenced: list[str] = []  # why a node could not be fenced, if that was overridden
+    unfenced: list[str] = []  # why fencing failed, if the failover was forced to continue anyway
     replica: str = ""  # the old primary, if it already runs as a replica
     loss: str = ""  # the data loss, recomputed because the old primary ran until it was fenced
     caption = "old primary fenced"

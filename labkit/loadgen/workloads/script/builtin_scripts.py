@@ -30,7 +30,7 @@ SELECT abalance FROM pgbench_accounts WHERE aid = :aid;
 }
 """pgbench's built-in scripts by name, with the same statements in the same order as in its documentation."""
 
-# An example's name is accepted wherever a file path is, so the examples work from any directory.
+# A name such as "example:orders" is accepted in place of a file path, so the examples work from any directory.
 EXAMPLE_TABLE: Final = "example:orders"
 COUNT_ORDERS_SQL: Final = "SELECT count(*) FROM orders WHERE region = 3;\n"
 

@@ -76,7 +76,7 @@ class ExpressionCompiler:
             and (limits := _get_constant_values(expression.arguments))
             and None not in limits
         ):
-            with contextlib.suppress(ScriptError):  # the error is then raised when the script gets here
+            with contextlib.suppress(ScriptError):  # invalid bounds raise their error at run time instead
                 return make_uniform_sampler(self._rng, *limits)
         return _compile_strict_call(
             self._functions[expression.function],

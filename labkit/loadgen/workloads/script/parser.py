@@ -297,7 +297,7 @@ class _ScriptParser(SqlParser):
                 self._record_variable_uses(argument)
 
     def _is_variable_possibly_set(self, name: str) -> bool:
-        """Accept any name with a \\gset or \\aset prefix, because only the server knows the column names."""
+        """Return whether a variable is known or has a \\gset or \\aset prefix (the server supplies those names)."""
         return name in self._known_variables or name.startswith(tuple(self._gset_prefixes))
 
     def _record_variable_use(self, name: str, at: int) -> None:

@@ -12,7 +12,7 @@ from random import Random
 from labkit.loadgen.workloads.script.values import ScriptError, Value, check_int64, to_double, to_integer
 
 _UINT64_MASK = 2**64 - 1
-_MAX_FLOAT_RANGE = 2**44  # below this size, scaling a random double is uniform to one part in 500
+_MAX_FLOAT_RANGE = 2**44  # for smaller sizes, int(random() * size) is uniform to within 0.2 %
 _PERMUTE_ROUNDS = 6
 
 
@@ -97,7 +97,7 @@ def permute(value: Value, size: Value, seed: Value) -> Value:
     mask = (1 << width) - 1
 
     def apply_random_bijection(number: int) -> int:
-        """Apply a random bijection of 0 to `mask`. Always consume two random words, even for a larger number."""
+        """Permute the integers 0 to `mask`, and leave larger ones unchanged. Always consume two random numbers."""
         factor, other = next(words) & mask | 1, next(words) & mask
         if number > mask:
             return number

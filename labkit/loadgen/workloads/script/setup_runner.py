@@ -143,8 +143,8 @@ def _execute_statements(
     """Execute the statements one by one in a separate session, because a dump changes session settings."""
     with primary.session(client_encoding="UTF8") as connection:
         protected_objects = _find_objects_not_created_by_setup(connection).keys() if replaces else set()
-        # Try all drops first, in a transaction that is rolled back. If labkit declined a drop only halfway through the
-        # file, the tables that were already replaced would be left empty.
+        # Dry-run all DROPs in a transaction that is rolled back. labkit refuses a DROP that would remove a user's own
+        # objects, and a refusal halfway through the file would leave the tables recreated so far empty.
         if replaces:
             predictable = itertools.takewhile(lambda step: not _DROP_OR_SEARCH_PATH.search(step.sql), script.statements)
             with contextlib.suppress(psycopg.Error), connection.transaction(force_rollback=True):

@@ -60,7 +60,7 @@ class StatementBuilder:
 
     def colon_follows_value(self, at: int) -> bool:
         """Return whether a colon at `at` follows a value or name, as in SQL's `a[1:n]` or `json_object('a':b)`."""
-        # The colon must be adjacent, because the previous token may be a keyword or the end of DISTINCT ON (…).
+        # A word or ")" counts as a value only if the colon touches it: it could be a keyword, or end DISTINCT ON (…).
         if self._last_kind == "word" or self._last_token == ")":
             return self._last_end == at
         return (

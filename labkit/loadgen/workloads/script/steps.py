@@ -177,13 +177,13 @@ class Script:
     """The names of the variables that the script reads."""
 
     is_marked: bool = False
-    """Whether a `-- writes` comment marks the script as writing, regardless of what validation finds."""
+    """Whether the script has a `-- writes` comment, which makes it count as writing even if no write is detected."""
 
     text: str = ""
 
     @property
     def sleeps_s(self) -> float:
-        """The total constant sleep time outside \\if branches, but at least the longest single constant sleep."""
+        """The sum of the fixed-length \\sleep commands outside \\if, or the longest one anywhere if that is more."""
         sleeps = {
             i: to_double(step.time.value) * step.unit_s
             for i, step in enumerate(self.steps)

@@ -39,7 +39,7 @@ current_setting('default_transaction_read_only'))"
 _STATIC_ERROR_CLASSES: Final = (b"42", b"0A", b"3F")
 """Error classes that do not depend on variable values: syntax or access rule, unsupported feature, invalid schema."""
 _UNRELATED_ERROR_CLASSES: Final = (b"34", b"40")
-"""SQLSTATE classes that are not the statement's fault: a cursor that an earlier statement opens, or a conflict."""
+"""SQLSTATE classes that do not make a statement invalid: a cursor not yet opened, or a transaction conflict."""
 _INTEGER_OIDS: Final = (20, 21, 23)  # OIDs of int8, int2, int4
 _FLOAT_OIDS: Final = (700, 701)
 _TEXT_OIDS: Final = (19, 25, 1042, 1043)
@@ -47,13 +47,13 @@ _SUBSTITUTE_VALUES: Final[dict[int, Value]] = {
     **dict.fromkeys(_INTEGER_OIDS, 1),
     **dict.fromkeys((*_FLOAT_OIDS, parameter_types.NUMERIC), 0.5),
 }
-"""Substitute values by type OID, for \\gset variables whose trial run returns no row, as when the statement writes."""
+"""Placeholder values by type OID, for \\gset variables whose statement returns no row in the read-only dry run."""
 _TYPE_SAMPLES: Final = 100
-"""The number of times that the variables are sampled to infer their types."""
+"""The number of values generated for each script variable in order to infer its type."""
 _INVALID_COLUMN_REFERENCE: Final = b"42P10"
 _TEXT_ONLY_TYPES: Final = b"SELECT oid FROM pg_type WHERE typsend = 0"
 _SET_CONNECTION_CHECK: Final = "SET client_connection_check_interval = 500"
-"""Makes the server check its client every 500 ms, so statements end soon after the load. Some platforms lack it."""
+"""Makes the server abort a query within 500 ms of its client's disconnect. Some platforms lack this setting."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -144,7 +144,7 @@ def _build_replica_lag_hint(replica: Node, primary: Node) -> list[str]:
 
 
 _Trials = dict[tuple[str, int], tuple[Sequence[bytes | None], bytes]]
-"""The parameters and the resulting SQLSTATE of each statement's trial run, by (script name, step index)."""
+"""The parameters and the resulting SQLSTATE of each statement's dry run, by (script name, step index)."""
 
 
 class _ScriptValidator:
@@ -153,12 +153,12 @@ class _ScriptValidator:
     def __init__(
         self, connection: Connection, variables: Mapping[str, Value], timeout_s: float, trials: _Trials, replica: str
     ) -> None:
-        """`trials` holds the primary's trial runs. `replica` is this server's name, or empty for the primary."""
+        """`trials` holds each statement's dry run on the primary. `replica` names this server; "" for the primary."""
         self._connection, self._pgconn, self._timeout_s = connection, connection.pgconn, timeout_s
         self._trials, self._replica = trials, replica
         self._error_prefix = f"{replica}, a replica, rejects the statement: " if replica else ""
         self._samples: list[Variables] = [{**variables, "client_id": 0} for _ in range(_TYPE_SAMPLES)]
-        self._variables = self._samples[0]  # Trial runs use the first sample.
+        self._variables = self._samples[0]  # dry runs of statements use the first set of values
         self.names = {*self._variables}
         self._column_types: dict[str, int] = {}  # types of `-- values` variables that cannot be inferred from text
         self._string_variables = {*variables}  # string variables, which pgbench would inline as SQL
@@ -206,7 +206,7 @@ class _ScriptValidator:
                     try:
                         variables[step.name] = value(variables)
                     except ScriptError:
-                        # Either this branch is never taken, or the load will report the error.
+                        # Ignore a failed \set: its \if branch may never run, and otherwise the load test reports it.
                         variables.pop(step.name, None)
         return dataclasses.replace(script, steps=tuple(steps))
 
@@ -218,7 +218,7 @@ class _ScriptValidator:
             self._column_types.pop(name, None)
 
     def _fetch_values(self, step: ValuesFromQuery, name: str) -> ValuesFromQuery:
-        # As a subquery of a single statement, the query can only read.
+        # Wrap the user's query in a subquery, so that it can only read.
         prefix = "SELECT * FROM ("
         limited = f"{prefix}{step.query}\n) AS labkit LIMIT {MAX_VALUE_ROWS + 1}"
         self._execute(b"BEGIN READ ONLY")
@@ -377,7 +377,7 @@ class _ScriptValidator:
         sqlstate = _get_sqlstate(result)
         if sqlstate in _WRITE_SQLSTATES:
             self.writes.append(f"{location}: {_format_error(result)}")
-            # The error came before the privilege check. EXPLAIN checks privileges without running the statement.
+            # The write was rejected before privileges were checked. EXPLAIN checks them without running the statement.
             nulls = b", ".join([b"NULL"] * len(parameters))
             result = self._execute(b"EXPLAIN EXECUTE %b%b" % (prepared, b"(%b)" % nulls if nulls else b""))
             sqlstate = _get_sqlstate(result)
@@ -397,7 +397,7 @@ class _ScriptValidator:
             hint = "measure it on the primary alone, or keep the script there with a comment `-- writes`"
             self.problems.append(f"{location}: {self._error_prefix}{_format_error(result)}; {hint}")
         elif sqlstate.startswith(_STATIC_ERROR_CLASSES) or (
-            # Ignore the error after a rejected write or a rolled-back SET, which may be its real cause.
+            # Ignore an error that may occur only because validation blocked an earlier write or rolled back a SET.
             sqlstate
             and not step.variables
             and not (self.writes or self._settings_lost)

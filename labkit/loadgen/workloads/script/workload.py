@@ -50,7 +50,7 @@ class ScriptWorkload:
 
     @property
     def read_write_label(self) -> str:
-        """The label if reads and writes are chosen separately. A sole reading or writing script shows no weight."""
+        """The label for a load that samples reads and writes separately. A script alone in its group has no @weight."""
         kinds = self.writing or (False,) * len(self.scripts)
         return ",".join(
             f"{script.name}@{weight}" if kinds.count(kind) > 1 else script.name
