@@ -32,7 +32,7 @@ _CONTROL_QUERY = (
 _CONTROL_SETTINGS = "SET LOCAL work_mem = '4MB'; SET LOCAL jit = off"
 _MAX_CONTROL_MS = 200.0
 _CONCURRENT_SAMPLES, _CONCURRENT_SAMPLE_MS = 6, 250.0
-"""The number and length of the concurrent CPU measurements. Each must outlast a container's 100 ms CPU quota period."""
+"""How often and how long a server's CPU speed is measured. A sample must outlast a container's 100 ms quota period."""
 # TIMING is off: reading the clock for every row would cost more than the differences to be measured.
 _JSON_OPTIONS, _TEXT_OPTIONS = (
     "ANALYZE, BUFFERS, TIMING OFF, VERBOSE, FORMAT JSON",
@@ -116,7 +116,7 @@ def explain_on_primary_and_replica(
                 order = sessions[:: -1 if on_replica.execution_count % 2 else 1]
                 measurements = [session.measure_execution(statement, repeats) for session in order]
             except ReplayConflict as error:
-                # Plan without executing. This raises an error if the table is also locked on the primary.
+                # Check that WAL replay is the cause: plain EXPLAIN fails if the table is also locked on the primary.
                 on_primary.explain(statement, "COSTS OFF")
                 on_replica.cancelled += 1
                 if is_late and on_replica.cancelled >= _MIN_ATTEMPTS:
@@ -210,14 +210,14 @@ class _ExplainSession:
 
     @property
     def repeats(self) -> int:
-        """How many times to repeat the control query so that it takes about as long as the statement.
+        """How many repetitions of the CPU-only control query take about as long as the statement being explained.
 
         A shorter query could finish between other processes' time slices, and so hide CPU contention.
         """
         return max(1, round(min(self._min_ms, _MAX_CONTROL_MS) / self._min_control_ms))
 
     def warm_up(self, statement: BoundStatement) -> None:
-        """Run the statement and the control query once, without recording them as measurements."""
+        """Run the statement and the CPU-only control query once, without recording them as measurements."""
         first = self._explain_json(statement)
         self._first_read, self._min_ms = first["Plan"]["Shared Read Blocks"], first["Execution Time"]
         self._min_control_ms = self.time_control_query(1)
@@ -281,7 +281,7 @@ class _ExplainSession:
             self._connection.pgconn.send_query(
                 "; ".join([*self._begin_statements, *settings, "SELECT pg_is_in_recovery()"]).encode()
             )
-            # The replica was promoted, or a pooler chose another server.
+            # A replica is no longer in recovery if it was promoted, or if a pooler chose another server.
             if self._wait_for_result() != "t" and self._is_replica:
                 raise ClusterError("the node is no longer a replica", node=self._node_name)
             yield

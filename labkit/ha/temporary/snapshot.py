@@ -99,7 +99,7 @@ class FolderSnapshot:
 
 
 class SnapshotStore:
-    """The snapshots of a cluster, stored in `folder`. Only the latest snapshot of each scope is kept."""
+    """The snapshots of a cluster, stored in `folder`. Keeps the latest one per pytest scope, such as a module."""
 
     def __init__(self, folder: Path, trash: BackgroundDeletionFolder) -> None:
         self.scope: object = None
@@ -124,7 +124,7 @@ class SnapshotStore:
         self._by_scope[self.scope] = snapshot
 
     def keep_only(self, scopes: Collection[object]) -> bool:
-        """Delete the snapshots of all other scopes, and return whether there were any."""
+        """Delete the snapshots of all pytest scopes that are not in `scopes`, and return whether there were any."""
         others = [scope for scope in self._by_scope if scope not in scopes]
         for scope in others:
             with self._trash.open_batch() as discarded:

@@ -50,7 +50,7 @@ _SESSION_ID: Final = re.compile(
 )
 """Matches common forms of %p or %c in log_line_prefix, other than the plain `[%p]`."""
 _SYSLOG_CONTINUATION: Final = re.compile(r"\[\d+\]: \[\d+-(?!1\])\d+\] ")
-"""Matches a continuation chunk after a syslog header that was not recognised."""
+"""Matches the second or later chunk of a syslog message (`[pid]: [5-2]`) whose syslog header was not removed."""
 
 
 class LogEntry(NamedTuple):
@@ -65,7 +65,7 @@ class LogEntry(NamedTuple):
 
 
 def parse_entries(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
-    """Detect the wrappers and the format of a log, and yield its entries. Count unusable lines in `skipped`."""
+    """Yield a log's entries, in any format and without log collectors' prefixes. Count unusable lines in `skipped`."""
     head, items = peek_text_lines(strip_log_wrappers(lines, skipped))
     if any(map(CSVLOG_LINE_START.match, head)):
         return _parse_csvlog((item for item in items if isinstance(item, str)), skipped)
@@ -126,7 +126,7 @@ def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[L
                     skipped[NOT_POSTGRESQL_FORMAT] += bool(item.strip())
                 continue
             if label := _LABEL.search(item) or (None if has_two_spaces else _COLLAPSED_LABEL.search(item)):
-                # Inside an unrecognised wrapper, a continuation line of a value may look like a new entry.
+                # If a log collector's prefix was not removed, a line of a multi-line value may look like a new entry.
                 before = item[: label.start()]
                 tabs = before.count("\t") + before.count("#011")
                 min_tabs = min(min_tabs, tabs)

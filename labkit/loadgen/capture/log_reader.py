@@ -110,7 +110,7 @@ class LogReader:
     def _count_call(self, call: LoggedCall) -> None:
         database = call.database
         self.untimed_calls += not (call.is_timed or call.time_ms)
-        if call.is_timed:  # log_min_duration_statement filters only calls logged with their duration
+        if call.is_timed:  # Only calls logged with their duration are subject to log_min_duration_statement.
             self.fastest_ms = min(self.fastest_ms, call.time_ms)
         with contextlib.suppress(UnicodeError, LookupError):
             database = self._decode_entry_text(database)

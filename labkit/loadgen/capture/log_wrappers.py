@@ -182,7 +182,7 @@ def strip_terminal_formatting(line: str) -> str:
 
 
 def strip_log_wrappers(items: Iterator[LogItem], skipped: Counter[str]) -> Iterator[LogItem]:
-    """Remove each wrapper, the outermost first. Count the records that hold no log text in `skipped`."""
+    """Remove the JSON and prefixes that log collectors add. Count the records that hold no log text in `skipped`."""
     for _ in range(_MAX_WRAPPERS):
         head, items = peek_text_lines(items)
         if (fragments := _strip_outermost_wrapper(head, items, skipped)) is None:

@@ -12,7 +12,7 @@ from random import Random
 from typing import Final
 
 PLACEHOLDER: Final = "\0"
-"""Replaces a constant or parameter in a shape. SQL text cannot contain this character."""
+"""Stands for a constant or parameter in a normalized statement. SQL text cannot contain this character."""
 SQUASHED_LIST_SUFFIX: Final = "..."
 """Follows a parameter that represents a list of unknown length: PostgreSQL 18's `IN ($1 /*, ... */)`."""
 NUMBER: Final = r"(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
@@ -21,7 +21,7 @@ INVALID_UTF8: Final = re.compile("[\udc80-\udcff]")
 _MAX_STATEMENT_CHARS: Final = 100_000
 _MAX_SHAPES: Final = 20_000
 _MAX_STORED_CHARS: Final = 200_000_000
-"""The limit on the total size of stored shapes and values, so that a log of any size fits into memory."""
+"""The limit on the total size of stored statements and sampled values, so that a log of any size fits into memory."""
 
 _TOKEN: Final = re.compile(
     rf"""(?=[-/'"$;:.\dEeBbXxNnUu])(?:
@@ -50,12 +50,12 @@ _PLAIN_STRING: Final = re.compile(r"'((?:[^']++|'')*+)'")
 
 
 class UnusableStatement(Exception):
-    """A statement cannot become a script. The message is generic, because left-out statements are grouped by it."""
+    """A statement cannot become a pgbench script. The message is generic, because statements are grouped by it."""
 
 
 @dataclass
 class StatementTotals:
-    """The totals of all calls that differ only in their constants.
+    """The call count and total time of one statement, over all calls that differ only in their constants.
 
     Each of `samples` has one constant per placeholder in `shape`. `first` holds the constants of the first call, with
     `$1`, `$2`, … for unknown values; it is used when there are no samples.
@@ -194,7 +194,10 @@ def is_parameter(constant: str) -> bool:
 
 
 def normalize_sql(sql: str) -> list[tuple[str, tuple[str, ...]]]:
-    """Split `sql` into (shape, constants) per statement, dropping comments except hints. Raises UnusableStatement."""
+    """Return (text with placeholders, constants) for each statement in `sql`.
+
+    Comments are dropped, except planner hints. Raises UnusableStatement.
+    """
     if len(sql) > _MAX_STATEMENT_CHARS:
         raise UnusableStatement(f"longer than {_MAX_STATEMENT_CHARS:,} characters")
     sql = sql.replace(PLACEHOLDER, "")
@@ -246,7 +249,7 @@ def _find_end_of_comment(sql: str, begin: int) -> int:
 
 
 def _collapse_in_lists(shape: str, constants: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
-    """Collapse each IN list into one constant, so that `IN (1, 2)` and `IN (1, 2, 3)` have the same shape."""
+    """Collapse each IN list into one constant, so that `IN (1, 2)` and `IN (1, 2, 3)` count as one statement."""
     merged, taken, offset = list[str](), 0, 0
     for match in _IN_LIST.finditer(shape) if len(constants) > 1 else ():
         begin = taken + shape.count(PLACEHOLDER, offset, match.start())

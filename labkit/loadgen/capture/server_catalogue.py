@@ -215,7 +215,7 @@ def open_catalogue(name: str, dsn: str) -> Iterator[ServerCatalogue]:
 
     connection = connect("UTF8")
     if connection.pgconn.parameter_status(b"server_encoding") == b"SQL_ASCII":
-        connection.close()  # with UTF8, one invalid byte would fail a whole query
+        connection.close()  # Reconnect as SQL_ASCII: with UTF8, one invalid byte would fail a whole query.
         connection = connect("SQL_ASCII")
     with contextlib.closing(connection):
         yield ServerCatalogue(name, connection)

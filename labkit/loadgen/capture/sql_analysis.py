@@ -49,7 +49,7 @@ class ParameterUse:
 
 
 def rewrite_typed_literals(shape: str, positions: Collection[int]) -> str:
-    """Rewrite `date '…'` as `'…'::date` at these placeholders, because only a literal may follow a type name."""
+    """Rewrite `date '…'` as `'…'::date` for the constants at `positions`, because `date $1` is not valid SQL."""
 
     def rewrite_as_cast(match: re.Match[str]) -> str:
         return f"{PLACEHOLDER}::{match[1]}" if shape.count(PLACEHOLDER, 0, match.start()) in positions else match[0]
@@ -120,7 +120,7 @@ def filter_function_names(tree: _Node, words: Iterable[str]) -> list[str]:
 
 
 class ColumnResolver:
-    """Resolves names through aliases, subqueries and views to table columns. Without a catalogue, none resolve."""
+    """Traces a name in a query through aliases, subqueries and views to a table column. Needs a server's catalogue."""
 
     def __init__(self, catalogue: ServerCatalogue | None) -> None:
         self._catalogue = catalogue

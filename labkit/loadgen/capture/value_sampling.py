@@ -78,7 +78,7 @@ def is_secret_column(column: str) -> bool:
 
 
 def make_dummy_literal(value: str, number: int = 0) -> str:
-    """Return a literal with `number` in the format of `value`: text, uuid, JSON, or an array of the same length."""
+    """Return a stand-in for the secret `value`, made from `number`, in the same format: text, uuid, JSON or array."""
 
     def format_dummy_value(text: str) -> str:
         return str(number).zfill(32 if len(text) >= 32 else 1)
@@ -116,7 +116,7 @@ def redact_secrets(totals: StatementTotals, catalogue: ServerCatalogue | None) -
     }
     if not secret:
         return totals
-    # Distinct values stay distinct, because their column may be unique.
+    # Give each distinct secret its own dummy value, because its column may have a unique constraint.
     numbers: dict[int, dict[str, int]] = {n: {} for n in secret}
 
     def redact(n: int, constant: str) -> str:
@@ -247,7 +247,8 @@ class ScriptBodyBuilder:
     def _build_from_log(self, samples: Sequence[tuple[str, ...]]) -> None:
         """Build the script from logged values, so that each execution uses the values of one logged call.
 
-        Calls whose inlined values are equal share one \\if branch. Their other values come from array lookups.
+        Values that may affect the query plan are written as literals, with one \\if branch per combination. The other
+        values are selected from arrays in the SQL text.
         """
         within_limit = len(self._positions) <= _MAX_VARIABLES
         unique_keys = {
@@ -459,7 +460,7 @@ class ScriptBodyBuilder:
         if use.use in ("equal", "element") and len(values) <= MAX_BRANCHES:
             self._body.guesses.append(f"The script uses common values of {column}; yours may match far fewer rows.")
         if len(values) == 1 or not _allows_array_lookup(use, len(values)):
-            # Rotate the values for each list element, or a branch would repeat the same value.
+            # Start each element of an IN list at another value, or all elements of the list would be equal.
             rotation = len(self._choices) % len(values) if use.use == "element" else 0
             return self._add_per_branch_values(values[rotation:] + values[:rotation], column)
         return _build_array_lookup(
@@ -468,7 +469,7 @@ class ScriptBodyBuilder:
 
 
 def _allows_array_lookup(use: ParameterUse, distinct: int) -> bool:
-    """Return whether the value can come from an array lookup, because the plan hardly depends on it."""
+    """Return whether the query plan hardly depends on a parameter, so that a script may pick it from an SQL array."""
     return use.use in ("stored", "step", "shown") or (use.use in ("equal", "element") and distinct > MAX_BRANCHES)
 
 

@@ -222,9 +222,9 @@ class CaptureRequest:
     values: int = 100
 
     def resolve_servers(self) -> dict[str, str]:
-        """Validate the options, and return the connection strings by server name; with logs, only the first.
+        """Validate the capture's options, and return the connection strings by server name.
 
-        Raises BadInput with every problem.
+        A capture from log files uses only the first server. Raises BadInput, which lists every invalid option.
         """
         problems = [f"{log} is not a readable file" for log in self.logs if not _is_readable(log)]
         if len({os.path.realpath(log) for log in self.logs}) < len(self.logs):
@@ -417,7 +417,7 @@ def _sum_calls_and_time(statements: Sequence[StatementTotals]) -> tuple[int, flo
 
 
 def _to_printable_line(text: str) -> str:
-    """Return `text` as one printable line, so that a user's names cannot end a comment or control a terminal."""
+    """Return `text` as one printable line, so that it cannot break out of a script comment or control a terminal."""
     return escape_controls(" ".join(text.split()), keep="")
 
 

@@ -31,7 +31,7 @@ Locale = Literal["en_US", "ru_RU", "de_DE", "fr_FR", "es_ES", "pl_PL", "uk_UA", 
 """The Faker locales in which users can be generated."""
 LOCALES: tuple[Locale, ...] = get_args(Locale)
 
-BLOCK_ROWS = 4096  # about 1 MB of COPY text; each block has its own random generator
+BLOCK_ROWS = 4096  # Rows are generated in batches of this size (about 1 MB), each with its own random generator.
 _FORMAT_VERSION = 1  # increment this whenever the same spec starts to generate different rows
 _POOL_SIZE = 3000
 _SENTENCE_WORDS = 8
@@ -64,7 +64,7 @@ class DatasetSpec:
         if problems:
             raise BadInput(problems, subject="dataset")
 
-    @functools.cached_property  # once computed, it is pickled to the load generators with the spec
+    @functools.cached_property  # The cached ids are pickled with this object, so workers need not recompute them.
     def ids(self) -> bytes:
         """The ids of all users in order, 16 bytes each."""
         return generate_ids(self)

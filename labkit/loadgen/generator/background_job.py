@@ -19,7 +19,7 @@ _ABANDON_TIMEOUT_S = 1.0
 
 
 class BackgroundJob(Generic[T]):
-    """A call of `run(spec)` on a generator process. It starts at once, and stops on leaving the with-block.
+    """A load that runs in a worker process. It starts at once, and stops on leaving the with-block.
 
     `drain_timeout_s` is how long `stop` waits for the last responses. `route` is the file that names the target node,
     if the load has one.

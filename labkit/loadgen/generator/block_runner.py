@@ -40,7 +40,7 @@ S = TypeVar("S", bound=TargetProvider, covariant=True)
 
 @runtime_checkable
 class RoutingStrategy(Protocol):
-    """A target provider that also decides how requests are routed. Without it, routing is round-robin."""
+    """A set of nodes that also decides how a load's requests are routed to them. The default is round-robin."""
 
     def apply_routing(self, load: LoadSpec) -> LoadSpec:
         """Return a copy of the load spec that uses this routing."""
@@ -57,7 +57,7 @@ def build_block_spec(
     timeout_s: float,
     seed: int,
 ) -> LoadSpec:
-    """Build the spec of a load without warm-up that is recorded as a block and honours the run's stop file."""
+    """Build the load specification for one block of a run. The load has no warm-up, and ends if the run is stopped."""
     part, stop = run.tables.new("ops", block), layout.make_stop_file_path(run.path)
     return LoadSpec(
         load, targets, arrivals, duration_s, 0.0, timeout_s, seed, part, block, run.epoch_ns, stop_file=stop
@@ -103,7 +103,7 @@ class BlockRunner:
     seed: int
     live: LiveView | None
     widened_by: float = field(default=1.0, kw_only=True)
-    """The factor by which early stopping widens confidence intervals.
+    """The factor by which confidence intervals are widened, because the run may stop as soon as a result is clear.
 
     The factor is stored with each block, so that an interrupted run also has it.
     """
@@ -174,7 +174,7 @@ class BlockRunner:
             if live:
                 live.end_block(files)
         self.bar.update(progress_before_s + length_s)
-        # An interrupt skips this step. The write log then stays in its own file, which labkit can also read.
+        # Move the client's log of its writes into the run's tables. After Ctrl-C, labkit reads the log file instead.
         if spec.ledger is not None:
             client_write_log.move_ledger_to_table(spec.ledger, run, block_number)
         block = build_block_record(run, spec, cell, shards, **extra)

@@ -140,7 +140,7 @@ class ClientPool(NodeConnectionPool):
     def __init__(self, clients: ClientSpec, slots: Sequence[ConnectionSlot], poller: Poller) -> None:
         super().__init__(0, clients.name, slots, poller)
         self.idle = _FifoIdleList()
-        # Writers are independent clients and may all connect at once. Other clients share the usual limit.
+        # Clients that search for the primary may all connect at once. Other clients connect a few at a time.
         self._max_parallel_connects = (
             len(slots) if clients.session == "read-write" and not clients.through else slots[0].max_parallel_connects
         )

@@ -79,7 +79,7 @@ class ConnectionSlot(ABC):
     )
 
     consume: Callable[[], Any]
-    """Read the available input. Return the complete response, or None if the caller must use `busy` and `get`."""
+    """Read input, like PQconsumeInput. Return the complete response, or None if it must be fetched with `get`."""
     busy: Callable[[], int]
     get: Callable[[], Any]
     send: Callable[[Any], int]
@@ -95,7 +95,7 @@ class ConnectionSlot(ABC):
         self.state = DOWN
         self.fd = -1
         self.node = 0
-        """The index of the target that this slot is connected to, or was last connected to."""
+        """The index, among the load's targets, of the node that this connection reaches or last reached."""
         self.script = 0
         """The 1-based number of the script that the request runs, or 0 if the request is not a script."""
         self.start_ns = self.sent_ns = self.since_ns = 0
@@ -136,7 +136,7 @@ class ConnectionSlot(ABC):
 
     @abstractmethod
     def diagnose(self, result: Any, now: int) -> RequestFailure | None:
-        """Examine a response, read at `now`, that failed the engine's quick check. Return None if it is correct."""
+        """Check in full a response that looks wrong, read at `now`. Return the failure, or None if it is correct."""
 
     @abstractmethod
     def finish(self) -> None:
@@ -243,7 +243,7 @@ class NodeConnectionPool:
         return failed
 
     def close(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> None:
-        """Close a connection and mark its slot as down."""
+        """Close a connection and mark it as down, so that the pool reopens it later."""
         if slot.state in (IDLE, BUSY):
             self.live -= 1
         self._unregister_socket(slot, by_fd)

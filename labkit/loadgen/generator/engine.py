@@ -195,7 +195,7 @@ class LoadEngine:
         recorder, check, pick, send, ledger = self._recorder, self._check, self._pick, self._send_request, self._ledger
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
         epoch = self._spec.epoch_ns
-        # Users without think time or stages send their next request directly from this loop.
+        # With no think time and a constant user count, a virtual user's next request is sent directly from this loop.
         # Other users go through _schedule_next_user_request.
         plain = not drain and isinstance(self._spec.arrivals, ClosedLoop) and not self._spec.arrivals.think_s
         plain = plain and not self._spec.arrivals.stages
@@ -207,7 +207,7 @@ class LoadEngine:
         tick = now + _TICK_NS
         while now < until and not (drain and not self._outstanding) and (stopped or not self._stopped):
             next_event_ns = min(until, self._next_arrival_ns or until, self._timers[0] if self._timers else until)
-            # Wait precisely if a coarse wait for the next tick could overshoot the next due event.
+            # An ordinary wait may take 1 ms too long. Use a precise one if that could delay the next due event.
             exact = next_event_ns < tick + WAIT_GRANULARITY_NS
             for fd, mask in wait(max((next_event_ns if exact else tick) - now, 0) / 1e9, exact):
                 slot = by_fd.get(fd)
@@ -227,7 +227,7 @@ class LoadEngine:
                             got = get()
                             if got is None:
                                 break
-                            # Keep the first error. A commit error replaces an earlier successful result.
+                            # A query may return several results. Keep the first error, such as a failed commit.
                             if slot.result is None or slot.result.status <= _TUPLES_OK:
                                 slot.result = got
                         else:
@@ -387,7 +387,7 @@ class LoadEngine:
         return min(max(self._users * 1_000_000, shortest), longest)
 
     def _handle_suspect_response(self, slot: ConnectionSlot, result: Any, now: int) -> bool:
-        """Record a response that failed the quick check. Return False if it turns out to be correct after all."""
+        """Check in full a response that looks wrong. Record the failure, or return False if the response is correct."""
         failure = slot.diagnose(result, now)
         if failure is None:
             return False
@@ -427,7 +427,7 @@ class LoadEngine:
         self._schedule_next_user_request(now, self._compute_refusal_backoff_ns() if is_refused else 0)
 
     def _apply_route_change(self, serving: Container[int], now: int) -> None:
-        """Reroute the queued requests of nodes that the route file no longer lists, and abandon their writes."""
+        """Take the nodes not in `serving` out of use: reroute their queued requests and abandon writes in flight."""
         for pool in [pool for pool in self._pools if pool.index not in serving]:
             while pool.waiting:
                 self._pools[self._pick()].waiting.append(pool.waiting.popleft())

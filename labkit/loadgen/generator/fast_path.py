@@ -27,7 +27,7 @@ Events = list[tuple[int, int]]
 
 @dataclass(frozen=True)
 class FastPath:
-    """The fast path, with the engine state that it needs. It falls back on the engine's `send` and `dispatch`."""
+    """An inlined copy of the load generator's event loop for short reads. It leaves all other cases to that loop."""
 
     by_fd: Mapping[int, ConnectionSlot]
     pools: Sequence[NodeConnectionPool]
@@ -106,6 +106,6 @@ class FastPath:
         return wait_and_handle_simple_responses
 
     def _send_via_engine(self, slot: ConnectionSlot) -> None:
-        """Pass the slot's request to the engine, which sends it or records the failure."""
+        """Pass a connection's request to the regular event loop, which sends it or records the failure."""
         slot.direct = False
         self.send(slot, slot.start_ns, slot.sent_ns, slot.parameters)

@@ -40,8 +40,8 @@ from labkit.loadgen.workloads.base import HttpWorkload, Workload
 from labkit.results.schema import LoadStats
 
 _STOP_TIMEOUT_S = 10.0
-_REMOTE_START_DELAY_NS = 800_000_000  # the time allowed for a shard to reach its remote worker
-# The start is also delayed by this much per connection, because several shards connect at once.
+_REMOTE_START_DELAY_NS = 800_000_000  # A load on remote workers starts this much later, so that all have received it.
+# A load on remote workers is also delayed by this much per connection, so that all workers have time to connect.
 _DELAY_PER_CONNECTION_NS = 4_000_000
 
 _MAX_SPARES = 2
@@ -106,7 +106,7 @@ class GeneratorPool:
         self.own = executor is None
         """Whether the workers are local processes that this pool started."""
         self.alone = run is not run_load
-        """Whether an external generator is used, which cannot be sharded."""
+        """Whether an external load generator such as k6 is used, whose load cannot be split among workers."""
         self._run_load = run
         self._closing = False
         self._starting: list[Future[int]] = []
@@ -271,16 +271,16 @@ class GeneratorPool:
 
 
 def start_spare_generators() -> None:
-    """Start the spare generator processes, without waiting for them."""
+    """Start idle load generator processes in the background, so that later loads need not wait for their start-up."""
     while len(_spares) < _MAX_SPARES:
         _spares.append((GeneratorPool(wait=False), dict(os.environ)))
 
 
 @contextlib.contextmanager
 def borrow_generators(processes: int, executor: Executor | None) -> Iterator[GeneratorPool]:
-    """Yield a generator pool, which may still be starting.
+    """Yield a pool of load generator processes, which may still be starting.
 
-    A single local process is kept as a spare afterwards, unless the with-block raises.
+    A pool of one local process is kept for reuse afterwards, unless the with-block raises.
     """
     is_reusable = processes == 1 and executor is None
     spare = _take_spare_generator() if is_reusable else None
@@ -303,11 +303,11 @@ def _take_spare_generator() -> tuple[GeneratorPool, dict[str, str]] | None:
 
 
 class _OtherShardFailed(LoadError):
-    """Another shard of the load failed to start. That shard's error gives the cause."""
+    """Another worker failed to start its share of the load. That worker's error gives the cause."""
 
 
 def _run_local_shard(spec: LoadSpec) -> LoadStats:
-    """Run one shard on this machine. All shards start once the last one has connected."""
+    """Run one worker's share of a load on this machine. All workers start once the last one has connected."""
     assert _barrier is not None
     try:
         return run_load(spec, _wait_at_barrier)
@@ -403,7 +403,7 @@ def _set_start_time() -> None:
 def _wait_at_barrier() -> int:
     """Wait for all workers and return the common start time. This also keeps one worker from taking two tasks."""
     if _barrier is None or _start_ns is None:
-        time.sleep(0.05)  # remote workers have no barrier
+        time.sleep(0.05)  # Remote workers have no barrier, so stay busy to make the next task go to another worker.
         return 0
     _barrier.wait(_BARRIER_TIMEOUT_S)
     return _start_ns.value

@@ -54,7 +54,7 @@ class HttpTransport:
         self.requests, self.checker = workload.http_requests, workload.http_checker
         sampled = np.random.default_rng([spec.seed, 1]).random(_SAMPLE_CYCLE_LENGTH) < spec.checked_share
         self.is_next_sampled: Callable[[], bool] = itertools.cycle(sampled.tolist()).__next__
-        """Return whether the next response is to be verified in full."""
+        """Return whether the next response belongs to the sample whose JSON body is parsed and verified."""
         self.check = workload.http_checker()
         self.check_json = workload.json_checker() if spec.checked_share else None
         self.timings = TimingRecorder(spec.beside, spec.block, spec.epoch_ns) if spec.beside else None
@@ -263,7 +263,7 @@ class HttpConnection(ConnectionSlot):
         return self.result is None
 
     def _get_no_further_result(self) -> None:
-        """Return None: the only response is already stored in `self.result`."""
+        """Return None, like PQgetResult after the last result. An HTTP request's one response is in `self.result`."""
 
     # -- response parsing -------------------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
 A machine's speed drifts within seconds, so arms that are measured one after the other run under different conditions.
 Here all arms keep their connections open and run in short time slices, in random order. The drift then
-cancels out of their throughput ratio. Every switch costs some throughput, so absolute figures must come from
+cancels out of their throughput ratio. Every switch costs some throughput, so absolute numbers must come from
 continuous load. docs/statistics.md describes how the method was validated.
 """
 
@@ -52,7 +52,7 @@ class InterleavedSpec:
 
 
 class _PausableEngine(LoadEngine):
-    """A closed-loop load that runs only in its own time slices. While it is paused, queued requests keep their node."""
+    """A closed-loop load that takes turns with other loads. A queued request stays assigned to its node meanwhile."""
 
     def __init__(self, spec: LoadSpec, should_stop: Callable[[], bool]) -> None:
         super().__init__(spec, records.RequestRecorder(None, spec.block, [target.name for target in spec.targets]))

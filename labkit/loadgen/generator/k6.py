@@ -39,7 +39,7 @@ from labkit.results import k6_summary as summaries
 from labkit.results.schema import UNEXPLAINED, LoadStats
 
 _TEMP_PREFIX = "labkit-k6-"
-# The scripts log this when the load starts, after k6 has spent seconds initialising its users.
+# labkit's k6 scripts log this when the load starts, after k6 has spent seconds initialising its users.
 _START_MARKER = b"the users begin to ask"
 _STARTUP_TIMEOUT_S = 60.0
 _SHUTDOWN_TIMEOUT_S = 15.0  # k6 needs this long to summarise many requests

@@ -76,7 +76,7 @@ class LiveView:
         self._short_blocks: list[LoadBlock] = []
 
     def shows_each_second(self, duration_s: float) -> bool:
-        """Return whether a block of this length is shown second by second. Shorter ones go to `add_short_block`."""
+        """Return whether a block of this length is charted second by second, rather than as a single bar."""
         return duration_s >= _MIN_BLOCK_S
 
     def add_short_block(self, block: LoadBlock) -> None:
@@ -114,7 +114,7 @@ class LiveView:
             self._handle.update(_HtmlOutput(markup))
 
     def close(self) -> None:
-        """Remove the live chart after the run. The final figures replace it, and it does not export correctly."""
+        """Remove the live chart after the run. The final charts replace it, and it would not export correctly."""
         if self._handle is not None:
             self._handle.update({"text/plain": ""}, raw=True)
 

@@ -33,7 +33,7 @@ from labkit.loadgen.workloads.base import ExpectedKeysFunction, Parameters, Work
 STATEMENT_NAME = b"labkit"
 BINARY_FORMAT = 1
 _MAX_CONNECTIONS_PER_HOST = 2
-"""A slot may have two connections per host: the current one, and an abandoned one that is being cancelled."""
+"""A pool entry may have two connections per host: the current one, and an abandoned one whose query is cancelled."""
 
 
 class PostgresTransport:
@@ -78,7 +78,7 @@ class HostSelector:
         self._conninfo = conninfo
 
     def list_candidate_hosts(self) -> list[tuple[int | None, str]]:
-        """Return (target index, conninfo) per host; the last is tried first. Index None keeps the slot's target."""
+        """Return (node index, conninfo) for the hosts to try, last first. An index of None means the current node."""
         return [(None, self._conninfo)]
 
     def compute_expiry_ns(self) -> int:
@@ -117,7 +117,7 @@ class PostgresConnection(ConnectionSlot):
         super().__init__()
         self._hosts, self._statement, self._types = hosts, workload.statement.encode(), workload.types
         self._pre_encoded = get_expected_keys_function(workload) is not None
-        """Whether this connection's requests are of the type `EncodedRequest`, and so may bypass libpq."""
+        """Whether this connection's requests are already encoded as protocol messages, and so may bypass libpq."""
         self._pgconn: pq.abc.PGconn | None = None
         self._direct_socket: DirectSocket | None = None
         self._step: Callable[[], int]
@@ -245,7 +245,7 @@ class PostgresConnection(ConnectionSlot):
     def is_alive(self) -> bool:
         with contextlib.suppress(OperationalError):
             self.consume()
-            return not self.busy() and self._is_usable  # the input was a notice or a ParameterStatus
+            return not self.busy() and self._is_usable  # An idle connection may get a notice or a ParameterStatus.
         return False
 
     def diagnose(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:

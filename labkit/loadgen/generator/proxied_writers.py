@@ -23,7 +23,7 @@ from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.workloads.base import Workload
 
 UNKNOWN_SERVER = Target("unknown", "", 0)
-"""A placeholder target, listed last. It is recorded when no server responded, or the server is not a known target."""
+"""The server recorded for a write that got no response, or one from an unknown server. It is a load's last target."""
 START_TIME_SQL = "timestamptz_send(pg_postmaster_start_time())"
 # Enable warnings for the transaction: only a WARNING shows that the commit's wait for a replica was cancelled.
 _RETURNING = f" RETURNING {START_TIME_SQL}, set_config('client_min_messages', 'warning', true)"
@@ -33,7 +33,7 @@ _LOOKUP_TIMEOUT_S = 3.0
 
 
 class ServerIdentifier:
-    """Maps postmaster start times to targets. It queries every server directly whenever an unknown time appears."""
+    """Identifies the server behind a proxy by pg_postmaster_start_time(). On a new value, it queries every server."""
 
     def __init__(self, targets: Sequence[Target]) -> None:
         self._targets = targets[:-1]
@@ -44,11 +44,11 @@ class ServerIdentifier:
         self._lookup_thread: threading.Thread | None = None
 
     def get_cached_target_index(self, start_time: bytes) -> int:
-        """Return the target index for a start time if it is already known, and otherwise `unknown`."""
+        """Return the index of the server with this postmaster start time if cached, otherwise `self.unknown`."""
         return self._index_by_start_time.get(start_time, self.unknown)
 
     def identify(self, start_time: bytes, callback: Callable[[int], None]) -> None:
-        """Pass the target index to `callback`: immediately if it is cached, otherwise from a lookup thread."""
+        """Call `callback` with the index of the server with this start time: now if cached, else from a thread."""
         with self._lock:
             if start_time in self._index_by_start_time:
                 callback(self._index_by_start_time[start_time])

@@ -58,7 +58,7 @@ _STRUCT_CODES = {1: "B", 4: "i", 8: "q"}
 
 
 class RequestRecorder:
-    """A buffer of request records in front of a `PartWriter`.
+    """A buffer of per-request records, which is written to a Parquet file whenever it is full.
 
     The hot path packs directly into `buffer` at `offset` (see `add` for the fields) and calls `flush` when `offset`
     reaches `limit`, so that a request allocates nothing.
@@ -93,7 +93,7 @@ class RequestRecorder:
         self.rows = 0
         self.window = (0, 0)  # The start and end of the measurement window, on the same clock as start_ns.
         self.measured = 0  # the number of requests that completed in the measurement window
-        # The total time that connections were busy in the window. Requests that overlap its ends count in part.
+        # The total time that connections were busy in the measurement window. A request may count in part.
         self.busy_ns = 0
 
     @property

@@ -163,7 +163,7 @@ class ScriptConnection(PostgresConnection):
         self.busy = _BUSY
         self._run_steps()
         if self.result is not None:
-            self.sleep(0)  # Nothing was sent, so schedule a timer to wake the engine.
+            self.sleep(0)  # The script ended without sending anything, so a timer must wake the event loop.
         return 0
 
     def _consume_results(self) -> None:
@@ -192,7 +192,7 @@ class ScriptConnection(PostgresConnection):
             self._consume_pipeline()
 
     def _resume_if_due(self) -> bool:
-        """Resume the script if its sleep is over, and return whether it is."""
+        """Resume a sleeping script. Return False if its sleep is not over yet."""
         if time.monotonic_ns() < self.wakes_ns:
             return False
         self.wakes_ns = 0

@@ -71,8 +71,8 @@ class ScriptTransport:
     def requests(self, rng: np.random.Generator) -> Iterator[tuple[Any, ...]]:
         """Return an endless iterator of requests.
 
-        Presampled lookups can go to any connection. All other requests are empty placeholders: the connection chooses
-        the script, because replicas must not be sent scripts that write.
+        Single-statement scripts whose values are sampled in advance can go to any connection. Otherwise a request is
+        an empty placeholder and the connection chooses the script, because replicas must not get scripts that write.
         """
         if self._presampled:
             return encode_in_batches(self._presampled.requests(rng), single_statement_scripts.encode_requests)
@@ -84,7 +84,7 @@ class ScriptTransport:
         return itertools.repeat(())
 
     def checker(self) -> Callable[[Any, Any], bool]:
-        """Return the result check for lookups. Other scripts check their own results, so their check always passes."""
+        """Return the function that checks a single-statement script's result. Longer scripts check their own."""
         if self._connection_class is ScriptConnection:
             return lambda _result, _request: True
         return lambda result, request: request[0].is_plain or not request[0].check_result(result, {})

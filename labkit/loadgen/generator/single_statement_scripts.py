@@ -40,7 +40,7 @@ def is_single_statement_script(script: Script) -> bool:
 
 
 class SingleStatementConnection(ScriptConnection):
-    """A connection that runs lookup scripts with its own variables."""
+    """A connection that runs single-statement scripts, and computes their variables itself for each request."""
 
     __slots__ = ()
 
@@ -77,7 +77,7 @@ LookupRequest = tuple[StatementStep, Sequence[bytes] | None, int]
 
 
 class PresampledLookupConnection(SingleStatementConnection):
-    """A connection for lookups whose values are sampled in advance, so that it needs no variables."""
+    """A connection for single-statement scripts whose values are sampled in advance, so that it needs no variables."""
 
     __slots__ = ()
 
@@ -100,7 +100,7 @@ def encode_requests(batch: list[LookupRequest]) -> list[EncodedRequest]:
 
 @dataclass(frozen=True)
 class PresampledLookups:
-    """A workload of lookups whose values can be sampled in advance. `limits` has each variable's inclusive range."""
+    """Single-statement scripts whose values can be sampled in advance. `limits` has each variable's inclusive range."""
 
     workload: ScriptWorkload
     limits: Sequence[Mapping[str, tuple[int, int]]]
@@ -135,7 +135,10 @@ class PresampledLookups:
 
 
 def presample_lookups(workload: ScriptWorkload) -> PresampledLookups | None:
-    """Return the workload as presampled lookups, or None if it needs per-connection values or a separate writer."""
+    """Return the workload in a form whose parameter values are sampled in advance, or None if that is impossible.
+
+    Each script must be one statement with uniformly random integers, and no node may be set aside for the writes.
+    """
     if workload.writer:
         return None
     compiler, limits = ExpressionCompiler(Random(), workload.constant_variables), []

@@ -29,7 +29,7 @@ class RouteFile:
         self.reload()
 
     def pick(self) -> int:
-        """Return the index of the node for the next request, chosen by the policy among the nodes in the route file."""
+        """Return the index of the node for the next request, chosen by the policy among the nodes now in use."""
         return self.serving[self._pick()]
 
     def reload(self) -> bool:

@@ -24,8 +24,8 @@ _BARRIER_TIMEOUT_S = 60.0
 class EndlessLoad:
     """A load that runs in a daemon thread until it is stopped, and is not part of a run.
 
-    The constructor returns once all connections are open, or raises LoadError. Only the ledger is written, not
-    `spec.part`. The thread shares the GIL with its caller, so use it only for a light load that is not measured.
+    The constructor returns once all connections are open, or raises LoadError. It logs its write transactions, but
+    keeps no request records. The thread shares the GIL with its caller, so use it only for a light, unmeasured load.
     """
 
     def __init__(self, spec: LoadSpec) -> None:

@@ -65,7 +65,7 @@ class PreparedStatement(dict[Any, bytes]):
         self.libpq_countdown = 0
         """How many of the next requests must go through libpq."""
         self.row_prefixes: dict[int, bytes] = {}
-        """The `row_prefix` of verified single-row responses, by response length."""
+        """The leading bytes of verified single-row responses, by response length. Matching ones need no parsing."""
 
     def encode_messages(self, requests: Sequence[Any]) -> list[bytes]:
         """Encode requests, each given as its parameter values or None. A request that is too long becomes b""."""
@@ -207,7 +207,7 @@ class DirectSocket:
         return None
 
     def hand_back_to_libpq(self) -> None:
-        """Put libpq into the state it would have if it had sent the request in flight and received `slot.unread`.
+        """Let libpq take over a request that bypassed it, along with the response bytes read so far (`slot.unread`).
 
         libpq sends the request again, to a fake server that replies with those bytes. Raises OSError.
         """

@@ -33,7 +33,7 @@ _STOP_MARGIN_S = 15.0
 
 
 class WriteLoad(BackgroundJob[LoadStats]):
-    """Writers that start immediately and run in the background. `stop` moves their ledger into the run's tables."""
+    """Writers that start immediately and run in the background. `stop` stores their transaction log in the run."""
 
     def __init__(self, run: Run, generators: GeneratorPool, spec: LoadSpec, serving: str | None) -> None:
         super().__init__(generators, run_load, spec, spec.timeout_s + _STOP_MARGIN_S, spec.route)
@@ -41,7 +41,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
         self.serving = serving
         """The node that the writers are routed to, or None if they find the primary themselves."""
         self.cut_off = 0
-        """The number of transactions that have no outcome in the ledger because the generator was killed."""
+        """The number of transactions whose outcome was never logged, because the load generator was killed."""
         self._ledger = layout.ledger_path(run.path, spec.block)
 
     def route_to(self, node: Node) -> None:
@@ -84,7 +84,7 @@ def recreate_append_table(cluster: Cluster, workload: AppendRows, deadline_s: fl
 
 
 def ensure_insert_table(primary: Node, workload: InsertWorkload) -> str:
-    """Create the table of `insert` unless it exists; return the cluster's system identifier. Raises ClusterError."""
+    """Create the `insert` workload's table if missing; return the cluster's system identifier. Raises ClusterError."""
     with primary.session() as connection, connection.transaction():
         # Do not wait for replicas here, because the load may be meant to demonstrate hanging commits.
         connection.execute("SET LOCAL synchronous_commit = local")

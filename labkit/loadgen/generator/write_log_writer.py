@@ -17,13 +17,13 @@ _OUTCOMES = {records.OK: OK, records.FAIL: FAIL, records.UNKNOWN: UNKNOWN}
 
 
 class WriteLogWriter:
-    """Records the transactions of one load in its ledger."""
+    """Logs each write transaction of a load on the client: first the intent to send it, then its outcome."""
 
     def __init__(self, ledger: Ledger, rows: int) -> None:
         self._ledger, self._rows = ledger, rows
 
     def record_intent(self, slot: ConnectionSlot, now: int) -> None:
-        """Record that the slot's transaction is about to be sent. Call this just before sending it."""
+        """Record that a connection's transaction is about to be sent. Call this just before sending it."""
         slot.warning = ""
         self._ledger.record_intent(_get_transaction_key(slot), self._rows, slot.node, now)
 
@@ -31,7 +31,7 @@ class WriteLogWriter:
         self._ledger.record_outcome(_get_transaction_key(slot), self._rows, slot.node, now, OK)
 
     def record_failure(self, slot: ConnectionSlot, now: int, outcome: int, sqlstate: str) -> None:
-        """Record a failure. `outcome` is a code from `records`; a commit acknowledged with a warning is WARNED."""
+        """Log a transaction that failed or has an unknown outcome. A commit with a warning is logged as WARNED."""
         ledger_outcome = WARNED if sqlstate == records.COMMIT_WARNING else _OUTCOMES[outcome]
         self._ledger.record_outcome(_get_transaction_key(slot), self._rows, slot.node, now, ledger_outcome, sqlstate)
 
@@ -63,7 +63,7 @@ class ProxiedWriteLogWriter(WriteLogWriter):
 
 
 def open_write_log(spec: LoadSpec) -> WriteLogWriter | None:
-    """Open the ledger of a load, or return None if it has none. Raises BadInput."""
+    """Open the client-side log of a load's write transactions, or return None if it has none. Raises BadInput."""
     if spec.ledger is None:
         return None
     if not isinstance(spec.workload, AppendRows):

@@ -29,7 +29,7 @@ class Arm(str):
     def min_replicas(self) -> int:
         """The number of replicas that the arm requires. An arm of the primary and all replicas requires none."""
         if self.more_connections:
-            return 2  # with one replica, the connection count would not increase
+            return 2  # This arm multiplies its connections by the replica count, so one replica would add none.
         if self.replicas == "all":
             return 0 if self.primary else 1
         return self.replicas

@@ -15,7 +15,7 @@ NodePicker = Callable[[], int]
 
 
 class NodeLoad(Protocol):
-    """The load figures that a policy reads from a node or its connection pool."""
+    """The load metrics that a routing policy reads from a node or its connection pool."""
 
     @property
     def in_flight(self) -> int:
@@ -57,7 +57,7 @@ def make_round_robin_picker(nodes: Sequence[object]) -> NodePicker:
 
 
 def _make_locked_round_robin_picker(nodes: Sequence[object]) -> NodePicker:
-    """Return a round-robin picker whose counter is guarded by a mutex, as in the original homework service."""
+    """Return a round-robin picker whose counter is guarded by a mutex, to compare with the lock-free one."""
     lock, count, next_index = threading.Lock(), len(nodes), 0
 
     def pick_node() -> int:

@@ -24,7 +24,7 @@ from labkit._internal import names
 from labkit._internal.names import ReadPolicy
 
 UNKNOWN_LSN = 2**64 - 1
-"""The token of a session whose last commit LSN is unknown. No replica ever reaches this value."""
+"""Stands for a commit LSN that could not be queried. No replica reaches it, so the session reads on the primary."""
 POLL_S = 0.001
 """The interval at which a replica's replay LSN is polled while a session waits for it."""
 
@@ -56,7 +56,7 @@ class SessionState:
     round_robin_counter: int = 0
     """Each session starts at a different value, so that sessions do not pick nodes in lockstep."""
     token: int = 0
-    """The LSN that covers the session's writes and its reads on a primary."""
+    """The LSN that a replica must have replayed to show all that the session wrote, or read on a primary."""
     last_write_s: float = float("-inf")
     """The time at which the session's last write was acknowledged, on the monotonic clock."""
     last_replica: int | None = None
@@ -93,7 +93,7 @@ ReadRouter = Callable[[SessionState], Awaitable[int]]
 
 
 def uses_lsn_tokens(policy: ReadPolicy) -> bool:
-    """Return whether the policy needs LSN tokens, which cost an extra query after every write."""
+    """Return whether the read policy tracks each session's commit LSN, which costs an extra query after every write."""
     return policy in ("token-skip", "token-wait", "token-any", "wait-for-lsn")
 
 
@@ -151,10 +151,10 @@ class _ReadPolicyRouters:
         return self._pick_next_node(session, self._servers.replicas)
 
     async def pick_caught_up_replica(self, session: SessionState) -> int:
-        """Pick the session's replica or the next one that has replayed the token, or else the primary.
+        """Pick a replica that has replayed up to the LSN that the session requires, or else the primary.
 
-        The session's replica comes first because every switch costs a query: the next replica may lack rows that the
-        last one returned.
+        The session's current replica is tried first, because every switch costs a query: the next replica may lack
+        rows that the last one returned.
         """
         replicas = self._servers.replicas
         for replica in (
@@ -166,7 +166,7 @@ class _ReadPolicyRouters:
         return self._servers.primary
 
     async def poll_for_token(self, session: SessionState) -> int:
-        """Poll the session's replica until it has replayed the token.
+        """Poll the session's replica until it has replayed up to the LSN that the session requires.
 
         After a timeout, use the primary for this read and another replica for the next.
         """
@@ -191,7 +191,7 @@ class _ReadPolicyRouters:
         return self._servers.primary
 
     async def pick_after_any_replica_replayed(self, session: SessionState) -> int:
-        """Drop the token as soon as any one replica has replayed it. This policy is deliberately wrong.
+        """Read from all replicas as soon as any one has replayed the session's write. This is deliberately wrong.
 
         GitLab's load balancer once had this bug (gitlab-org/gitlab, issue 413203).
         """

@@ -225,7 +225,7 @@ class AsyncpgNodePool:
         except _CONNECTION_LOST_ERRORS as error:
             self._needs_check.set()
             if isinstance(error, asyncpg.InternalClientError):
-                connection.terminate()  # This connection would make the next request fail too.
+                connection.terminate()  # After an internal error of asyncpg, the next request would fail too.
             raise NodeUnavailable(f"{self.name}: {str(error) or 'no response in time'}") from error
         finally:
             spent_ns = monotonic_ns() - sent_ns

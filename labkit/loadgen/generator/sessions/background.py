@@ -1,4 +1,4 @@
-"""Starts sessions on a cluster as a background load, which the caller can reroute to a new primary."""
+"""Starts simulated user sessions as a background load, which the caller can reroute to a new primary."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def run_background_sessions(
     block: int,
     observed: Sequence[str],
 ) -> Iterator[BackgroundJob[LoadStats]]:
-    """Run sessions with this read policy for the duration of the with-block. Raises ClusterError, LoadError."""
+    """Run simulated user sessions with this read policy during the with-block. Raises ClusterError, LoadError."""
     primary = cluster.primary()
     nodes = [primary, *(node for node in cluster.replicas() if node is not primary)]
     folder = run.path / f".{layout.block_prefix(block)}"  # holds the files that coordinate with the generator

@@ -1,4 +1,4 @@
-"""Runs sessions and observers in one asyncio event loop, in a worker process."""
+"""Runs all clients of the read-consistency load in one asyncio event loop, in a worker process."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from labkit.results.schema import LoadStats
 
 _POLL_INTERVAL_S = 0.01
 _GRACE_S = 1.0  # how long to wait for the last responses, since a commit may be waiting for a replica
-_SCRIPT_GRACE_S = 0.4  # scripts may run on attached servers, so Ctrl-C must end them quickly
+_SCRIPT_GRACE_S = 0.4  # how long to wait for running scripts; short, so that Ctrl-C soon frees a user's own servers
 _CONNECT_TIMEOUT_S = 30.0
 _MAX_PARALLEL_CONNECTS = 8
 

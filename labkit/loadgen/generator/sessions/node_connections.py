@@ -19,7 +19,7 @@ from labkit.loadgen.generator.sessions.spec import SessionsSpec
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 from labkit.loadgen.service.pool import CONNECT_ERRORS
 
-_POLL_INTERVAL_S = 0.01  # The route file is read at this interval.
+_POLL_INTERVAL_S = 0.01  # The file that names the current primary is read at this interval.
 _RETRY_S = 0.05  # An unreachable node is retried at this interval.
 CONNECT_TIMEOUT_S = 2.0
 
@@ -60,7 +60,7 @@ class NodeTracker:
             self._update_replicas()
 
     async def watch_route_file(self) -> None:
-        """Poll the route file forever, and update the primary when it changes."""
+        """Poll the file that names the current primary forever, and switch to each new primary."""
         while True:
             primary = self.names.index(self._route.read_text(encoding="utf-8").strip())
             if primary != self.primary:

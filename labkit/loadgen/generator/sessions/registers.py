@@ -1,4 +1,4 @@
-"""The table of registers, and the statements that write and read it."""
+"""The table of registers (rows with a version counter that reveals stale reads), and the SQL that uses it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_clas
 
 
 def check_table_replaceable(cluster: Cluster) -> None:
-    """Raise BadInput if attached servers have a table of this name that labkit did not create or cannot drop."""
+    """Raise BadInput if the test table exists on attached servers, and labkit did not create it or cannot drop it."""
     if PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
         return
     with cluster.primary().session() as connection:
@@ -42,7 +42,7 @@ def check_table_replaceable(cluster: Cluster) -> None:
 
 
 def create_table(cluster: Cluster, count: int, deadline_s: float = 30.0) -> None:
-    """Recreate the table with `count` registers at version 0, and wait until every replica has it.
+    """Recreate the test table with `count` rows at version 0, and wait until every replica has it.
 
     Raises ClusterError, WaitTimeout.
     """
@@ -59,7 +59,7 @@ def create_table(cluster: Cluster, count: int, deadline_s: float = 30.0) -> None
 
 
 def drop_table(cluster: Cluster) -> None:
-    """Drop the table of registers. Raises ClusterError."""
+    """Drop the test table of the read-consistency load. Raises ClusterError."""
     with cluster.primary().session() as connection:
         connection.execute("SET synchronous_commit = local")
         connection.execute(f"DROP TABLE IF EXISTS {TABLE}")

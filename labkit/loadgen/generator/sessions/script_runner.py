@@ -1,4 +1,4 @@
-"""Runs user scripts with each read and write of a session, using the engine's connections on an asyncio loop."""
+"""Runs the user's pgbench-style scripts along with each read and write of the read-consistency load, on asyncio."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class ScriptRunner:
         self._is_open[node] = True
 
     async def run(self, node: int, kind: ScriptKind) -> tuple[()]:
-        """Run the next script of this kind, if any. Raises NotConnected if nothing was sent, or ScriptFailed."""
+        """Run the next read or write script, if any. Raises NotConnected if nothing was sent, or ScriptFailed."""
         if kind in self._scripts.next:
             self._busy_node = node
             try:

@@ -1,7 +1,7 @@
 """The clients of the read-consistency load, and the tables that they record.
 
-In a loop, a session writes its private register and rereads it, replies to another session's write, and reads shared
-registers. An observer takes snapshots of all shared registers on one node.
+A register is a row with a version counter. In a loop, a session writes its private register and rereads it, replies to
+another session's write, and reads shared registers. An observer takes snapshots of all shared registers on one node.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ class Session:
             await asyncio.to_thread(self._script_runner.wait_for_cancellation, until)
 
     async def run(self) -> None:
-        """Write and read registers until the load ends."""
+        """Write and read registers (rows with a version counter) until the load ends."""
         private_key = self._shared_register_count + self._number
         while not self._state.is_over:
             await self.write(private_key)
@@ -154,19 +154,19 @@ class Session:
             await self._read_reply_and_original(self._rng.randrange(self._shared_register_count))
 
     async def _write_reply_register(self) -> None:
-        """Read the preceding shared register, and write this session's shared register as a reply to that version."""
+        """Create a causal dependency: read the previous session's row, and store its version in this session's row."""
         key = self._number
         original = await self.read(key - 1) if key else 0
         await self.write(key, original or 0)
 
     async def _read_reply_and_original(self, key: int) -> None:
-        """Read a reply, then the register that it replies to. Causal consistency requires seeing the original too."""
+        """Test causal consistency: read a row, and then the row that its writer had read before writing it."""
         await self.read(key)
         if key:
             await self.read(key - 1)
 
     async def write(self, key: int, reply_to: int = 0) -> None:
-        """Run the next writing script, if any, and then increment a register.
+        """Run the next writing script, if any, and then increment the version in the register (test row) `key`.
 
         The register is written last, so a reader who sees the new version can also see the script's rows.
         """
@@ -198,7 +198,7 @@ class Session:
         self._routing_state.record_write(find_last_record_end(lsn_row[0]) if lsn_row else routing.UNKNOWN_LSN)
 
     async def read(self, key: int) -> int | None:
-        """Read a register on the node that the policy picks. Return its version, or None if the read failed.
+        """Read a register (test row) on the node that the policy picks. Return its version, or None on failure.
 
         A read-only script runs after the register is read, so it sees data at least as new as the register. A separate
         query then fetches the LSN that covers both.
@@ -235,7 +235,7 @@ class Session:
         return self._state.is_over
 
     async def _run_read_script(self, runner: ScriptRunner, node: int) -> tuple[Sequence[Any], int]:
-        """Run the next read-only script on `node`. Return its LSN row, if the policy needs it, and the outcome."""
+        """Run the next read-only script on `node`. Return (a row with the node's LSN if needed, outcome code)."""
         try:
             await runner.run(node, "reads")
             return await self.connections.fetch_row(
@@ -282,7 +282,7 @@ class Session:
 
 
 class RegisterSnapshotObserver:
-    """Repeatedly reads all shared registers on one node in a single statement, with the sessions' think time."""
+    """A client that repeatedly reads all shared test rows on one node in one statement, pausing for the think time."""
 
     def __init__(
         self,
