@@ -3,6 +3,7 @@
 import gc
 import os
 import signal
+import sys
 from collections.abc import Generator, Sequence
 from pathlib import Path
 
@@ -74,6 +75,12 @@ def _on_docker(item: pytest.Item) -> bool:
 @pytest.hookimpl(tryfirst=True)  # run before any fixture needs the external program
 def pytest_runtest_setup(item: pytest.Item) -> None:
     fix_programs.check(item)
+
+
+def pytest_sessionfinish() -> None:
+    """Save the data of `make coverage` now. xdist kills a worker that is slow to exit, and its data would be lost."""
+    if (coverage := sys.modules.get("coverage")) and (measurement := coverage.Coverage.current()):
+        measurement.save()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
