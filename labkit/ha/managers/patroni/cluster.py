@@ -13,8 +13,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any
 
-import yaml
-
 from labkit._internal import names
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import Replication, StandbySelectionMode, SyncCommitLevel
@@ -188,22 +186,6 @@ class PatroniCluster(ManagedCluster):
         """Change the timings of every Patroni agent, with immediate effect. Raises ClusterError."""
         for node in self.rest:  # a PATCH wakes that agent's HA loop, even if the values are unchanged
             self._patch_config(timings, node)
-
-    def set_failover_priority(self, node: str, priority: int, deadline_s: float = 60.0) -> None:
-        """Set a node's failover_priority until the next `up`. The highest priority wins a tie; 0 is never promoted.
-
-        Raises ClusterError, WaitTimeout.
-        """
-        file = configuration.get_config_path(get_embedded_server(self.node(node)).state.folder)
-        content = yaml.safe_load(file.read_text(encoding="utf-8"))
-        file.write_text(yaml.safe_dump(content | {"tags": {"failover_priority": priority}}, sort_keys=False))
-        self._send_rest_request("/reload", {}, node=node)
-
-        def is_applied() -> bool:
-            tags = {member["name"]: member.get("tags", {}) for member in self._get_members()}
-            return bool(tags.get(node, {}).get("failover_priority") == priority)
-
-        wait_until(is_applied, deadline_s, "Patroni to apply the node's new priority", self.node(node), interval_s=0.05)
 
     def start_agent(self, node: str) -> None:
         """Restart a node's killed Patroni, which then decides whether and how to start the server."""
