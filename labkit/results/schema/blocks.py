@@ -444,7 +444,7 @@ TamperingCause = Literal["deleted", "mounted", "immutable", "sticky", "unwritabl
 
 
 class PromotionAttemptBlock(Block, PromotionAttempt):
-    """A promotion-crash block: one pg_promote() with a tampered standby.signal, if that could be tried."""
+    """A promotion-crash block: one pg_promote() call after standby.signal was tampered with, or why it was skipped."""
 
     cause: TamperingCause
     tried: bool

@@ -35,7 +35,7 @@ class StatementTimings(StoredModel):
 
 
 class ServerLoadStats(StoredModel):
-    """A server's cache and CPU statistics under load, for differences that a single statement does not show."""
+    """A server's cache and CPU statistics under load, which can explain why a replica is slower than the primary."""
 
     node: str
     hit: int  # pages found in shared_buffers during the measured rounds, by any client of the database
@@ -179,7 +179,7 @@ class NodeSelectionTiming(Event):
 
 
 class NodeSnapshot(Event):
-    """A server's role and WAL position before or after the lesson."""
+    """A server's role and WAL position at the start or end of a streaming-replication run."""
 
     kind: str = "node"
     when: str  # before or after
@@ -189,7 +189,7 @@ class NodeSnapshot(Event):
 
 
 class ReplicationSnapshot(Event):
-    """A row of pg_stat_replication before or after the lesson."""
+    """A row of pg_stat_replication at the start or end of a streaming-replication run."""
 
     kind: str = "replication"
     when: str
@@ -199,7 +199,7 @@ class ReplicationSnapshot(Event):
 
 
 class SlotSnapshot(Event):
-    """A replication slot before or after the lesson."""
+    """A replication slot at the start or end of a streaming-replication run."""
 
     kind: str = "slot"
     when: str

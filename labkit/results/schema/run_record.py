@@ -85,7 +85,7 @@ class NonDefaultSetting(StoredModel):
 
 
 class ServerConfiguration(StoredModel):
-    """A server's configuration at the start of a read load: what a user may change between runs."""
+    """A server's configuration at the start of a read load, recorded to find the differences between two runs."""
 
     version: str
     tls: bool  # whether labkit's connections are encrypted

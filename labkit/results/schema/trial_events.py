@@ -270,7 +270,7 @@ class WritersStopped(StepEvent):
 
 
 class RowsReadBack(StepEvent):
-    """The rows of the new primary are read back."""
+    """The rows of the new primary were read for the audit."""
 
     kind: str = "read_back"
     node: str
