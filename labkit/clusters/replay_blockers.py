@@ -102,7 +102,7 @@ def _find_settings_below_required(needed: Mapping[str, int], connection: sql.Con
 def describe_replay_pause(required: Mapping[str, int], *, yet: bool = True) -> str:
     """Return a clause that explains why replay is paused, or with `yet=False`, why it will pause later.
 
-    `required` is the result of `find_settings_lower_than_pg_control`.
+    `required` maps each setting that is too low on the replica to the value that it needs.
     """
     needed = " and ".join(f"{name} = {value}" for name, value in required.items())
     clause = "its WAL replay is paused" if yet else "its WAL replay would pause"
@@ -110,7 +110,7 @@ def describe_replay_pause(required: Mapping[str, int], *, yet: bool = True) -> s
 
 
 def make_resume_remedy(required: Mapping[str, int], effect: str, node: str = "") -> Remedy:
-    """Return the remedy that resumes replay.
+    """Return the fix to suggest to the user for a replica whose WAL replay is paused.
 
     If settings are too low, the remedy raises them instead of calling pg_wal_replay_resume(), which would shut the
     server down.

@@ -33,7 +33,8 @@ TEMPORARY_PREFIX = "tmp-of-"
 _MIN_LOCK_WAIT_S = 0.2
 """The minimum wait for a lock. It is not zero, because a process that merely tests the lock holds it for a moment."""
 _GUARD_TIMEOUT_S = 300.0
-# The guard process waits in a shell, to save memory. It ignores SIGTERM, which batch systems send to a whole job.
+# The process that cleans up after a killed run waits in a shell, to save memory. It ignores SIGTERM, which batch
+# systems send to a whole job.
 _GUARD_SCRIPT = "trap '' HUP INT TERM; read -r _ || exec \"$@\""
 
 
@@ -136,7 +137,7 @@ def write_marker(provider: ProviderName, cluster: str, marker: MarkerKind, run: 
 
 
 def read_marker(provider: ProviderName, cluster: str, marker: MarkerKind) -> str:
-    """Return the run that a marker file names; empty if the marker does not exist."""
+    """Return the run ID stored in one of a cluster's marker files; empty if that file does not exist."""
     try:
         return _lock_or_marker_path(provider, cluster, marker).read_text(encoding="utf-8")
     except (FileNotFoundError, NotADirectoryError):
@@ -155,7 +156,7 @@ def remove_locks_and_markers(provider: ProviderName, cluster: str) -> None:
 
 
 def take_down_abandoned_clusters(provider: ProviderName) -> None:
-    """Delete temporary clusters whose guard was killed together with their run, as when a container stops."""
+    """Delete temporary clusters left behind when a run and its cleanup process both died, as when a container stops."""
     for file in PROVIDER_DECLARATIONS[provider].root().glob(f".{TEMPORARY_PREFIX}*.run"):
         cluster = file.stem.removeprefix(".")
         if find_killed_run_of_cluster(provider, cluster) == cluster:

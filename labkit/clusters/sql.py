@@ -157,7 +157,7 @@ def configure(connection: Connection, changes: Mapping[str, str | None]) -> None
     for name, value in changes.items():
         items = [] if value is None else [value]
         if value is not None and _QUOTED_LIST.fullmatch(name):
-            # As a single literal, the list would become one quoted item. An empty list of libraries is reset instead:
+            # Split a list-valued setting, or ALTER SYSTEM would quote it as one item. Reset an empty library list:
             # '' would name a library "", which is never found.
             items = [item.strip() for item in next(csv.reader([value], skipinitialspace=True))]
             items = items or ([] if name.lower().endswith("_libraries") else [""])
@@ -215,7 +215,7 @@ def read_pg_stat_replication(connection: Connection) -> list[dict[str, Any]]:
 
 
 def read_cascading_replica_lag(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
-    """Return a replica's own pg_stat_replication, with the lag behind the primary's LSN.
+    """Return a replica's pg_stat_replication, with each downstream replica's lag in bytes behind the primary.
 
     The lag in seconds is unknown: a replica measures only the last hop.
     """

@@ -50,7 +50,7 @@ class StreamingCheck:
         return ""
 
     def explain_failure_after_recheck(self, source: str) -> str:
-        """Return the same as `explain_failure`, but recheck missing WAL: the replica may still be replaying its own."""
+        """Return why the replica can never stream. If it seems to need removed WAL, let it replay and check again."""
         problem = self.explain_failure(source)
         if not problem and self._needs_removed_wal:
             time.sleep(_STALLED_S)
@@ -66,7 +66,8 @@ def describe_missing_wal(lsn: int, source: str) -> str:
 def describe_divergence(replayed: int, common_end: int | None, source: str) -> str:
     """Describe the WAL that a replica has replayed and `source` never had; empty if there is none.
 
-    `common_end` is the result of `TimelineHistory.common_wal_end`.
+    `common_end` is the LSN up to which both have the same WAL: None if they are on the same timeline, and 0 if
+    `source` was never on the replica's timeline.
     """
     if common_end == 0:
         return f"it is on a timeline that {source} was never on"

@@ -25,7 +25,7 @@ SYNC_STANDBY_LOG_LINE = re.compile(
 def apply_sync_setting(
     nodes: Sequence[Node], primary: Node, wanted: Replication, deadline_s: float = 15.0, cut: Collection[str] = ()
 ) -> dict[str, str]:
-    """Apply `wanted` to every node, so that it survives a failover, and wait until the primary enforces it.
+    """Set synchronous replication on every node, so that it survives a failover; wait until the primary enforces it.
 
     Each node lists the others in synchronous_standby_names; on a replica the setting has no effect until promotion.
     Three things are verified on the primary: the setting, pg_stat_replication.sync_state of every reachable replica,
@@ -110,7 +110,7 @@ def _warn_if_statements_keep_old_level(primary: Node, connection: sql.Connection
 
 
 def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str]:
-    """Apply `wanted` to every reachable primary, even if it lacks the replicas; return the nodes that were set.
+    """Set synchronous replication on every reachable primary, even with too few replicas; return the nodes set.
 
     A replica's setting is only ever lowered here. A failover relies on that setting to rule out data loss, and this
     function does not verify that the primary enforces it. Raises BadInput, ClusterError.
@@ -163,7 +163,7 @@ def _is_sync_candidate(row: Mapping[str, object]) -> bool:
 
 @contextlib.contextmanager
 def restore_sync_settings_on_timeout(nodes: Sequence[Node]) -> Iterator[dict[str, Replication]]:
-    """Yield each node's current setting, and restore it on WaitTimeout, so that commits do not hang forever."""
+    """Yield each node's synchronous replication setting; restore it on WaitTimeout, so that commits do not hang."""
     before = {node.name: node.settings(_SETTINGS) for node in nodes}
     try:
         yield {name: _parse_settings(values) for name, values in before.items()}

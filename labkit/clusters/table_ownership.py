@@ -32,7 +32,10 @@ _UNMARKED_TABLE_COLUMNS = {
     "appended": "key bigint, payload text",
     "replication_lesson": "id bigint, filling text",
 }
-"""The columns of tables that labkit created without a comment. `users` counts only if `labkit_dataset` exists too."""
+"""The column lists by which labkit recognizes its own tables if they lack the ownership comment.
+
+A table named `users` is recognized only if the table `labkit_dataset` exists too.
+"""
 _IS_MARKED = SQL("""(
 SELECT starts_with(coalesce(obj_description(found, 'pg_class'), ''), {mark})
        OR ({table} <> 'users' OR to_regclass('labkit_dataset') IS NOT NULL) AND coalesce({unmarked} = (
@@ -87,7 +90,7 @@ def _is_created_by_setup(connection: Connection, table: str) -> bool:
 
 
 def check_not_reserved(connection: Connection, table: str, content: str = "") -> None:
-    """Raise Declined if another job has reserved `table`, unless it did so with the same `content`."""
+    """Raise Declined if another labkit job has reserved `table`, unless both jobs need the same `content` in it."""
     if row := connection.execute(_OTHER_LOCK_HOLDERS, {"table": table, "content": content}).fetchone():
         where = f"server process {row[0]} on {connection.info.host}:{connection.info.port}"
         remedies = [make_text_remedy("wait until it ends"), make_text_remedy("attach another database")]
@@ -96,9 +99,9 @@ def check_not_reserved(connection: Connection, table: str, content: str = "") ->
 
 @contextlib.contextmanager
 def reserve_table(nodes: Sequence[Node], table: str, content: str = "") -> Iterator[None]:
-    """Reserve `table` against other jobs, except those that pass the same `content`. Uses one connection per node.
+    """Reserve `table` with an advisory lock on each node. Jobs that need the same `content` in it may share it.
 
-    Raises Declined if another job has reserved the table, and ClusterError.
+    Uses one connection per node. Raises Declined if another job has reserved the table, and ClusterError.
     """
     keys = {"table": table, "content": content or secrets.token_hex(8)}
     released, holders = threading.Event(), []
@@ -119,7 +122,7 @@ def reserve_table(nodes: Sequence[Node], table: str, content: str = "") -> Itera
     finally:
         released.set()
         for holder in holders:
-            holder.join(_JOIN_TIMEOUT_S)  # the holder's server may be unresponsive
+            holder.join(_JOIN_TIMEOUT_S)  # the thread that holds the lock may hang on its server
 
 
 def _hold_lock(node: Node, connection: Connection, keys: dict[str, str], released: threading.Event) -> None:

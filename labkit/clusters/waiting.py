@@ -33,7 +33,7 @@ def wait_until(
     """Poll until `condition` returns a true value, and return that value.
 
     The interval grows to a tenth of the time waited so far, because a poll often opens new connections to every node.
-    An interval shorter than the default does not grow, since the end of such a wait is being timed.
+    An interval shorter than the default does not grow, because such a caller measures when the wait ends.
 
     Raises WaitTimeout after `deadline_s`, with what was awaited, the node, the time waited and the tail of the node's
     log.

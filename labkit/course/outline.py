@@ -56,7 +56,7 @@ def lesson_name(notebook: str) -> str:
 
 
 def extra_sections_template(notebook: str) -> Path:
-    """Return the template of the tables and figures that a lesson opens on request.
+    """Return the Markdown template of the extra tables and plots that `lesson.more()` shows.
 
     The template is the experiment's report, unless the lesson has its own shorter template in `lessons/`.
     """
@@ -73,7 +73,7 @@ def read_parameter_defaults(notebook: Path) -> dict[str, Any]:
     """Return the parameters that a notebook lists for papermill, with their defaults for a batch run."""
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
     source = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
-    # A parameter set to None has its values in the comment: `vus = None  # [short: 200, full: 1000] …`.
+    # For a parameter set to None, read the default from its comment: `vus = None  # [short: 200, full: 1000] …`.
     lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(source))
     return {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
 

@@ -27,11 +27,11 @@ from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import Intervention, LoadBlock
 
 ROUNDS = 4
-"""Rounds per intervention. Fewer give too wide a confidence interval; more make each round too short."""
+"""Rounds per factor that is tested as the bottleneck. Fewer widen the confidence interval; more get too short."""
 MIN_ROUNDS = 3
 """The fewest rounds that give a confidence interval. A slow machine stops after this many."""
 MIN_SECONDS_PER_ARM = 9.0
-"""The minimum time for the intervention rounds of one workload on one arm."""
+"""The minimum time spent searching for the bottleneck of one workload on one arm."""
 _WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38  # fractions of a round; the rest is connecting and startup
 
 
@@ -121,7 +121,7 @@ def _run_intervention_rounds(
 def _plan_applicable_interventions(
     reads: ReadLoad, planned: ScheduledBlock[ServingNodes], larger_pool: GeneratorPool | None, provider: ProviderName
 ) -> dict[Intervention, ScheduledBlock[ServingNodes]]:
-    """Return the planned block for each applicable intervention, starting with the unchanged control."""
+    """Return a block for each change that can be tried, such as doubling connections, after an unchanged control."""
     interventions: dict[Intervention, ScheduledBlock[ServingNodes]] = {"nothing": planned}
     doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
     if all(count <= query_connection_limit(node, provider) for node, count in doubled.connections_by_node):
@@ -144,7 +144,7 @@ def _can_be_sharded(planned: ScheduledBlock[ServingNodes], generators: int) -> b
 
 @contextlib.contextmanager
 def _open_pool_with_extra_generator(reads: ReadLoad) -> Iterator[GeneratorPool | None]:
-    """Yield a pool with one more load generator. Yield None if the load comes from an executor or another tool."""
+    """Yield a process pool with one more load generator; None if the load does not run in labkit's own processes."""
     if not reads.generators.own or reads.generators.alone:
         yield None
         return

@@ -72,7 +72,7 @@ def get_run_kind(run: Run) -> Experiment | RunKind:
 
 
 def build_answer(run: Run) -> Answer:
-    """Return a run's `Answer`: the question, the conclusion, the key figures, warnings and follow-up questions.
+    """Return a run's `Answer`: the question, the conclusion, the key numbers, warnings and follow-up questions.
 
     Raises RunUnreadable if no block of the run finished.
     """

@@ -73,7 +73,7 @@ class _ProcessTree:
         for pid in (self._pid, *self._update_children()):
             with contextlib.suppress(OSError):  # a backend that has just ended is in cutime at the next reading
                 used_s += time.clock_gettime(~pid << 3 | 2)  # the id that clock_getcpuclockid(3) returns
-        # Keep the maximum: the sum dips while a backend is being reaped, and the rebound must not count as CPU use.
+        # Never let the total CPU time fall: it dips while a backend is reaped, and the rebound is not new CPU use.
         self._cpu_s = max(self._cpu_s, used_s)
         return self._cpu_s
 
@@ -85,11 +85,11 @@ class _ProcessTree:
             return
         self._update_children()
         self._signal_children(signal.SIGCONT)
-        if self._is_frozen():  # it was frozen between the check and the signals
+        if self._is_frozen():  # someone stopped the postmaster just before the SIGCONT
             self.stop()
 
     def release(self) -> None:
-        """Prepare for the exit, at which the armed guards resume their processes. A frozen server stays frozen."""
+        """Cancel the SIGCONT that backends get when this program exits, if the server was frozen on purpose."""
         with contextlib.suppress(OSError):
             if self._is_frozen():
                 for guard in self._children.values():

@@ -27,6 +27,7 @@ from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import WaitTimeout
 
 _PROGRAMS = {"postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_ctl", "patroni", "etcd", "pg_autoctl", "repmgrd"}
+# `make generated` writes the load balancers' process names below. Do not edit them.
 _PROGRAMS |= {
     # generated: balancers' processes
     "haproxy",
@@ -40,7 +41,7 @@ COPY_COMMAND = ("cp", "-R", "-p", "-P", "--")
 _LAUNCHED: dict[int, subprocess.Popen[bytes]] = {}
 """Servers that are children of this Python process, to be reaped when they exit."""
 _PAUSE_BEFORE_SIGNAL_S = 0.005
-"""A pause before the signal is sent. Preparing the signal takes CPU from the server, which must catch up first."""
+"""The pause before a server is killed or frozen, so that it recovers from the CPU load of preparing the signals."""
 
 
 def launch_detached(
@@ -268,7 +269,7 @@ def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Si
         time.sleep(_PAUSE_BEFORE_SIGNAL_S)
         first_ns = time.monotonic_ns()
         send()
-        _signal_sequentially(pids, number)  # the trigger reports no failures, and works only on Linux
+        _signal_sequentially(pids, number)  # fallback: `send` fails silently, and works only on Linux
         return SignalTiming(first_ns, time.monotonic_ns())
 
 

@@ -124,9 +124,10 @@ def _remove_segment(segment_id: int) -> None:
 
 
 def _list_dynamic_segment_handles(segment_id: int) -> list[int]:
-    """List a dead server's dynamic shared memory: its segment names a control segment, which lists the others.
+    """List the handles of a dead server's dynamic shared memory (DSM), starting from its System V segment.
 
-    Return an empty list unless both are laid out as in PostgreSQL 14 to 19.
+    That segment names the DSM control segment, which lists the others. Return an empty list unless these two are laid
+    out as in PostgreSQL 14 to 19.
     """
     if (address := _LIBC.shmat(segment_id, None, _SHM_RDONLY)) == -1:
         return []

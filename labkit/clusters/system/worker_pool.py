@@ -24,7 +24,7 @@ R = TypeVar("R")
 
 
 class _SpawnWithoutMain(popen_spawn_posix.Popen):
-    """A launcher that follows the `spawn` protocol but omits the main module, for which there is no option."""
+    """A launcher like multiprocessing's `spawn`, which has no option to skip importing __main__. This one skips it."""
 
     _fds: list[int]
 

@@ -67,7 +67,10 @@ class Demo(ABC):
 
     @abstractmethod
     def current_view(self) -> DemoView:
-        """Return the current display. Called twice a second while the demo runs, but never during a button's action."""
+        """Return the demo's status, chart and buttons.
+
+        Called twice a second while the demo runs, but never during a button's action.
+        """
 
     def __repr__(self) -> str:
         return f"{self.title}: open this lesson in JupyterLab (`labkit lab`) to try it on live servers."

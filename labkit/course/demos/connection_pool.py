@@ -16,7 +16,7 @@ from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.routing import ServingNodes
 
 QUERY_MS = 20
-"""The query only sleeps, so the pool is the bottleneck on any machine, however busy."""
+"""The duration of the demo's query. It only sleeps, so the pool is the bottleneck on any machine, however busy."""
 _WINDOW_S, _MAX_BARS = 2, 7
 _TIMEOUT_S = 10.0
 

@@ -48,7 +48,7 @@ class ServerStallDemo(Demo):
             self._server.resume()
 
     def sum_recent_responses(self) -> dict[str, PerSecondStats]:
-        """Return each test's responses, summed over the last `_WINDOW_S` seconds."""
+        """Return the response counts of the closed-loop and the open-loop test over the last `_WINDOW_S` seconds."""
         totals = {name: PerSecondStats() for name in (_CLOSED_LOOP, _OPEN_LOOP)}
         for name, total in totals.items():
             for second in list(self._readers.stats_by_second(name).values())[-_WINDOW_S:]:

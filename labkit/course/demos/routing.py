@@ -62,7 +62,7 @@ class ReplicaFailureDemo(Demo):
                 finally:
                     if self._replica.is_frozen():
                         self._replica.resume()
-                    # Stop the readers before the health check ends, because they read its file.
+                    # Stop the read load first: it routes by a file that the health check writes.
                     self._readers.stop()
 
     def _set_replica_state(self, state: _ReplicaState) -> None:

@@ -77,7 +77,7 @@ def _record_runs(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
 
 
 def _read_throughput_per_run(a: RunGroup, b: RunGroup) -> tuple[str, list[float], list[float]]:
-    """Return the label of the first workload and arm common to all runs, and its throughput per run of A and B."""
+    """Return the first workload and arm that all runs share, as a label, and its requests/s in each run of `a`, `b`."""
     load = next(iter_rows(compare.runs(a, b, ["requests_per_s"])))
     key = load.workload, load.arm
     rates = [

@@ -25,9 +25,10 @@ def _answer_max_sustainable_rate(run: Run) -> MeasuredAnswer:
 
 
 def _answer_latency_growth_source(run: Run) -> MeasuredAnswer:
-    """Answer whether query time or queueing time grew more between the highest passing rate and the slowest trial.
+    """Answer whether query time or queueing time grew more under overload.
 
-    The slowest trial is used because a failure just above the limit may be noise.
+    Compare the trial at the highest sustainable rate with the slowest trial. A trial just above that rate may have
+    failed only through noise.
     """
     trials = blocks(run).dropna(subset=["p99_ms"])
     passed = next(iter_rows(trials[trials["holds"]].sort_values("offered_per_s", ascending=False)))

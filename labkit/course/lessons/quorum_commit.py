@@ -97,6 +97,6 @@ LESSON = Lesson(
         ),
     ),
     quick_s=45,
-    # Many short rounds: with three, the confidence interval is too wide to show a cost of 20 %.
+    # Use many short rounds: with three, the confidence interval is too wide to detect a 20 % slowdown.
     quick={"modes": "async,ANY 1", "rounds": 6, "block_s": 0.3, "warmup_s": 0.1},
 )

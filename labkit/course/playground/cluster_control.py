@@ -24,7 +24,7 @@ from labkit.ha.temporary import factory
 from labkit.ha.temporary.cluster import TemporaryCluster
 
 SERVER_SETTINGS = {
-    # Do not lower this interval: a replica may keep retrying a dead primary for an hour.
+    # Do not lower this interval: a replica may retry a dead primary at this rate for an hour.
     "wal_retrieve_retry_interval": "250ms",
     "wal_keep_size": "64MB",
     "min_wal_size": "32MB",
@@ -142,8 +142,8 @@ class UnmanagedClusterControl(ClusterControl):
         def is_from_other_thread(record: logging.LogRecord) -> bool:
             return record.thread != thread
 
-        # Suppress the failover's warning about lost commits. It also counts unacknowledged ones, so its number would
-        # differ from the one on the page.
+        # Suppress the failover's warning about lost commits. It also counts unacknowledged ones, so it would
+        # contradict the number of lost orders that the playground shows.
         thread = threading.get_ident()
         log.addFilter(is_from_other_thread)
         try:

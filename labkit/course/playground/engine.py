@@ -33,7 +33,7 @@ from labkit.errors import ClusterError, LabkitError
 
 FRAME_INTERVAL_S = 0.1
 KEPT_FRAMES = 3000
-"""Five minutes of frames, which is the history that the animation shows."""
+"""The number of animation frames (cluster snapshots) kept as history: five minutes' worth."""
 # Limit each clock step, so that the playground's clock skips the time during which a laptop was suspended.
 _MAX_CLOCK_STEP_S = 1.0
 _SHOW_REFUSAL_S = 5.0
@@ -75,7 +75,7 @@ class PlaygroundEngine:
         self._action: RunningAction | None = None
         self._action_is_done = self._pause_writers = False
         self._outdated_primaries: frozenset[str] = frozenset()
-        """Primaries that were dead or frozen during a settings change. They get no orders until it is applied."""
+        """Primaries that missed a settings change while dead or frozen. They get no writes until they have it."""
         self._action_done_s: float | None = None
         self._lease_last_held_s = 0.0
         self._worker: threading.Thread | None = None
@@ -191,7 +191,7 @@ class PlaygroundEngine:
         def on_replica_promoted(new: Node) -> None:
             nonlocal primary
             primary = new.name
-            # Reapply the setting, because the failover relaxes synchronous replication if no replica follows.
+            # Reapply the user's synchronous replication setting: a failover relaxes it if no replica follows.
             self._apply_sync_replication(self._switches)
             # Keep the writers paused: the failover relaxes the setting again if the replica fails to follow. No order
             # could be acknowledged before the replica follows anyway.
@@ -292,7 +292,7 @@ class PlaygroundEngine:
             self._append_frame(replace(frame, marks=marks, doing=status))
 
     def _build_manager_promotion_marks(self, state: ClusterState) -> list[EventMark]:
-        """Return an event mark if the HA manager has just promoted a server. User actions add their own marks."""
+        """Return a marker for the animation if the HA manager just promoted a server. User actions add their own."""
         if (
             state.manager
             and self._frame_count

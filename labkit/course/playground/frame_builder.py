@@ -85,7 +85,7 @@ def _build_server_view(state: ClusterState, server: ServerState, step: Suggested
 
 
 def _describe_missing_orders(server: ServerState) -> RichText:
-    """Describe how many orders an unresponsive server has not received. The animation code labels running servers."""
+    """Describe how many orders an unresponsive server lacks. Empty for a running one, which the animation labels."""
     if server.state == "up" or not server.lacks:
         return ()
     if server.needs_rejoin and not server.leads:

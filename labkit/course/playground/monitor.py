@@ -33,9 +33,9 @@ from labkit.results.checkers import audit
 from labkit.results.client_write_log import Keys
 
 KEPT_ORDERS = 20_000
-"""The table is pruned to this many orders once it has twice as many and every server has the older ones."""
+"""Rows kept when the orders table is pruned. Pruning starts at twice this size, if every server has the old rows."""
 MAX_ORDERS = 400_000
-"""The writers pause at this many orders, which takes half an hour with a server down."""
+"""The table size at which writers pause. It is reached after half an hour if a stopped server prevents pruning."""
 _POLL_TIMEOUT_S = 0.06
 _MAX_LATE_KEYS = 30
 _CONNECT_GRACE_S = 4.0  # a replica on another continent needs seven round trips to connect
@@ -92,7 +92,8 @@ class NodeProbe:
     def poll(self, newest: int | None, floor: int, first: int, earlier: Sequence[int]) -> ProbeResult | None:
         """Poll the server. Return None if it does not respond.
 
-        First look up the order `newest`, as a reader would. Then fetch the keys from `first` on and those in `earlier`.
+        First test whether the order with key `newest` is visible, to detect a stale read. Then fetch the order keys
+        from `first` on and those in `earlier`.
         On a new connection fetch all keys from `floor` on, because the server may have lost orders in the meantime.
         """
         if time.monotonic() < self._retry_at:
@@ -154,7 +155,7 @@ class NodeProbe:
 
 @dataclass(frozen=True)
 class _AuditedKeys:
-    """The keys that an audit found. `recovered` orders were committed although the client got no response."""
+    """Order keys, as found on the primary. `recovered` orders committed although the client got no response."""
 
     present: Keys
     lost: Keys
@@ -410,7 +411,10 @@ class ClusterMonitor:
     # --- the audit --------------------------------------------------------------------------------------------------
 
     def _audit_if_due(self, time_s: float, switches: Mapping[str, str], action: RunningAction | None) -> None:
-        """Audit the primary, if there is exactly one, after a promotion, restart or split brain, or a missing order."""
+        """Check the primary for lost orders after a promotion, a restart or a split brain, or if one seems missing.
+
+        The check starts only when there is exactly one primary.
+        """
         polled = self._servers[self._latest_primary]
         server, tracker = polled.server, self._tracker
         self._was_split |= len(self._primaries) > 1

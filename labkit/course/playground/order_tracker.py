@@ -14,13 +14,16 @@ from labkit.results.client_write_log import FAIL, OK, Keys, LedgerEntry
 
 
 class OrderTracker:
-    """Bitsets of the orders with keys from `floor` upwards. Older orders are on every server and are only counted."""
+    """Tracks which shop orders were acknowledged and which servers have them, as bitsets of their keys.
+
+    Orders with keys below `floor` are on every server, and are only counted.
+    """
 
     def __init__(self, servers: Iterable[str]) -> None:
         self.floor = self._count_below_floor = 0
         self.acknowledged = self.failed = self.indeterminate = 0
         self.lost = 0
-        """Acknowledged orders that an audit found missing."""
+        """The bitset of acknowledged orders that were found missing on the primary."""
         self.orders_on = dict.fromkeys(servers, 0)
         """For each server, the bitset of orders that it had at its last poll or has acknowledged since."""
         self.newest: int | None = None
@@ -52,7 +55,7 @@ class OrderTracker:
             self.indeterminate |= bit
 
     def count_present(self, server: str) -> int:
-        """Count the acknowledged orders that the server has, excluding lost ones and including those below `floor`."""
+        """Count the acknowledged orders that the server has. Pruned orders count; those lost in a failover do not."""
         return self._count_below_floor + (self.surviving & self.orders_on[server]).bit_count()
 
     def count_missing(self, server: str, among: int = -1) -> int:
@@ -76,7 +79,7 @@ class OrderTracker:
         return self.floor + top, self.highest_keys(self.surviving & ~self.orders_on[server] & (1 << top) - 1, limit)
 
     def apply_audit(self, primary: str, lost: Keys, present: Keys) -> None:
-        """Apply an audit of the only primary: mark `lost` orders as lost, and unmark those that are `present`."""
+        """Record which acknowledged orders a lookup on the primary found missing (`lost`) and which `present`."""
         present_bits = self.to_bitset(present)
         self.orders_on[primary] |= present_bits
         self.lost = (self.lost | self.to_bitset(lost)) & ~present_bits
@@ -85,7 +88,7 @@ class OrderTracker:
             self.newest = next(iter(self.highest_keys(self.surviving, 1)), None)
 
     def forget_oldest_keys(self, keys: int) -> bool:
-        """Raise `floor` by `keys` if every server has all surviving orders in that range. Return whether it rose."""
+        """Stop tracking the oldest `keys` keys, unless a server still lacks one; return whether they were dropped."""
         early = (1 << keys) - 1
         if any(self.count_missing(server, early) for server in self.orders_on):
             return False

@@ -18,7 +18,7 @@ _SWITCH_LABELS = {switch.name: switch.values for switch in SWITCHES}
 
 @dataclass
 class QuestHistory:
-    """Facts about earlier cluster states, needed to decide whether a quest is complete."""
+    """Facts about earlier cluster states, needed to decide whether a quest (a guided task) is complete."""
 
     was_broken: bool = False
     was_behind: bool = False
@@ -35,7 +35,7 @@ class QuestHistory:
         self.is_safe = state.is_synchronous and (
             self.is_safe or any(not server.lacks for server in state.streaming_replicas)
         )
-        # Nearby replicas are nearly always up to date, but only guaranteed fresh reads complete the quest.
+        # Require settings that rule out stale reads. Seeing none is not enough: nearby replicas are rarely behind.
         if (
             state.readers.stale_share != 0
             or not state.writers.per_s

@@ -16,7 +16,7 @@ MANAGERS = ("patroni",)
 
 @dataclass(frozen=True)
 class SwitchSpec:
-    """A multiple-choice setting in the UI. `label` starts a sentence, and `values` holds each value's ending for it."""
+    """A multiple-choice UI setting, shown as a sentence: `label` ("Readers query") plus a text from `values`."""
 
     name: str
     label: str
@@ -51,7 +51,7 @@ _SYNC_COMMIT_LEVELS: Mapping[str, SyncCommitLevel] = {"memory": "remote_write", 
 
 @dataclass(frozen=True)
 class PlaygroundSettings:
-    """The value of each switch, and the quests to show, in order."""
+    """The value of each multiple-choice UI setting (switch), and the guided tasks (quests) to show, in order."""
 
     switches: Mapping[str, str] = field(default_factory=lambda: {switch.name: switch.default for switch in SWITCHES})
     quests: tuple[str, ...] = DEFAULT_QUESTS
@@ -81,9 +81,10 @@ class PlaygroundSettings:
 
 
 def derive_sync_replication_setting(switches: Mapping[str, str]) -> Replication:
-    """Return the synchronous replication setting that the switches select.
+    """Return the synchronous replication setting that the user's choices in the UI (`switches`) select.
 
-    Without a synchronous replica, "visible" equals "disk": a commit flushed on the primary is visible there.
+    Without a synchronous replica, the `stored` switch's values "visible" and "disk" select the same synchronous_commit
+    level, because a commit flushed on the primary is visible there.
     """
     mode, stored = _MODES[switches["confirm"]], switches["stored"]
     if mode == "off":

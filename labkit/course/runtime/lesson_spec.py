@@ -48,7 +48,7 @@ class Lesson:
     """A lesson's experiment, parameters and three questions. Its chart answers the first question."""
 
     experiment: str
-    """Empty if the lesson runs no experiment."""
+    """The name of the lesson's experiment; empty if it runs none."""
     shown: Mapping[str, str]
     """The parameters that the notebook lists first, with their comments. An empty comment uses the parameter's help."""
     questions: tuple[Question, ...]
@@ -63,7 +63,7 @@ class Lesson:
     picture: Callable[..., Chart | None] | None = None
     """Builds the lesson's chart. None means the experiment's chart."""
     sample: str = ""
-    """Part of the ID of the sample run shown beside an inconclusive run. Empty means the newest sample."""
+    """Selects, by part of its ID, the bundled run shown if the student's is inconclusive. Empty selects the newest."""
 
     @property
     def parameters(self) -> type[ServerParameters]:
@@ -87,9 +87,9 @@ class Lesson:
         return {**self.full_values(), **self.short_values(), **self.in_person}
 
     def cell_values(self) -> dict[str, Scalar | None]:
-        """Return the values of the unedited parameter cell.
+        """Return the values that the notebook's parameter cell has before the student edits it.
 
-        A parameter is None if its value differs between the interactive run and the full run.
+        A parameter is None if its default in an interactive notebook differs from that of the full-length run.
         """
         full, interactive = self.full_values(), self.interactive_values()
         values = {name: value if interactive[name] == value else None for name, value in full.items()}

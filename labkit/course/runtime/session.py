@@ -37,9 +37,9 @@ _GUESSES: dict[str, dict[int, str]] = {}
 """Guesses by notebook and question number. They are global so that they survive rerunning the lesson's cell."""
 
 _REPORT_ONLY_SECTIONS = ("About this experiment", "The run", "Parameters")
-"""Sections that repeat the notebook's text. They are offered only if they contain a table or a figure."""
+"""Report sections that repeat the lesson's text. `lesson.more()` offers them only if they have a table or a plot."""
 _SETUP_SECTIONS = ("What you need", *_REPORT_ONLY_SECTIONS)
-"""Sections about preparing the run. They are offered last, since the run has finished by then."""
+"""Report sections about preparing the run. `lesson.more()` lists them last, since the run has finished by then."""
 _SUMMARY_SECTION = "What we learned"
 _PLACEHOLDER = {"output_type": "display_data", "data": {"text/plain": "computing from the run …"}, "metadata": {}}
 
@@ -253,7 +253,7 @@ class LessonSession:
             return MeasuredAnswer(None, f"{error.reason[:1].upper()}{error.reason[1:]}.")
 
     def _choose_sample_run(self, run: Run) -> Run | None:
-        """Return the sample run, unless the notebook is not interactive or `run` is that sample."""
+        """Return the bundled sample run to show beside `run`; None in a batch run, or if `run` is that sample."""
         sample = self._sample_run if progress.is_interactive_notebook() else None
         return sample if sample is not None and sample.id != run.id else None
 
@@ -319,7 +319,7 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
 def _describe_short_or_full_version(
     parameters: ServerParameters, is_short: object, given: notebook_parameters.CellParameters
 ) -> str:
-    """Describe which version will run, with each value that differs from its line in the parameter cell."""
+    """Describe whether the short or full lesson will run, with each value that differs from the parameter cell."""
     values = parameters.as_dict()
     lines = [name for name in values if name in given.in_cell - given.injected and given.values[name] != values[name]]
     version = "short" if quick_preset.is_enabled(is_short) else "full"

@@ -126,7 +126,7 @@ def build_unreadable_run_card(entry: UnreadableRun) -> RunCard:
 
 
 def _extract_headline_metrics(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Reduce each headline row to a label (workload and arm) and the metrics that the gallery compares."""
+    """Reduce each row of a run's main results to a label (workload and arm) and the metrics shown in the gallery."""
     return [
         {"of": f"{row['workload']}, {arm_label(str(row['arm']))}"}
         | {name: row[name] for name in _METRIC_LABELS if row.get(name) is not None}

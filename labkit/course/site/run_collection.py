@@ -22,7 +22,7 @@ _STANDARD_FOLDERS = {"data", "runs", *catalogue.EXPERIMENTS}
 
 @dataclass(frozen=True)
 class CollectedRun:
-    """A run and the machine name under which the site lists it. For a student's run, this is the student's folder."""
+    """A run and the machine name under which the site lists it. A student's folder name serves as the machine name."""
 
     run: Run
     machine: str

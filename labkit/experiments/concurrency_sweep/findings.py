@@ -74,7 +74,10 @@ def _format_coefficient(value: float, low: float, high: float, digits: str) -> s
 
 
 def stats_by_user_count(run: Run) -> pd.DataFrame:
-    """Return one row per arm and number of users, all rounds pooled: the columns of `headline`, and vus: int."""
+    """Return throughput, latency and errors for each arm and number of users, with all rounds pooled.
+
+    The columns are those of `frames.headline`, plus vus: int, the number of users.
+    """
     rows = []
     for workload, arm, measured in group_blocks_by_workload_and_arm(run):
         by_users = group_by(measured, lambda block: block.facts.vus)
@@ -185,7 +188,7 @@ def extrapolate_to_more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtra
 
 
 def _collect_peak_rates_by_round(run: Run, arm: str) -> tuple[int, pd.Series[float]]:
-    """Return an arm's number of nodes, and its requests/s per round at the level with the highest throughput."""
+    """Return an arm's number of nodes, and its requests/s per round at the user count with the highest throughput."""
     all_blocks = blocks(run)
     arm_blocks = all_blocks[all_blocks["arm"] == arm]
     mean = arm_blocks.groupby("vus")["requests_per_s"].mean()

@@ -24,7 +24,7 @@ from labkit.results.store import Run
 PLATEAU_SHARE = 0.9
 """A curve counts as flat once it reaches this share of its peak throughput."""
 _MAX_HEADING_CHARS = 70
-"""A longer first sentence gives only the lowest and highest peak, instead of naming every arm."""
+"""If the summary's heading would be longer, it gives only the lowest and highest peak throughput, not every arm's."""
 
 
 @dataclass(frozen=True)
@@ -155,7 +155,7 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
 
 
 def _has_throughput_fallen(run: Run, curve: _ThroughputCurve) -> bool:
-    """Return whether throughput fell significantly. This works even with too few levels to fit the scalability law."""
+    """Return whether throughput fell significantly as users were added. This needs no fit of the scalability law."""
     all_blocks = blocks(run)
     arm_blocks = all_blocks[all_blocks["arm"] == curve.arm]
     return scalability_law.has_throughput_decline(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())

@@ -151,7 +151,7 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
 
 
 def _describe_confidence_bound(case: _BudgetComparison) -> str:
-    """Describe the limit of the confidence interval that is closest to no change."""
+    """Describe a bound on the throughput gain from its confidence interval, such as "The gain is at least 40 %"."""
     if case.row.shows == "better":
         return f"The gain is at least {formatting.format_abs_percent(case.row.low or 0.0, math.floor)} %."
     return paired_changes.assess_gain([case.row]).adds
@@ -204,7 +204,10 @@ def _build_bottleneck_follow_up(run: Run, cases: list[_BudgetComparison]) -> Fol
 
 
 def _build_original_report_follow_ups(run: Run, cases: list[_BudgetComparison]) -> list[FollowUp]:
-    """Build the follow-up question about the reference report, if this run also has several nodes on shared CPU."""
+    """Build the summary's question and answer about a student's 2023 report on read scaling (see docs/homework.md).
+
+    Return an empty list unless this run, like that report, has several nodes on shared CPU.
+    """
     differences = original_differences(run).query("metric == 'requests_per_s'")["relative"]
     if not len(differences) or not any(case.cpus is None and case.nodes > 1 for case in cases):
         return []

@@ -47,7 +47,7 @@ def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[RubricPoint
 
 
 def _find_dominant_latency_parts(run: Run) -> set[str]:
-    """Return what dominates p99 latency just above capacity: `query`, `connection`, or both if they are similar."""
+    """Return what dominates p99 latency at the lowest overloading rate: `query` time, `connection` wait, or both."""
     trials, rate = blocks(run), run.record.found_per_s
     failed = trials[~trials["holds"] & (trials["offered_per_s"] > (rate or 0))]
     if failed.empty:

@@ -42,7 +42,7 @@ def _read_outage_bounds_ms(run: Run) -> tuple[float, float]:
 
 
 def _read_sync_latency_ratio_bounds(run: Run) -> tuple[float, float]:
-    """Return bounds on the commit latency at the first synchronous level, as a multiple of a local commit's."""
+    """Return the confidence limits of how many times slower a commit gets when it starts to wait for a replica."""
     ratio_bounds = quorum_commit.compute_slowdown_confidence_limits(run)
     if ratio_bounds is None:
         raise build_missing_data_error(run, "what waiting for a replica costs", "with three rounds or more measures it")

@@ -128,7 +128,7 @@ def _grade_no_failed_requests(run: Run) -> RubricPoint:
 
 
 def _check_repeated_run(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
-    """Check the student's throughput difference between this run and the previous one (first workload and arm)."""
+    """Grade the student's answer to how much throughput changed since the previous run (first workload and arm)."""
     (before,), _ = compare.sides("previous", str(run.path))
     changed = [name for name in compare.parameters([before], [run])["parameter"] if name not in _IGNORED_PARAMETERS]
     first, second = (float(frames.headline(compared)["requests_per_s"].iloc[0]) for compared in (before, run))

@@ -29,7 +29,10 @@ _BUDGETS = ("shared", "limited", "both", "neither")
 
 
 def _classify_throughput_change(run: Run) -> set[str]:
-    """Return the accepted answers for the first workload. `unknown` also counts if other programs used the CPU."""
+    """Return the correct answers to whether replicas serve `more` or `fewer` requests/s of the first workload.
+
+    `unknown` is correct if the difference is not significant, or if other programs used the CPU.
+    """
     comparisons = filter_rows(compare.arms(run, ["requests_per_s"]), arm=REPLICAS, against=PRIMARY_ONLY)
     if comparisons.empty:
         raise build_missing_data_error(run, "what replicas change", "with both arms measures it")
@@ -89,7 +92,10 @@ def _format_interval(low: float, high: float) -> str:
 
 
 def _build_throughput_change_worksheet(run: Run) -> Worksheet:
-    """Tabulate the throughput change with the chart's estimates. Plain means would not match the reported change."""
+    """Tabulate the throughput with and without replicas, from the same estimates as the run's summary chart.
+
+    Plain means would not match the change that the summary reports.
+    """
     rows = [
         [
             row.label,

@@ -32,7 +32,7 @@ _HANGING_SERVER_HINT = (
 CONNECT_LIMIT_S = 4.0
 """The time limit for a new connection. Up to version 16, libpq's connect_timeout is at least 2 s per server."""
 CONNECTION_ATTEMPTS = 20
-"""With this many connections, random balancing misses one of two replicas in only about two checks in a million."""
+"""Connections opened to test load balancing. The chance that all reach the same of two replicas is 2 in a million."""
 
 
 def _fail_over(cluster: Cluster) -> None:

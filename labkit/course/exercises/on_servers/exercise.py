@@ -83,7 +83,7 @@ class LiveClusterExercise:
 
 
 _UNFINISHED = "that was cut off while it was set up"
-"""Stored in place of the exercise's name until its setup ends. Messages print it after the words "the exercise"."""
+"""The placeholder stored as a cluster's exercise name until setup ends. It is worded to follow "the exercise"."""
 
 
 def build_start_exercise_remedy(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
@@ -158,7 +158,7 @@ class ExerciseRows:
         primary.execute(SQL("COMMENT ON TABLE exercise IS {}").format(Literal(comment)))
 
     def write(self, primary: Connection, first: int, last: int) -> None:
-        """Insert the words `[first:last]`."""
+        """Insert the slice `[first:last]` of the random words into the table `exercise`."""
         with primary.cursor() as cursor:
             numbered = list(enumerate(self.words))[first:last]
             cursor.executemany("INSERT INTO exercise VALUES (%s, %s)", numbered)

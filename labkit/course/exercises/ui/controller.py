@@ -1,4 +1,4 @@
-"""The controller of a lesson's exercise card: it handles clicks and builds the view, independently of any widget."""
+"""The controller of the exercise card, a lesson's exercise UI. It handles clicks and builds the view model."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class ButtonClick:
 
 @dataclass
 class _ExerciseState:
-    """The state of one exercise in the card."""
+    """One exercise's state in the notebook UI, such as its cluster or run and its latest grade."""
 
     workspace: ClusterWorkspace | RunWorkspace
     points: Sequence[RubricPoint] = ()

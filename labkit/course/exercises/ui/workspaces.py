@@ -175,7 +175,7 @@ class RunWorkspace:
         if task.worksheet is None:
             return None
         try:
-            # A dummy answer is enough, because every check validates the run before the answer.
+            # Grade a dummy answer: every check raises RunError for an unsuitable run before it reads the answer.
             if not task.needs_several_runs:
                 with contextlib.suppress(BadInput):
                     task.check(run, ["1"] * len(task.answer))

@@ -1,4 +1,4 @@
-"""The pages that quests link to when there is no Jupyter: the report of the lesson's sample run.
+"""Stand-ins for lesson notebooks: without Jupyter, the playground links to the report of a lesson's sample run.
 
 A separate process renders each page, so that the playground's own process stays responsive:
 

@@ -18,7 +18,7 @@ from labkit.errors import LabkitError
 POLL_INTERVAL_S = 0.025
 """How often a page's connection checks for new frames."""
 _MAX_HISTORY_FRAMES = 600
-_STARTUP_TIME_S = -1000.0  # start-up messages get times before the engine's first frame
+_STARTUP_TIME_S = -1000.0  # a timestamp that sorts start-up messages before the first animation frame
 IDLE_TIMEOUT_S = 60.0
 """How long a playground keeps running after its last page was closed."""
 FIRST_PAGE_TIMEOUT_S = 600.0
@@ -123,7 +123,7 @@ class FrameFeed:
 
 
 def downsample_frames(frames: Sequence[Frame]) -> list[Frame]:
-    """Downsample a long history for a reloaded page. Always keep the last frame, events and status changes."""
+    """Thin out the animation frames sent to a reloaded page. Keep the last one, events and status changes."""
     step = 1 + len(frames) // _MAX_HISTORY_FRAMES
     return [
         frame

@@ -49,7 +49,7 @@ _SECURITY_HEADERS = [
 
 
 class TokenAuth:
-    """The access token and one-time ticket of a playground.
+    """The secrets that admit a browser to the playground: an access token, and a one-time ticket that reveals it.
 
     They travel in the URL and not in a cookie, because a browser sends cookies to every port of a host.
     """

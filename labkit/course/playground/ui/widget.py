@@ -77,7 +77,7 @@ class NotebookPlayground:
         self._forwarder.start()
         self._displayed = display(self._widget, display_id=True)
         if self._lessons:
-            # Hidden links: when a quest's link is clicked, cell.js makes JupyterLab follow the matching one.
+            # Add a hidden link per lesson. cell.js has JupyterLab follow it when the user clicks that lesson's link.
             links = "".join(f'<a class="labkit-lesson" href="{name}" title="{name}"></a>' for name in self._lessons)
             display({"text/html": f"<span hidden>{links}</span>"}, raw=True)
 
