@@ -201,7 +201,7 @@ def test_service_command_reports_a_port_in_use_once(served: Cluster) -> None:
     [
         (("--host", "203.0.113.1"), "host: '203.0.113.1' is not"),
         (("--connections", "100000"), "connections: 100000 .*50000 to pg2.* 300"),
-        (("--connections", "1"), "connections: 1, .*2 nodes"),
+        (("--connections", "1"), "connections: 1 .*2 nodes"),
     ],
 )
 def test_service_command_rejects_invalid_options_with_one_line(

@@ -115,7 +115,7 @@ def test_killing_a_server_frees_only_its_own_shared_memory(make_cluster: MakeClu
     cluster.node("pg1").start()
 
 
-@pytest.mark.parametrize("then", ["start", "clear", "end_orphans", "down", "purge"])
+@pytest.mark.parametrize("then", ["start", "clear", "kill_orphaned_backends", "down", "purge"])
 def test_a_server_killed_from_outside_is_cleaned_up_by_the_next_operation(make_cluster: MakeCluster, then: str) -> None:
     primary = server(make_cluster(replicas=0))
     segment, files = segment_of(primary), dynamic_memory_of(primary)

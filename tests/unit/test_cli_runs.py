@@ -159,7 +159,7 @@ def test_unknown_run_error_suggests_runs_of_the_intended_experiment(run: Run) ->
     for said in (done.output, str(refused.value)):
         assert sample in said
         assert "read-scaling" not in said, "there are only runs of another experiment"
-        assert "none of failover" in said
+        assert "no run of failover" in said
     assert "`labkit run failover` makes one" in done.output
     with pytest.raises(BadInput, match=r"read-scaling, not.*failover") as other:
         run_setup.open_recorded_run(labkit.Failover(run_id=run.id))
