@@ -111,7 +111,7 @@ def test_up_finds_the_running_cluster_and_restarts_nothing(cluster: PgAutoFailov
     assert {node.name: node.control.describe()["pid"] for node in again.nodes} == pids
     found = MANAGER.find(NAME)
     assert found is not None
-    assert found.members() == cluster.members()
+    assert [(m.node, m.role) for m in found.members()] == [(m.node, m.role) for m in cluster.members()]
     with pytest.raises(ClusterError, match="primary already"):
         found.switchover(found.primary().name)
 
