@@ -1,4 +1,4 @@
-"""Runs the measuring-honestly experiment: a cold start, two stalls, checks of Little's law, and self-comparisons."""
+"""Runs the measuring-honestly experiment: a cold start, two stalls, checks of Little's law, and A/A tests."""
 
 from __future__ import annotations
 

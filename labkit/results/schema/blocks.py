@@ -419,7 +419,7 @@ class TrialBlock(AuditedBlock):
     overridden: list[str]  # objections to the failover that were overridden with accept_data_loss
     times: dict[str, int]  # the end time of each step, under the key `<step>_ns`
     promoted_ns: int
-    lost_late: int | None = None  # lost rows that were acknowledged after the fault's first signal
+    lost_late: int | None = None  # lost rows that were acknowledged after labkit began to kill the primary
     other_lost: int | None = None  # the rows that promoting the other replica would have lost
     ghosts: int | None = None  # unreplicated rows on the old primary, if it was inspected
     rejoined: str | None = None  # how the old primary came back: pg_rewind, pg_basebackup or a copy
