@@ -227,7 +227,7 @@ NAMES |= {
 }
 NAMES |= {f"analysis.report.sentences.{name}": f"_compat.sentences.{name}" for name in _SENTENCES.split()}
 
-# Names that `labkit.sentences` and `labkit.tables` used to import. Older programs may import them from there.
+# Names that `labkit.sentences`, `labkit.tables` and `labkit.compare` used to import. Older programs may use them.
 _IMPORTED = {
     "Run": "results.store.Run",
     "Words": "analysis.formatting.TextTable",
@@ -244,6 +244,17 @@ _IMPORTED = {
 }
 NAMES |= {
     f"analysis.report.{module}.{name}": today for module in ("sentences", "tables") for name, today in _IMPORTED.items()
+}
+NAMES |= {
+    "analysis.report.tables.cores": "analysis.formatting.format_cores",
+    "analysis.report.tables.gib": "_internal.number_formatting.format_gib",
+    "analysis.report.tables.more_connections": "analysis.statistics.bottleneck.tabulate_larger_pool_effects",
+    "analysis.report.tables.number": "_internal.number_formatting.format_measurement",
+    "analysis.statistics.compare.distribution": "analysis.frames.request_stats.compute_latency_distribution",
+    "analysis.statistics.compare.figures": "analysis.frames.request_stats.compute_request_stats",
+    "analysis.statistics.compare.groups": "analysis.frames.measured_blocks.group_blocks_by_workload_and_arm",
+    "analysis.statistics.compare.labelled": "results.run_selection.open_labelled_runs",
+    "analysis.statistics.compare.once_a_run": "analysis.frames.per_run_cache.cache_frame_per_run",
 }
 
 for _line in Path(__file__).with_name("moved.txt").read_text(encoding="utf-8").splitlines():

@@ -104,8 +104,8 @@ def _average_by_duration(blocks: list[MeasuredBlock], attribute: Callable[[LoadB
 
 
 def _compute_connection_wait_share(blocks: list[MeasuredBlock]) -> float:
-    latency = sum(block.successful_latency_ms for block in blocks)
-    return sum(block.successful_wait_ms for block in blocks) / latency if latency else float("nan")
+    latency = sum(block.right_latency_ms for block in blocks)
+    return sum(block.right_wait_ms for block in blocks) / latency if latency else float("nan")
 
 
 def littles_law(run: Run) -> pd.DataFrame:

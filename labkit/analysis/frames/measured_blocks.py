@@ -124,12 +124,12 @@ class MeasuredBlock:
     requests: int = 0
     errors: Counter[str] = field(default_factory=Counter)  # SQLSTATE -> number of failed requests
     latency_ms: float = 0.0  # the total latency of all requests
-    successful_latency_ms: float = 0.0  # the total latency of successful requests
-    successful_wait_ms: float = 0.0
+    right_latency_ms: float = 0.0  # the total latency of successful requests
+    right_wait_ms: float = 0.0  # the total time that successful requests waited before they were sent
     fastest_ms: float = np.inf  # the lowest latency of a successful request
     slowest_ms: float = -np.inf
     counts: dict[LatencyKind, BucketCounts] = field(default_factory=dict)  # latency histograms for exact percentiles
-    _chunks: list[_RequestChunk] = field(default_factory=list)
+    _pieces: list[_RequestChunk] = field(default_factory=list)
 
     @property
     def measured_s(self) -> float:
@@ -149,14 +149,14 @@ class MeasuredBlock:
         self.requests, self.errors = summary.requests, Counter({UNEXPLAINED: summary.errors} if summary.errors else {})
         self.answers, self.ended = self.successful_requests, self.requests
         self.latency_ms = _total_from_mean(self.requests, summary.turn_ms)
-        self.successful_latency_ms = _total_from_mean(self.successful_requests, summary.mean_ms)
-        self.successful_wait_ms = np.nan
+        self.right_latency_ms = _total_from_mean(self.successful_requests, summary.mean_ms)
+        self.right_wait_ms = np.nan
         self.fastest_ms = summary.percentiles_ms.get("0", np.nan)
         self.slowest_ms = summary.percentiles_ms.get("100", np.nan)
 
     def iter_request_chunks(self) -> Iterator[RequestArrays]:
         """Yield the block's requests in chunks, in the order they were written. Raises RunUnreadable."""
-        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._chunks)
+        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._pieces)
 
     def iter_time_bins(
         self, width_s: float, count: int | None = None, *, asked: bool = False
@@ -169,7 +169,7 @@ class MeasuredBlock:
         """
         last_span = np.inf if count is None else count - 1
         edges, buffered_rows = [0.0], 0
-        for chunk in sorted(self._chunks, key=lambda chunk: chunk.begins_s(asked=asked)):
+        for chunk in sorted(self._pieces, key=lambda chunk: chunk.begins_s(asked=asked)):
             span = min(chunk.begins_s(asked=asked) // width_s, last_span)
             if buffered_rows + chunk.count > ROWS_PER_PASS and span > edges[-1]:
                 edges, buffered_rows = [*edges, span], 0
@@ -178,7 +178,7 @@ class MeasuredBlock:
             # A chunk's time span is only float32-accurate, so include one more bin at each end, then filter.
             overlapping_chunks = [
                 chunk
-                for chunk in self._chunks
+                for chunk in self._pieces
                 if chunk.last_done_s >= (first - 1) * width_s and chunk.begins_s(asked=asked) <= (end + 1) * width_s
             ]
             parts = []
@@ -212,7 +212,7 @@ class MeasuredBlock:
         first_due_s = float(rows.due_s.min())
         first_done_s = float(rows.done_s.min())
         last_done_s = float(rows.done_s.max())
-        self._chunks.append(
+        self._pieces.append(
             _RequestChunk(location, len(rows.ok), first_due_s, first_done_s, last_done_s, rows if keep else None)
         )
         rows, codes = rows.select(rows.due), batch.state_codes[in_block][rows.due]
@@ -220,8 +220,8 @@ class MeasuredBlock:
         self.errors.update(batch.states[codes[~rows.ok]].tolist())
         latency = rows.successful_ms("latency")
         self.latency_ms += float(rows.latency_ms.sum(dtype=np.float64))
-        self.successful_latency_ms += float(latency.sum(dtype=np.float64))
-        self.successful_wait_ms += float(rows.successful_ms("wait").sum(dtype=np.float64))
+        self.right_latency_ms += float(latency.sum(dtype=np.float64))
+        self.right_wait_ms += float(rows.successful_ms("wait").sum(dtype=np.float64))
         if len(latency):
             self.fastest_ms = min(self.fastest_ms, float(latency.min()))
             self.slowest_ms = max(self.slowest_ms, float(latency.max()))
@@ -240,7 +240,7 @@ class MeasuredBlock:
 
     def _drop_cached_rows(self) -> None:
         """Free the cached requests; they are read from disk again when needed."""
-        for chunk in self._chunks:
+        for chunk in self._pieces:
             chunk.rows = None
 
 

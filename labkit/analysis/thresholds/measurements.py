@@ -67,7 +67,7 @@ def compute_pooled_metric(threshold: Threshold, blocks: Blocks) -> float:
         return math.nan
     if threshold.metric == "max":
         return max(block.slowest_ms for block in blocks if block.successful_requests)
-    return sum(block.successful_latency_ms for block in blocks) / successes
+    return sum(block.right_latency_ms for block in blocks) / successes
 
 
 def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estimate:
