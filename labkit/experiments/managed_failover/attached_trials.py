@@ -145,12 +145,13 @@ def _stop_and_audit(observer: TrialObserver, cluster: Cluster) -> ManagedFailove
 def _wait_for_primary(cluster: Cluster) -> tuple[Node | None, str]:
     """Wait for a primary, and return the most recently promoted one, or None and the reason why there is none."""
     try:
-        return wait_until(
+        primary = wait_until(
             lambda: find_newest_primary(cluster), _PRIMARY_TIMEOUT_S, "a server to be primary", interval_s=0.5
-        ), ""
+        )
     except WaitTimeout as error:
         roles = ", ".join(f"{name} {role or 'does not respond'}" for name, role in cluster.roles().items())
         return None, f"{error.reason} ({roles})"
+    return primary, ""
 
 
 def list_user_commands(p: ManagedFailover) -> list[UserShellCommand]:
@@ -184,20 +185,14 @@ class UserCommandTrial:
         if wait_healthy(self._cluster, observer.replication, p.return_s) is not observer.old:
             raise ClusterError(f"{observer.old.name} is no longer the primary, though fault_command was not run yet")
         print_notice(f"trial {observer.block}: running fault_command, with {observer.old.name} as primary")
-        with contextlib.closing(
-            client_write_log.LedgerTail(layout.ledger_path(observer.run.path, observer.block))
-        ) as tail:
+        ledger_path = layout.ledger_path(observer.run.path, observer.block)
+        with contextlib.closing(client_write_log.LedgerTail(ledger_path)) as tail:
             tail.read_new()
             observer.record_fault(observer.old, SignalTiming(time.monotonic_ns()))
             try:
-                self._fault.run(
-                    self._build_command_environment() | build_node_environment("LABKIT_PRIMARY", observer.old)
-                )
+                self._fault.run(self._build_command_environment(observer.old))
                 self._keep_writing_during_fault(tail)
-                if observer.old.name in (primaries := observer.claims.current_primaries()) and len(primaries) > 1:
-                    observer.read_rows_from_second_primary(
-                        observer.old
-                    )  # The repair may run pg_rewind on the old primary, which removes these rows.
+                observer.read_old_primary_if_split_brain()  # Do this first, because the repair may run pg_rewind.
             except BaseException:
                 self._repair_after_abort()
                 raise
@@ -208,10 +203,11 @@ class UserCommandTrial:
             observer.run.note(events.ClusterHealthy(block=observer.block, lacks=error.reason))
             self.error = error
 
-    def _build_command_environment(self) -> dict[str, str]:
+    def _build_command_environment(self, primary: Node | None) -> dict[str, str]:
         return {
             "LABKIT_TRIAL": str(self._observer.block),
             **build_node_environment("LABKIT_OLD_PRIMARY", self._observer.old),
+            **build_node_environment("LABKIT_PRIMARY", primary),
         }
 
     def _keep_writing_during_fault(self, tail: client_write_log.LedgerTail) -> None:
@@ -267,10 +263,7 @@ class UserCommandTrial:
                     primary = find_newest_primary(self._cluster)
                 finally:  # Repair even if Ctrl-C interrupts the query, which takes seconds on a dead host.
                     self.healed_ns = observer.run.now_ns()
-                    repair.run(
-                        self._build_command_environment() | build_node_environment("LABKIT_PRIMARY", primary),
-                        finish=True,
-                    )
+                    repair.run(self._build_command_environment(primary), finish=True)
             observer.run.note(events.FaultRemoved(block=observer.block, node=observer.old.name))
 
     def _repair_after_abort(self) -> None:

@@ -16,7 +16,7 @@ from labkit.analysis.frames.managed_trials import trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.analysis.summaries import formatting
-from labkit.experiments.managed_failover.findings import summarize_by_manager_and_fault
+from labkit.experiments.managed_failover.findings import format_outage, summarize_by_manager_and_fault
 from labkit.results.checkers.outages import PAUSE_NS
 from labkit.results.schema import ManagedFailoverBlock
 from labkit.results.schema.answer import Answer, Caveat, FollowUp
@@ -34,15 +34,15 @@ def uses_fault_command_or_proxy(run: Run) -> bool:
 def adapt_summary_to_own_cluster(run: Run, general_summary: Answer) -> Answer:
     """Rewrite the standard summary of a run so that it describes the user's own cluster."""
     (result,), through = iter_rows(summarize_by_manager_and_fault(run)), run.parameters.get("through")
-    outage = _format_outage(result.rto_p50_ms)
+    outage = format_outage(result.rto_p50_ms)
     if not result.timed or math.isinf(result.rto_p50_ms):
         heading = "Writes did not come back." if result.timed else "How long writes stopped is unknown."
     elif not trials(run)["failed_over"].any() and result.rto_max_ms <= PAUSE_NS / 1e6:
-        heading = f"Writes continued: their longest pause took {_format_outage(result.rto_max_ms)}."
+        heading = f"Writes continued: their longest pause took {format_outage(result.rto_max_ms)}."
     elif result.timed == 1:
         heading = f"Writes stopped for {outage}."
     else:
-        longest = _format_outage(result.rto_max_ms)
+        longest = format_outage(result.rto_max_ms)
         heading = f"Writes stopped for {outage} (median of {result.timed} trials; longest: {longest})."
     lost, split_brain, _ = general_summary.next
     return general_summary.changed(
@@ -85,12 +85,8 @@ def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
         phrase = f"In {count} of {trial_count} the longest pause came after the repair began, not with the fault"
         warnings.append(Caveat(phrase=phrase, tag="in repair"))
     if result.timed and math.isnan(result.rto_low_ms):
-        warnings.append(
-            Caveat(
-                phrase=f"Only {format_quantity(result.timed, 'timed trial')}: a confidence interval needs 6",
-                tag="few trials",
-            )
-        )
+        phrase = f"Only {format_quantity(result.timed, 'timed trial')}: a confidence interval needs 6"
+        warnings.append(Caveat(phrase=phrase, tag="few trials"))
     return warnings
 
 
@@ -99,33 +95,27 @@ def _build_longest_outage_follow_up(result: Any) -> FollowUp:
     if result.timed:
         # None of the n trials had a longer outage, so use the upper confidence bound for 0 events in n trials.
         longer_share = formatting.format_percent(proportion_upper_bound(0, result.timed), math.ceil)
-        text = f"The shortest outage took {_format_outage(result.rto_min_ms)}."
+        text = f"The shortest outage took {format_outage(result.rto_min_ms)}."
         if math.isfinite(result.rto_max_ms):
             longest = (
-                f"The longest of {format_quantity(result.timed, 'outage')} took {_format_outage(result.rto_max_ms)}."
+                f"The longest of {format_quantity(result.timed, 'outage')} took {format_outage(result.rto_max_ms)}."
             )
             text = f"{longest} Up to {longer_share} of such outages could take longer."
     return FollowUp(question="How long can an outage last?", answer=text, section="How long could nobody write?")
 
 
-def _format_outage(ms: float) -> str:
-    return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else formatting.format_duration(ms)
-
-
 def build_outage_per_trial_chart(run: Run) -> Chart | None:
     """Chart each trial's outage, shortest first. If there are many trials, show an evenly spaced selection."""
     all_trials = trials(run)
-    timed = list(
-        iter_rows(all_trials[~all_trials["disturbed"] & np.isfinite(all_trials["rto_ms"])].sort_values("rto_ms"))
-    )
+    is_timed = ~all_trials["disturbed"] & np.isfinite(all_trials["rto_ms"])
+    timed = list(iter_rows(all_trials[is_timed].sort_values("rto_ms")))
     if not timed:
         return None
     indexes = np.linspace(0, len(timed) - 1, min(len(timed), _MAX_BARS)).round().astype(int)
-    selection_note = f"; {len(indexes)} of {len(timed)} trials, from the shortest to the longest" * (
-        len(indexes) < len(timed)
-    )
-    bars = [_build_trial_bar(timed[index]) for index in indexes]
-    return BarChart("The outage in each trial", bars, f"time without an acknowledged row{selection_note}")
+    hint = "time without an acknowledged row"
+    if len(indexes) < len(timed):
+        hint += f"; {len(indexes)} of {len(timed)} trials, from the shortest to the longest"
+    return BarChart("The outage in each trial", [_build_trial_bar(timed[index]) for index in indexes], hint)
 
 
 def _build_trial_bar(trial: Any) -> Bar:
@@ -134,8 +124,8 @@ def _build_trial_bar(trial: Any) -> Bar:
         server_outage_ms = trial.rto_ms - client_delay_ms
         client_label = "until writers reach it" + " through your proxy" * trial.through
         parts = [
-            Segment("until a primary takes writes", server_outage_ms, _format_outage(server_outage_ms), "blue"),
-            Segment(client_label, client_delay_ms, _format_outage(client_delay_ms), "sky"),
+            Segment("until a primary takes writes", server_outage_ms, format_outage(server_outage_ms), "blue"),
+            Segment(client_label, client_delay_ms, format_outage(client_delay_ms), "sky"),
         ]
     loss_note = f"{format_quantity(trial.lost, 'row')} lost" * bool(trial.lost)
-    return Bar(f"trial {trial.block}", trial.rto_ms, _format_outage(trial.rto_ms), loss_note, parts=parts)
+    return Bar(f"trial {trial.block}", trial.rto_ms, format_outage(trial.rto_ms), loss_note, parts=parts)

@@ -23,12 +23,11 @@ from labkit.analysis.plots.style import (
     ORANGE,
     SKY,
     VERMILLION,
-    WIDTH_IN,
     Sheet,
-    draw_message,
+    make_message_figure,
+    new_figure,
     node_style,
     replication_mode_colour,
-    style_context,
     wrap_text,
 )
 from labkit.experiments.managed_failover.findings import classify_recovery_actions, format_seconds_with_unit
@@ -41,9 +40,6 @@ _SEGMENT_COLOURS = dict(zip(PHASES, (VERMILLION, ORANGE, SKY), strict=True)) | {
     "first row": GREY,
 }
 """The colour of each segment of an outage bar, keyed by the event that ends the segment."""
-
-
-_NO_OUTAGE = "None of these faults stopped writes."
 
 
 def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) -> Sheet:
@@ -63,19 +59,15 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
         str(fault): sorted((lane for _, lane in group.groupby(["arm", "note"], sort=False)), key=_rank_by_median_outage)
         for fault, group in timed.groupby("fault", sort=False)
     }
-    with style_context():
-        if not panels:
-            of_kind = cells[cells["fatal"] == fatal]
-            if of_kind.empty:
-                return _build_placeholder_figure("No fault of this kind was tested.")
-            return _build_placeholder_figure(
-                _NO_OUTAGE if of_kind["timed"].any() else "How long writes stopped is unknown: see the table."
-            )
-        bars_per_panel = [len(arms) for arms in panels.values()]
-        sheet = Sheet(
-            figsize=(WIDTH_IN, _ROW_HEIGHT_IN * sum(bars_per_panel) + 0.45 * len(bars_per_panel) + 0.9),
-            layout="constrained",
-        )
+    if not panels:
+        tested = cells[cells["fatal"] == fatal]
+        if tested.empty:
+            return make_message_figure("No fault of this kind was tested.")
+        if tested["timed"].any():
+            return make_message_figure("None of these faults stopped writes.")
+        return make_message_figure("How long writes stopped is unknown: see the table.")
+    bars_per_panel = [len(arms) for arms in panels.values()]
+    with new_figure(_ROW_HEIGHT_IN * sum(bars_per_panel) + 0.45 * len(bars_per_panel) + 0.9) as sheet:
         axes = sheet.subplots(len(bars_per_panel), 1, sharex=True, squeeze=False, height_ratios=bars_per_panel)[:, 0]
         end_s = _compute_axis_end_s(pd.concat([arm for arms in panels.values() for arm in arms]))
         for ax, (fault, arms) in zip(axes, panels.items(), strict=True):
@@ -103,9 +95,8 @@ def _format_arm_label(row: Any) -> str:
 
 
 def _rank_by_median_outage(trials: pd.DataFrame) -> tuple[bool, float]:
-    return trials["manager"].iloc[0] == BUILTIN_MANAGER, float(
-        (trials["rto_ms"] - trials["client_ms"].fillna(0)).median()
-    )
+    net_ms = trials["rto_ms"] - trials["client_ms"].fillna(0)
+    return trials["manager"].iloc[0] == BUILTIN_MANAGER, float(net_ms.median())
 
 
 def _compute_axis_end_s(timed: pd.DataFrame) -> float:
@@ -129,12 +120,14 @@ def _draw_outage_bars(ax: Axes, arms: list[pd.DataFrame], end_s: float) -> None:
         ax.plot(np.full((~ended).sum(), end_s), np.full((~ended).sum(), position), ">", color=BLACK, markersize=4)
         label_x_s = end_s if (~ended).any() else float(rto_s.max())
         text = format_seconds_with_unit(float(np.median(rto_s)) * 1e3) + trials["note"].iloc[0]
-        ax.annotate(
-            text, (label_x_s, position), (5, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT
-        )
+        _draw_bar_label(ax, text, label_x_s, position, gap_pt=5)
     ax.set_yticks(range(len(arms)), [_format_arm_label(trials.iloc[0]) for trials in arms])
     ax.set_ylim(len(arms) - 0.4, -0.6)
     ax.grid(visible=False, axis="y")
+
+
+def _draw_bar_label(ax: Axes, text: str, x: float, y: float, gap_pt: int = 3, **style: Any) -> None:
+    ax.annotate(text, (x, y), (gap_pt, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT, **style)
 
 
 def _compute_phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
@@ -165,45 +158,31 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
 
     `arms` comes from `findings.summarize_by_manager_preset`. The arms are sorted by outage.
     """
-    ordered = arms.assign(floor=arms["manager"] == BUILTIN_MANAGER).sort_values(
-        ["floor", "net_p50_ms"], ignore_index=True
-    )
-    with style_context():
-        sheet = Sheet(figsize=(WIDTH_IN, _ROW_HEIGHT_IN * len(ordered) + 1.35), layout="constrained")
+    is_builtin = arms["manager"] == BUILTIN_MANAGER
+    ordered = arms.assign(is_builtin=is_builtin).sort_values(["is_builtin", "net_p50_ms"], ignore_index=True)
+    async_colour, sync_colour = replication_mode_colour(ASYNC), replication_mode_colour("ANY 1")
+    with new_figure(_ROW_HEIGHT_IN * len(ordered) + 1.35) as sheet:
         outage_ax, needless_ax, loss_ax = sheet.subplots(1, 3, sharey=True, width_ratios=[1.1, 1, 1])
         for position, row in enumerate(iter_rows(ordered)):
             _draw_median_outage(outage_ax, position, row)
             _draw_proportion_bar(needless_ax, position, row.false_failovers, row.watched_over, GREY)
             if row.judged:
-                _draw_proportion_bar(
-                    loss_ax, position - 0.2, row.losing, row.judged, replication_mode_colour(ASYNC), 0.36
-                )
+                _draw_proportion_bar(loss_ax, position - 0.2, row.losing, row.judged, async_colour, 0.36)
             if row.judged_waiting:
-                _draw_proportion_bar(
-                    loss_ax,
-                    position + 0.2,
-                    row.losing_waiting,
-                    row.judged_waiting,
-                    replication_mode_colour("ANY 1"),
-                    0.36,
-                )
+                _draw_proportion_bar(loss_ax, position + 0.2, row.losing_waiting, row.judged_waiting, sync_colour, 0.36)
         outage_ax.set_yticks(range(len(ordered)), [_format_arm_label(row) for row in iter_rows(ordered)])
         outage_ax.set_ylim(len(ordered) - 0.4, -0.6)
         outage_ax.set_xlim(0, None)
         if not np.isfinite(ordered["net_p50_ms"]).any():
             outage_ax.set_xticks([])
-        for ax, title in zip(
-            (outage_ax, needless_ax, loss_ax), ("median\noutage, s", "needless\nfailover", "lost rows"), strict=True
-        ):
+        titles = {outage_ax: "median\noutage, s", needless_ax: "needless\nfailover", loss_ax: "lost rows"}
+        for ax, title in titles.items():
             ax.set_title(title, loc="left")
             ax.grid(visible=False, axis="y")
         for ax in (needless_ax, loss_ax):
             ax.set_xlim(0, 1.45)
             ax.set_xticks([0, 1], ["0", "100 %"])
-        colours = {
-            "commits waited for no replica": replication_mode_colour(ASYNC),
-            "for a replica": replication_mode_colour("ANY 1"),
-        }
+        colours = {"commits waited for no replica": async_colour, "for a replica": sync_colour}
         handles = [Patch(color=colour, label=label) for label, colour in colours.items()]
         sheet.legend(handles=handles, loc="outside lower right", ncols=2, handlelength=1.0)
     sheet.alt = "Median outage, needless failovers and trials that lost rows, by manager and preset"
@@ -214,23 +193,14 @@ def _draw_median_outage(ax: Axes, position: int, row: Any) -> None:
     if np.isfinite(row.net_p50_ms):
         ax.barh(position, row.net_p50_ms / 1e3, 0.62, color=BLUE)
     label_x_s = row.net_p50_ms / 1e3 if np.isfinite(row.net_p50_ms) else 0
-    text = format_seconds_with_unit(row.net_p50_ms).removesuffix(" s")
-    ax.annotate(text, (label_x_s, position), (3, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT)
+    _draw_bar_label(ax, format_seconds_with_unit(row.net_p50_ms).removesuffix(" s"), label_x_s, position)
 
 
 def _draw_proportion_bar(ax: Axes, position: float, hits: int, total: int, colour: str, height: float = 0.62) -> None:
     share = hits / total if total else 0.0
     ax.barh(position, share, height, color=colour)
     text = f"{hits}/{total}" if total else UNKNOWN
-    ax.annotate(
-        text,
-        (share, position),
-        (3, 0),
-        textcoords="offset points",
-        va="center",
-        fontsize=SMALL_FONT_PT,
-        color=BLACK if colour == GREY else colour,
-    )
+    _draw_bar_label(ax, text, share, position, color=BLACK if colour == GREY else colour)
 
 
 def plot_split_brain(block: ManagedFailoverBlock) -> Sheet:
@@ -239,21 +209,14 @@ def plot_split_brain(block: ManagedFailoverBlock) -> Sheet:
     `block` is usually `findings.worst_split_brain_trial(run)`.
     """
     nodes = sorted({claim.node for claim in block.claims} | {span.node for span in block.acknowledged})
-    with style_context():
-        if not nodes:
-            return _build_placeholder_figure(
-                "The primary is unknown: no node reported that role or acknowledged a row."
-            )
-        sheet = Sheet(figsize=(WIDTH_IN, 0.62 * len(nodes) + 1.55), layout="constrained")
+    if not nodes:
+        return make_message_figure("The primary is unknown: no node reported that role or acknowledged a row.")
+    with new_figure(0.62 * len(nodes) + 1.55) as sheet:
         ax = sheet.subplots()
         for position, node in enumerate(nodes):
             colour = node_style(node)["color"]
-            claim_spans = [
-                _convert_span_to_seconds_since_fault(block, claim) for claim in block.claims if claim.node == node
-            ]
-            write_spans = [
-                _convert_span_to_seconds_since_fault(block, span) for span in block.acknowledged if span.node == node
-            ]
+            claim_spans = [_get_seconds_since_fault(block, claim) for claim in block.claims if claim.node == node]
+            write_spans = [_get_seconds_since_fault(block, span) for span in block.acknowledged if span.node == node]
             _draw_spans(ax, position - 0.24, 0.2, claim_spans, colour, _PALE_ALPHA)
             _draw_spans(ax, position + 0.1, 0.42, write_spans, colour)
         handles = [
@@ -261,13 +224,13 @@ def plot_split_brain(block: ManagedFailoverBlock) -> Sheet:
             Patch(color=GREY, label="acknowledges rows"),
         ]
         if block.split_brain:
-            start_s, end_s = _convert_span_to_seconds_since_fault(block, block.split_brain)
+            start_s, end_s = _get_seconds_since_fault(block, block.split_brain)
             ax.axvspan(start_s, end_s, color=BLACK, alpha=0.14, linewidth=0, zorder=0)
             handles.append(Patch(color=BLACK, alpha=0.14, linewidth=0, label="split brain"))
         ax.axvline(0, color=BLACK, linewidth=1)
         ax.set_yticks(range(len(nodes)), [_format_node_label(block, node) for node in nodes])
         ax.set_ylim(len(nodes) - 0.5, -0.5)
-        ax.set_xlim(_convert_span_to_seconds_since_fault(block, block))
+        ax.set_xlim(_get_seconds_since_fault(block, block))
         ax.grid(visible=False, axis="y")
         ax.set_xlabel(f"time since {block.fault}, s")
         sheet.suptitle(f"{wrap_text(_describe_primaries(block), 66)}\n{block.cell}", x=0.01, ha="left", fontsize=10)
@@ -283,7 +246,7 @@ def _draw_spans(
     ax.barh([y] * len(spans), widths, height, left=starts, color=colour, alpha=alpha, linewidth=0)
 
 
-def _convert_span_to_seconds_since_fault(
+def _get_seconds_since_fault(
     block: ManagedFailoverBlock, span: PrimaryClaim | AcknowledgementSpan | SplitBrain | ManagedFailoverBlock
 ) -> tuple[float, float]:
     """Return the start and end of a span, in seconds since the fault."""
@@ -294,9 +257,8 @@ def _format_node_label(block: ManagedFailoverBlock, node: str) -> str:
     spans = [span for span in block.acknowledged if span.node == node]
     rows, survived = sum(span.rows for span in spans), [span.survived for span in spans]
     lost = None if None in survived else rows - sum(rows_kept or 0 for rows_kept in survived)
-    return f"{node}: {format_quantity(rows, 'row')}" + (
-        f"\n{format_integer(lost)} lost" if rows and lost is not None else ""
-    )
+    loss_line = f"\n{format_integer(lost)} lost" if rows and lost is not None else ""
+    return f"{node}: {format_quantity(rows, 'row')}{loss_line}"
 
 
 def _describe_primaries(block: ManagedFailoverBlock) -> str:
@@ -308,13 +270,6 @@ def _describe_primaries(block: ManagedFailoverBlock) -> str:
         seconds = format_measurement(overlap_ns / 1e9)
         return f"Two nodes claimed to be primary for {seconds} s, but never both acknowledged rows"
     return "One primary at a time"
-
-
-def _build_placeholder_figure(text: str) -> Sheet:
-    sheet = Sheet(figsize=(WIDTH_IN, 0.8), layout="constrained")
-    draw_message(sheet.subplots(), text)
-    sheet.alt = text
-    return sheet
 
 
 deprecation.support_legacy_names(__name__)

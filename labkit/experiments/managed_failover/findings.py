@@ -30,6 +30,7 @@ from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.analysis.summaries.formatting import format_duration
 from labkit.results.schema import ManagedFailoverBlock, ManagerPreset
 from labkit.results.store import Run
 
@@ -132,9 +133,8 @@ def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str],
     declaration = managers.get((group["manager"].iloc[0], group["preset"].iloc[0]))
     timed = group[~group["disturbed"] & group["rto_ms"].notna()]
     rto = timed["rto_ms"].to_numpy(dtype=float)
-    documented_min_s, documented_max_s = (declaration.promises if declaration else {}).get(
-        str(group["fault"].iloc[0]), (np.nan, np.nan)
-    )
+    documented_ranges = declaration.promises if declaration else {}
+    documented_min_s, documented_max_s = documented_ranges.get(str(group["fault"].iloc[0]), (np.nan, np.nan))
     p50, low, high = map(float, intervals.median(rto))
     net = rto - timed["client_ms"].mask(timed["through"]).fillna(0).to_numpy(dtype=float)
     promoted = timed[timed["failed_over"] & ~timed["restarted"]]
@@ -207,9 +207,8 @@ def _find_longest_outage_row(group: pd.DataFrame, common: set[tuple[str, str, st
     """Return the row with the longest median outage whose (fault, mode, level) is in `common`. NaN ranks longest."""
     candidates = [row for row in iter_rows(group) if (row.fault, row.mode, row.level) in common]
     if not candidates:
-        return {"fault": "", "mode": "", "level": "", "timed": 0} | dict.fromkeys(
-            (*_RTO_COLUMNS, *_NET_COLUMNS), np.nan
-        )
+        unknown_outage = dict.fromkeys((*_RTO_COLUMNS, *_NET_COLUMNS), np.nan)
+        return {"fault": "", "mode": "", "level": "", "timed": 0} | unknown_outage
     worst = max(candidates, key=lambda row: np.inf if np.isnan(row.net_p50_ms) else row.net_p50_ms)
     return {name: getattr(worst, name) for name in ("fault", "mode", "level", "timed", *_RTO_COLUMNS, *_NET_COLUMNS)}
 
@@ -294,6 +293,11 @@ def format_seconds_with_unit(ms: float) -> str:
     return format_seconds(ms) if np.isinf(ms) or np.isnan(ms) else f"{format_seconds(ms)} s"
 
 
+def format_outage(ms: float) -> str:
+    """Format an outage for a summary: `87 ms` or `2.4 s`, `no end` for infinity, and `unknown` for NaN."""
+    return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else format_duration(ms)
+
+
 def format_median_outage(row: Any) -> str:
     """Format a result row's median outage, or return `disturbed` if other programs disturbed all its trials."""
     return "disturbed" if row.disturbed == row.trials else format_seconds(row.rto_p50_ms)
@@ -371,11 +375,8 @@ def _recommend_lossless(candidates: pd.DataFrame) -> list[ManagerRecommendation]
         f"where commits waited for a replica, in {format_quantity(min_failovers, 'failover')} "
         f"or more of each: at most {bound} lose any"
     )
-    return [
-        ManagerRecommendation(
-            goal, "any of them" if len(lossless) == len(candidates) else _join_arm_names(lossless), evidence
-        )
-    ]
+    recommended = "any of them" if len(lossless) == len(candidates) else _join_arm_names(lossless)
+    return [ManagerRecommendation(goal, recommended, evidence)]
 
 
 def _recommend_fewest_needless_failovers(candidates: pd.DataFrame) -> list[ManagerRecommendation]:

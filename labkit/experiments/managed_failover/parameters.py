@@ -146,11 +146,11 @@ class ManagedFailover(ServerParameters):
             )
         if self.stores == 2:
             problems.append("stores: etcd tolerates no more failures with 2 members than with 1; use 1 or 3")
+        available = self._list_available_presets()
         problems += [
-            f"presets: {preset!r} is not a preset of {join_list(self.manager)}; the presets "
-            f"are: {join_list(self._list_available_presets())}"
+            f"presets: {preset!r} is not a preset of {join_list(self.manager)}; the presets are: {join_list(available)}"
             for preset in self.presets
-            if preset not in self._list_available_presets()
+            if preset not in available
         ]
         problems += find_sync_mode_problems("modes", self.modes, self.replicas)
         if not problems and not self.cells:
@@ -178,9 +178,8 @@ class ManagedFailover(ServerParameters):
         if EXTERNAL_MANAGER not in self.manager:
             return ""
         if self.fault_command:
-            return (
-                f"Next: {format_quantity(self.trials, 'trial')} with your commands, each as long as your cluster needs."
-            )
+            trials = format_quantity(self.trials, "trial")
+            return f"Next: {trials} with your commands, each as long as your cluster needs."
         return f"Next: write to your servers, prompt you to cause the fault, and watch for {self.watched_s:g} s."
 
     def _list_available_presets(self) -> list[str]:

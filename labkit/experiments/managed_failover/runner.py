@@ -63,30 +63,21 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     elif EXTERNAL_MANAGER in p.manager:
         return run_attached_trials(p)
     versions, missing = _check_managers_installed(p)
-    schedule = [
-        (number, combination)
-        for number, combination in enumerate(p.cells * p.trials)
-        if combination.manager in versions
-    ]
+    schedule = [(number, trial) for number, trial in enumerate(p.cells * p.trials) if trial.manager in versions]
     names = list_parallel_cluster_names(p)
     description = f"{format_quantity(len(schedule), 'trial')}: a fault, then waiting for the manager"
-    about_s = sum(
-        _BUILTIN_TRIAL_S if combination.manager == "labkit" else _TRIAL_S for _, combination in schedule
-    ) / len(names)
+    total_s = sum(_BUILTIN_TRIAL_S if trial.manager == "labkit" else _TRIAL_S for _, trial in schedule)
     with (
         run_on_custom_clusters(p, partial(_start_cluster, p), resumed, names[1:]) as (run, recreate),
-        contextlib.ExitStack() as workers,
-        Progress(description, len(schedule), "trials", about_s=about_s) as bar,
+        contextlib.ExitStack() as stack,
+        Progress(description, len(schedule), "trials", about_s=total_s / len(names)) as bar,
     ):
         run.drop_unfinished()
         _record_schedule(run, p, schedule, versions, missing)
         finished_trials = {block.block for block in run.blocks}
         bar.update(len(finished_trials))
-        queue = TrialQueue(
-            [(number, combination) for number, combination in schedule if number not in finished_trials],
-            len(p.cells),
-            len(names),
-        )
+        remaining = [(number, combination) for number, combination in schedule if number not in finished_trials]
+        queue = TrialQueue(remaining, len(p.cells), len(names))
 
         def run_queued_trials(worker: TrialWorker) -> None:
             while trials := queue.take_next_trials(worker.arm):
@@ -96,9 +87,8 @@ def managed_failover(parameters: ManagedFailover) -> Run:
                     _run_trial(p, number, combination, run, worker, recreate)
                     bar.update(len(run.blocks))
 
-        run_trial_workers(
-            [TrialWorker(name, workers.enter_context(GeneratorPool())) for name in names], run_queued_trials, queue
-        )
+        workers = [TrialWorker(name, stack.enter_context(GeneratorPool())) for name in names]
+        run_trial_workers(workers, run_queued_trials, queue)
     return run
 
 
@@ -145,11 +135,8 @@ def _run_trial(
             run.drop_unfinished(number)
             worker.cluster = None
             continue
-        if (
-            block.split_brain
-            or not trial.healthy
-            or (block.verdict == "false" and combination.replication.guaranteed_replicas)
-        ):
+        failed_sync_audit = block.verdict == "false" and combination.replication.guaranteed_replicas
+        if block.split_brain or not trial.healthy or failed_sync_audit:
             save_logs(run, cluster, f"trial-{number}-")
         if not trial.healthy:
             worker.cluster = None
@@ -183,12 +170,10 @@ def _record_schedule(
     left_out = [*missing, *p.left_out]
     for skipped in left_out:
         print_notice(f"not tried: {skipped.what} ({skipped.reason})")
+    arms = dict.fromkeys(combination.arm for _, combination in schedule)
     run.update(
         planned=Counter(str(combination) for _, combination in schedule),
-        managers=[
-            _describe_manager(*arm, versions[arm[0]])
-            for arm in dict.fromkeys(combination.arm for _, combination in schedule)
-        ],
+        managers=[_describe_manager(manager, preset, versions[manager]) for manager, preset in arms],
         faults=[FaultKind(fault=str(f), does=f.kind.does, serves=f.kind.keeps_serving) for f in p.faults],
         left_out=left_out,
     )

@@ -24,6 +24,7 @@ from labkit.experiments.managed_failover import external_cluster_summary
 from labkit.experiments.managed_failover.findings import (
     INCONCLUSIVE,
     SHORTEST_OUTAGE_GOAL,
+    format_outage,
     recommend_managers,
     summarize_by_manager_and_fault,
     summarize_by_manager_preset,
@@ -52,14 +53,13 @@ def summarize_run(run: Run) -> Answer:
     first, managers = shown.iloc[0], _exclude_builtin_failover(shown)
     fault = str(first["fault"]).replace("-", " ")
     outage_sentence, outage_phrase = _describe_outage(run, managers)
-    rows = list(iter_rows(shown))
+    rows, preset = list(iter_rows(shown)), _find_shared_preset(run)
     summary = Answer(
         question=QUESTION,
         says=f"{fault[0].upper()}{fault[1:]}: {outage_sentence}.",
         adds=_describe_split_brain_or_loss(results, managers),
         short=f"{fault}: {outage_phrase}",
-        setup=f"{first['fault']}, {first['mode']}/{first['level']}"
-        + f", preset {_find_shared_preset(run)}" * bool(_find_shared_preset(run)),
+        setup=f"{first['fault']}, {first['mode']}/{first['level']}" + (f", preset {preset}" if preset else ""),
         rows=tuple(map(_build_outage_row, rows if len(rows) <= _MAX_ROWS else [*rows[:3], *rows[-3:]])),
         doubts=tuple(_build_summary_warnings(run, managers)),
         next=(
@@ -69,11 +69,9 @@ def summarize_run(run: Run) -> Answer:
         ),
         notes=tuple(_build_summary_notes(run, results, managers)),
     )
-    return (
-        external_cluster_summary.adapt_summary_to_own_cluster(run, summary)
-        if external_cluster_summary.uses_fault_command_or_proxy(run)
-        else summary
-    )
+    if external_cluster_summary.uses_fault_command_or_proxy(run):
+        return external_cluster_summary.adapt_summary_to_own_cluster(run, summary)
+    return summary
 
 
 def _find_shared_preset(run: Run) -> str:
@@ -101,10 +99,10 @@ def _select_rows_of_main_fault(results: pd.DataFrame) -> list[pd.DataFrame]:
     The fault and mode with a measured outage for the most managers come first. Ties go to `node-killed` and to
     synchronous replication. Rows are sorted by outage, with the built-in failover last.
     """
-    has_managers = (results["manager"] != BUILTIN_MANAGER).any()
+    is_builtin = results["manager"] == BUILTIN_MANAGER
 
     def rank_fault_and_mode(group: pd.DataFrame) -> tuple[int, ...]:
-        managers, first = group[(group["manager"] != BUILTIN_MANAGER) | (not has_managers)], group.iloc[0]
+        managers, first = group[(group["manager"] != BUILTIN_MANAGER) | is_builtin.all()], group.iloc[0]
         timed = managers.loc[managers["timed"] > 0, "manager"].nunique()
         tie_breakers = (
             first["fatal"],
@@ -114,12 +112,9 @@ def _select_rows_of_main_fault(results: pd.DataFrame) -> list[pd.DataFrame]:
         )
         return timed, len(managers) > 0, *map(int, tie_breakers)
 
-    ordered = results.assign(floor=results["manager"] == BUILTIN_MANAGER).sort_values(
-        ["floor", "net_p50_ms"], kind="stable"
-    )
-    groups = sorted(
-        (group for _, group in ordered.groupby(["fault", "mode", "level"])), key=rank_fault_and_mode, reverse=True
-    )
+    ordered = results.assign(is_builtin=is_builtin).sort_values(["is_builtin", "net_p50_ms"], kind="stable")
+    groups = [group for _, group in ordered.groupby(["fault", "mode", "level"])]
+    groups.sort(key=rank_fault_and_mode, reverse=True)
     return [group for group in groups if group["fault"].iloc[0] == groups[0]["fault"].iloc[0]]
 
 
@@ -132,15 +127,13 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
         # `stopped` is based on the median, so single trials may still have had a long pause.
         longest = float(timed["rto_max_ms"].max())
         continued = "writes mostly continued" if longest > _MAX_PAUSE_MS else "writes continued"
-        return continued + f" (longest stop: {_format_outage(longest)})" * (longest > _MAX_PAUSE_MS), continued
+        return continued + f" (longest stop: {format_outage(longest)})" * (longest > _MAX_PAUSE_MS), continued
     ended, endless = timed[np.isfinite(timed["net_p50_ms"])], timed[np.isinf(timed["net_p50_ms"])]
     clauses, phrases = [], []
     if len(ended):
         groups = _group_by_display_name(run, ended)
-        clauses.append(
-            "stopped for "
-            + ", ".join(f"{_format_duration_range(group['net_p50_ms'])} ({name})" for name, group in groups)
-        )
+        outages = (f"{_format_duration_range(group['net_p50_ms'])} ({name})" for name, group in groups)
+        clauses.append(f"stopped for {', '.join(outages)}")
         phrases.append(f"no writes for {_format_duration_range(pd.concat(group for _, group in groups)['net_p50_ms'])}")
     if len(endless):
         no_recovery = f"did not {'always ' * bool((endless['endless'] < endless['timed']).any())}come back"
@@ -180,12 +173,10 @@ def _describe_split_brain_or_loss(results: pd.DataFrame, shown: pd.DataFrame) ->
     lost_by_managers = lossy_rows[lossy_rows["manager"].isin(_exclude_builtin_failover(results)["manager"])]
     if len(same_fault := lost_by_managers[lost_by_managers["fault"].isin(shown["fault"])]):
         return f"With {' and '.join(sorted(set(same_fault['mode'])))}, rows were lost."
+    if len(lost_by_managers):
+        return "No rows were lost; with other faults some were."
     if len(lossy_rows):
-        return (
-            "No rows were lost; with other faults some were."
-            if len(lost_by_managers)
-            else "Only the built-in failover lost rows."
-        )
+        return "Only the built-in failover lost rows."
     if results["divided"].any():
         return "Other trials had two primaries."
     return "Other trials have no verdict." if results["unknown"].any() else "No row was lost."
@@ -201,14 +192,8 @@ def _build_outage_row(row: Any) -> KeyFigure:
     remarks += [f"{row.endless} without an end"] * bool(row.endless)
     remarks += [f"{row.losing} with lost rows"] * bool(row.losing)
     low = None if high is None else low
-    return KeyFigure(
-        label=_format_arm_label(row),
-        measure="median outage, s",
-        value=value,
-        low=low,
-        high=high,
-        remark=", ".join(remarks),
-    )
+    label, remark = _format_arm_label(row), ", ".join(remarks)
+    return KeyFigure(label=label, measure="median outage, s", value=value, low=low, high=high, remark=remark)
 
 
 def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
@@ -218,9 +203,8 @@ def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
         phrase = f"In {len(endless)} of {format_quantity(len(all_trials), 'trial')} writes were not back after {waited}"
         warnings.append(Caveat(phrase=phrase, tag="no end"))
     if (shown["manager"] == BUILTIN_MANAGER).all():
-        warnings.append(
-            Caveat(phrase="No manager was tested: the built-in failover is only a lower bound", tag="no manager")
-        )
+        phrase = "No manager was tested: the built-in failover is only a lower bound"
+        warnings.append(Caveat(phrase=phrase, tag="no manager"))
     if (timed["stopped"] & timed["fault"].isin(_UNRESPONSIVE_FAULTS) & timed["writable_ms"].isna()).any():
         phrase = "These times include the writers' own timeouts; how much they add is unknown"
         warnings.append(Caveat(phrase=phrase, tag="with timeouts"))
@@ -230,14 +214,11 @@ def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
         warnings.append(Caveat(phrase=phrase, tag="writers later"))
     if timed["net_low_ms"].isna().any():
         trial_count = format_quantity(int(timed["timed"].min()), "timed trial")
-        warnings.append(
-            Caveat(phrase=f"Only {trial_count} per manager: a confidence interval needs 6", tag="few trials")
-        )
+        phrase = f"Only {trial_count} per manager: a confidence interval needs 6"
+        warnings.append(Caveat(phrase=phrase, tag="few trials"))
     if without_writes := int(all_trials["rto_ms"].isna().sum()):
-        phrase = (
-            f"No row was acknowledged before the fault in {format_quantity(without_writes, 'trial')}: "
-            "their outage is unknown"
-        )
+        trial_count = format_quantity(without_writes, "trial")
+        phrase = f"No row was acknowledged before the fault in {trial_count}: their outage is unknown"
         warnings.append(Caveat(phrase=phrase, tag="no writes"))
     return warnings
 
@@ -296,16 +277,13 @@ def _build_fastest_manager_follow_up(run: Run) -> FollowUp:
         return FollowUp(question=question, answer=text, command="labkit run managed-failover -p trials=6")
     text = f"Comparing each manager's worst fault: {fastest[0].recommended}."
     if fastest[0].recommended == INCONCLUSIVE:
-        extremes = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0]).sort_values("net_p50_ms").iloc[[0, -1]]
-        outage_range = " to ".join(f"{_format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(extremes))
-        lacks_intervals = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0])["net_low_ms"].isna().any()
+        timed = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0])
+        extremes = timed.sort_values("net_p50_ms").iloc[[0, -1]]
+        outage_range = " to ".join(f"{format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(extremes))
+        lacks_intervals = timed["net_low_ms"].isna().any()
         reason = "there are too few trials to rank them" if lacks_intervals else "their confidence intervals overlap"
         text = f"No clear winner: {reason}. Their worst faults took from {outage_range}."
     return FollowUp(question=question, answer=text, section="Which one to choose?")
-
-
-def _format_outage(ms: float) -> str:
-    return "no end" if np.isinf(ms) else "unknown" if np.isnan(ms) else formatting.format_duration(ms)
 
 
 def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
@@ -336,16 +314,12 @@ def build_summary_chart(run: Run) -> Chart | None:
     """Chart each manager's outage after the run's main fault, with one panel for each of up to two modes."""
     if external_cluster_summary.uses_fault_command_or_proxy(run):
         return external_cluster_summary.build_outage_per_trial_chart(run)
-    panels = [
-        list(iter_rows(panel))
-        for panel in _select_rows_of_main_fault(_apply_display_names(run, summarize_by_manager_and_fault(run)))[:2]
-    ]
+    results = _apply_display_names(run, summarize_by_manager_and_fault(run))
+    panels = [list(iter_rows(panel)) for panel in _select_rows_of_main_fault(results)[:2]]
     times = [ms for rows in panels for row in rows for ms in (row.net_p50_ms, row.net_high_ms) if np.isfinite(ms)]
-    return (
-        SideBySide([_build_outage_bar_chart(rows, max(times), _find_shared_preset(run)) for rows in panels])
-        if times
-        else None
-    )
+    if not times:
+        return None
+    return SideBySide([_build_outage_bar_chart(rows, max(times), _find_shared_preset(run)) for rows in panels])
 
 
 def _build_outage_bar_chart(rows: Sequence[Any], axis_max_ms: float, preset: str) -> BarChart:
@@ -360,7 +334,7 @@ def _build_outage_bar_chart(rows: Sequence[Any], axis_max_ms: float, preset: str
         Bar(
             _format_arm_label(row),
             row.net_p50_ms,
-            _format_outage(row.net_p50_ms),
+            format_outage(row.net_p50_ms),
             low=row.net_low_ms,
             high=row.net_high_ms,
             tone="grey" if row.manager == BUILTIN_MANAGER else "blue",
@@ -371,9 +345,8 @@ def _build_outage_bar_chart(rows: Sequence[Any], axis_max_ms: float, preset: str
     awaited = "a replica" if is_synchronous(pd.DataFrame(rows))[0] else "no replica"
     timed = [int(row.timed) for row in rows if row.timed] or [0]
     trial_count = f"{formatting.format_min_to_max(timed)} {'trial' if max(timed) == 1 else 'trials'}"
-    hint = f"time until a primary takes writes, median of {trial_count}; {rows[0].mode}" + f"; preset {preset}" * bool(
-        preset
-    )
+    hint = f"time until a primary takes writes, median of {trial_count}; {rows[0].mode}"
+    hint += f"; preset {preset}" if preset else ""
     return BarChart(f"Commits wait for {awaited}", bars, hint, axis_max_ms)
 
 

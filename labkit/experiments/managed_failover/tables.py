@@ -25,8 +25,8 @@ from labkit.experiments.managed_failover.findings import (
     format_seconds,
     recommend_managers,
     summarize_by_manager_preset,
+    summarize_primary_restarts,
 )
-from labkit.experiments.managed_failover.findings import summarize_primary_restarts as restarted
 from labkit.results.store import Run
 
 
@@ -73,7 +73,7 @@ def tabulate_primary_restarts(run: Run) -> pd.DataFrame:
             "that lost rows": format_count_of_total(row.losing, row.judged),
             "most lost": format_integer(row.lost_max) if row.judged else UNKNOWN,
         }
-        for row in iter_rows(restarted(run))
+        for row in iter_rows(summarize_primary_restarts(run))
     }
     if not rows:
         return TextTable(pd.DataFrame({"trials": ["0"]}, index=["with a restart of the old primary"]))

@@ -94,6 +94,12 @@ class TrialObserver(readback.FailoverTrialRecorder):
         with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
             self.views["old"] = (node.name, *readback.read_rows(connection, self._table))
 
+    def read_old_primary_if_split_brain(self) -> None:
+        """Read the old primary's rows if it is one of two primaries, because pg_rewind may soon remove them."""
+        primaries = self.claims.current_primaries()
+        if self.old.name in primaries and len(primaries) > 1:
+            self.read_rows_from_second_primary(self.old)
+
     def read_back(self, final_primary: Node | None, why_no_primary: str, **extra_fields: Any) -> ManagedFailoverBlock:
         """Audit the rows after `stop_writers`, and return the trial's block with the extra fields `extra_fields`.
 
@@ -142,12 +148,12 @@ class ManagedTrial(TrialObserver):
             began_s = time.time()
             self.record_fault(node, cluster.inject(cell.fault, node))
             self._keep_writing_during_fault()
-            self._read_second_primary(old)
+            self.read_old_primary_if_split_brain()
             problem, healed_ns = self._undo_fault(node)
             problem = problem or self._wait_until_healthy(old)
             back_ns, returned = self.run.now_ns(), not problem or self._is_streaming(old)
             self._wait_for_writes(self.p.timeout_s + _RECONNECT_S)
-            self._read_second_primary(old)
+            self.read_old_primary_if_split_brain()
             self.stop_writers(self.load)
         if problem:
             self.run.note(events.ClusterHealthy(block=self.block, lacks=problem))
@@ -189,12 +195,6 @@ class ManagedTrial(TrialObserver):
             self.load.wait_acknowledged(self.p.writers + 1, deadline_s)
             return True
         return False
-
-    def _read_second_primary(self, old: Node) -> None:
-        """Read the old primary's rows if it is one of two primaries: its manager may rewind it at any moment."""
-        primaries = self.claims.current_primaries()
-        if old.name in primaries and len(primaries) > 1:
-            self.read_rows_from_second_primary(old)
 
     def _undo_fault(self, node: Node) -> tuple[str, int | None]:
         """Undo the fault. Return the error text (empty on success), and when it was undone (None if it was not)."""
