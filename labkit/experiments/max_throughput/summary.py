@@ -32,19 +32,17 @@ def summarize_run(run: Run) -> Answer:
     rate, trials = _get_confirmed_rate(run), blocks(run)
     failing = _select_trials_at_lowest_failing_rate(trials, rate)
     failed = next(iter_rows(failing[~failing["holds"]]), None)
-    says, adds, short = (
-        _describe_unsuccessful_search(run, trials)
-        if rate is None
-        else _describe_successful_search(run, trials, rate, failed)
-    )
-    rows = (
-        []
-        if rate is None
-        else _build_rate_rows(
-            "highest that passed", _select_trials_at_rate(trials, rate), findings.headline(run)["p99_ms"].max()
-        )
-    )
+    rows: list[KeyFigure] = []
+    rate_follow_ups: list[FollowUp] = []
+    if rate is None:
+        says, adds, short = _describe_unsuccessful_search(run, trials)
+    else:
+        says, adds, short = _describe_successful_search(run, trials, rate, failed)
+        p99_ms = findings.headline(run)["p99_ms"].max()
+        rows += _build_rate_rows("highest that passed", _select_trials_at_rate(trials, rate), p99_ms)
+        rate_follow_ups = [_HIGHER_RATE_QUESTION]
     if failed is not None:
+        rate_follow_ups = [_build_failed_rate_follow_up(failed)]
         rows += _build_rate_rows("lowest that failed", failing, failed.p99_ms)
     seconds = formatting.format_duration(1e3 * run.parameter("trial_s", float))
     caveat = f"Each trial lasted {seconds}. Longer trials would hit more latency spikes, so leave a margin."
@@ -59,13 +57,7 @@ def summarize_run(run: Run) -> Answer:
         doubts=tuple(caveats.warn_about_busy_generator(run)),
         next=(
             FollowUp(question="How sure is this?", answer=caveat, section=_TRIALS_SECTION),
-            *(
-                [_build_failed_rate_follow_up(failed)]
-                if failed is not None
-                else [_HIGHER_RATE_QUESTION]
-                if rate is not None
-                else []
-            ),
+            *rate_follow_ups,
             FollowUp(
                 question="What if users wait for each response?",
                 answer="The request rate then drops as the server slows, so queues stay bounded.",
@@ -143,27 +135,19 @@ def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, fai
             f"at least {short}",
         )
     outcome = "sometimes failed" if _select_trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
-    return (
-        f"Up to {rate_text} requests/s.",
-        f"That rate {pass_count}; {formatting.format_number(failed.offered_per_s)}/s {outcome}.",
-        short,
-    )
+    failed_rate_text = formatting.format_number(failed.offered_per_s)
+    return f"Up to {rate_text} requests/s.", f"That rate {pass_count}; {failed_rate_text}/s {outcome}.", short
 
 
 def _describe_unsuccessful_search(run: Run, trials: pd.DataFrame) -> tuple[str, str, str]:
     """Return the summary's main sentence, second sentence and short form, for a search that confirmed no rate."""
     passed_rates = trials.loc[trials["holds"], "offered_per_s"]
     if run.status not in ("measured", "complete"):
-        progress = (
-            f"{formatting.format_number(passed_rates.max())} requests/s passed, not yet confirmed"
-            if len(passed_rates)
-            else "no rate passed"
-        )
-        return (
-            "Unknown: the search was interrupted.",
-            f"In {format_quantity(len(trials), 'trial')}, {progress}.",
-            "interrupted: no result",
-        )
+        progress = "no rate passed"
+        if len(passed_rates):
+            progress = f"{formatting.format_number(passed_rates.max())} requests/s passed, not yet confirmed"
+        trial_count = format_quantity(len(trials), "trial")
+        return "Unknown: the search was interrupted.", f"In {trial_count}, {progress}.", "interrupted: no result"
     lowest = formatting.format_number(run.parameter("rate_low", float))
     if not len(passed_rates):
         return f"Not even {lowest} requests/s passed.", "No lower rate was tried.", f"not even {lowest}/s passed"
@@ -176,14 +160,9 @@ def _build_failed_rate_follow_up(failed: Any) -> FollowUp:
         text = f"The {failed.reasons.replace('p99', 'p99 was', 1)}."
         share = failed.service_p99_ms / failed.p99_ms
         if share < 1 - _DOMINANT_SHARE:
-            text += (
-                " Requests waited to be sent; once sent, 99 % took "
-                f"{formatting.format_duration(failed.service_p99_ms)}."
-            )
+            service_time = formatting.format_duration(failed.service_p99_ms)
+            text += f" Requests waited to be sent; once sent, 99 % took {service_time}."
         elif share > _DOMINANT_SHARE:
             text += " Most of that latency was spent waiting for the response."
-    return FollowUp(
-        question=f"Why did {formatting.format_number(failed.offered_per_s)}/s fail?",
-        answer=text,
-        section=_TRIALS_SECTION,
-    )
+    question = f"Why did {formatting.format_number(failed.offered_per_s)}/s fail?"
+    return FollowUp(question=question, answer=text, section=_TRIALS_SECTION)
