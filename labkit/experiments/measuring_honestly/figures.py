@@ -58,10 +58,8 @@ def plot_self_comparisons(frame: pd.DataFrame) -> Sheet:
         ax.set_yticks([])
         ax.grid(visible=False, axis="y")
     false_positives = int(frame["differs"].sum())
-    sheet.alt = (
-        f"{format_quantity(len(frame), 'comparison')} of a server with itself, "
-        f"{false_positives} of them false positives"
-    )
+    comparisons = format_quantity(len(frame), "comparison")
+    sheet.alt = f"{comparisons} of a server with itself, {false_positives} of them false positives"
     return sheet
 
 

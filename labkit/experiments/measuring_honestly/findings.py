@@ -31,12 +31,8 @@ def table(run: Run) -> pd.DataFrame:
     """Tabulate throughput, latency and errors of every arm, except those that compare the server with itself."""
     frame = headline(run)
     frame = frame[~frame["arm"].isin(SELF_COMPARISON)]
-    return pd.DataFrame(
-        {
-            "arm": frame["arm"],
-            **tables.figures(frame, "requests_per_s", "p50_ms", "p99_ms", "max_ms", "service_p99_ms", "errors"),
-        }
-    ).set_index("arm")
+    columns = tables.figures(frame, "requests_per_s", "p50_ms", "p99_ms", "max_ms", "service_p99_ms", "errors")
+    return pd.DataFrame({"arm": frame["arm"], **columns}).set_index("arm")
 
 
 WARM_AFTER_S = 1.0
@@ -49,17 +45,11 @@ def cold_start_table(run: Run) -> pd.DataFrame:
     latency = np.concatenate([rows.successful_ms("latency") for rows in parts])
     due_s = np.concatenate([rows.due_s[rows.ok] for rows in parts])
     rows = {}
-    for name, latencies in (
-        (f"first {WARM_AFTER_S:g} s", latency[due_s < WARM_AFTER_S]),
-        ("after it", latency[due_s >= WARM_AFTER_S]),
-    ):
+    periods = {f"first {WARM_AFTER_S:g} s": latency[due_s < WARM_AFTER_S], "after it": latency[due_s >= WARM_AFTER_S]}
+    for name, latencies in periods.items():
         p50, p99, slowest = map(format_measurement, percentiles(latencies, 50, 99, 100).tolist())
-        rows[name] = {
-            "requests": format_measurement(len(latencies)),
-            "p50, ms": p50,
-            "p99, ms": p99,
-            "max, ms": slowest,
-        }
+        requests = format_measurement(len(latencies))
+        rows[name] = {"requests": requests, "p50, ms": p50, "p99, ms": p99, "max, ms": slowest}
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
@@ -106,10 +96,8 @@ def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFra
 
 def count_slower_than(run: Run, arm: str, than_ms: float) -> int:
     """Count the correct responses in an arm's block whose latency exceeded `than_ms`."""
-    return sum(
-        int((rows.successful_ms("latency") > than_ms).sum())
-        for rows in _find_block_of_arm(run, arm).iter_request_chunks()
-    )
+    chunks = _find_block_of_arm(run, arm).iter_request_chunks()
+    return sum(int((rows.successful_ms("latency") > than_ms).sum()) for rows in chunks)
 
 
 def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:

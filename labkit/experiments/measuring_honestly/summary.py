@@ -52,6 +52,7 @@ def summarize_run(run: Run) -> Answer:
         f"{slow[0]:,} of the loop's {closed.requests:,} requests were slow, and {slow[1]:,} of {open_load.requests:,} "
         "at a constant rate. Waiting users send no requests."
     )
+    slow_label = f"slower than {formatting.format_duration(slow_ms)}"
     return Answer(
         question=f"Does a load test show that the server stalled for {formatting.format_duration(min(stall_ms))}?",
         says=says,
@@ -60,12 +61,7 @@ def summarize_run(run: Run) -> Answer:
         rows=(
             _build_comparison_row("latency", "p99, ms", closed.p99_ms, open_load.p99_ms),
             _build_comparison_row("service time", "p99, ms", closed.service_p99_ms, open_load.service_p99_ms),
-            KeyFigure(
-                label=f"slower than {formatting.format_duration(slow_ms)}",
-                measure="requests",
-                before=slow[0],
-                value=slow[1],
-            ),
+            KeyFigure(label=slow_label, measure="requests", before=slow[0], value=slow[1]),
             KeyFigure(label="all", measure="requests", before=int(closed.requests), value=int(open_load.requests)),
             _build_comparison_row("stall", "ms", *stall_ms),
         ),
@@ -114,10 +110,8 @@ def _explain_incomparable_loads(loads: dict[str, Any], stalls: dict[str, tuple[f
 def _describe_stall_in_p99(closed_ms: float, open_ms: float, slow_ms: float) -> tuple[str, str]:
     closed, open_value = formatting.format_duration(closed_ms), formatting.format_duration(open_ms)
     if max(closed_ms, open_ms) <= slow_ms:
-        return (
-            "Neither p99 shows the stall.",
-            f"The p99 was {closed} in a closed loop and {open_value} at a constant rate.",
-        )
+        detail = f"The p99 was {closed} in a closed loop and {open_value} at a constant rate."
+        return "Neither p99 shows the stall.", detail
     if closed_ms <= slow_ms:
         return f"A closed loop hides the stall: its p99 was {closed}.", f"At a constant rate the p99 was {open_value}."
     if closed_ms < open_ms / 2:  # If the stall is short, even a normal p99 exceeds `slow_ms`.
@@ -126,21 +120,15 @@ def _describe_stall_in_p99(closed_ms: float, open_ms: float, slow_ms: float) -> 
 
 
 def _build_comparison_row(label: str, measure: str, closed: float, open_value: float) -> KeyFigure:
-    return KeyFigure(
-        label=label,
-        measure=measure,
-        before=formatting.finite_or_none(closed),
-        value=formatting.finite_or_none(open_value),
-    )
+    before, value = formatting.finite_or_none(closed), formatting.finite_or_none(open_value)
+    return KeyFigure(label=label, measure=measure, before=before, value=value)
 
 
 def _build_averaged_p99_follow_ups(run: Run, loads: dict[str, Any]) -> list[FollowUp]:
     if OPEN not in loads or not loads[OPEN].requests:
         return []
-    worst = max(
-        iter_rows(findings.compare_averaged_p99(run, OPEN)),
-        key=lambda row: abs(math.log(row.averaged_ms / row.pooled_ms)),
-    )
+    spans = iter_rows(findings.compare_averaged_p99(run, OPEN))
+    worst = max(spans, key=lambda row: abs(math.log(row.averaged_ms / row.pooled_ms)))
     text = (
         f"No. The mean p99 of {worst.span_s:g} s spans was {formatting.format_duration(worst.averaged_ms)}; "
         f"the p99 of all requests was {formatting.format_duration(worst.pooled_ms)}."
@@ -155,19 +143,16 @@ def _warn_of_littles_law_deviation(run: Run) -> tuple[Caveat, ...]:
     if deviations.empty:
         return ()
     size = formatting.format_percent(deviations.max() / 100)
-    return (
-        Caveat(phrase=f"Little's law is off by up to {size}: requests may be lost or mistimed", tag="Little's law"),
-    )
+    phrase = f"Little's law is off by up to {size}: requests may be lost or mistimed"
+    return (Caveat(phrase=phrase, tag="Little's law"),)
 
 
 def _build_false_positive_follow_up(run: Run) -> tuple[FollowUp, tuple[str, ...]]:
     """Report how often the server seemed to differ from itself (false positives), and the detectable effect size."""
     comparisons, notes = findings.compare_server_with_itself(run), []
     false_positives, max_by_chance = int(comparisons["differs"].sum()), binomial_upper_quantile(len(comparisons))
-    text = (
-        f"In {false_positives} of {format_quantity(len(comparisons), 'comparison')} "
-        "the server seemed to differ from itself. "
-    )
+    comparison_count = format_quantity(len(comparisons), "comparison")
+    text = f"In {false_positives} of {comparison_count} the server seemed to differ from itself. "
     if comparisons.empty:
         text = "No comparison of the server with itself was finished."
     elif false_positives <= max_by_chance:
