@@ -40,6 +40,7 @@ def summarize_run(run: Run) -> Answer:
     elif crashed:
         adds = "The log does not always name the cause."
     skipped = f"{len(untried)} of {format_quantity(len(attempts), 'set-up')} could not be tried here"
+    follow_ups = [_build_client_message_follow_up(crashed), _build_preflight_follow_up(tried)] if tried else []
     return Answer(
         question=QUESTION,
         says=says,
@@ -48,9 +49,7 @@ def summarize_run(run: Run) -> Answer:
         setup=format_quantity(len(attempts), "state of standby.signal", "states of standby.signal"),
         rows=tuple(_build_attempt_row(block) for block in attempts),
         doubts=(Caveat(phrase=skipped, tag=f"{len(untried)} not tried"),) if untried else (),
-        next=(_build_client_message_follow_up(crashed), _build_preflight_follow_up(tried), _AVOIDANCE_FOLLOW_UP)
-        if tried
-        else (_AVOIDANCE_FOLLOW_UP,),
+        next=(*follow_ups, _AVOIDANCE_FOLLOW_UP),
         notes=tuple(f"Not tried, {_CAUSE_LABELS[block.cause]}: {block.reason}." for block in untried),
     )
 
@@ -86,12 +85,10 @@ def _build_preflight_follow_up(tried: list[PromotionAttemptBlock]) -> FollowUp:
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Return a grid with the outcome of pg_promote() for each tested state of standby.signal."""
-    rows = {
-        _CAUSE_LABELS[block.cause]: _build_outcome_grid_cells(block) for block in run.blocks_of(PromotionAttemptBlock)
-    }
-    return GridChart(
-        "What was done to standby.signal, and what happened", ["pg_promote()", "preflight", "after a repair"], rows
-    )
+    attempts = run.blocks_of(PromotionAttemptBlock)
+    rows = {_CAUSE_LABELS[block.cause]: _build_outcome_grid_cells(block) for block in attempts}
+    columns = ["pg_promote()", "preflight", "after a repair"]
+    return GridChart("What was done to standby.signal, and what happened", columns, rows)
 
 
 def _build_outcome_grid_cells(block: PromotionAttemptBlock) -> list[GridCell]:
