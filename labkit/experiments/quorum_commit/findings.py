@@ -89,9 +89,8 @@ def latency_cost_per_level(run: Run) -> pd.DataFrame:
 
 def latency_by_round(run: Run) -> pd.DataFrame:
     """Return the median commit latency in ms, with a column per setting and a row per round that measured them all."""
-    return (
-        load_round_results(run).pivot_table(index="round", columns="label", values="commit_p50_ms", sort=False).dropna()
-    )
+    results = load_round_results(run)
+    return results.pivot_table(index="round", columns="label", values="commit_p50_ms", sort=False).dropna()
 
 
 def tabulate_latency_cost_per_level(run: Run) -> pd.DataFrame:
@@ -132,20 +131,18 @@ def table(run: Run) -> pd.DataFrame:
 
 def commits_with_stopped_replicas(run: Run) -> pd.DataFrame:
     """Return one row per mode and set of stopped replicas, with each sync_state and whether a commit returned."""
-    rows = []
-    for demonstration in run.record.demonstrations:
-        rows.append(
-            {
-                "mode": demonstration.mode,
-                "stopped": ", ".join(demonstration.stopped) or "none",
-                "sync_state": ", ".join(f"{node} {state}" for node, state in demonstration.states.items())
-                or "no replica",
-                "a commit": f"{format_measurement(demonstration.commit_ms)} ms"
-                if demonstration.commit_ms is not None
-                else f"still waits after {format_measurement(run.parameter('deadline_s', float))} s",
-                "row is later on": ", ".join(demonstration.later_on_replicas) or "no replica",
-            }
-        )
+    rows = [
+        {
+            "mode": commit.mode,
+            "stopped": ", ".join(commit.stopped) or "none",
+            "sync_state": ", ".join(f"{node} {state}" for node, state in commit.states.items()) or "no replica",
+            "a commit": f"{format_measurement(commit.commit_ms)} ms"
+            if commit.commit_ms is not None
+            else f"still waits after {format_measurement(run.parameter('deadline_s', float))} s",
+            "row is later on": ", ".join(commit.later_on_replicas) or "no replica",
+        }
+        for commit in run.record.demonstrations
+    ]
     return TextTable(pd.DataFrame(rows).set_index(["mode", "stopped"]))
 
 

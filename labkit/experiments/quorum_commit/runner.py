@@ -46,9 +46,8 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
         ]
         run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in schedule))
         activity = f"measuring {format_quantity(p.rounds, 'round')} of {format_quantity(len(p.arms), 'setting')}"
-        bar = Progress(
-            activity, len(schedule), "blocks", about_s=len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
-        )
+        about_s = len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
+        bar = Progress(activity, len(schedule), "blocks", about_s=about_s)
         with sample_host_cpu(run, cluster, generators.pids), bar:
             for number, (round_number, replication) in enumerate(schedule):
                 run.note_block(_measure_block(p, cluster, run, generators, number, round_number, replication))
@@ -71,18 +70,12 @@ def _measure_block(
     workload = AppendRows()
     states = cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
     write_load.recreate_append_table(cluster, workload, _DEADLINE_S)
+    duration_s = p.warmup_s + p.block_s
     load = write_load.start_writers(
-        cluster,
-        run,
-        generators,
-        workload,
-        writers=p.writers,
-        seed=p.seed,
-        block=number,
-        duration_s=p.warmup_s + p.block_s,
+        cluster, run, generators, workload, writers=p.writers, seed=p.seed, block=number, duration_s=duration_s
     )
     with load:
-        load.future.result(_DEADLINE_S + p.warmup_s + p.block_s)
+        load.future.result(_DEADLINE_S + duration_s)
     assert load.result is not None
     writes = run.table("writes", block=number)
     warm_until_ns = load.result.from_ns + int(p.warmup_s * 1e9)

@@ -9,7 +9,7 @@ import numpy as np
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import ASYNC
 from labkit.analysis import frames
-from labkit.analysis.charts import Bar, BarChart, Chart
+from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import caveats, formatting, paired_changes
@@ -38,11 +38,8 @@ def summarize_run(run: Run) -> Answer:
     ]
     rows = sorted(rows, key=lambda row: row.value or 0.0)
     says, adds, short = describe_sync_commit_cost(rows) if waiting else _describe_latency_only(rows)
-    few_rounds = (
-        [caveats.warn_about_too_few_rounds(len(latencies))]
-        if len(latencies) < intervals.MIN_ROUNDS and not waiting
-        else []
-    )
+    lacks_rounds = len(latencies) < intervals.MIN_ROUNDS and not waiting
+    few_rounds = [caveats.warn_about_too_few_rounds(len(latencies))] if lacks_rounds else []
     return Answer(
         question=QUESTION,
         says=says,
@@ -72,11 +69,8 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
     A cost is quantified only if its confidence interval excludes zero.
     """
     if without_interval := [row for row in rows if row.low is None]:
-        return (
-            "Inconclusive.",
-            paired_changes.explain_no_interval(len(without_interval[0].rounds)),
-            "waiting for a replica: inconclusive",
-        )
+        reason = paired_changes.explain_no_interval(len(without_interval[0].rounds))
+        return "Inconclusive.", reason, "waiting for a replica: inconclusive"
     if slower := [row for row in rows if row.shows == "worse"]:
         percent = formatting.format_min_to_max((row.change or 0.0 for row in slower), formatting.format_abs_percent)
         adds = f"That is {_format_latencies(slower)} instead of {formatting.format_number(slower[0].before, 2)} ms."
@@ -144,13 +138,9 @@ def _build_stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
         follow_ups.append(FollowUp(question="What if one replica stops?", answer=" ".join(sentences), section=section))
     if cancelled := [commit for commit in demonstrations if commit.cancelled is not None]:
         stays = all(commit.on_primary for commit in cancelled)
-        follow_ups.append(
-            FollowUp(
-                question="Does a cancel undo a waiting commit?",
-                answer="No. The row stays committed on the primary." if stays else "The row was not on the primary.",
-                section="What does cancelling a wait do?",
-            )
-        )
+        question, section = "Does a cancel undo a waiting commit?", "What does cancelling a wait do?"
+        text = "No. The row stays committed on the primary." if stays else "The row was not on the primary."
+        follow_ups.append(FollowUp(question=question, answer=text, section=section))
     return follow_ups
 
 
@@ -174,18 +164,8 @@ def build_summary_chart(run: Run) -> Chart | None:
         _, low, high = map(float, intervals.paired_ratio(np.ones(len(latencies)), latencies[name]))
         ms, row = paired_changes.geometric_mean(latencies[name]), change_by_setting.get(name)
         change_text = formatting.format_relative_change(row.change) if row and row.shows != "nothing" else ""
-        bars.append(
-            Bar(
-                name,
-                ms,
-                formatting.format_duration(ms),
-                change_text,
-                low,
-                high,
-                "grey" if name.startswith(ASYNC) else "blue",
-            )
-        )
-    hint = "median, with its 95 % CI; grey: waits for no replica" + f"; % against {BASELINE_SETTING}" * bool(
-        change_by_setting
-    )
+        tone: Tone = "grey" if name.startswith(ASYNC) else "blue"
+        bars.append(Bar(name, ms, formatting.format_duration(ms), change_text, low, high, tone))
+    hint = "median, with its 95 % CI; grey: waits for no replica"
+    hint += f"; % against {BASELINE_SETTING}" if change_by_setting else ""
     return BarChart("How long a commit takes", bars, hint) if bars else None
