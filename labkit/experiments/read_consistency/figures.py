@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 import pandas as pd
@@ -36,7 +36,7 @@ from labkit.analysis.plots.style import (
 )
 from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample
 from labkit.experiments.read_consistency.guarantees import ANOMALY_LABELS
-from labkit.experiments.read_consistency.policy_stats import find_stall_intervals
+from labkit.experiments.read_consistency.policy_stats import filter_first_scenario, find_stall_intervals
 from labkit.results.schema import ConsistencyBlock, ExampleOperation
 
 _MARKERS: dict[Anomaly, tuple[str, str]] = {
@@ -62,8 +62,8 @@ def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) ->
     bound on the rate of an anomaly that did not occur under that policy. Anomalies that occurred under no policy are
     left out.
     """
-    costs = costs[costs["scenario"] == costs["scenario"].iloc[0]].sort_values("reads_per_s", ascending=False)
-    anomalies = anomalies[anomalies["scenario"] == anomalies["scenario"].iloc[0]]
+    costs = filter_first_scenario(costs).sort_values("reads_per_s", ascending=False)
+    anomalies = filter_first_scenario(anomalies)
     policies, workload = list(costs["policy"]), costs["workload"].iloc[0]
     with new_figure(0.42 * len(policies) + 1.5) as sheet:
         axes = sheet.subplots(1, 3, sharey=True, width_ratios=(2, 2, 5))
@@ -83,10 +83,8 @@ def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) ->
             lane = policies.index(row.policy) + 0.14 * (kinds.index(row.anomaly) - (len(kinds) - 1) / 2)
             if row.count:
                 axes[2].plot([row.low, row.high], [lane, lane], color=colour, linewidth=2, solid_capstyle="butt")
-            face = colour if row.count else "white"
-            axes[2].plot(
-                row.share if row.count else row.high, lane, mark, color=colour, markerfacecolor=face, markersize=5
-            )
+            rate, face = (row.share, colour) if row.count else (row.high, "white")
+            axes[2].plot(rate, lane, mark, color=colour, markerfacecolor=face, markersize=5)
         x_values = shown["share"].where(shown["count"] > 0, shown["high"])
         steps = (1,) if len(x_values) and x_values.max() > 30 * x_values.min() else (1, 2, 5)
         set_log_axis(axes[2], "x", FuncFormatter(lambda value, _: f"{100 * value:g}"), steps)
@@ -95,26 +93,18 @@ def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) ->
         axes[2].set_xlabel("% of operations with the anomaly")
         axes[0].set_yticks(range(len(policies)), policies)
         axes[0].set_ylim(len(policies) - 0.5, -0.5)
-        legend_markers: list[Any] = [
-            Line2D(
-                [],
-                [],
-                linestyle="",
-                marker=_MARKERS[kind][1],
-                color=_MARKERS[kind][0],
-                markersize=5,
-                label=ANOMALY_LABELS[kind],
-            )
-            for kind in kinds
-        ]
+        legend_markers = []
+        for kind in kinds:
+            colour, mark = _MARKERS[kind]
+            label = ANOMALY_LABELS[kind]
+            legend_markers.append(Line2D([], [], linestyle="", marker=mark, color=colour, markersize=5, label=label))
         legend_markers.append(
             Line2D([], [], linestyle="", marker="o", color=GREY, markerfacecolor="white", label="not seen: upper bound")
         )
         sheet.legend(handles=legend_markers, loc="outside upper right", ncols=2, columnspacing=1.0, handletextpad=0.2)
         workload_note = "" if workload == REGISTERS else f" Sessions also ran {workload}."
-        sheet.supxlabel(
-            wrap_text(_describe_commit_levels(anomalies) + workload_note, 80), x=0.01, ha="left", fontsize=SMALL_FONT_PT
-        )
+        caption = wrap_text(_describe_commit_levels(anomalies) + workload_note, 80)
+        sheet.supxlabel(caption, x=0.01, ha="left", fontsize=SMALL_FONT_PT)
     sheet.alt = "Reads per second, commit latency and the rate of each anomaly, by read policy"
     return sheet
 
@@ -144,14 +134,8 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
         for place, operation in enumerate(found.operations):
             from_ms, to_ms = ((at_ns - origin_ns) / 1e6 for at_ns in (operation.start_ns, operation.end_ns))
             label = f"{operation.who}\n{from_ms:,.1f}–{to_ms:,.1f} ms"
-            _draw_operation(
-                ax,
-                place,
-                nodes.index(operation.node) - 0.25,
-                label,
-                _build_commit_labels(found, operation),
-                0.36 if max_registers == 1 else 0.25,
-            )
+            y, spacing = nodes.index(operation.node) - 0.25, 0.36 if max_registers == 1 else 0.25
+            _draw_operation(ax, place, y, label, _build_commit_labels(found, operation), spacing)
         ax.set_xlim(-0.55, max(len(found.operations), 2) - 0.45)
         ax.set_ylim(len(nodes) - 0.5, -0.5)
         ax.set_yticks(range(len(nodes)), [f"{node}, {found.roles[node]}".replace(", ", "\n") for node in nodes])
@@ -167,28 +151,26 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
 
 
 def _draw_operation(
-    ax: Axes, place: float, lane: float, label: str, commit_labels: Sequence[tuple[str, str]], spacing: float
+    ax: Axes, x: float, y: float, label: str, commit_labels: Sequence[tuple[str, str]], spacing: float
 ) -> None:
     """Draw one operation: its label, and a coloured box for each commit that it wrote or looked for."""
-    ax.text(place, lane, label, ha="center", va="center", fontsize=SMALL_FONT_PT)
+    ax.text(x, y, label, ha="center", va="center", fontsize=SMALL_FONT_PT)
     for line, (text, colour) in enumerate(commit_labels):
         box = {"boxstyle": "round,pad=0.25", "facecolor": colour, "linewidth": 0}
-        below = lane + 0.1 + spacing * (line + 1)
+        below = y + 0.1 + spacing * (line + 1)
         ax.text(
-            place, below, text, ha="center", va="center", fontsize=SMALL_FONT_PT, weight="bold", color="white", bbox=box
+            x, below, text, ha="center", va="center", fontsize=SMALL_FONT_PT, weight="bold", color="white", bbox=box
         )
 
 
 def _build_commit_labels(example: AnomalyExample, operation: ExampleOperation) -> list[tuple[str, str]]:
+    visibility = example.commit_visibility(operation)
     if operation.did == "wrote":
-        is_reply = example.anomaly == "reply-before-original" and "B" in example.commit_visibility(operation)
-        return [
-            ("B replies to A" if is_reply else f"commits {commit}", BLUE)
-            for commit in example.commit_visibility(operation)
-        ]
+        is_reply = example.anomaly == "reply-before-original" and "B" in visibility
+        return [("B replies to A" if is_reply else f"commits {commit}", BLUE) for commit in visibility]
     return [
         (f"{commit}: {'there' if is_visible else 'MISSING'}", GREEN if is_visible else VERMILLION)
-        for commit, is_visible in example.commit_visibility(operation).items()
+        for commit, is_visible in visibility.items()
     ]
 
 
@@ -229,9 +211,7 @@ def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
     nodes: dict[str, set[str]] = {}
     for disturbance in itertools.chain.from_iterable(block.disturbances for block in blocks):
         nodes.setdefault(disturbance.cause, set()).add(disturbance.node)
-    causes = [
-        f"{cause} ({', '.join(node_names)})" if len(node_names) == 1 else cause for cause, node_names in nodes.items()
-    ]
+    causes = [f"{cause} ({', '.join(names)})" if len(names) == 1 else cause for cause, names in nodes.items()]
     kinds: tuple[tuple[Literal["reads", "commits"], str, float], ...] = (
         ("reads", BLUE, -0.19),
         ("commits", ORANGE, 0.19),

@@ -49,13 +49,10 @@ def list_ruled_out_anomalies(block: ConsistencyBlock) -> Set[Anomaly]:
     if block.policy == "remote-apply":
         all_apply = Replication.parse(block.mode, "remote_apply").guaranteed_replicas == len(block.nodes) - 1
         return _RULED_OUT_BY_REMOTE_APPLY if all_apply else frozenset()
+    ruled_out = _RULED_OUT_BY_POLICY[block.policy]
     if block.on_primary:  # The primary may not yet show a commit that is already visible on a replica.
-        return {
-            anomaly
-            for anomaly in _RULED_OUT_BY_POLICY[block.policy]
-            if not is_allowed_after_fallback(block.policy, anomaly)
-        }
-    return _RULED_OUT_BY_POLICY[block.policy]
+        return {anomaly for anomaly in ruled_out if not is_allowed_after_fallback(block.policy, anomaly)}
+    return ruled_out
 
 
 def is_allowed_after_fallback(policy: ReadPolicy, anomaly: Anomaly) -> bool:

@@ -72,13 +72,10 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         check_session_connection_limit(p, cluster)
         scripts = user_scripts.prepare_session_scripts(p, run, cluster) if p.own else None
         run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in schedule))
-        activity = (
-            f"measuring {format_quantity(p.rounds, 'round')} of "
-            f"{format_quantity(len(p.policies), 'policy', 'policies')}"
-        )
-        bar = Progress(
-            activity, len(schedule), "blocks", about_s=len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
-        )
+        policy_count = format_quantity(len(p.policies), "policy", "policies")
+        activity = f"measuring {format_quantity(p.rounds, 'round')} of {policy_count}"
+        about_s = len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
+        bar = Progress(activity, len(schedule), "blocks", about_s=about_s)
         with sample_host_cpu(run, cluster, generators.pids), bar:
             for number, (round_number, scenario, policy) in enumerate(schedule):
                 run.note_block(_run_block(p, run, cluster, generators, scripts, number, round_number, scenario, policy))
@@ -114,11 +111,8 @@ def _run_block(
         injector = FaultScenario(scenario, cluster, run.now_ns, load.route_to)
         injector.run(p.warmup_s + p.block_s)
     injector.repair()
-    restarted_or_down = (
-        sorted(name for name, _ in start_times.items() - _read_postmaster_start_times(cluster).items())
-        if start_times
-        else []
-    )
+    start_times_after = _read_postmaster_start_times(cluster) if start_times else {}
+    restarted_or_down = sorted(name for name, _ in start_times.items() - start_times_after.items())
     result = load.result
     assert result is not None
     primary_since = {primary: 0}

@@ -93,13 +93,11 @@ def build_summary_chart(run: Run) -> Chart | None:
         if name == _STALE_OWN_WRITE or (_filter_anomaly(rates, name)["verdict"] != "absent").any()
     ]
     levels = _rank_rows_by_anomaly_rate(rates, _STALE_OWN_WRITE)[0].levels
-    rows = {
-        str(policy)
-        + ("" if (policy_levels := policy_rows["levels"].iloc[0]) == levels else f" (level {policy_levels})"): [
-            _build_anomaly_grid_cell(row) for row in iter_rows(policy_rows) if row.anomaly in shown
-        ]
-        for policy, policy_rows in rates.groupby("policy", sort=False)
-    }
+    rows = {}
+    for policy, policy_rows in rates.groupby("policy", sort=False):
+        policy_levels = policy_rows["levels"].iloc[0]
+        label = str(policy) if policy_levels == levels else f"{policy} (level {policy_levels})"
+        rows[label] = [_build_anomaly_grid_cell(row) for row in iter_rows(policy_rows) if row.anomaly in shown]
     absent = len(ANOMALIES) - len(shown)
     hint = f"{format_quantity(absent, 'other kind was', 'other kinds were')} checked and not seen" if absent else ""
     title = f"Share of reads with an anomaly, at synchronous_commit = {levels}"
@@ -151,21 +149,15 @@ def _describe_read_your_writes_result(run: Run, own_write_rows: Sequence[Any]) -
     if not violating:
         same_level = [row for row in clean if row.levels == clean[0].levels]
         # Name the policies, or the sentence would suggest that replicas never serve stale reads.
-        policies = (
-            join_with_and(row.policy for row in same_level)
-            if len(same_level) < 3
-            else f"these {len(same_level)} policies"
-        )
+        names = [row.policy for row in same_level]
+        policies = join_with_and(names) if len(names) < 3 else f"these {len(names)} policies"
         sentence = f"With {policies}, none of {sum(row.chances for row in same_level):,} reads missed them"
         setting = f"synchronous_commit = {clean[0].levels}"
         unknown = (
             "" if clean == rows else f"Unknown for {format_quantity(len(rows) - len(clean), 'policy', 'policies')}."
         )
-        return (
-            f"{sentence}, at {setting}.",
-            unknown or scenario,
-            f"{policies}: no own write missed (level {clean[0].levels})",
-        )
+        short = f"{policies}: no own write missed (level {clean[0].levels})"
+        return f"{sentence}, at {setting}.", unknown or scenario, short
     main = next((row for row in violating if row.policy == ROUND_ROBIN), violating[0])
     share, setting = formatting.format_percent(main.share), f"synchronous_commit = {main.levels}"
     policies = format_quantity(len(clean), "other policy that uses", "other policies that use")
@@ -199,10 +191,8 @@ def _build_best_policy_follow_up(run: Run, own_write_rows: Sequence[Any]) -> Fol
         text = f"{join_with_and(clean)} missed no writes. Not ranked, as other programs were running."
     elif run.parameters.get("think_s"):  # Think time equalizes throughput, so rank the policies by latency.
         best = next(iter_rows(candidates.sort_values("read_p50_ms", kind="stable")))
-        text = (
-            f"{best.policy} missed no writes, at the lowest median latency: "
-            f"{formatting.format_duration(best.read_p50_ms)}."
-        )
+        latency = formatting.format_duration(best.read_p50_ms)
+        text = f"{best.policy} missed no writes, at the lowest median latency: {latency}."
     else:
         best = next(iter_rows(candidates.sort_values("reads_per_s", ascending=False, kind="stable")))
         served = f"The primary served {formatting.format_percent(best.on_primary)}."
@@ -222,10 +212,8 @@ def _build_long_fork_follow_up(forks: Sequence[Any], observers: int) -> FollowUp
     seen = [row for row in forks if row.verdict == "seen"]
     if seen:
         worst = seen[0]
-        text = (
-            f"No. With {worst.policy}, {formatting.format_percent(worst.share)} of snapshots contradicted another one "
-            f"(level `{worst.levels}`)."
-        )
+        share = formatting.format_percent(worst.share)
+        text = f"No. With {worst.policy}, {share} of snapshots contradicted another one (level `{worst.levels}`)."
     elif all(row.verdict == "absent" for row in forks):
         text = f"None of {sum(row.chances for row in forks):,} snapshots contradicted another one in this run."
     elif not observers:
@@ -268,18 +256,14 @@ def _warn_of_violated_guarantees(all_anomalies: pd.DataFrame) -> list[Caveat]:
 
     The control policy, primary-only, is left out: an anomaly under it makes the whole run invalid.
     """
+    is_violated = all_anomalies["ruled_out"] & (all_anomalies["count"] > 0) & (all_anomalies["policy"] != PRIMARY_ONLY)
     return [
         Caveat(
             phrase=f"{row.policy} violated its guarantee ({row.scenario}): "
-            f"{ANOMALY_LABELS[row.anomaly]}, {row.count:,} of "
-            f"{row.chances:,}",
+            f"{ANOMALY_LABELS[row.anomaly]}, {row.count:,} of {row.chances:,}",
             tag="guarantee violated",
         )
-        for row in iter_rows(
-            all_anomalies[
-                all_anomalies["ruled_out"] & (all_anomalies["count"] > 0) & (all_anomalies["policy"] != PRIMARY_ONLY)
-            ]
-        )
+        for row in iter_rows(all_anomalies[is_violated])
     ]
 
 
@@ -302,9 +286,8 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     """Return a note on whether remote-apply has fewer long forks than round-robin, which reads from the same nodes."""
     if run.parameters.get("apply_reads") == "own-replica":
         return []
-    scenario_blocks = [
-        block for block in list_completed_blocks(run) if block.scenario == list_completed_blocks(run)[0].scenario
-    ]
+    blocks = list_completed_blocks(run)
+    scenario_blocks = [block for block in blocks if block.scenario == blocks[0].scenario]
     round_robin, remote_apply = (
         {b.round: b for b in scenario_blocks if b.policy == policy} for policy in (ROUND_ROBIN, _REMOTE_APPLY)
     )
@@ -322,10 +305,8 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     # Compare only k, because FIRST k and ANY k are equivalent when k includes all replicas.
     if Replication.parse(before.mode).k != Replication.parse(after.mode).k:
         difference = f"two things differ, {difference} and {before.mode} → {after.mode}"
-    times = (
-        f"{formatting.format_number(low, 2, math.floor)} to "
-        f"{formatting.format_number(high, 2, math.ceil)} times as many"
-    )
+    low_text, high_text = formatting.format_number(low, 2, math.floor), formatting.format_number(high, 2, math.ceil)
+    times = f"{low_text} to {high_text} times as many"
     return [f"With {_REMOTE_APPLY}, long forks {verdict} than with {ROUND_ROBIN} ({times}; {difference})."]
 
 

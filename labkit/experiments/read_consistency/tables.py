@@ -38,19 +38,17 @@ _LEVEL_COLUMN = "synchronous_commit"
 
 def table(run: Run) -> pd.DataFrame:
     """Tabulate each read policy's cost and anomaly rates in the run's first scenario (usually no fault)."""
-    return _build_table_by_policy(
-        run,
-        lambda row, rate_by_anomaly: (
-            {
-                "reads/s": format_measurement(row.reads_per_s),
-                "read p99, ms": format_measurement(row.read_p99_ms),
-                "commit p50, ms": format_measurement(row.commit_p50_ms),
-                "reads on the primary": formatting.format_percent(row.on_primary),
-            }
-            | {ANOMALY_LABELS[anomaly]: _format_verdict(rate_by_anomaly[anomaly]) for anomaly in ANOMALIES}
-        ),
-        only_scenario=str(compute_policy_costs(run)["scenario"].iloc[0]),
-    )
+
+    def format_policy(row: Any, rate_by_anomaly: dict[str, Any]) -> dict[str, str]:
+        return {
+            "reads/s": format_measurement(row.reads_per_s),
+            "read p99, ms": format_measurement(row.read_p99_ms),
+            "commit p50, ms": format_measurement(row.commit_p50_ms),
+            "reads on the primary": formatting.format_percent(row.on_primary),
+            **{ANOMALY_LABELS[anomaly]: _format_verdict(rate_by_anomaly[anomaly]) for anomaly in ANOMALIES},
+        }
+
+    return _build_table_by_policy(run, format_policy, only_scenario=str(compute_policy_costs(run)["scenario"].iloc[0]))
 
 
 def tabulate_policy_costs(run: Run) -> pd.DataFrame:
@@ -212,17 +210,17 @@ def tabulate_longest_stalls(run: Run) -> pd.DataFrame:
         (scenario, policy): {
             "cause": str(group["cause"].iloc[0]),
             "lasted, s": format_measurement(group["disturbed_s"].max()),
-            "no commit for, s": format_measurement(group["commits_s"].max())
-            if group["commits_s"].any()
-            else NONE_LABEL,
-            "no session read for, s": format_measurement(group["reads_s"].max())
-            if group["reads_s"].any()
-            else NONE_LABEL,
+            "no commit for, s": _format_longest_stall(group["commits_s"]),
+            "no session read for, s": _format_longest_stall(group["reads_s"]),
         }
         for (scenario, policy), group in longest_stalls_per_block(run).groupby(["scenario", "policy"], sort=False)
     }
     placeholder = {"steady": {"cause": "no fault was injected"}}
     return TextTable(pd.DataFrame.from_dict(rows or placeholder, orient="index"))
+
+
+def _format_longest_stall(stalls_s: pd.Series[float]) -> str:
+    return format_measurement(stalls_s.max()) if stalls_s.any() else NONE_LABEL
 
 
 def tabulate_anomaly_examples(run: Run) -> pd.DataFrame:
@@ -276,20 +274,15 @@ def _build_table_by_policy(
             policy_rates = rates[(rates["scenario"] == row.scenario) & (rates["policy"] == row.policy)]
             rate_by_anomaly = {rate.anomaly: rate for rate in iter_rows(policy_rates)}
             level = {_LEVEL_COLUMN: policy_rates["levels"].iloc[0]}
-            rows[(row.scenario, row.policy) if has_several_scenarios else row.policy] = level | format_row(
-                row, rate_by_anomaly
-            )
+            key = (row.scenario, row.policy) if has_several_scenarios else row.policy
+            rows[key] = level | format_row(row, rate_by_anomaly)
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def _format_verdict(row: Any) -> str:
-    return (
-        formatting.format_percent(row.share)
-        if row.verdict == "seen"
-        else NONE_LABEL
-        if row.verdict == "absent"
-        else UNKNOWN
-    )
+    if row.verdict == "seen":
+        return formatting.format_percent(row.share)
+    return NONE_LABEL if row.verdict == "absent" else UNKNOWN
 
 
 def _format_verdict_with_interval(row: Any) -> str:

@@ -28,9 +28,8 @@ POLICY_LABELS = {
 
 def load_recorded_blocks(sessions: int, delay_s: float) -> pd.DataFrame:
     """Load the recorded blocks for a number of sessions and a replay delay, with the columns of `labkit export`."""
-    return filter_rows(
-        pd.read_csv(paths.reference_data_folder() / RECORDED_BLOCKS_FILE), sessions=sessions, delay_s=delay_s
-    )
+    blocks = pd.read_csv(paths.reference_data_folder() / RECORDED_BLOCKS_FILE)
+    return filter_rows(blocks, sessions=sessions, delay_s=delay_s)
 
 
 def estimate_with_interval(blocks: pd.DataFrame, policy: str, measure: str) -> tuple[float, float, float]:
@@ -59,11 +58,8 @@ def build_read_after_write_chart() -> Chart:
             for state, delay_s in (("replica keeps up", 0), ("replica 10 ms behind", 0.01))
         }
         axis_max = max(bar.high or 0 for bars in panels.values() for bar in bars)
-        rows.append(
-            SideBySide(
-                [BarChart(name, bars, f"{sessions}\N{NO-BREAK SPACE}users", axis_max) for name, bars in panels.items()]
-            )
-        )
+        hint = f"{sessions}\N{NO-BREAK SPACE}users"
+        rows.append(SideBySide([BarChart(name, bars, hint, axis_max) for name, bars in panels.items()]))
     return Stacked(rows)
 
 
