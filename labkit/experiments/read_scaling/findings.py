@@ -32,13 +32,8 @@ def tabulate_slowdown_causes(run: Run) -> pd.DataFrame:
             f"On the {role}: {list_scan_types(stats)}, {stats.hit:,} pages hit, {stats.read:,} read."
             for role, stats in stats_by_role.items()
         )
-        rows.append(
-            (
-                explanation.measured.statement,
-                ", ".join((explanation.cause, *explanation.also)),
-                f"{explanation} {' '.join(plans)}",
-            )
-        )
+        causes = ", ".join((explanation.cause, *explanation.also))
+        rows.append((explanation.measured.statement, causes, f"{explanation} {' '.join(plans)}"))
     for item in run.events_of(ExplainSkipped):
         cause = "replay conflicts" if item.is_conflict else "cannot tell"
         rows.append((item.statement or "statements", cause, slowdown_causes.describe_missing_explain(item)))

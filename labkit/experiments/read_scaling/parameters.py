@@ -51,23 +51,16 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
         return problems
 
     def outlook(self) -> str:
-        if (
-            self.comparison != "turns"
-            or self.within_percent
-            or self.time_limit_s
-            or not PROVIDER_DECLARATIONS[self.provider].owns_servers
-        ):
+        owns_servers = PROVIDER_DECLARATIONS[self.provider].owns_servers
+        if self.comparison != "turns" or self.within_percent or self.time_limit_s or not owns_servers:
             return ""
         return f"Next: set up the servers, measure for about {self.load_s:.0f} s, write the report."
 
     @property
     def load_s(self) -> float:
         """The planned duration of the load in seconds, including warm-ups."""
-        return (
-            len(self.asked) * self.workload_s
-            + 2 * self.interleaved_duration_s * bool(self.quota_cpus)
-            + self.interventions_s
-        )
+        quota_comparison_s = 2 * self.interleaved_duration_s if self.quota_cpus else 0
+        return len(self.asked) * self.workload_s + quota_comparison_s + self.interventions_s
 
     @property
     def workload_s(self) -> float:
@@ -77,11 +70,8 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
 
     def adapted(self) -> list[str]:
         adjustments = super().adapted()
-        if (
-            len(self.measured) < len(self.arms)
-            and self.replicas > 1
-            and PROVIDER_DECLARATIONS[self.provider].owns_servers
-        ):
+        owns_servers = PROVIDER_DECLARATIONS[self.provider].owns_servers
+        if len(self.measured) < len(self.arms) and self.replicas > 1 and owns_servers:
             adjustments.append(
                 f"arms: skipping {PRIMARY_ONLY_MORE}, which needs more connections than the servers allow"
             )
@@ -96,11 +86,8 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
         too low.
         """
         needed = self.connections * self.replicas + SPARE_CONNECTIONS
-        skip_last_arm = (
-            self.replicas == 1
-            or not PROVIDER_DECLARATIONS[self.provider].owns_servers
-            or needed > read_configured_max_connections()
-        )
+        owns_servers = PROVIDER_DECLARATIONS[self.provider].owns_servers
+        skip_last_arm = self.replicas == 1 or not owns_servers or needed > read_configured_max_connections()
         return _ARMS[:-1] if self.arms == _ARMS and skip_last_arm else self.arms
 
 

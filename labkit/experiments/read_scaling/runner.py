@@ -78,9 +78,9 @@ def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> N
     workload, cpus = cpu_quota.format_workload_label(name, p.quota_cpus), p.quota_cpus
     serving = {arm: reads.serving[arm] for arm in (PRIMARY_ONLY, REPLICAS) if arm in reads.serving}
     reason = f"it needs the arms {PRIMARY_ONLY} and {REPLICAS}"
-    if len(serving) < 2 or (
-        reason := cpu_quota.explain_quota_unavailable(p.provider, len(serving[REPLICAS].nodes), cpus)
-    ):
+    if len(serving) == 2:
+        reason = cpu_quota.explain_quota_unavailable(p.provider, len(serving[REPLICAS].nodes), cpus)
+    if reason:
         _record_skipped_quota_comparison(reads.run, workload, cpus, reason)
         return
     per_node = cpu_quota.choose_connections_per_node(serving, cpus, p.generators)
@@ -105,9 +105,8 @@ def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> N
 
 
 def _record_skipped_quota_comparison(run: Run, workload: str, cpus: float, reason: str) -> None:
-    run.update(
-        interleaved=[*run.record.interleaved, InterleavedResult(workload=workload, node_cpus=cpus, skipped=reason)]
-    )
+    skipped = InterleavedResult(workload=workload, node_cpus=cpus, skipped=reason)
+    run.update(interleaved=[*run.record.interleaved, skipped])
 
 
 def _run_explain(
@@ -168,9 +167,8 @@ def _yield_rounds_until_early_stop(
         if pair is None or len(widths) < len(rows) or p.rate:
             print_to_stderr(f"{elapsed}.")
         else:
-            print_to_stderr(
-                f"{elapsed}: the change has a CI of about ± {formatting.format_abs_percent(max(widths))} %."
-            )
+            half_width = formatting.format_abs_percent(max(widths))
+            print_to_stderr(f"{elapsed}: the change has a CI of about ± {half_width} %.")
         if stop_reason:
             run.note(RoundsEnded(why=stop_reason, rounds=rounds_done))
             reads.bar.add_to_total(reads.bar.done + p.interventions_s - reads.bar.total)

@@ -56,9 +56,8 @@ def build_speed_difference_follow_up(run: Run, *, replicas_lost: bool) -> Follow
             evidence.setdefault(item.cause, item.evidence)
     ranked = sorted(evidence.items(), key=lambda item: item[0] != "replay conflicts")
     more = f" Also: {', '.join(cause for cause, _ in ranked[_MAX_CAUSES:])}." if ranked[_MAX_CAUSES:] else ""
-    answer = " ".join(sentence for _, sentence in ranked[:_MAX_CAUSES]) + more or _describe_inconclusive(
-        run, replicas_lost=replicas_lost
-    )
+    answer = " ".join(sentence for _, sentence in ranked[:_MAX_CAUSES]) + more
+    answer = answer or _describe_inconclusive(run, replicas_lost=replicas_lost)
     question = "Why is a replica slower?" if replicas_lost else "Why are the replicas faster?"
     return FollowUp(question=question, answer=answer, section=REPORT_SECTION)
 
@@ -115,18 +114,14 @@ def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
         # The replica can be slower on average even if its fastest executions beat the primary's.
         if explained.is_held_up and not (differs and explained.ratio > 1):
             causes.remove("less CPU")
-            yield SlowdownCause(
-                "less CPU", True, f"{replica.node} gets less CPU: on average {name} takes longer there."
-            )
+            sentence = f"{replica.node} gets less CPU: on average {name} takes longer there."
+            yield SlowdownCause("less CPU", True, sentence)
         if causes:
             slower = replica if explained.ratio > 1 else explained.measured.primary
-            takes = (
-                f"{name} takes {formatting.format_two_significant_digits(max(explained.ratio, 1 / explained.ratio))} "
-                f"times as long on {slower.node}"
-            )
-            yield SlowdownCause(
-                causes[0], slower is replica, f"{takes}: {'; '.join(_CAUSE_PHRASES[cause] for cause in causes)}."
-            )
+            factor = formatting.format_two_significant_digits(max(explained.ratio, 1 / explained.ratio))
+            reasons = "; ".join(_CAUSE_PHRASES[cause] for cause in causes)
+            sentence = f"{name} takes {factor} times as long on {slower.node}: {reasons}."
+            yield SlowdownCause(causes[0], slower is replica, sentence)
 
 
 def _find_cpu_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
@@ -135,10 +130,8 @@ def _find_cpu_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
             return
         times, low, _ = map(float, intervals.paired_ratio(fast.crowd_ms, slow.crowd_ms))
         if low > _MIN_CPU_SLOWDOWN:
-            takes = (
-                f"a statement that reads no table takes {formatting.format_two_significant_digits(times)} "
-                f"times as long as on {fast.node}"
-            )
+            factor = formatting.format_two_significant_digits(times)
+            takes = f"a statement that reads no table takes {factor} times as long as on {fast.node}"
             sentence = f"{slow.node} has less CPU: in {format_quantity(compared.sessions, 'session')} at once, {takes}."
             yield SlowdownCause("less CPU", slow is compared.replica, sentence)
 
@@ -159,11 +152,8 @@ def _find_cache_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
             f"it fetched {100 * slow_miss:.0f} % of its pages from outside shared_buffers, "
             f"{fast.node} {100 * fast_miss:.0f} %"
         )
-        yield SlowdownCause(
-            "colder cache",
-            slow is compared.replica,
-            f"{slow.node} has a colder cache: during the load {fetched} (at an unknown cost).",
-        )
+        sentence = f"{slow.node} has a colder cache: during the load {fetched} (at an unknown cost)."
+        yield SlowdownCause("colder cache", slow is compared.replica, sentence)
 
 
 def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
@@ -175,10 +165,8 @@ def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
     near, far = sorted((first.primary, first.replica), key=lambda server: server.round_trip_ms or 0.0)
     near_ms, far_ms = near.round_trip_ms or 0.0, far.round_trip_ms or 0.0
     if far_ms - near_ms > max(_MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE * (near_ms + min(near.took_ms))):
-        takes = (
-            f"a round trip takes {formatting.format_duration(far_ms)}, to "
-            f"{near.node} {formatting.format_duration(near_ms)}"
-        )
+        far_text, near_text = formatting.format_duration(far_ms), formatting.format_duration(near_ms)
+        takes = f"a round trip takes {far_text}, to {near.node} {near_text}"
         yield SlowdownCause("longer round trip", far is first.replica, f"{far.node} has a higher RTT: {takes}.")
 
 
@@ -190,9 +178,8 @@ def _describe_inconclusive(run: Run, *, replicas_lost: bool) -> str:
     if skipped:
         return f"Inconclusive. {describe_missing_explain(skipped[0])}"
     direction = "slower" if replicas_lost else "faster"
-    sentence = (
-        f"Inconclusive. Run alone under EXPLAIN, no statement is {direction} on {explained[0].measured.replica.node}."
-    )
+    replica = explained[0].measured.replica.node
+    sentence = f"Inconclusive. Run alone under EXPLAIN, no statement is {direction} on {replica}."
     return sentence if replicas_lost else f"{sentence} More servers may have shared the work."
 
 

@@ -37,9 +37,8 @@ def summarize_run(run: Run) -> Answer:
     summary = _build_summary(run)
     # If many requests failed, the summary has no follow-up questions. Replay conflicts may explain the failures.
     if not summary.next and slowdown_causes.find_replay_conflicts(run):
-        return summary.changed(
-            next=(slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=True).as_json(),)
-        )
+        follow_up = slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=True)
+        return summary.changed(next=(follow_up.as_json(),))
     return summary
 
 
@@ -53,6 +52,7 @@ def _build_summary(run: Run) -> Answer:
     main_rows, *others = (
         paired_changes.build_arm_comparison_rows(run, pair.arm, pair.against, metric) for metric in metrics
     )
+    all_rows = [*main_rows, *(row for rows in others for row in rows)]
     where = "on these servers" if run.parameters.get("provider") == "attach" else "on this machine"
     gain = paired_changes.assess_gain(main_rows, "p99 latency" if frames.is_open(run) else "reads", where)
     arm, against = arm_label(pair.arm), format_arm_with_article(pair.against)
@@ -72,16 +72,14 @@ def _build_summary(run: Run) -> Answer:
         adds=gain.adds,
         short=f"{arm}: {gain.short}",
         setup=read_load_summary.describe_load(run),
-        rows=(*main_rows, *(row for rows in others for row in rows)),
+        rows=tuple(all_rows),
         sides=(arm_label(pair.against), arm),
         doubts=(
             *caveats.warn_about_confounded_arms(run),
             *_warn_of_cpu_limit(run),
             *caveats.collect_load_warnings(run),
         ),
-        next=_add_speed_difference_follow_up(
-            run, pair, [*main_rows, *(row for rows in others for row in rows)], follow_ups
-        ),
+        next=_add_speed_difference_follow_up(run, pair, all_rows, follow_ups),
         notes=(
             *read_load_summary.explain_early_stopping(run),
             *read_load_summary.explain_skipped_interleaving(run),
@@ -250,17 +248,14 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
     if all(row.low is None for row in rows):
         return paired_changes.assess_gain(rows).adds
     parts, is_named, rows = [], len(rows) > 1, [row for row in rows if row.low is not None]
+    verbs = [_choose_verb_for_change(row) for row in rows]
     for number, row in enumerate(rows):
         name = row.label.partition(",")[0] if is_named else ""
-        verb = (
-            ""
-            if number and _choose_verb_for_change(row) == _choose_verb_for_change(rows[number - 1])
-            else _choose_verb_for_change(row)
-        )
+        verb = "" if number and verbs[number] == verbs[number - 1] else verbs[number]
         label = "95 % CI" if not number else "CI"
         size = f"({formatting.format_relative_change(row.change)}, {label} {formatting.format_row_interval(row)})"
         parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
-    joined = " or " if {_choose_verb_for_change(row) for row in rows} == {_NO_CHANGE_PHRASE} else " and "
+    joined = " or " if set(verbs) == {_NO_CHANGE_PHRASE} else " and "
     return f"{_describe_cpu_conditions(run)} throughput {joined.join(parts)}."
 
 
@@ -285,11 +280,8 @@ def _describe_cpu_quota_result(run: Run) -> str:
     is_named = len({block.workload for block in list_result_blocks(run)}) > 1
     start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
     if row.shows == "nothing" or not _is_large_change(row):
-        return (
-            f"{start} {name}throughput {_choose_verb_for_change(row)} "
-            f"({formatting.format_relative_change(row.change)}, "
-            f"CI {formatting.format_row_interval(row)})."
-        )
+        size = f"{formatting.format_relative_change(row.change)}, CI {formatting.format_row_interval(row)}"
+        return f"{start} {name}throughput {_choose_verb_for_change(row)} ({size})."
     return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
 
 
@@ -308,9 +300,9 @@ def _warn_of_cpu_limit(run: Run) -> list[Caveat]:
 def _describe_skipped_quota(run: Run) -> str:
     """Explain why the comparison under a CPU quota was skipped; empty if it ran or was not requested."""
     result = _find_cpu_quota_comparison(run)
-    return (
-        f"The comparison with a CPU quota per node was skipped: {result.skipped}." if result and result.skipped else ""
-    )
+    if not result or not result.skipped:
+        return ""
+    return f"The comparison with a CPU quota per node was skipped: {result.skipped}."
 
 
 def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
@@ -337,9 +329,8 @@ def _describe_cpu_conditions(run: Run) -> str:
 def _choose_verb_for_change(row: KeyFigure) -> str:
     if row.shows != "nothing":
         return "rose" if row.shows == "better" else "fell"
-    return (
-        _NO_CHANGE_PHRASE if max(-(row.low or 0.0), row.high or 0.0) <= _LARGE_CHANGE else "gave an inconclusive result"
-    )
+    largest_possible_change = max(-(row.low or 0.0), row.high or 0.0)
+    return _NO_CHANGE_PHRASE if largest_possible_change <= _LARGE_CHANGE else "gave an inconclusive result"
 
 
 def _format_percent(value: float) -> str:
