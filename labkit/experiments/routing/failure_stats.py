@@ -66,11 +66,8 @@ def summarize_failure_trials(run: Run) -> pd.DataFrame:
             {"trouble": fault, "route": route, "trials": len(group)}
             | {name: float(group[name].mean()) for name in ("errors", "hanging", "bad_s", "misled")}
             | {"longest_s": float(group["longest_s"].max())}
-            | {
-                "even_s": float(np.median(rebalance_s)) if len(rebalance_s) else np.nan,
-                "never": int(np.isinf(rebalance_s).sum()),
-            }
-            | {"watched": len(rebalance_s)}
+            | {"even_s": float(np.median(rebalance_s)) if len(rebalance_s) else np.nan}
+            | {"never": int(np.isinf(rebalance_s).sum()), "watched": len(rebalance_s)}
         )
     columns = ["trouble", "route", "trials", "errors", "hanging", "bad_s", "misled", "longest_s"]
     return pd.DataFrame(rows, columns=[*columns, "even_s", "never", "watched"])
@@ -120,17 +117,10 @@ def route_tradeoffs(run: Run) -> pd.DataFrame:
         bad_s: the seconds with failed or hanging reads, as in `sum_disrupted_seconds_per_route`.
             NaN without trials.
     """
-    route_costs = cost_per_route(run)
-    alike = route_costs[
-        (route_costs["condition"] == "alike") & (route_costs["workload"] == route_costs["workload"].iloc[0])
-    ]
-    return pd.DataFrame(
-        {
-            "route": alike["route"],
-            "cpu_us": alike["cpu_us"],
-            "bad_s": alike["route"].map(sum_disrupted_seconds_per_route(run)).astype(float),
-        }
-    ).reset_index(drop=True)
+    costs = cost_per_route(run)
+    alike = costs[(costs["condition"] == "alike") & (costs["workload"] == costs["workload"].iloc[0])]
+    bad_s = alike["route"].map(sum_disrupted_seconds_per_route(run)).astype(float)
+    return pd.DataFrame({"route": alike["route"], "cpu_us": alike["cpu_us"], "bad_s": bad_s}).reset_index(drop=True)
 
 
 @dataclass(frozen=True)
@@ -148,18 +138,10 @@ def recommend_routes(run: Run) -> list[RouteRecommendation]:
     candidates = [
         _recommend_fastest(route_costs, "alike", "Highest throughput in normal operation"),
         _recommend_fastest(route_costs, "slowed", "Highest throughput while one replica is slow"),
-    ]
-    candidates += [
-        _recommend_route_with_lowest_value(
-            summary, "killed", "bad_s", "Reads continue when a replica dies", _format_disruption
-        ),
-        _recommend_route_with_lowest_value(
-            summary, "paused", "bad_s", "Reads continue when a replica hangs", _format_disruption
-        ),
-        _recommend_route_with_lowest_value(summary, "behind", "misled", "No stale reads", _format_stale_share),
-        _recommend_route_with_lowest_value(
-            summary, "killed", "even_s", "An even load once a replica is back", _format_rebalance_time
-        ),
+        _recommend_lowest(summary, "killed", "bad_s", "Reads continue when a replica dies", _format_disruption),
+        _recommend_lowest(summary, "paused", "bad_s", "Reads continue when a replica hangs", _format_disruption),
+        _recommend_lowest(summary, "behind", "misled", "No stale reads", _format_stale_share),
+        _recommend_lowest(summary, "killed", "even_s", "An even load once a replica is back", _format_rebalance_time),
     ]
     return [choice for choice in candidates if choice is not None]
 
@@ -174,12 +156,11 @@ def _recommend_fastest(route_costs: pd.DataFrame, condition: str, goal: str) -> 
     if better.empty:
         return RouteRecommendation(goal, ROUND_ROBIN, "no significant gain on any other route")
     best = next(iter_rows(better.sort_values("relative", ascending=False)))
-    return RouteRecommendation(
-        goal, best.route, f"{formatting.format_relative_change(best.relative)} requests/s against {ROUND_ROBIN}"
-    )
+    gain = formatting.format_relative_change(best.relative)
+    return RouteRecommendation(goal, best.route, f"{gain} requests/s against {ROUND_ROBIN}")
 
 
-def _recommend_route_with_lowest_value(
+def _recommend_lowest(
     summary: pd.DataFrame, fault: RouteFault, column: str, goal: str, format_value: Callable[[float], str]
 ) -> RouteRecommendation | None:
     rows = summary[(summary["trouble"] == fault) & summary[column].notna()]
@@ -187,11 +168,8 @@ def _recommend_route_with_lowest_value(
         return None
     best = rows[rows[column] == lowest]
     trial_count = format_quantity(int(best["trials"].min()), "trial")
-    return RouteRecommendation(
-        goal,
-        ", ".join(best["route"]),
-        f"{format_value(lowest)}, {trial_count}; the worst: {format_value(float(rows[column].max()))}",
-    )
+    evidence = f"{format_value(lowest)}, {trial_count}; the worst: {format_value(float(rows[column].max()))}"
+    return RouteRecommendation(goal, ", ".join(best["route"]), evidence)
 
 
 def _format_disruption(seconds: float) -> str:

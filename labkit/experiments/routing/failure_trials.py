@@ -114,9 +114,8 @@ def _attempt_trial(
     loads = ConcurrentLoads(specs, stop_file.with_suffix(".begun"), stop_file)
     with contextlib.ExitStack() as stack:
         stack.callback(loads.begun.unlink, missing_ok=True)
-        future = stack.enter_context(
-            BackgroundJob(reads.generators, run_concurrent_loads, loads, _STOP_TIMEOUT_S)
-        ).future
+        job = BackgroundJob(reads.generators, run_concurrent_loads, loads, _STOP_TIMEOUT_S)
+        future = stack.enter_context(job).future
         wait_until(lambda: loads.begun.exists() or future.done(), _START_TIMEOUT_S, "the loads to begin")
         if future.done() and isinstance(cause := future.exception(), LoadError):
             for spec in specs:
@@ -240,18 +239,14 @@ def _await_new_primary(cluster: Cluster, old: Node) -> Node:
     if isinstance(cluster, ManagedCluster):
 
         def find_primary() -> Node | None:
-            return next(
-                (node for node in cluster.without(old.name).nodes if query_role_or_none(node) == "primary"), None
-            )
+            survivors = cluster.without(old.name).nodes
+            return next((node for node in survivors if query_role_or_none(node) == "primary"), None)
 
         new = wait_until(find_primary, _RECOVERY_TIMEOUT_S, f"{cluster.title} to promote a replica", interval_s=0.05)
         assert new is not None
         return new
-    steps = FailoverSteps(cluster, old)
-    try:
+    with contextlib.closing(FailoverSteps(cluster, old)) as steps:
         return steps.run()
-    finally:
-        steps.close()
 
 
 def _require_killable(node: Node) -> Killable:

@@ -103,10 +103,8 @@ def plot_failure_timeline(run: Run) -> Sheet:
             ax.grid(visible=False)
             ax.set_title(format_failure_title(kind), loc="left")
         unaffected = "; ".join(format_failure_title(kind) for kind in kinds if kind not in lanes)
-        axes[-1].set_xlabel(
-            "seconds since the failure began"
-            + (f"\n{wrap_text(f'none failed or hung: {unaffected}', 70)}" if unaffected else "")
-        )
+        note = "\n" + wrap_text(f"none failed or hung: {unaffected}", 70) if unaffected else ""
+        axes[-1].set_xlabel(f"seconds since the failure began{note}")
         sheet.colorbar(mesh, ax=list(axes), location="top", aspect=40, label="share of requests that failed or hung")
     sheet.alt = "When requests failed or hung: " + "; ".join(
         f"{format_failure_title(kind)}, on {', '.join(routes)}" for kind, routes in lanes.items()

@@ -48,23 +48,22 @@ def cost_per_route(run: Run) -> pd.DataFrame:
     """
     comparisons = {(row.workload, row.arm): row for row in iter_rows(compare.arms(run, ["requests_per_s"]))}
     usage, rows = frames.resources(run), []
-    connections = usage[usage["metric"].str.startswith("connections_")]
+    replicas = [node.name for node in run.record.nodes if node.role == "replica"]
+    connections = usage[usage["metric"].str.startswith("connections_") & usage["node"].isin(replicas)]
     for workload, route, blocks in group_blocks_by_workload_and_arm(run):
         facts, comparison = blocks[0].facts, comparisons.get((workload, route))
         p50, p99, p999 = pooled_percentiles(blocks, {"latency": (50, 99, 99.9)})["latency"]
         samples = connections[(connections["workload"] == workload) & (connections["arm"] == route)]
-        nodes = _list_replica_names(run)
-        mean_connections = (
-            samples[samples["node"].isin(nodes)].groupby(["node", "second"])["value"].sum().groupby("node").mean()
-        )
+        mean_connections = samples.groupby(["node", "second"])["value"].sum().groupby("node").mean()
+        default_change = {"relative": 0.0} if route == ROUND_ROBIN else {}
         responses = _count_responses_by_node(run, blocks)
-        counts = np.array([responses[node] for node in nodes], dtype=float)
+        counts = np.array([responses[node] for node in replicas], dtype=float)
         rows.append(
             {"workload": workload, "condition": facts.phase, "route": route, "rounds": len(blocks)}
             | {"requests_per_s": sum(b.answers for b in blocks) / sum(b.measured_s for b in blocks)}
             | {"p50_ms": p50, "p99_ms": p99, "p999_ms": p999}
             | {
-                name: getattr(comparison, name) if comparison else _get_default_relative_change(route, name)
+                name: getattr(comparison, name) if comparison else default_change.get(name, np.nan)
                 for name in _RELATIVE_COLUMNS
             }
             | _compute_cpu_per_response(run, blocks)
@@ -73,14 +72,6 @@ def cost_per_route(run: Run) -> pd.DataFrame:
             | {"held": float(mean_connections.sum()) if len(mean_connections) else np.nan}
         )
     return pd.DataFrame(rows)
-
-
-def _get_default_relative_change(route: str, name: str) -> float:
-    return 0.0 if route == ROUND_ROBIN and name == "relative" else np.nan
-
-
-def _list_replica_names(run: Run) -> list[str]:
-    return [node.name for node in run.record.nodes if node.role == "replica"]
 
 
 def _count_responses_by_node(run: Run, blocks: Sequence[MeasuredBlock]) -> Counter[str]:

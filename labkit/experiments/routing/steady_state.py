@@ -62,15 +62,10 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRou
                     schedule = _schedule_round(reads, load, state, pending_routes, round_index, p)
                     measure_rounds(reads, schedule, repeats_left)
                     repeats_left -= (len(reads.run.blocks) - blocks_before) // len(schedule) - 1
-        pending = {
-            (state, load): imprecise
-            for (state, load), pending_routes in pending.items()
-            if (
-                imprecise := _find_routes_needing_more_rounds(
-                    reads, format_workload_label(load.name, state), pending_routes, p.precision
-                )
-            )
-        }
+        for (state, load), pending_routes in pending.items():
+            name = format_workload_label(load.name, state)
+            pending[state, load] = _find_routes_needing_more_rounds(reads, name, pending_routes, p.precision)
+        pending = {key: pending_routes for key, pending_routes in pending.items() if pending_routes}
         if not pending or round_index + 1 >= p.rounds:
             return
 
@@ -117,14 +112,11 @@ def _find_routes_needing_more_rounds(
         if block.counts:
             rates.setdefault(block.arm, {})[block.round] = block.measured / block.measured_s
     reference = rates.pop(ROUND_ROBIN)
-    finished = {
-        route
-        for route, rounds in rates.items()
-        if is_precise_enough(
-            [(reference[round_index], rounds[round_index]) for round_index in rounds if round_index in reference],
-            precision,
-        )
-    }
+    finished = set()
+    for route, rounds in rates.items():
+        pairs = [(reference[number], rounds[number]) for number in rounds if number in reference]
+        if is_precise_enough(pairs, precision):
+            finished.add(route)
     pending = {route: target for route, target in targets.items() if str(route) not in finished}
     return pending if len(pending) > 1 else {}
 

@@ -41,11 +41,8 @@ def summarize_run(run: Run) -> Answer:
     subject = compared[0].label if len(compared) == 1 else "balancers" if balancers else "other routes"
     throughput_text = _describe_throughput(compared)
     # If the routes' results differ, `throughput_text` already names the routes.
-    route_suffix = (
-        ""
-        if " with " in throughput_text
-        else f" with {format_names_or_count([row.label for row in compared], 'route')}"
-    )
+    route_names = format_names_or_count([row.label for row in compared], "route")
+    route_suffix = "" if " with " in throughput_text else f" with {route_names}"
     return Answer(
         question=f"Does {'a balancer' if balancers else 'another route'} do better than client-side {ROUND_ROBIN}?",
         says=f"{_CONDITION_PHRASES[condition]}{load}: {throughput_text}{route_suffix}."
@@ -93,9 +90,8 @@ def build_summary_chart(run: Run) -> Chart | None:
 def _compare_routes_with_round_robin(run: Run, condition: str) -> list[KeyFigure]:
     """Compare each route with round-robin in the same rounds, under the first workload."""
     route_stats, rounds = cost_per_route(run), frames.rounds(run)
-    selected = rounds[
-        rounds["workload"].isin(route_stats.loc[route_stats["condition"] == condition, "workload"].head(1))
-    ]
+    first_workload = route_stats.loc[route_stats["condition"] == condition, "workload"].head(1)
+    selected = rounds[rounds["workload"].isin(first_workload)]
     rates = {
         str(arm): arm_rounds.groupby("round")["requests_per_s"].first()
         for arm, arm_rounds in selected.groupby("arm", sort=False)
@@ -146,11 +142,9 @@ def _describe_trials(run: Run) -> str:
 
 
 def _add_disruption_remark(row: KeyFigure, disrupted_s: dict[str, float]) -> KeyFigure:
-    return (
-        row.model_copy(update={"remark": f"{_format_seconds(disrupted_s[row.label])} disrupted"})
-        if row.label in disrupted_s
-        else row
-    )
+    if row.label not in disrupted_s:
+        return row
+    return row.model_copy(update={"remark": f"{_format_seconds(disrupted_s[row.label])} disrupted"})
 
 
 def _format_seconds(seconds: float) -> str:
@@ -174,10 +168,8 @@ def _build_slow_replica_follow_up(run: Run) -> list[FollowUp]:
     text = f"No significant gain over {ROUND_ROBIN} on any route."
     if better := [row for row in rows if row.shows == "better"]:
         best = max(better, key=lambda row: row.change or 0.0)
-        text = (
-            f"{best.label} serves {paired_changes.assess_gain([best]).short} than "
-            f"{ROUND_ROBIN} ({formatting.format_row_interval(best)} %)."
-        )
+        gain = paired_changes.assess_gain([best]).short
+        text = f"{best.label} serves {gain} than {ROUND_ROBIN} ({formatting.format_row_interval(best)} %)."
     return [FollowUp(question="What if one replica is slow?", answer=text, section=_STEADY_STATE_SECTION)]
 
 
