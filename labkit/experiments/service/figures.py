@@ -83,27 +83,15 @@ def _plot_bars(ax: Axes, bars: Sequence[Bar], colours: Mapping[str, str]) -> Non
     for name, colour in colours.items():
         lengths = [parts[name][0] if name in parts else 0.0 for _, parts in bars]
         ax.barh(range(len(bars)), lengths, left=starts, color=colour, height=0.62, label=name)
+        text_colour = BLACK if colour in (SKY, ORANGE) else "white"  # White text is unreadable on these light colours.
         for place, (start, length) in enumerate(zip(starts, lengths, strict=True)):
             if length >= _MIN_LABELLED_SHARE * longest:
                 middle, text = start + length / 2, bars[place][1][name][1]
-                ax.text(
-                    middle,
-                    place,
-                    text,
-                    ha="center",
-                    va="center",
-                    color=_choose_text_colour(colour),
-                    fontsize=SMALL_FONT_PT,
-                )
+                ax.text(middle, place, text, ha="center", va="center", color=text_colour, fontsize=SMALL_FONT_PT)
         starts = [start + length for start, length in zip(starts, lengths, strict=True)]
     ax.set_yticks(range(len(bars)), [label for label, _ in bars])
     ax.invert_yaxis()
     ax.grid(visible=False, axis="y")
-
-
-def _choose_text_colour(colour: str) -> str:
-    """Return the text colour for a background: black on light colours, white on dark ones."""
-    return BLACK if colour in (SKY, ORANGE) else "white"
 
 
 deprecation.support_legacy_names(__name__)

@@ -68,14 +68,11 @@ def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
     needed_ns = read_reference_report_rates().needed_ns
     rows: dict[str, dict[str, str]] = {}
     for cost in run.events_of(NodeSelectionTiming):
-        median, low, high = intervals.median(cost.pick_ns)
-        by = _describe_threads(cost)
-        rows.setdefault(cost.policy, {}).update(
-            {
-                f"a pick {by}, ns": f"{format_measurement(float(median))} ({format_interval(float(low), float(high))})",
-                f"needed, times a pick {by}": format_measurement(needed_ns / float(median)),
-            }
-        )
+        median, low, high = map(float, intervals.median(cost.pick_ns))
+        by = "alone" if cost.threads == 1 else f"by {format_quantity(cost.threads, 'thread')} at once"
+        cells = rows.setdefault(cost.policy, {})
+        cells[f"a pick {by}, ns"] = f"{format_measurement(median)} ({format_interval(low, high)})"
+        cells[f"needed, times a pick {by}"] = format_measurement(needed_ns / median)
     if not rows:
         return build_placeholder_table("timed picks", "none")
     if any(pair.arm in rows for pair in compare.comparisons(run)):
@@ -107,10 +104,6 @@ def build_mutex_cost_notes(run: Run) -> list[str]:
         f"{formatting.format_number(original.needed_ns / 1e3, 2)} µs per request, and picking a replica takes up to "
         f"{formatting.format_number(slowest_ns / 1e3, 2, math.ceil)} µs."
     ]
-
-
-def _describe_threads(cost: NodeSelectionTiming) -> str:
-    return "alone" if cost.threads == 1 else f"by {format_quantity(cost.threads, 'thread')} at once"
 
 
 deprecation.support_legacy_names(__name__)

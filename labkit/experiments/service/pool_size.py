@@ -180,9 +180,8 @@ def tabulate_queueing_model_fit(run: Run) -> pd.DataFrame:
     if not pool.determined:
         return _build_model_fit_table("unknown: the measurements do not determine the model's three parameters")
     if pool.scatter > MISFIT_TOLERANCE:
-        return _build_model_fit_table(
-            f"unknown: noise alone may move a mean by {formatting.format_percent(pool.scatter)}"
-        )
+        noise = formatting.format_percent(pool.scatter)
+        return _build_model_fit_table(f"unknown: noise alone may move a mean by {noise}")
     worst = (
         f"{formatting.format_relative_change(pool.missed[pool.worst_point])} at "
         f"{format_quantity(round(pool.worst_point), 'connection')} in all"
@@ -190,10 +189,9 @@ def tabulate_queueing_model_fit(run: Run) -> pd.DataFrame:
     errors = {"largest error": worst, "error allowed": formatting.format_percent(pool.allowed)}
     if not pool.fits:
         return _build_model_fit_table("no", errors)
+    largest_size = int(tabulate_throughput_by_round_and_size(run).columns[-1])
     estimates = {
-        "connections per node that are enough": str(
-            model.sufficient_size(int(tabulate_throughput_by_round_and_size(run).columns[-1]))
-        ),
+        "connections per node that are enough": str(model.sufficient_size(largest_size)),
         "a request uses the shared resource for": _format_estimate(pool, "busy_s"),
         "and holds its connection for another": _format_estimate(pool, "elsewhere_s"),
     }

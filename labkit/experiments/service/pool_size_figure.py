@@ -56,21 +56,14 @@ def plot_pool_size_sweep(run: Run) -> Sheet:
             top.set_title(label, color=darken_for_text(GREEN), weight="bold")
         else:
             top.set_title("sufficient pool size: inconclusive", color=GREY, weight="bold")
-        top.axhspan(
-            mean.max() / (1 + MIN_GAIN),
-            mean.max(),
-            color=BLUE,
-            alpha=0.08,
-            linewidth=0,
-            label=f"within {100 * MIN_GAIN:g} % of the best",
-        )
+        band_label = f"within {100 * MIN_GAIN:g} % of the best"
+        top.axhspan(mean.max() / (1 + MIN_GAIN), mean.max(), color=BLUE, alpha=0.08, linewidth=0, label=band_label)
         top.set_ylim(0, None)
         top.set_ylabel("requests/s")
         top.yaxis.set_major_formatter(make_count_tick_formatter())
         for name, colour, dashes in (("p50_ms", BLUE, "-"), ("p99_ms", VERMILLION, "--")):
-            bottom.plot(
-                connections, stats[name], dashes, marker="o", markersize=4, color=colour, label=name.removesuffix("_ms")
-            )
+            label = name.removesuffix("_ms")
+            bottom.plot(connections, stats[name], dashes, marker="o", markersize=4, color=colour, label=label)
         bottom.set_ylabel("latency, ms")
         bottom.set_ylim(0, 1.35 * np.nanmax(stats["p99_ms"]))  # Leave room for the legend.
         bottom.legend(ncols=2, loc="upper right")

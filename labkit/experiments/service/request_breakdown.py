@@ -59,11 +59,7 @@ def compute_latency_breakdown(run: Run) -> pd.DataFrame:
         round_shares = parts.div(parts.sum(axis="columns"), axis="index")
         for name, mean_ms in zip(PART_LABELS, means.tolist(), strict=True):
             share, low, high = (float(limit) for limit in intervals.mean(round_shares[name]))
-            rows.append(
-                {"workload": workload, "arm": arm, "part": name, "ms": mean_ms}
-                | {"share": share, "low": low, "high": high}
-                | {"latency_ms": latency_ms, "added_up": float(means.sum()) / latency_ms}
-            )
+            rows.append((workload, arm, name, mean_ms, share, low, high, latency_ms, float(means.sum()) / latency_ms))
     columns = ["workload", "arm", "part", "ms", "share", "low", "high", "latency_ms", "added_up"]
     return pd.DataFrame(rows, columns=columns)
 
@@ -85,11 +81,9 @@ def tabulate_latency_breakdown(run: Run) -> pd.DataFrame:
 
 def _format_share(row: Any) -> str:
     share = f"{formatting.format_number(100 * row.share)} %"
-    return (
-        share
-        if np.isnan(row.low)
-        else f"{share} ({formatting.format_value_interval(100 * max(row.low, 0), 100 * row.high)} %)"
-    )
+    if np.isnan(row.low):
+        return share
+    return f"{share} ({formatting.format_value_interval(100 * max(row.low, 0), 100 * row.high)} %)"
 
 
 def format_change(row: Any) -> str:
@@ -108,18 +102,13 @@ def compute_cpu_breakdown(run: Run) -> pd.DataFrame:
         us, low, high: the mean with its 95 % confidence interval.
     """
     usage, rows = http_service.cpu_per_request(run), []
-    via_service = {
-        arm: through for arm in compare.ARMS for arm, through in ((arm, True), (direct_arm_name(arm), False))
-    }
+    via_service = dict.fromkeys(compare.ARMS, True) | {direct_arm_name(arm): False for arm in compare.ARMS}
     usage = usage[usage["arm"].isin(list(via_service))].assign(through=usage["arm"].map(via_service))
     for (workload, through), blocks in usage.groupby(["workload", "through"], sort=False):
         for column, process in _PROCESSES.items():
             if len(values := blocks[column].dropna()):
                 us, low, high = (float(limit) for limit in intervals.mean(values))
-                rows.append(
-                    {"workload": workload, "through": through, "process": process}
-                    | {"us": us, "low": low, "high": high}
-                )
+                rows.append((workload, through, process, us, low, high))
     return pd.DataFrame(rows, columns=["workload", "through", "process", "us", "low", "high"])
 
 

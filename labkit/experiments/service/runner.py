@@ -77,13 +77,11 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                 }
                 plans = [[*services.plan_blocks(load, targets, p.rounds, p.block_s)] for load in reads.loads.values()]
                 measure_rounds(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
-                compare_arms_per_workload(
-                    reads, [planned for plan in plans for planned in plan if planned.cell.arm in ARMS], p
-                )
+                main_blocks = [planned for plan in plans for planned in plan if planned.cell.arm in ARMS]
+                compare_arms_per_workload(reads, main_blocks, p)
             short_warmup = dataclasses.replace(reads, warmup_s=min(p.warmup_s, _STEP_WARMUP_S))
-            for phase, arms in (
-                _plan_pool_size_and_policy_sweeps(p, reads.serving[REPLICAS]).items() if p.step_s else ()
-            ):
+            sweeps = _plan_pool_size_and_policy_sweeps(p, reads.serving[REPLICAS]) if p.step_s else {}
+            for phase, arms in sweeps.items():
                 with contextlib.ExitStack() as stack:
                     targets = {arm: stack.enter_context(services.start(*setup)) for arm, setup in arms.items()}
                     plan = services.plan_blocks(reads.loads[p.workloads[0]], targets, p.step_rounds, p.step_s, phase)
@@ -110,9 +108,8 @@ def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
     arms += [multiprocess_arm_name(str(arm)) for arm in ARMS if p.tries_several]
     rounds = {(load, arm): p.rounds for load in p.workloads for arm in arms}
     if p.step_s:
-        rounds |= {
-            (p.workloads[0], arm): p.step_rounds for arm in (*map(pool_size_arm_name, p.pool_sizes), *p.policies)
-        }
+        sweep_arms = (*map(pool_size_arm_name, p.pool_sizes), *p.policies)
+        rounds |= {(p.workloads[0], arm): p.step_rounds for arm in sweep_arms}
     return Counter(
         {BlockSchedulePosition(workload=load, arm=arm, round=0).name: n for (load, arm), n in rounds.items()}
     )
@@ -210,12 +207,10 @@ class _ServiceLauncher:
                 cell = BlockSchedulePosition(workload=load.name, arm=arm, round=r, phase=phase)
                 if isinstance(target, _RunningService):
                     cell = cell.changed(pools=dict(target.pools), policy=target.policy)
-                before = functools.partial(
-                    self._set_sampled_url, target.metrics_url if isinstance(target, _RunningService) else ""
-                )
-                yield ScheduledBlock(
-                    cell, load, target, ClosedLoop(self._p.vus), block_s, before, self._p.checked_share
-                )
+                url = target.metrics_url if isinstance(target, _RunningService) else ""
+                before = functools.partial(self._set_sampled_url, url)
+                arrivals = ClosedLoop(self._p.vus)
+                yield ScheduledBlock(cell, load, target, arrivals, block_s, before, self._p.checked_share)
 
     def _set_sampled_url(self, url: str) -> None:
         self._sampled_url = url

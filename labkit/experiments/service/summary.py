@@ -156,10 +156,8 @@ def _build_pool_wait_follow_up(run: Run) -> list[FollowUp]:
     idle = 1 - float(pools["busy"].sum() / pools["size"].sum())
     if idle < _MIN_IDLE_SHARE or not (longest == "pool").all():
         return []
-    text = (
-        f"{formatting.format_percent(idle)} of the connections are idle: the "
-        "service is probably too busy to hand them out."
-    )
+    idle_share = formatting.format_percent(idle)
+    text = f"{idle_share} of the connections are idle: the service is probably too busy to hand them out."
     return [FollowUp(question="Why do requests wait?", answer=text, section="Where does the time go?")]
 
 
@@ -173,19 +171,14 @@ def build_pool_size_follow_up(run: Run) -> FollowUp:
     if sizes.possible == largest:
         text = f"At least {largest} per node: smaller pools were slower, and larger ones were not tested."
     elif sizes.shown is None:
-        text = (
-            f"Inconclusive after {format_quantity(len(per_s), 'round')}: "
-            f"{sizes.possible} per node may or may not be enough."
-        )
+        rounds = format_quantity(len(per_s), "round")
+        text = f"Inconclusive after {rounds}: {sizes.possible} per node may or may not be enough."
     else:
         min_gain = formatting.format_percent(pool_size.MIN_GAIN)
         text = f"{sizes.shown} per node: no pool size up to {largest} adds over {min_gain} throughput."
         largest_pool_row = paired_changes.build_paired_row("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
-        text += (
-            f" With {largest} there are {paired_changes.assess_gain([largest_pool_row], 'requests').short}."
-            if largest_pool_row.shows == "worse"
-            else ""
-        )
+        if largest_pool_row.shows == "worse":
+            text += f" With {largest} there are {paired_changes.assess_gain([largest_pool_row], 'requests').short}."
         text += f" {sizes.possible} may be enough." if sizes.possible < sizes.shown else ""
     return FollowUp(question=question, answer=text, section=question)
 
