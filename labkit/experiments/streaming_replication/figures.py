@@ -58,12 +58,8 @@ def plot_replication_lag(run: Run) -> Sheet:
         ax.set_ylim(bottom=0)
         return ax
 
-    return _stack_panels(
-        _load_wal_positions_by_replica(run),
-        draw_replica_panel,
-        _TIME_LABEL,
-        "Write, flush and replay lag of each replica",
-    )
+    alt = "Write, flush and replay lag of each replica"
+    return _stack_panels(_load_wal_positions_by_replica(run), draw_replica_panel, _TIME_LABEL, alt)
 
 
 _TIME_LABEL = "seconds since the write load began"
@@ -82,9 +78,8 @@ def plot_row_visibility(run: Run) -> Sheet:
     There is one panel per replica and one line per synchronous_commit level.
     The value at 0 ms is the share of rows that no read missed after the commit was acknowledged.
     """
-    longest_ms = max(
-        1.0, *(invisible_duration_ms(visibility).max() for visibility in require_events(run, CommitVisibilityDelays))
-    )
+    visibilities = require_events(run, CommitVisibilityDelays)
+    longest_ms = max(1.0, *(invisible_duration_ms(visibility).max() for visibility in visibilities))
 
     def draw_replica_panel(node_data: Sequence[CommitVisibilityDelays], ax: Axes) -> Axes:
         for visibility in node_data:
@@ -102,10 +97,8 @@ def plot_row_visibility(run: Run) -> Sheet:
         return ax
 
     synchronous = {commits.synchronous for commits in require_events(run, CommitLatencies)}
-    nodes = group_by(require_events(run, CommitVisibilityDelays), lambda visibility: visibility.node)
-    panels = [
-        (f"{node} ({'' if node in synchronous else 'a'}synchronous)", node_data) for node, node_data in nodes.items()
-    ]
+    nodes = group_by(visibilities, lambda visibility: visibility.node)
+    panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", data) for node, data in nodes.items()]
     xlabel = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
     alt = "Share of rows that reads found on each replica, by the time between commit and read"
     return _stack_panels(panels, draw_replica_panel, xlabel, alt)

@@ -70,12 +70,9 @@ def differences(run: Run) -> pd.DataFrame:
     for visibility in require_events(run, CommitVisibilityDelays):
         missed = invisible_duration_ms(visibility)
         p50, p95, p99, slowest = percentiles(missed, 50, 95, 99, 100).tolist()
+        level, node = visibility.level, visibility.node
         rows.append(
-            {
-                "level": visibility.level,
-                "node": visibility.node,
-                "synchronous": synchronous[visibility.level] == visibility.node,
-            }
+            {"level": level, "node": node, "synchronous": synchronous[level] == node}
             | {"commits": len(missed), "visible_share": float((missed == 0).mean())}
             | {"p50_ms": p50, "p95_ms": p95, "p99_ms": p99, "max_ms": slowest}
             | {"resolution_ms": visibility.resolution_ms, "answered_p50_ms": percentile(visibility.stale_ms, 50)}

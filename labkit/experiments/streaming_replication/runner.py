@@ -120,16 +120,8 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
                     if row[f"{name}_lsn"]
                 }
                 lags = {name: row[name] for name in ("write_lag_s", "flush_lag_s", "replay_lag_s")}
-                run.note(
-                    LagSample(
-                        second=elapsed,
-                        node=row["application_name"],
-                        wal_bytes=primary_lsn,
-                        loaded=not stop.is_set(),
-                        **behind,
-                        **lags,
-                    )
-                )
+                node, loaded = row["application_name"], not stop.is_set()
+                run.note(LagSample(second=elapsed, node=node, wal_bytes=primary_lsn, loaded=loaded, **behind, **lags))
             time.sleep(SAMPLE_INTERVAL_S)
     writer.join(DEADLINE_S)
     cluster.wait_for_catchup(DEADLINE_S)

@@ -80,14 +80,13 @@ def summarize_run(run: Run) -> Answer:
     adds = f"The longest lag was {main.longest_lag_text}."
     if not main.missed_count:
         says, adds = f"All {len(main.missed_ms):,} reads found the row, at {setting}.", "Other reads may still miss it."
+    replicas = {visibility.node for visibility in run.events_of(CommitVisibilityDelays)}
     return Answer(
         question=_QUESTION,
         says=says,
         adds=adds,
         short=f"{main.missed_of_total_text} reads missed the new row ({setting})",
-        setup=format_quantity(
-            len({visibility.node for visibility in run.events_of(CommitVisibilityDelays)}), "replica"
-        ),
+        setup=format_quantity(len(replicas), "replica"),
         rows=tuple(map(_build_commit_level_row, levels)),
         doubts=tuple(warn_about_unflushed_commits(run)),
         next=follow_ups,
@@ -139,14 +138,8 @@ def _group_reads_by_commit_level(run: Run) -> list[_ReadsAtCommitLevel]:
             if visibility.level == commits.level
         }:
             missed_on_synchronous = any(ms.any() for node, ms in missed.items() if node == commits.synchronous)
-            levels.append(
-                _ReadsAtCommitLevel(
-                    commits.level,
-                    percentile(commits.latency_ms, 50),
-                    np.hstack([*missed.values()]),
-                    missed_on_synchronous,
-                )
-            )
+            commit_ms, missed_ms = percentile(commits.latency_ms, 50), np.hstack([*missed.values()])
+            levels.append(_ReadsAtCommitLevel(commits.level, commit_ms, missed_ms, missed_on_synchronous))
     return levels
 
 
@@ -173,11 +166,8 @@ def _build_remote_apply_follow_up(run: Run) -> list[FollowUp]:
             missed = invisible_duration_ms(visibility)
             text = f"{guarantee} On {visibility.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed the row."
             return [FollowUp(question=question, answer=text, section="How stale is a read on a replica?")]
-    return [
-        FollowUp(
-            question=question, answer=guarantee, command=f"labkit run streaming-replication -p levels={_REMOTE_APPLY}"
-        )
-    ]
+    command = f"labkit run streaming-replication -p levels={_REMOTE_APPLY}"
+    return [FollowUp(question=question, answer=guarantee, command=command)]
 
 
 def _build_recovery_conflict_follow_up(run: Run) -> list[FollowUp]:
@@ -185,8 +175,7 @@ def _build_recovery_conflict_follow_up(run: Run) -> list[FollowUp]:
         FollowUp(
             question="What happens to a long read?",
             answer=f"{read.node} cancelled the query {formatting.format_duration(1e3 * read.after_s)} "
-            "after the primary had deleted and "
-            f"vacuumed its rows (SQLSTATE {read.sqlstate}).",
+            f"after the primary had deleted and vacuumed its rows (SQLSTATE {read.sqlstate}).",
             section="What happens to a long read on a replica?",
         )
         for read in _read_events(run, RecoveryConflict)[:1]
