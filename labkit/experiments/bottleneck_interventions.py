@@ -1,4 +1,8 @@
-"""Short extra rounds that find the bottleneck: each changes one factor and shows whether throughput rises."""
+"""Short extra rounds that find the bottleneck of a read load.
+
+Each round tries several interventions. An intervention changes one factor, such as the number of connections. If
+throughput then rises, that factor was the bottleneck.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +31,13 @@ from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import Intervention, LoadBlock
 
 ROUNDS = 4
-"""Rounds per factor that is tested as the bottleneck. Fewer widen the confidence interval; more get too short."""
+"""How often each intervention is measured. Fewer rounds widen the confidence interval; more would be too short."""
 MIN_ROUNDS = 3
-"""The fewest rounds that give a confidence interval. A slow machine stops after this many."""
+"""The fewest rounds that give a confidence interval. If time runs out, the search stops after this many."""
 MIN_SECONDS_PER_ARM = 9.0
 """The minimum time spent searching for the bottleneck of one workload on one arm."""
-_WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38  # fractions of a round; the rest is connecting and startup
+# The fractions of one intervention's time that go to warm-up and measurement. The rest is connecting and startup.
+_WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38
 
 
 def run_interventions(reads: ReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]], p: InterventionParameters) -> None:
@@ -66,7 +71,7 @@ def _select_loads_to_examine(
 
 
 def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
-    """Return True unless other programs, failed requests or the offered load already explain the throughput."""
+    """Return False if the throughput is already explained: by other programs, failed requests or too little load."""
     usages = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
     disturbed = bool(usages) and compute_average_usage(usages).disturbed
     return (
@@ -81,7 +86,10 @@ def _count_users(arrivals: Arrivals) -> int:
 
 
 def _find_measured_blocks(reads: ReadLoad, planned: ScheduledBlock[ServingNodes]) -> list[LoadBlock]:
-    """Return the measured blocks with the workload and arm of `planned`, preferring those with its user count."""
+    """Return the finished blocks that have the same workload and arm as the block `planned`.
+
+    If some of them also have the same number of users, return only those.
+    """
     cell, users = planned.cell, _count_users(planned.when)
     blocks = [block for block in reads.run.blocks_of(LoadBlock) if block.counts]
     matching = [block for block in blocks if (block.workload, block.arm) == (cell.workload, cell.arm)]
@@ -121,7 +129,7 @@ def _run_intervention_rounds(
 def _plan_applicable_interventions(
     reads: ReadLoad, planned: ScheduledBlock[ServingNodes], larger_pool: GeneratorPool | None, provider: ProviderName
 ) -> dict[Intervention, ScheduledBlock[ServingNodes]]:
-    """Return a block for each change that can be tried, such as doubling connections, after an unchanged control."""
+    """Plan one block per possible intervention, such as doubled connections. The first is the unchanged control."""
     interventions: dict[Intervention, ScheduledBlock[ServingNodes]] = {"nothing": planned}
     doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
     if all(count <= query_connection_limit(node, provider) for node, count in doubled.connections_by_node):
@@ -156,7 +164,7 @@ def _open_pool_with_extra_generator(reads: ReadLoad) -> Iterator[GeneratorPool |
 
 @contextlib.contextmanager
 def _double_cpu_limits_temporarily(planned: ScheduledBlock[ServingNodes]) -> Iterator[ScheduledBlock[ServingNodes]]:
-    """Yield a block that doubles the CPU limit of each node in its arm, and restore the limits afterwards."""
+    """Yield a copy of `planned` that runs with its nodes' CPU limits doubled. Restore the limits on exit."""
 
     def apply_doubled_limits() -> None:
         planned.before()

@@ -23,7 +23,8 @@ from labkit.loadgen.generator import server_limits
 from labkit.loadgen.routing import ServingNodes, resolve_arm
 from labkit.loadgen.routing.arms import Arm
 
-# These estimates are lower bounds, so that no run is refused that could have succeeded.
+# Estimates of the memory and tasks (processes and threads) that a run needs. They are lower bounds, so that no run is
+# refused that could have succeeded.
 _MAIN_PROCESS_BYTES = 200 * MIB
 _PROCESS_BYTES = 60 * MIB
 _PROCESS_TASKS = 2

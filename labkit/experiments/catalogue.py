@@ -128,7 +128,7 @@ def build_mime_bundle(run: Run) -> dict[str, Any]:
         return {"text/plain": state}
     try:
         run_answer, figure = build_answer(run), build_answer_chart(run)
-    except LabkitError:  # the cells that read the run will report the error
+    except LabkitError:  # a later notebook cell that reads the run's results will raise this error
         return {"text/plain": state}
     return {
         "text/plain": f"{plain_text.render_summary(run_answer)}\n\n{state}",
@@ -140,7 +140,7 @@ def build_mime_bundle(run: Run) -> dict[str, Any]:
 
 
 def display_run(run: Run, bundle: Mapping[str, Any]) -> None:
-    """Show a run in a notebook's cell, with text and images in place of the styled HTML of its MIME bundle."""
+    """Show a run's summary in a notebook as text and images, instead of the styled HTML in its MIME `bundle`."""
     if "text/html" not in bundle:  # the run has no summary
         display_outputs([CellOutput(bundle)])
         return
@@ -207,7 +207,7 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
     damaged or missing, the error names that part. The run's summary then marks all results as unknown, and any older
     page is removed.
     """
-    # Imported lazily, because listing the experiments does not need it.
+    # Import the report renderer only here, so that listing the experiments does not load it.
     from labkit.analysis.report import report as pages
 
     notebook = build_report_notebook(run)
@@ -227,7 +227,7 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
                 if problem != error.reason:
                     error.add_note(f"Not valid: {problem}.")
             run.keep_summary(summaries.build_damaged_run_summary(run, error.reason))
-            run.page.unlink(missing_ok=True)  # an older page would still show results that are now unknown
+            run.page.unlink(missing_ok=True)  # an earlier HTML report would show results that are no longer valid
         raise
 
 

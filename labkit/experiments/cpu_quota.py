@@ -21,7 +21,7 @@ from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 
 _CONNECTIONS_PER_CPU = 16
-"""Enough connections to keep a server at its CPU quota, and few enough to keep it efficient."""
+"""Connections per CPU of quota: enough to make a server use its whole quota, and few enough to keep it efficient."""
 
 
 def get_cpu_limit(node: Node) -> float | None:
@@ -44,7 +44,7 @@ def adjustable_cpu_limits(cluster: Cluster) -> Iterator[Callable[[float | None],
     finally:
         with interrupts.defer_sigterm():
             for node, cpus in original_limits.items():
-                with contextlib.suppress(ClusterError):  # a node that has died must not keep the others limited
+                with contextlib.suppress(ClusterError):  # if a node has died, still restore the others
                     apply_cpu_limits({node: cpus})
 
 
@@ -81,5 +81,5 @@ def explain_quota_unavailable(provider: ProviderName, nodes: int, cpus: float) -
 
 
 def format_workload_label(workload: str, cpus: float | None) -> str:
-    """Return a workload's name with its CPU quota appended, as frames and charts show it."""
+    """Return a workload's name with its CPU quota, for tables and charts: "get-user, 0.25 CPU each"."""
     return f"{workload}, CPU shared" if cpus is None else f"{workload}, {cpus:g} CPU each"

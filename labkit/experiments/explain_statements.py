@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 EXPLAIN_BUDGET_S = 4.0
 """The time budget for explaining all statements of a run."""
 EXPLAIN_EXTRA_BUDGET_S = 30.0
-"""Extra time in total, for statements that are too slow to give a confidence interval within the budget."""
+"""Extra seconds, shared by all statements, for those too slow to give a confidence interval in `EXPLAIN_BUDGET_S`."""
 MAX_STATEMENTS = 4
 """The maximum number of statements that are explained per run."""
 _CPU_TEST_S, _MAX_CPU_TEST_SESSIONS = 8.0, 32
 _MIN_LOG_THROUGHPUT_GAP = 0.1
-"""Primary and replica get a CPU speed test only if the logarithms of their throughputs differ by more than this."""
+"""Primary and replica get a CPU speed test only if their throughputs differ by about 10 %: |ln(ratio)| > 0.1."""
 _RECENT_BLOCKS = 6
 BufferCounts = Mapping[str, tuple[int, int]]
 """Node name -> cumulative numbers of pages hit in shared_buffers and read from outside it."""
@@ -107,10 +107,11 @@ def find_slowest_replica(run: Run, replicas: Sequence[Node]) -> Node:
 def record_server_comparison(
     run: Run, nodes: Sequence[Node], pages: tuple[BufferCounts, BufferCounts], timeout_s: float, *, crowds: bool
 ) -> None:
-    """Record the buffer hits and reads of a primary and a replica between the two snapshots in `pages`.
+    """Record how many pages a primary and a replica hit and read during the load.
 
-    If `crowds` is true and the two nodes' arms differ in throughput, also compare their CPU speed: time a CPU-only
-    query on both nodes, in as many concurrent sessions as the load used.
+    `pages` holds the buffer counters from before and after the load. `crowds` enables a CPU speed test, which runs only
+    if the two nodes differed in throughput. The test times a CPU-only query on both nodes, in as many concurrent
+    sessions as the load used.
     """
     sessions, times = _choose_cpu_test_session_count(run, *nodes) if crowds else 0, [tuple[float, ...]()] * len(nodes)
     with contextlib.suppress(BadInput, ClusterError):
@@ -119,7 +120,7 @@ def record_server_comparison(
     for node, cpu_test_ms in zip(nodes, times, strict=True):
         before, after = (snapshot.get(node.name) for snapshot in pages)
         hit, read = (after[0] - before[0], after[1] - before[1]) if before and after else (0, 0)
-        is_known = min(hit, read) >= 0  # statistics can be reset
+        is_known = min(hit, read) >= 0  # the difference is negative if the statistics were reset
         server_stats.append(
             ServerLoadStats(node=node.name, hit=hit * is_known, read=read * is_known, crowd_ms=cpu_test_ms)
         )
@@ -153,10 +154,10 @@ def _choose_cpu_test_session_count(run: Run, primary: Node, replica: Node) -> in
 def record_explain_results(
     run: Run, load: ScriptWorkload, primary: Node, replica: Node, timeout_s: float, per_s: float = math.inf
 ) -> None:
-    """Record EXPLAIN's results for the first read-only statements of a run's scripts, or why there are none.
+    """Run EXPLAIN ANALYZE on the most frequent read-only statements of `load`, and record the results in the run.
 
-    A statement runs no more often than it would in a load of `per_s` scripts per second. A failure does not end the
-    run.
+    If a statement cannot be explained, record the reason instead of raising an error. `per_s` limits the rate: no
+    statement runs more often than it would if `per_s` scripts ran per second.
     """
     try:
         timeout_s = server_limits.choose_statement_timeout_ms([primary, replica], timeout_s) / 1000

@@ -27,9 +27,10 @@ _FALLBACK_ROUNDS = 6
 def compare_arms_per_workload(
     reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
-    """Measure each workload with the arms alternating in time slices, if `p.interleaves`. Raises LoadError.
+    """Compare the arms on each workload by alternating them in short time slices. Raises LoadError.
 
-    If the arms cannot be interleaved, compare them in the planned rounds, and add rounds if there are too few.
+    Does nothing unless `p.interleaves`. If the arms cannot be interleaved, the comparison uses the rounds that were
+    already measured, and rounds are added if there are too few.
     """
     if not p.interleaves:
         return
@@ -108,7 +109,7 @@ def _explain_why_not_interleavable(
 def _add_fallback_rounds(
     reads: ReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
-    """Measure extra paired rounds in the time that was planned for interleaving the arms."""
+    """Measure extra rounds of all arms, using the time that was reserved for interleaving them."""
     block_s = max(p.least_s, p.interleaved_duration_s / _FALLBACK_ROUNDS)
     first_round = 1 + max(block.round for block in reads.run.record.blocks)
     plan = [

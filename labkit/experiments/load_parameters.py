@@ -37,9 +37,9 @@ UserCount = Annotated[int, Field(ge=1)]
 
 SCRIPTS_HELP = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
 UNLIMITED_RATE_DESCRIPTION = "up to as much as the servers can serve"
-SPARE_CONNECTIONS = 10  # connections reserved for the sampler, replication and a reader
+SPARE_CONNECTIONS = 10  # connections per node left free for metrics sampling, replication and an ad hoc query
 OBSERVER_CONNECTIONS = 2
-"""The most connections per node that read-consistency opens for its observers, which only read, to detect anomalies."""
+"""Connections per node for the observers of read-consistency: extra sessions that only read, to detect anomalies."""
 
 
 class ScriptParameters(ClusterParameters):
@@ -67,7 +67,7 @@ class ScriptParameters(ClusterParameters):
 
     @property
     def pace(self) -> str:
-        """A phrase for messages that says how fast the load sends requests."""
+        """How fast the load sends requests, as a phrase for messages, such as "500 requests per second"."""
         return UNLIMITED_RATE_DESCRIPTION
 
     @property
@@ -77,12 +77,12 @@ class ScriptParameters(ClusterParameters):
 
     @property
     def asking(self) -> int:
-        """The number of simulated user sessions, as in read-consistency; 0 for a load of virtual users or a rate."""
+        """The number of simulated client sessions. It is 0 in every experiment but read-consistency."""
         return 0
 
     @property
     def to_each_node(self) -> int:
-        """The number of connections that the sessions open to each node; 0 if the load has no sessions."""
+        """The number of connections that the simulated client sessions open to each node; 0 without sessions."""
         return 0
 
     def conflicts(self) -> list[str]:
@@ -124,12 +124,12 @@ class ReadLoadParameters(ClusterParameters):
 
     @property
     def asked(self) -> tuple[str, ...]:
-        """The names of the measured workloads, as the run records them."""
+        """The names of the workloads to measure, such as ("get-user", "search-users")."""
         return (GET_USER,)
 
     @property
     def measured(self) -> tuple[Arm, ...]:
-        """The arms that are measured."""
+        """The arms (configurations under test) that the run measures."""
         return (PRIMARY_ONLY,)
 
     @property
@@ -183,7 +183,7 @@ class ReadLoadParameters(ClusterParameters):
         }
         problems = find_connection_count_problems(self.connections, per_arm, self.generators)
         per_node = {arm: math.ceil(total / nodes) for arm, (total, nodes) in per_arm.items()}
-        # Attached servers are queried for their limit later.
+        # For attached servers, `check_connections` queries `max_connections` when the run starts.
         if not per_node or not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             return problems
         arm, allowed = max(per_node, key=per_node.__getitem__), read_configured_max_connections()
@@ -273,7 +273,7 @@ class MultiWorkloadParameters(WorkloadOrScriptParameters, SearchParameters):
 
 
 def _collect_input_problems(name: str, read: Callable[[], object]) -> list[str]:
-    """Call `read`, and return the problems of its BadInput, each prefixed with the parameter's name."""
+    """Call `read`. If it raises BadInput, return the error messages, each prefixed with the parameter `name`."""
     try:
         read()
     except BadInput as error:
@@ -319,7 +319,10 @@ def find_connection_count_problems(
 
 
 def find_process_count_problems(processes: int, **shared: int) -> list[str]:
-    """Return a problem for each nonzero total in `shared` that is smaller than the number of load generators."""
+    """Return a problem for each quantity that is too small to divide among `processes` load generators.
+
+    `shared` gives the quantities by parameter name, as in `vus=2`. A quantity of 0 is not checked.
+    """
     return [
         f"processes: {processes} load generators cannot share {name}: {limit}; use at most {limit}"
         for name, limit in shared.items()

@@ -24,9 +24,10 @@ def plan_rounds(
     duration_s: float,
     variants: Sequence[BlockVariant] = (lambda same: same,),
 ) -> list[ScheduledBlock[ServingNodes]]:
-    """Plan a block for each workload, round, variant and arm. Every other round runs in reverse order.
+    """Plan a block (one measured period) for each workload, round, variant and arm.
 
-    A variant changes a block, for example its number of users or its CPU quota.
+    Every other round runs in reverse order. Each of `variants` is a function that returns a modified copy of a block,
+    for example with another number of users or another CPU quota.
     """
     return [
         variant(
@@ -57,7 +58,10 @@ def measure_rounds(reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider
 def measure_rounds_incrementally(
     reads: ReadLoad, parts: Iterable[Sequence[ScheduledBlock[TargetProvider]]], repeats: int
 ) -> None:
-    """Run blocks like `measure_rounds`, but take each list from `parts` only after the previous list has run."""
+    """Do the same as `measure_rounds` for a plan that arrives in `parts`.
+
+    The next part is requested only after the previous one has run, so a generator can stop early.
+    """
     already_planned, plan = reads.run.record.planned or {}, list[ScheduledBlock[TargetProvider]]()
     rounds: dict[tuple[str, int, Arrivals], list[tuple[ScheduledBlock[TargetProvider], int]]] = {}
     for part in parts:

@@ -47,10 +47,10 @@ def sample_host_cpu(
     beside: Sequence[int] | None = None,
     block: int | None = None,
 ) -> contextlib.AbstractContextManager[Sampler]:
-    """Sample only the host's CPU usage by process, and on exit add it to the blocks that were recorded meanwhile.
+    """Sample only the host's CPU usage by process. On exit, record it in the blocks that were measured meanwhile.
 
-    `beside` holds the pids of the run's other processes, such as the servers of blocks that run concurrently. `block`
-    then selects the one block to update.
+    If several blocks run concurrently, pass the number of the one to update as `block`. Pass the pids of the other
+    blocks' processes as `beside`, so that they do not count as other programs.
     """
     pids = {GENERATOR: generators} | ({} if beside is None else {OTHER_RUN_PROCESSES: beside})
     return _sample_and_record_host_cpu(run, Sampler(cluster.nodes, run, interval_s, pids=pids, cpu_only=True), block)
@@ -97,9 +97,10 @@ def _read_replication_status(cluster: Cluster) -> list[ReplicationStatRow]:
 
 @dataclasses.dataclass(frozen=True)
 class ExtraSampling:
-    """Extra processes and probes to sample. `pids` is keyed by the node name under which the processes are reported.
+    """Processes and probes to sample in addition to the servers and the load generators.
 
-    The pid lists may grow during sampling, and may shrink before a process exits.
+    `pids` maps a name, which appears in the metrics like a node's name, to a list of pids. The caller may add pids to a
+    list during sampling, and may remove a pid before its process exits.
     """
 
     pids: Mapping[str, Sequence[int]] = dataclasses.field(default_factory=dict)

@@ -27,7 +27,7 @@ RELEASED_DEFAULTS: Mapping[str, Mapping[str, object]] = {
         "interventions_s": 10.0,
     },
 }
-"""Values that released notebooks set instead of the defaults, by experiment. They do not count as user edits."""
+"""Non-default values that the notebooks of earlier releases set, by experiment. These are not the user's edits."""
 
 
 @dataclass(frozen=True)
@@ -44,15 +44,15 @@ class CellParameters:
     stale: frozenset[str]
     """Variables left over from an earlier execution of the parameter cell, whose lines have since been deleted."""
     is_earlier_copy: bool
-    """Whether the cell is from a labkit 0.3 lesson. Such a cell sets the quick preset's values even for a full run."""
+    """Whether the parameter cell is from a labkit 0.3 lesson, which hard-codes the values of the quick version."""
 
 
 def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellParameters:
-    """Extract the parameters from a notebook's variables.
+    """Extract the parameters from a notebook's variables. `known` lists the valid parameter names.
 
-    The parameter cell is the last executed cell that sets `known[0]`. Misspelt names are detected here, because
-    papermill only warns about an unknown parameter and Python accepts any name. A name that resembles no parameter may
-    be the user's own variable, so it gets a warning instead of an error.
+    The parameter cell is the last executed cell that sets the first of these names, or else any of them. Misspelt names
+    are detected here, because papermill only warns about an unknown parameter and Python accepts any name. A name that
+    resembles no parameter may be the user's own variable, so it gets a warning instead of an error.
     """
     tracebacks.install_exception_handler()
     sources = [source for source in reversed(namespace.get("In", ())) if isinstance(source, str)]
@@ -136,7 +136,7 @@ def _list_variable_names(tree: ast.AST, context: type[ast.expr_context]) -> list
 
 
 def _list_bound_names(source: str) -> list[str]:
-    """Return every name that a cell binds, by any kind of statement."""
+    """Return every variable that a cell assigns, including in loops and nested blocks."""
     try:
         return _list_variable_names(ast.parse(source), ast.Store)
     except SyntaxError:

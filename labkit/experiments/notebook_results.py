@@ -53,7 +53,7 @@ def _build_figure_record(row: KeyFigure, arm_names: tuple[str, str]) -> dict[str
     limits = (None, None, row.low, row.high) if compared else (row.low, row.high, None, None)
     numbers = (row.value, *limits[:2], row.before, row.change, *limits[2:])
     baseline, candidate = arm_names if compared else ("", "")
-    # The unit follows the comma, as in `p99, ms`. A measure without a comma, such as `requests/s`, is its own unit.
+    # Take the unit from the metric's label: "p99, ms" gives "ms". A label without a comma, "requests/s", is the unit.
     texts = (row.label, row.measure, row.measure.rpartition(", ")[2], candidate, baseline)
     finite = [number if number is not None and math.isfinite(number) else None for number in numbers]
     return dict(zip((*_TEXT_COLUMNS, *_NUMBER_COLUMNS), (*texts, *finite), strict=True))
@@ -94,7 +94,10 @@ def collect(folder: str | Path) -> pd.DataFrame:
 
 
 def _read_notebook(path: Path) -> dict[str, Any]:
-    """Return the results last stored in a notebook plus a `problem`, or papermill's parameters if it has no results."""
+    """Return the results of the last run that a notebook displayed, with any error message under the key `problem`.
+
+    If the notebook has no results, return only the problem and the parameters that papermill passed.
+    """
     empty: dict[str, Any] = {"valid": None, "disturbed": None, "parameters": {}, "changed": []}
     try:
         document = notebook_json.read_notebook(path)

@@ -90,7 +90,7 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
 
     @property
     def _stages_after_warmup_s(self) -> float:
-        """The seconds by which the stages outlast the warm-up."""
+        """How long the load ramp (`stages`) continues after the warm-up has ended, in seconds."""
         return sum(stage.seconds for stage in self.stages) - self.warmup_s
 
 

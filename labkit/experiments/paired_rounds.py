@@ -1,4 +1,7 @@
-"""Paired rounds: the alternating order of the arms, and the parameters that divide a load's duration into rounds."""
+"""Paired rounds: the alternating order of the arms, and the parameters that divide a load's duration into rounds.
+
+An arm is a configuration under test. A round measures every arm once, so the arms can be compared round by round.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ def order_in_round(number: int, items: Iterable[T]) -> list[T]:
 
 
 class PairedRoundsParameters(RepeatDisturbedParameters):
-    """Parameters of a load whose `duration_s` is divided into `rounds` paired rounds."""
+    """Parameters of a load whose `duration_s` is divided into `rounds` rounds, each of which measures every arm."""
 
     if TYPE_CHECKING:  # each experiment declares these fields itself
         duration_s: float
@@ -34,7 +37,7 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
 
     @property
     def least_s(self) -> float:
-        """The minimum length of a round, in seconds."""
+        """The minimum time for which a round must measure each arm, in seconds."""
         return MIN_ROUND_S
 
     def fitting(self) -> Iterator[DefaultAdjustment]:
@@ -85,7 +88,7 @@ class InterleavingParameters(PairedRoundsParameters):
 
     @property
     def can_be_interleaved(self) -> bool:
-        """Whether the other parameters describe a load that can be paused."""
+        """Whether this load can be paused and resumed, which alternating the arms in time slices requires."""
         return self.generators == 1
 
     @property

@@ -27,7 +27,7 @@ T = TypeVar("T")
 if TYPE_CHECKING:
 
     class Parsed(Generic[T]):
-        """A parameter that is set as text and read as a T. Only a descriptor can express that to type checkers."""
+        """For type checkers only: a field that accepts text but is read as a T. That needs a descriptor."""
 
         def __get__(self, parameters: object, owner: type | None = None) -> T: ...
 
@@ -66,7 +66,7 @@ def one_of(*values: object) -> TextConversion:
     value_by_text = {str(value): value for value in values}
 
     def parse_choice(text: str) -> object:
-        # Accept `master` for `primary`, as written in the 2023 homework report that labkit reproduces.
+        # Accept `master` for `primary`: labkit reproduces a 2023 homework report, which used the older term.
         word = re.sub(r"\bmaster\b", "primary", text)
         if word not in value_by_text:
             raise BadInput(f"{text!r} is not among {', '.join(value_by_text)}")

@@ -38,9 +38,12 @@ _TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", flo
 FailIf = Literal["never", "invalid", "disturbed"]
 _RUN_REFERENCES = ("run_id", "resume")
 _NEUTRAL_PARAMETERS = ("cluster", "keep_cluster", "by_hand")
-"""Parameters that do not affect the results, so a batch may pass them to every job, even with `run_id`."""
+"""Parameters that do not affect the results. They may differ from those of the recorded run that `run_id` names."""
 DefaultAdjustment = tuple[str, object, str]
-"""A parameter name, its adjusted value, and a reason such as "because a rate is set". No reason means no notice."""
+"""A change to a default: (parameter name, new value, reason), such as ("vus", 0, "because a rate is set").
+
+The user is notified of the change, unless the reason is empty.
+"""
 
 _NOTEBOOK_PARAMETERS: ContextVar[Parameters | None] = ContextVar("checked", default=None)
 
@@ -106,11 +109,14 @@ class Parameters(BaseModel):
 
     @classmethod
     def checked_before(cls) -> Self | None:
-        """Return the already validated parameters that an enclosing `with p.in_notebooks()` set, if of this class."""
+        """Return the parameters `p` if called inside `with p.in_notebooks()` and `p` is of this class; else None."""
         return checked if isinstance(checked := _NOTEBOOK_PARAMETERS.get(), cls) else None
 
     def warn_of_ignored(self, names: Set[str], injected: Set[str]) -> None:
-        """Warn about edited parameters in `names` that have no effect because the notebook reads a recorded run."""
+        """If the notebook reads a recorded run, warn that the values edited in its parameter cell have no effect.
+
+        `names` are the parameters that the notebook sets, and `injected` those that papermill set.
+        """
         if any(getattr(self, name, "") for name in _RUN_REFERENCES if name not in injected):
             defaults = {(row["name"], row["default"]) for row in self.table()}
             released = notebook_parameters.RELEASED_DEFAULTS.get(getattr(self, "experiment", ""), {})
@@ -120,7 +126,10 @@ class Parameters(BaseModel):
 
     @contextlib.contextmanager
     def in_notebooks(self) -> Iterator[None]:
-        """Make `from_notebook` return these parameters in this thread. The caller must handle `fail_if` itself."""
+        """Within the with-block, make `from_notebook` return these parameters instead of reading a notebook's cells.
+
+        This affects only the current thread. `fail_if` is reset to "never", so the caller must apply it.
+        """
         token = _NOTEBOOK_PARAMETERS.set(self.model_copy(update={"fail_if": "never"}))
         try:
             yield
@@ -132,7 +141,7 @@ class Parameters(BaseModel):
         return []
 
     def outlook(self) -> str:
-        """Return a notice for `labkit run` if this run's duration differs from the usual one; empty otherwise."""
+        """Return a notice of this run's expected duration for `labkit run`, or an empty string if it is the usual."""
         return ""
 
     def adapted(self) -> list[str]:
@@ -144,10 +153,10 @@ class Parameters(BaseModel):
         ]
 
     def fitting(self) -> Iterator[DefaultAdjustment]:
-        """Yield a compatible value, and a reason, for each parameter that conflicts with the others.
+        """Yield a new value and a reason for each parameter whose default conflicts with the other parameters.
 
-        Only a parameter at its default value is overridden, even if a notebook set that value explicitly. Each
-        adjustment applies immediately, so later ones see it.
+        For example, setting `rate` changes `vus` to 0. A new value is applied only if the parameter equals its default,
+        even if a notebook set that default explicitly. It is applied before the next one is yielded.
         """
         return iter(())
 
@@ -171,9 +180,10 @@ class Parameters(BaseModel):
         return self.model_dump()
 
     def replace(self, **changes: Any) -> Self:
-        """Return a validated copy with these changes. Overridden defaults are reset and adjusted again.
+        """Return a validated copy with these changes.
 
-        If the parameters already name a recorded run, only the changes are checked against that run.
+        Defaults that `fitting` had adjusted are computed again from the new values. If `run_id` or `resume` is already
+        set, only the changed values must match the parameters of that recorded run.
         """
         changes = {name: default for name, (default, _) in self._overridden_defaults.items()} | changes
         unrecorded = {
@@ -256,13 +266,13 @@ class Parameters(BaseModel):
 
 
 def _find_ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
-    """Return a problem for each of `names` whose value differs from the recorded run that the parameters name.
+    """If `run_id` or `resume` is set, return a problem for each parameter in `names` that differs from that run's.
 
     Such a value would have no effect. It would also mislead, next to results that were measured with another value.
     """
     values = p.as_dict()
     run_parameter = next((name for name in _RUN_REFERENCES if values.get(name)), None)
-    # If every parameter is given, as in the output of `as_dict`, default values do not count as explicit.
+    # A caller that gives every parameter probably passed `as_dict()`, so do not treat its defaults as chosen values.
     all_given, fields = names >= values.keys(), type(p).model_fields
     explicit = {
         name: value
@@ -275,7 +285,7 @@ def _find_ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
 
     try:
         run = open_run(values[run_parameter], getattr(p, "experiment", None))
-    except RunError:  # the experiment reports this error when it opens the run
+    except RunError:  # the experiment will raise the same error when it opens the run
         return []
     recorded = {name: run.parameters.get(name, fields[name].default) for name in explicit}
     return [

@@ -29,9 +29,10 @@ def is_enabled(quick: object) -> bool:
 def apply_preset(
     parameter_class: type[Parameters], values: Mapping[str, Any], short: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """Return `values` without `quick`. If `quick` is true, fill the unset parameters from the preset, or from `short`.
+    """Replace the switch `quick` in `values` by the parameter values that it stands for.
 
-    Raises BadInput if `quick` is not a boolean, listing the problems of the other values too.
+    If `quick` is true, unset parameters get their values from the experiment's quick.yaml, or from `short` if that is
+    given. Raises BadInput if `quick` is not a boolean, listing the problems of the other values too.
     """
     given = {name: value for name, value in values.items() if name != "quick"}
     try:
@@ -45,7 +46,7 @@ def apply_preset(
     if not enabled or given.get("run_id") or given.get("resume"):
         return given
     preset = dict(load_preset(parameter_class) if short is None else short)
-    if given.get("rounds") is not None:  # an explicit `rounds` turns off the preset's interleaving
+    if given.get("rounds") is not None:  # the user asked for rounds, so drop the preset's settings for time slices
         preset = {name: value for name, value in preset.items() if name not in ("comparison", "turns_s")}
     with contextlib.suppress(BadInput):  # the caller reports invalid values later
         for name in parameter_class.build(given).gave_way:  # drop preset values that conflict with the given ones

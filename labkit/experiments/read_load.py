@@ -1,4 +1,4 @@
-"""The setup of a read load: the users table, the load generators and the sampler."""
+"""The setup of a read load: the users table, the load generators and the metrics sampler."""
 
 from __future__ import annotations
 
@@ -69,9 +69,11 @@ def prepare_read_load(
 
     The user's scripts use their own tables instead, and are validated on the servers first.
 
-    `seconds` is the progress bar's total, and `doing` is its label. `made` is a factory for load generators that
-    replace labkit's own. `beside` names extra processes and probes to sample. On exit the run is marked `measured`.
-    Raises BadInput, before any load, if the servers do not allow the requested number of connections.
+    `seconds` is the expected duration and `doing` the label, both for the progress bar. `made`, if given, is called to
+    create the load generators, instead of starting labkit's own. `beside` names extra processes and probes to sample.
+
+    On exit the run's status becomes "measured". Raises BadInput, before any load, if the servers do not allow the
+    requested number of connections.
     """
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
     scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_nodes_per_arm(p, cluster))
@@ -109,7 +111,7 @@ def start_measurement(
     loads: Mapping[str, Workload],
     beside: ExtraSampling | None = None,
 ) -> Iterator[ReadLoad]:
-    """Record the servers' settings, and yield a `ReadLoad` while sampling. On exit the run is marked `measured`."""
+    """Record the servers' settings, and yield a `ReadLoad` while sampling metrics. Then mark the run "measured"."""
     running = [cluster.node(server.name) for server in run.record.nodes if server.role]
     run.update(configured=config_snapshot.read_configurations(running))
     scripts = next((load for load in loads.values() if isinstance(load, ScriptWorkload)), None)

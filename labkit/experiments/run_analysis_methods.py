@@ -55,7 +55,7 @@ def explain_failure(run: Run) -> str | None:
 
 
 def describe_lost_rows(run: Run) -> list[str]:
-    """Return a list with one phrase that counts the lost acknowledged rows, or an empty list if none were lost."""
+    """Return a phrase such as ["12 acknowledged rows are lost in 2 of 8 trials"], or [] if no row was lost."""
     trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedFailoverBlock)]
     lost = [trial.counts.lost for trial in trials if trial.counts is not None and trial.counts.lost]
     if not lost:
@@ -68,7 +68,7 @@ def format_as_text(run: Run) -> str:
     """Return the text for `print(run)`: the run's name, its conclusion, and the reason if it did not pass."""
     try:
         heading = build_answer(run).heading
-    except LabkitError:  # `explain_failure` gives the reason below
+    except LabkitError:  # the reason is appended by `explain_failure` below
         heading = "The run has no summary."
     return f"{run.label or run.id}: {heading}" + (f"\nNot passed: {why}" if (why := explain_failure(run)) else "")
 
@@ -99,7 +99,7 @@ def tabulate_figures(run: Run) -> pd.DataFrame:
     if "vus" not in frame:
         users = block_timeline.tabulate_block_times(run).groupby(["workload", "arm"])["vus"].first().to_dict()
         frame["vus"] = [users.get(key, float("nan")) for key in zip(frame["workload"], frame["arm"], strict=True)]
-    if "verdict" in frame:  # with pandas' string dtype, the verdict "false" would be truthy
+    if "verdict" in frame:  # use a str subclass, because the plain string "false" would be truthy
         frame["verdict"] = pd.Series(
             [TruthyVerdictString(word) for word in frame["verdict"]], frame.index, dtype=object
         )
@@ -118,7 +118,10 @@ def _build_experiment_headline(run: Run) -> pd.DataFrame:
 
 
 def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
-    """Compute the results with `figures_of`. If a table is missing, warn and use the block medians from run.json."""
+    """Return the result table `figures_of(run)`.
+
+    If one of the run's data files is missing, warn and return the medians of the per-block results in run.json.
+    """
     if completeness.make_no_results_error(run):
         return pd.DataFrame(columns=_HEADLINE_COLUMNS)
     try:
@@ -176,12 +179,10 @@ def plot(run: Run, metrics: str | Sequence[str] | None, options: Mapping[str, An
 
 
 def build_mime_bundle(run: Run) -> dict[str, Any]:
-    """Return the run's notebook representations, by MIME type."""
     return catalogue.build_mime_bundle(run)
 
 
 def display(run: Run, bundle: Mapping[str, Any]) -> None:
-    """Show a run in a notebook's cell."""
     catalogue.display_run(run, bundle)
 
 

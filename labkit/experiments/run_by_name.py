@@ -61,13 +61,13 @@ def run(
         result = open_recorded_run(validated) if validated.run_id else _execute_experiment(validated, executor)
     if thresholds:
         threshold_checks.raise_unless_thresholds_pass(thresholds, result)
-    if "fail_if" in values:  # a notebook's own fail_if applies later, after it has shown its results
+    # A `fail_if` from a notebook's parameter cell is applied later, after the notebook has shown its results.
+    if "fail_if" in values:
         catalogue.verdicts(result, validated.fail_if)
     return result
 
 
 def _execute_experiment(parameters: ServerParameters, executor: Executor | None) -> Run:
-    """Import the experiment's runner.py and call its entry function."""
     experiment = catalogue.get_experiment(parameters.experiment)
     runner = getattr(
         importlib.import_module(f"{experiment.package}.runner"),

@@ -37,10 +37,10 @@ else:
     MetricIndexedFrame = pd.DataFrame
 
 RowKey = tuple[str, str, float]
-"""Workload, arm, and the number of users in a sweep's step (0 outside a sweep)."""
+"""The key of a result row: workload, arm, and number of users (0 unless the run is a concurrency sweep)."""
 _METRICS = (*METRICS, "rto_ms", "lost", "losing", "crashes")
 _METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto_ms", "rto_p50_ms"))
-"""Pairs of a metric and another column name that some experiments use for it. The first match in a table wins."""
+"""(metric, alias): a column name that some experiments use for the metric. The first alias in a table is used."""
 
 
 def compare(
@@ -114,7 +114,7 @@ def _check_comparable(before: Sequence[Run], after: Sequence[Run]) -> None:
             f"these are runs of {' and '.join(experiments)}; only runs of the same experiment can be compared"
         )
     problems += dict.fromkeys(why for run in all_runs if (why := _explain_why_not_comparable(run)))
-    if len(all_runs) > 2:  # a run that counts twice would narrow the interval
+    if len(all_runs) > 2:  # a run that is listed twice would make the confidence interval too narrow
         problems += [
             duplicate for pair in itertools.combinations(all_runs, 2) if (duplicate := explain_duplicate_run(*pair))
         ]
@@ -133,7 +133,7 @@ def _explain_why_not_comparable(run: Run) -> str | None:
 
 
 def _list_reasons_to_distrust_limits(runs: Sequence[Run], by_run: bool) -> list[str]:
-    """Return the reasons why these runs give no trustworthy confidence limits, if any."""
+    """Return the reasons not to trust a confidence interval from these runs: invalid runs, or a busy machine."""
     reasons = [f"{run.id} is not valid" for run in runs if run.answer.problems]
     reasons += [f"other programs disturbed {run.id}" for run in runs if not by_run and disturbed_blocks(run)]
     return list(dict.fromkeys(reasons))
@@ -152,7 +152,7 @@ def _list_interval_warnings(distrust_reasons: Sequence[str], by_run: bool) -> li
 def _list_missing_arm_warnings(
     groups: Sequence[Sequence[Run]], tables: Sequence[Sequence[pd.DataFrame]], pairs: Sequence[tuple[RowKey, RowKey]]
 ) -> Iterator[str]:
-    """Yield a warning for each run that lacks a workload, arm or step that another run has."""
+    """Yield a warning for each run that lacks a workload, arm or number of users that another run has."""
     all_keys = dict.fromkeys(key for group in tables for table in group for key in _list_row_keys(table))
     if len(all_keys) == 2 and pairs[0][0] != pairs[0][1]:
         return
@@ -176,7 +176,8 @@ def _build_per_round_table(run: Run) -> pd.DataFrame:
     """Return the metrics of `run.table()` separately for each round or trial, one row each."""
     if not isinstance(run.blocks[0], LoadBlock):
         blocks = block_timeline.tabulate_block_times(run).assign(step=0.0)
-        return blocks[blocks["phase"].isin(blocks["phase"].head(1))]  # like run.table(), use the first scenario
+        # Like `run.table()`, keep only the first phase, such as the first fault scenario of read-consistency.
+        return blocks[blocks["phase"].isin(blocks["phase"].head(1))]
     is_sweep = block_timeline.is_sweep(run)
     rows = [
         {"workload": workload, "arm": arm, "step": step} | compute_request_stats(round_blocks)
@@ -184,7 +185,8 @@ def _build_per_round_table(run: Run) -> pd.DataFrame:
         for (step, _), round_blocks in group_by(
             blocks, lambda b: (b.facts.vus if is_sweep else 0.0, b.facts.round)
         ).items()
-        if run.record.found_per_s is None  # max-throughput's trials differ in rate, so they are not repetitions
+        # Skip max-throughput runs: their trials each have a different rate, so they are not repetitions.
+        if run.record.found_per_s is None
     ]
     return pd.DataFrame(rows, columns=["workload", "arm", "step", *METRICS])
 
@@ -223,7 +225,8 @@ def _compute_change_columns(
         else (np.nan,) * 3
     )
     _, low, high = map(float, limits)
-    # Use -1 and inf, not NaN: `max` skips NaN, so an arm without an interval would pass any assertion.
+    # Without a confidence interval, report the limits -1 and inf. NaN would be skipped by `max`, so an assertion on the
+    # worst arm's limit could pass wrongly.
     known = trusted and not np.isnan([low, high, relative]).any()
     return {
         "before": before,

@@ -96,7 +96,7 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
 def _discard_run(run: Run) -> None:
     shutil.rmtree(run.path)
     link = run.path.with_name(layout.LATEST)
-    with contextlib.suppress(OSError):  # another run took over the link, or symlinks are unsupported
+    with contextlib.suppress(OSError):  # a concurrent run replaced the `latest` link, or symlinks are unsupported
         if not link.exists():
             link.unlink()
             for earlier in RunStore(paths.runs_folder()).ids(run.experiment)[-1:]:
@@ -120,8 +120,8 @@ def run_on_cluster_without_sigterm_handler(
 ) -> Iterator[tuple[Run, Cluster]]:
     """Yield a run and its cluster like `run_on_cluster`, but leave SIGTERM to the caller.
 
-    `by_hand` means that the user works on the servers during the run. `beside` is called first, to start work that can
-    overlap with the servers' startup.
+    Set `by_hand` if the user will work on the servers during the run. The callback `beside` is called just before the
+    servers start, so that it can start other processes at the same time.
     """
     _check_no_ha_manager_interferes(p)
     check_resource_limits(p)
@@ -212,9 +212,9 @@ def run_on_custom_clusters(
 ) -> Iterator[tuple[Run, Callable[..., C]]]:
     """Yield a new run (or `resumed`) and a function `recreate` that replaces a cluster with a fresh one.
 
-    `recreate(spec)` removes the cluster that the parameters name, and calls `make(name, spec)` to start it again.
-    `recreate(spec, name)` does the same for one of the extra `names`; each name belongs to one thread. On exit, the
-    logs of the last clusters are saved and the clusters are removed.
+    `recreate(spec)` removes the cluster `p.cluster`, and creates it again by calling `make(p.cluster, spec)`. To work
+    on several clusters at once, list their names in `names` and call `recreate(spec, name)`, from one thread per name.
+    On exit, the logs of the last clusters are saved and the clusters are removed.
     """
     check_resource_limits(p)
     provider = providers.get_provider(p.provider)
@@ -266,7 +266,7 @@ def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> No
 
 
 def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> None:
-    """Save the server, HA agent and DCS logs in the run. Each log's name begins with the prefix given as `of`."""
+    """Save the logs of the servers, HA agents and DCS in the run. `of` is a prefix for their file names."""
     for node in cluster.nodes:
         run.keep_log(f"{of}{node.name}", node.control.log_tail(lines))
     if isinstance(cluster, ManagedCluster):

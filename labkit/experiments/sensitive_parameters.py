@@ -13,7 +13,7 @@ from labkit.errors import BadInput
 COMMAND_PARAMETERS = ("fault_command", "repair_command")
 CALLER_ONLY_PARAMETERS = (*COMMAND_PARAMETERS, "through")
 NOT_RECORDED = "(not recorded)"
-"""The placeholder that a run stores instead of a command."""
+"""The placeholder that run.json stores instead of a shell command, which may contain secrets."""
 
 
 def reject_if_set(values: Mapping[str, object], source: str) -> None:

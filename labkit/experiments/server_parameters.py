@@ -38,7 +38,10 @@ class ServerParameters(Parameters):
     cluster: str = param("lab", "name of the cluster; it is reused if it exists")
 
     def needs(self) -> Mapping[type, str]:
-        """Return the capabilities that the provider must have, each with the "parameter: value" that requires it."""
+        """Return the capabilities that this run requires of its provider, each with the parameter that requires it.
+
+        For example: `{CpuLimitable: "budgets: limited"}`.
+        """
         return {}
 
     def conflicts(self) -> list[str]:
@@ -56,7 +59,7 @@ class ClusterParameters(ServerParameters):
 
     @classmethod
     def build(cls, values: Mapping[str, Any]) -> Self:
-        """Parse the scalars. For attached servers, `replicas` defaults to the number of replicas in LABKIT_ATTACH."""
+        """Parse and validate scalar values. For attached servers, `replicas` defaults to the count in LABKIT_ATTACH."""
         if values.get("provider") == ATTACH.name and values.get("replicas") is None:
             from labkit.clusters.providers.attach.connection_strings import derive_replicas_parameter  # imports psycopg
 
@@ -86,7 +89,10 @@ def find_sync_mode_problems(name: str, modes: Iterable[Replication], replicas: i
 
 
 def list_required_capabilities(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
-    """Map each capability that the faults require to the text "<name>: <fault>" of the first fault that needs it."""
+    """Return the provider capabilities needed to inject `faults`, in the format of `ServerParameters.needs`.
+
+    `name` is the parameter that lists the faults. Each capability maps to its first fault, as in "faults: kill".
+    """
     return {
         REQUIRED_CAPABILITY.get(fault.does, SupportsServerControl): f"{name}: {fault}" for fault in reversed(faults)
     }

@@ -39,7 +39,7 @@ def expect(
         assert labkit.expect("with index", "p99 < +10 %", against="before")
 
     `run` and `against` are each a run, its name, several runs, or their label. Without `against`, a label means its
-    newest run. A limit with a sign is a relative change: from the runs in `against`, or else from the run's own
+    newest run. A signed limit, such as +10 %, is a change relative to the runs in `against`, or else to the run's own
     baseline arm. docs/papermill.md#thresholds lists all thresholds.
 
     The result is true unless a threshold is broken or a run is invalid; with `strict`, it is true only if all
@@ -98,7 +98,10 @@ def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerPara
 
 
 def _list_planned_targets(p: ServerParameters) -> list[ThresholdTarget] | None:
-    """Return the workloads, arms or trials that the run will measure, or None if that is known only at run time."""
+    """Return what the run will measure and a threshold can name: its workloads and arms, or its failover settings.
+
+    Return None if these are known only at run time.
+    """
     if isinstance(p, ConcurrencySweep):
         return [
             ThresholdTarget.for_load(name, str(arm), vus) for name in p.asked for arm in p.measured for vus in p.levels

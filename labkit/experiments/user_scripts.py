@@ -38,7 +38,7 @@ _DEFAULT_PGBENCH_SCALE = 10
 
 @dataclass(frozen=True)
 class ReadWriteSplit(ServingNodes):
-    """An arm's nodes, where read-only scripts go to `readers` and writing scripts go to `writer`."""
+    """The nodes of an arm with read/write splitting: read-only scripts go to `readers`, all others to `writer`."""
 
     readers: tuple[str, ...] = ()
     writer: str = ""
@@ -90,7 +90,6 @@ def _add_safety_settings(
 
 
 def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
-    """Print how much load attached servers are about to get."""
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         print_notice(f"sends the attached servers {p.pace}; Ctrl-C stops all load from this machine within a second")
         for message in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
@@ -98,7 +97,6 @@ def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
 
 
 def _announce_writes(p: ScriptParameters, load: ScriptWorkload, cluster: Cluster) -> None:
-    """Print which scripts write to attached servers."""
     if load.writes and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         writing = (script.name for script, writes in zip(load.scripts, load.writing, strict=True) if writes)
         print_notice(f"writes on {cluster.primary().name}: {', '.join(writing)}")
@@ -117,7 +115,6 @@ def prepare_session_scripts(p: ScriptParameters, run: Run, cluster: Cluster) -> 
 
 
 def _save_scripts_and_create_tables(p: ScriptParameters, run: Run, cluster: Cluster) -> None:
-    """Save the scripts' text in the run, and create their tables."""
     assert p.own is not None
     for name, text in p.own.texts:
         save_script(run, name, text)
@@ -213,17 +210,18 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
 
 def _suggest_missing_table_remedy(problems: Sequence[str], *, owned: bool) -> Remedy | tuple[()]:
     """Return advice on creating tables if any of the problems is a missing table."""
-    if any(", a replica, " in problem for problem in problems):  # the tables exist on the primary
+    if any(", a replica, " in problem for problem in problems):  # only a replica failed, so the primary has the tables
         return ()
     if any('relation "pgbench_' in problem for problem in problems):
         return make_text_remedy("to create pgbench's tables, set `setup` to a scale, such as 10")
-    if owned and any(': relation "' in problem for problem in problems):  # a missing table, not a missing column
+    # The colon excludes the error for a missing column, `column "c" of relation "t" does not exist`.
+    if owned and any(': relation "' in problem for problem in problems):
         return make_text_remedy("to create your tables, set `setup` to a file of SQL statements")
     return ()
 
 
 def _split_reads_and_writes(serving: ServingNodes, primary: Node) -> ServingNodes:
-    """Keep an arm's nodes for reads, and send writes to the primary, which gets its share of the connections."""
+    """Route reads to an arm's nodes and writes to the primary. The arm's connections are divided among them all."""
     names = tuple(node.name for node in serving.nodes)
     nodes = serving.nodes if primary.name in names else [*serving.nodes, primary]
     return ReadWriteSplit(nodes, serving.connections, serving.policy, readers=names, writer=primary.name)
@@ -270,7 +268,7 @@ def dry_run(p: ScriptParameters) -> str:
 
 
 def _describe_load(p: ScriptParameters, serving: Mapping[Arm, ServingNodes], cluster: Cluster) -> list[str]:
-    """Describe the offered load and its connections. `serving` has each arm's nodes, and is empty without arms."""
+    """Describe the request rate and the connections to each node. `serving` is empty for a load of client sessions."""
     primary, lines = cluster.primary(), [f"Load: {p.pace}", "Connections:"]
     for arm, arm_nodes in serving.items():
         is_split = isinstance(arm_nodes, ReadWriteSplit) and len(arm_nodes.nodes) > 1

@@ -54,9 +54,9 @@ def plot_concurrency_sweep(levels: pd.DataFrame, laws: dict[str, scalability_law
 
 
 def _draw_usl_fit(ax: Axes, law: scalability_law.UslFit, max_users: float, colour: str) -> str:
-    """Draw a fitted scalability law, and return the legend's text about its knee.
+    """Draw a fitted scalability law, with a star at its knee: the number of users beyond which throughput falls.
 
-    The legend names the knee because the stars of two arms may overlap.
+    Return the text to append to the arm's legend entry. It gives the knee as a number, because stars may overlap.
     """
     users = np.geomspace(1, max_users, 200)
     ax.plot(users, law.throughput(users), color=colour, linewidth=1.2, linestyle="-" if law.fits else ":")

@@ -89,9 +89,10 @@ def stats_by_user_count(run: Run) -> pd.DataFrame:
 
 
 def user_count_stats_with_intervals(run: Run) -> pd.DataFrame:
-    """Return `stats_by_user_count` with a confidence interval for the throughput.
+    """Return the table of `stats_by_user_count`, with a confidence interval for the throughput.
 
-    The added columns are rounds, and low and high: the 95 % CI of requests_per_s, NaN with too few rounds.
+    It has three more columns. rounds: the number of rounds. low, high: the 95 % CI of requests_per_s, NaN with too few
+    rounds.
     """
     rows = []
     for _, level_blocks in blocks(run).groupby(["arm", "vus"]):

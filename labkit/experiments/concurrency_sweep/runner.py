@@ -1,4 +1,4 @@
-"""Runs the concurrency-sweep experiment: a closed workload at each number of users, on each arm."""
+"""Runs the concurrency-sweep experiment: a closed-loop load with each number of users, on each arm."""
 
 from __future__ import annotations
 

@@ -29,7 +29,8 @@ def draw_throughput_ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
             top = max(top, row.high)
         has_ratio = not np.isnan(row.ratio)
         label = f"{format_measurement(row.ratio)} ×\n" * has_ratio + format_measurement(row.requests_per_s)
-        label_position = (position, max(top, 1.0) if has_ratio else 0.0)  # Keep the label above the line at 1.
+        # Keep the label above the horizontal line that marks the primary alone (ratio 1).
+        label_position = (position, max(top, 1.0) if has_ratio else 0.0)
         ax.annotate(
             label, label_position, (0, 3), textcoords="offset points", ha="center", va="bottom", fontsize=SMALL_FONT_PT
         )

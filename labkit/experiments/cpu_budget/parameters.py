@@ -42,7 +42,7 @@ class CpuBudget(ReadScaling):
         "shared,limited", "shared: all nodes share the machine's CPU; limited: each node has a quota"
     )
     node_cpus: float = param(0.25, "CPU quota of each node, in cores, when budgets includes limited", low=0.01, high=64)
-    # These parameters of read-scaling are disabled here: cpu-budget always measures all rounds.
+    # Disable these inherited parameters by making them class variables: cpu-budget always measures all rounds.
     within_percent: ClassVar[float] = 0.0  # type: ignore[misc]
     time_limit_s: ClassVar[float] = 0.0  # type: ignore[misc]
     quota_cpus: ClassVar[float] = 0.0  # type: ignore[misc]

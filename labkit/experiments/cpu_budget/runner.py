@@ -22,7 +22,7 @@ from labkit.results.store import Run
 
 
 def cpu_budget(parameters: CpuBudget) -> Run:
-    """Measure every arm under every CPU budget, first in rounds, then in short interleaved blocks.
+    """Measure every arm under every CPU budget, first in rounds, then alternating in short time slices.
 
     On shared CPU all arms have the same total number of connections; under a quota below one CPU, every node has the
     same small number. The budget is changed between blocks, on running servers, and restored at the end. A block's

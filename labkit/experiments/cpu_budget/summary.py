@@ -108,7 +108,7 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 
 def _list_budget_comparisons(run: Run) -> list[_BudgetComparison]:
-    """Return the comparisons by CPU budget, and within each budget by ascending number of nodes."""
+    """Return each arm's comparison with the primary alone, ordered by CPU budget and then by number of nodes."""
     speedups = findings.compute_speedups(run)
     rows = {
         (arm, row.label): row

@@ -15,7 +15,7 @@ from labkit.analysis.formatting import SMALL_FONT_PT, format_percent_one_decimal
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import BLACK, GREY, Sheet, commit_level_marker, replication_mode_colour, style_context
 
-_WIDTH_IN = 7.3  # All figures in a report have this width.
+_WIDTH_IN = 7.3  # Wider than the standard figure, to fit three panels side by side.
 
 
 def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
@@ -79,7 +79,7 @@ def _compute_level_y_position(mode: int, level: int, levels: int) -> float:
 
 
 def _draw_loss_heat_map(ax: Axes, cells: pd.DataFrame, modes: list[str], levels: list[str], max_lost: float) -> None:
-    """Draw one heat map, with modes as rows and levels as columns. A white cell lost nothing."""
+    """Draw the lost rows of one fault as a heat map of modes by synchronous_commit levels. White means no loss."""
     grid = np.full((len(modes), len(levels)), np.nan)
     for row in iter_rows(cells):
         i, j = modes.index(row.mode), levels.index(row.level)

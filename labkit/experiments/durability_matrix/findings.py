@@ -1,4 +1,4 @@
-"""Results of a `durability-matrix` run: the losses of each mode and level, their upper bounds, and the latency cost."""
+"""Results of a `durability-matrix` run: data loss and latency by replication mode and synchronous_commit level."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ from labkit.results.store import Run
 deprecation.support_legacy_names(__name__)
 
 _MIN_TRIALS_FOR_P99 = 30
-"""With fewer trials no 99th percentile is reported: it would fall between the two longest outages."""
+"""The fewest trials for which an outage p99 is reported. With fewer it would lie between the two longest outages."""
 WAITING_LABELS = {True: "waited for a replica", False: "waited for no replica"}
 
 
 def summarize_by_mode_level_and_fault(run: Run) -> pd.DataFrame:
-    """Return one row per mode, level and fault.
+    """Return the results with one row per replication mode, synchronous_commit level and fault.
 
-    It has the columns of `failover_trials.summarize_data_loss`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than 30
-    trials), rto_max_ms and commit_p50_ms.
+    The table has the columns of `failover_trials.summarize_data_loss`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than
+    30 trials), rto_max_ms and commit_p50_ms.
     """
     return summarize_trials_by_settings(trials(run), ["mode", "level", "fault"], _compute_timing_columns)
 

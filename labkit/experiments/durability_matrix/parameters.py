@@ -45,7 +45,7 @@ class DurabilityMatrix(PrimaryLossParameters):
 
     @property
     def cells(self) -> list[tuple[Replication, PrimaryFault]]:
-        """All combinations of mode, level and fault."""
+        """All combinations of replication mode, synchronous_commit level and fault."""
         return [
             (mode.with_level(level), fault) for mode in self.modes for level in self.levels for fault in self.faults
         ]

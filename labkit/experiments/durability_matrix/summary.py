@@ -35,7 +35,10 @@ _FAULT_TITLES = {
 
 
 def summarize_run(run: Run) -> Answer:
-    """Compare the rows lost under synchronous and asynchronous commit. Other programs' CPU use does not affect them."""
+    """Summarize the rows lost under synchronous and under asynchronous commit.
+
+    Trials on a busy machine are included, because other programs' CPU use does not affect the row counts.
+    """
     results = _load_results_with_sync_flag(run)
     groups = _split_sync_from_async(results)
     (first_waited, subset), *others = groups.items()
@@ -132,7 +135,10 @@ def _find_kill_trials_with_loss(run: Run) -> pd.DataFrame:
 
 
 def _build_confidence_follow_up(results: pd.DataFrame) -> FollowUp:
-    """State the upper confidence bound of the loss rate, which applies to each mode, level and fault separately."""
+    """Answer "How sure is this?" with an upper bound on the share of failovers that lose rows.
+
+    The bound applies separately to each combination of mode, level and fault that lost no rows.
+    """
     lossless = results[(results["judged"] > 0) & (results["losing"] == 0)]
     text = "Every acknowledged row was looked up by its key on the new primary."
     if len(lossless):

@@ -37,7 +37,10 @@ _SLOW_STEPS = {
 
 
 def _add_step_methods(drill_class: type[FailoverDrill]) -> type[FailoverDrill]:
-    """Generate a method for each trial step that the class does not define, and list the steps in its docstring."""
+    """Class decorator: add a method for each failover step, such as `promote()`, unless the class defines it.
+
+    Also append the list of steps to the class's docstring.
+    """
 
     def make_step_method(step: StepDefinition) -> Callable[[FailoverDrill], StepSummary]:
         def method(self: FailoverDrill) -> StepSummary:
@@ -101,7 +104,8 @@ class FailoverDrill:
             self.run, self.cluster = stack.enter_context(
                 run_on_cluster_without_sigterm_handler(parameters, by_hand=parameters.by_hand, beside=start_generators)
             )
-            # Enter the generator pool a second time, so that on exit it stops before the servers do.
+            # The load generators were started before the servers, so they would be stopped after them. Put their pool
+            # on the exit stack a second time, so that they stop first.
             generators = stack.enter_context(start_generators())
             generators.wait_ready()
             with connection_reuse.reuse_connections():
@@ -208,7 +212,10 @@ class FailoverDrill:
     # --- helpers --------------------------------------------------------------------------------------------------
 
     def _reset_replica_choice(self, to: str) -> None:
-        """Undo an earlier choice of the replica to promote, unless it was `to`. Print a notice if it is too late."""
+        """Discard an earlier decision to promote a replica other than `to`, so that `decide` runs again.
+
+        Once the old primary is fenced the decision is final, and only a notice is printed.
+        """
         if self._steps is not None:
             replicas = [node.name for node in self._steps.cluster.nodes if node.name != self._steps.old.name]
             if to not in replicas:
@@ -269,7 +276,7 @@ class FailoverDrill:
             self.run.note_block(self._steps.trial_block)
 
     def _release_resources(self, error: BaseException | None = None) -> None:
-        """Release the drill's resources. Later calls do nothing."""
+        """Stop the writers, the sampler and the servers, and end the run. Later calls do nothing."""
         self._steps = None
         stack, self._stack = self._stack, contextlib.ExitStack()
         if _open_drills.get(self.parameters.cluster) is self:

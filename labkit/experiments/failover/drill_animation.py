@@ -87,7 +87,7 @@ def _build_server_view(
 def _build_caption(
     trial: FailoverTrialSteps, last_step: StepDefinition, writers: WriterStats, servers: tuple[ServerView, ...]
 ) -> tuple[RichText, RichText]:
-    """Return the frame's caption and hint."""
+    """Return the two texts of an animation frame: a caption that says what happened, and a hint with details."""
     old, rate = trial.old.name, f"{writers.per_s:,.0f} rows a second"
     if last_step is failover_steps.WRITE:
         return (f"{old} acknowledges {rate}.",), ("The rows stream to the replicas.",)

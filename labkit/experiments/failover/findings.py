@@ -55,7 +55,7 @@ Its write test ran 10 users for 5 minutes, during which the primary was killed.
 
 
 def read_trial(run: Run) -> TrialBlock:
-    """Return the run's only trial. Raises RunUnreadable if the rows have not been audited yet (step `read_back`)."""
+    """Return the result of the run's failover. Raises RunUnreadable if the step `read_back` has not run yet."""
     trials = run.blocks_of(TrialBlock)
     if not trials:
         raise _build_step_not_reached_error(run, READ_BACK)
@@ -129,7 +129,10 @@ def tabulate_step_times(run: Run) -> pd.DataFrame:
 
 
 def tabulate_promotion_candidates(run: Run) -> pd.DataFrame:
-    """Tabulate each surviving replica's WAL positions, and which HA managers would promote it. Needs step `decide`."""
+    """Tabulate each surviving replica's WAL positions, and which HA managers would promote it.
+
+    Available once the step `decide` has run.
+    """
     rows = []
     for row in read_trial(run).decision if run.blocks else _read_latest_decision_table(run):
         rows.append(
@@ -150,7 +153,7 @@ def tabulate_promotion_candidates(run: Run) -> pd.DataFrame:
 
 
 def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
-    """Return the replicas that the latest `decide` step compared, even if that step refused the failover."""
+    """Return the promotion candidates that the last `decide` call compared, even if it refused to promote any."""
     decisions = [
         event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failure_event_kind)
     ]
@@ -165,7 +168,7 @@ def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
 
 
 def tabulate_writes_by_outcome(run: Run) -> pd.DataFrame:
-    """Count transactions and rows by the outcome that the writer saw, next to `REFERENCE_REPORT_COUNTS`."""
+    """Count transactions and rows by the outcome that the writer saw. Append the 2023 homework report's counts."""
     block, writes = read_trial(run), client_write_log.read_writes(run)
     outcome_labels = {
         "ok": "acknowledged",
@@ -205,10 +208,10 @@ def _audit_new_primary(run: Run) -> audit.Audit:
 
 @cache_per_run
 def audit_all_servers(run: Run) -> dict[View, audit.Audit]:
-    """Return the audit of each server read back: `promoted` (new primary), `other` (replica) and `old` (old primary).
+    """Return the row audit of each server whose rows were read after the failover.
 
-    The other replica and the old primary are checked only against the writes sent to the old primary, because they
-    never received the later ones.
+    The keys are "promoted" (the new primary), "other" (a replica that was not promoted) and "old" (the old primary).
+    The last two are checked only against the writes sent to the old primary, because they never received later ones.
     """
     block = read_trial(run)
     by_view: dict[View, audit.Audit] = {"promoted": _audit_new_primary(run)}
@@ -234,7 +237,7 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def list_lost_rows(run: Run, most: int = 20) -> pd.DataFrame:
-    """Return the first `most` lost keys with their commits. Times count from the loss of the primary."""
+    """Return up to `most` lost rows, each with its key and commit. Times are relative to the primary's failure."""
     block, fault_ms = read_trial(run).block, read_trial(run).fault_ns / 1e6
     rows = audit.tabulate_lost_rows(run, _audit_new_primary(run), block).head(most)
     if "commit_lsn" in rows:
@@ -268,7 +271,10 @@ def tabulate_unreplicated_transactions(run: Run) -> pd.DataFrame:
 
 
 def acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
-    """Return the write rate around the outage: at_ms (the bin's middle, since the fault), node and rows_per_s."""
+    """Return the acknowledged rows per second around the outage, in bins of `bin_ms`.
+
+    Columns: at_ms (the time from the fault to the middle of the bin), node and rows_per_s.
+    """
     block, writes = read_trial(run), client_write_log.read_writes(run)
     acknowledged = writes[writes["outcome"] == "ok"]
     since_fault_ms = (acknowledged["done_ns"] - block.fault_ns) / 1e6
@@ -319,7 +325,8 @@ def validity(run: Run) -> list[str]:
     block = read_trial(run)
     audited = _audit_new_primary(run)
     skipped_replica_audit = audit_all_servers(run).get("other") if find_skipped_better_replica(block) else None
-    # If a replica that was not promoted has every row, the choice of replica caused the loss, not the replication mode.
+    # If a replica that was not promoted has every row, then replication kept its guarantee, and the rows were lost by
+    # promoting the wrong replica. Judge that loss as for asynchronous replication, which allows it.
     guarantee = (
         Replication()
         if skipped_replica_audit is not None and skipped_replica_audit.verdict == "true"

@@ -38,7 +38,7 @@ class StepSummary(deprecation.LegacyAttributeSupport):
     step: StepDefinition
     lines: tuple[SummaryLine, ...]
     otherwise: str = ""
-    """The text to show if there are no lines."""
+    """The text to show instead of the table if the step recorded no events."""
 
     def __str__(self) -> str:
         rows = [

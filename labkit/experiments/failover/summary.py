@@ -67,7 +67,7 @@ def summarize_run(run: Run) -> Answer:
 
 
 def _describe_loss(audited: audit.Audit) -> tuple[str, str]:
-    """Return a sentence and a short form that say whether acknowledged rows were lost."""
+    """Return a sentence about the lost rows and its short form: "3 acknowledged rows are lost.", "3 rows lost"."""
     if audited.verdict == "unknown":
         return "Whether rows are lost is unknown.", "loss unknown"
     if lost := len(audited.lost):
@@ -105,7 +105,8 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp
         return FollowUp(question="How sure is this?", answer=audit_scope + caveat, section=_LOSS_SECTION)
     reason = f"Commits had to wait for {format_quantity(required_acks, 'replica')}, yet {trial.new} lacks them"
     reason = reason if required_acks else "No commit waited for a replica"
-    # Blame the test's disconnection of replicas only if it hit all of them; otherwise one was up to date.
+    # The faults named *-behind disconnect replicas before the kill. Give that as the cause of the loss only if all
+    # replicas were disconnected; otherwise one of them was still up to date.
     if better_replica := findings.find_skipped_better_replica(trial):
         reason += f": {better_replica} had received more WAL but was not promoted"
     elif trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):

@@ -40,7 +40,7 @@ _DEADLINE_S = 60.0
 
 @dataclasses.dataclass(frozen=True)
 class FailoverTrialSettings:
-    """The settings of one trial. `p` holds the parameters that all trials of the run share."""
+    """The settings of one failover trial. `p` holds the experiment's parameters, which all its trials share."""
 
     p: PrimaryLossParameters
     replication: Replication
@@ -68,9 +68,10 @@ def run_trial(
 
 
 class FailoverTrialSteps:
-    """A trial on a healthy cluster, run step by step: call `run_step` for each of `failover_steps.TRIAL` in order.
+    """One failover trial, with a method for each step. The cluster must be healthy at the start.
 
-    As a context manager, it stops all writers on exit. `read_back` stores the results in `trial_block`.
+    Call `run_step` with each step in `failover_steps.TRIAL`, in order. After the step `read_back`, the results are in
+    `trial_block`. Used as a context manager, it stops all writers on exit.
     """
 
     def __init__(
@@ -123,7 +124,7 @@ class FailoverTrialSteps:
     def lose_primary(self) -> None:
         """Let replicas fall behind if the fault requires it, inject the fault, and wait until it is detected."""
         last_known_state: dict[str, Any] = {"replication": self.trial.replication}
-        if self._recorder.fault_timing is None:  # An interrupted attempt may have injected the fault already.
+        if self._recorder.fault_timing is None:  # Skip the fault if an earlier, interrupted call injected it.
             replicas = self.cluster.replicas()
             with FailureDetector(self.old, replicas) as detector:
                 surviving_replicas.connect_to_responsive_nodes(replicas, self._readers)
@@ -150,12 +151,12 @@ class FailoverTrialSteps:
         self.failover.route(self.load.route_to)
 
     def repoint(self) -> None:
-        """Repoint the other replicas, and wait until the new primary acknowledges a row.
+        """Point the other replicas at the new primary, and wait until it acknowledges a write.
 
-        Also read the rows that one other replica had before repointing, to show what promoting it would have lost.
+        First take a snapshot of the rows on one of these replicas, to show what promoting it would have lost.
         """
         unpromoted, snapshot = self._list_unpromoted_replicas(), None
-        with contextlib.suppress(ClusterError, psycopg.Error):  # The failover skips a failed replica.
+        with contextlib.suppress(ClusterError, psycopg.Error):  # A replica that has failed must not abort the failover.
             for node, received in unpromoted[:1]:
                 # Reconnect if the replica was restarted.
                 surviving_replicas.connect_to_responsive_nodes([node], self._readers)
@@ -204,7 +205,8 @@ class FailoverTrialSteps:
         """If `trial.rejoin` is set, read the rows that only the old primary has, then make it a replica."""
         if self.trial.rejoin:
             self._rejoin_old_primary()
-        self._positions.close()  # Finish the WAL position file, because saving the block records its checksum.
+        # Close the file of sampled WAL positions now, because its checksum is recorded when the trial is saved.
+        self._positions.close()
 
     @connection_reuse.reuse_connections()
     def _rejoin_old_primary(self) -> None:
@@ -212,7 +214,7 @@ class FailoverTrialSteps:
         assert self.trial_block is not None
         assert decision is not None
         assert decision.chosen is not None
-        if "old" not in self._recorder.views:  # An interrupted attempt may have read the rows already.
+        if "old" not in self._recorder.views:  # Skip this if an earlier, interrupted call read the old primary.
             old_rows = unreplicated_rows.read_old_primary_rows(self.old, _DEADLINE_S)
             unreplicated = unreplicated_rows.find_unreplicated_rows(
                 self.old, old_rows, self._recorder.views["promoted"][1], decision.chosen.has
@@ -236,7 +238,7 @@ class FailoverTrialSteps:
         self.trial_block = self.trial_block.changed(rejoined=method, back_ns=self.run.now_ns())
 
     def close(self) -> None:
-        """Stop the writers and close all connections. Commits that still wait for a replica get no outcome."""
+        """Stop the writers and close all connections. A commit still waiting for a replica is left without a result."""
         with contextlib.closing(self._positions):
             self._close_audit_connections()
             if self._load is not None:
@@ -254,13 +256,13 @@ class FailoverTrialSteps:
 
     @property
     def failover(self) -> FailoverSteps:
-        """The failover, available after `lose_primary`."""
+        """The object that surveys, fences and promotes the servers. Available after `lose_primary`."""
         assert self._failover is not None
         return self._failover
 
     @property
     def load(self) -> WriteLoad:
-        """The write load, available after `write`."""
+        """The running writers. Available after the step `write`."""
         assert self._load is not None
         return self._load
 
@@ -275,7 +277,10 @@ class FailoverTrialSteps:
             self._readers.popitem()[1].close()
 
     def _let_replicas_fall_behind(self) -> None:
-        """Stop the WAL receiver of all replicas, or of a random one, and wait `behind_s`. It stays stopped."""
+        """If the fault calls for lagging replicas, stop the WAL receiver of all or of a random one; wait `behind_s`.
+
+        The WAL receivers stay stopped when this returns.
+        """
         if not self.trial.fault.behind:
             return
         replicas = self.cluster.replicas()

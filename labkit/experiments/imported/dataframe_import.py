@@ -47,7 +47,7 @@ _OUTCOMES = dict.fromkeys(("true", "1", "1.0", "ok", "ok-with-warning", "yes", "
 _OUTCOMES |= dict.fromkeys(("false", "0", "0.0", "fail", "failed", "unknown", "no", "error"), False)
 _MIN_REQUESTS_PER_TURN = 10
 _MAX_TIME_NS = 2**62
-_UNIX_TIME_RANGE_S = (1e9, 2.5e9)  # This covers the years 2001 to 2049.
+_UNIX_TIME_RANGE_S = (1e9, 2.5e9)  # Times in this range, the years 2001 to 2049, are read as Unix times.
 _MAX_LATENCY_NS = 20 * 86_400 * SECOND_NS
 
 
@@ -119,8 +119,8 @@ def from_requests(
     run_writer.check_import_limits(len(order), len(workloads.categories), 1)
     if rounds is None:
         rounds = np.zeros(len(frame), np.int64) if inferred_rounds is None else inferred_rounds
-    # With a coarse clock, assume that a request ended in the middle of its clock tick. Adding the latency to the start
-    # time would give a less accurate rate.
+    # If the timestamps are whole seconds or coarser, assume that a request ended in the middle of its clock tick.
+    # Adding the latency to such a start time would give a less accurate request rate.
     end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
     state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", UNEXPLAINED]))
     groups = parsed_log.build_request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(
@@ -142,9 +142,14 @@ def from_requests(
 def _infer_rounds_from_interleaving(
     sides: pd.Categorical[str], time_ns: Nanoseconds, tick_ns: int
 ) -> npt.NDArray[np.int64] | None:
-    """Number each variant's consecutive stretches of requests as rounds. Return None if variants did not alternate."""
+    """Return each request's round number, or None if the variants did not alternate.
+
+    If the variants ran in the order A, B, A, B, then the first A and B form round 0, and the next two round 1.
+    """
     is_new_in_tick = np.zeros(len(time_ns), bool)
-    if tick_ns:  # Within a clock tick, the variant that also ran in the previous tick sorts first.
+    # Requests within one clock tick have equal times. Put the variant that also ran in the previous tick first, so that
+    # its round is not split in two.
+    if tick_ns:
         now, before = (pd.MultiIndex.from_arrays([sides.codes, time_ns - ago]) for ago in (0, tick_ns))
         is_new_in_tick = ~before.isin(now.unique())
     order = np.lexsort((is_new_in_tick, time_ns))
@@ -257,7 +262,9 @@ class _RequestColumnReader:
             < _UNIX_TIME_RANGE_S[1]
         ):
             unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, guessed_ns)
-        else:  # Assume seconds, unless the latency has another unit or the numbers are too large for seconds.
+        else:
+            # These are not Unix times. Assume seconds, unless the latency is in another unit or the numbers are too
+            # large to be seconds.
             is_seconds = column.name == "second" or (
                 latency_unit in (None, "s") and abs(typical) < _UNIX_TIME_RANGE_S[0]
             )
@@ -314,7 +321,10 @@ class _RequestColumnReader:
         return names
 
     def read_round_numbers(self) -> npt.NDArray[np.int64] | None:
-        """Return each row's round, from 0. If no round name occurs in two variants, number each variant's in order."""
+        """Return each row's round number, starting at 0, or None if there is no valid round column.
+
+        If the variants have no round name in common, pair their rounds by position: first with first, and so on.
+        """
         if "round" not in self.by_role or self._reject_rows(
             "round", self.by_role["round"].isna(), "which is not a round"
         ):

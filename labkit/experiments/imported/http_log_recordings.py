@@ -21,7 +21,7 @@ _CERTAIN_TEST_GAP_NS = 600 * SECOND_NS
 _LIKELY_TEST_GAP_NS = 30 * SECOND_NS
 _MIN_PAUSE_NS = 2 * SECOND_NS
 _MIN_PAUSE_GAPS = 50
-"""A gap between requests counts as a pause if it is this many times the mean gap, which chance cannot explain."""
+"""A gap between requests counts as a pause if it is this many times the mean gap; random gaps are never that long."""
 _MIN_PAUSE_SHARE = 0.1
 _MAX_TESTS = 500
 
@@ -60,7 +60,7 @@ def build_parsed_log(
 
 
 def _build_error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]) -> tuple[pd.Categorical[str], ...]:
-    """Return the state and the error of each request; both are empty if it succeeded."""
+    """Return two columns: each request's error code and error message. Both are empty for a successful request."""
     failed = columns[~succeeded]
     kinds = np.zeros(len(columns), np.int32)
     kinds[~succeeded] = failed.groupby(list(failed), observed=True, sort=False).ngroup() + 1
@@ -85,13 +85,13 @@ def _split_into_tests(unsplit: RequestRecording, test_of_row: npt.NDArray[np.int
 
 
 def _split_at_pauses(unsplit: RequestRecording, appends: bool) -> list[RequestRecording]:
-    """Split the recording into tests at long pauses, if the tool appends each new test to the same file (`appends`).
+    """Split a log into separate tests at long pauses, which are periods with no request in flight.
 
-    A pause is a period with no request in flight. A pause of ten minutes always separates two tests. If there are only
-    one or two pauses between 30 s and ten minutes, they probably separate tests too, and the recording is split there.
-    Other pauses count as measured time.
+    The log is split only if the tool appends each new test to the same file (`appends`). A pause of ten minutes always
+    separates two tests. Pauses between 30 s and ten minutes do so only if there are just one or two of them. All other
+    pauses count as measured time.
 
-    A pause below ten minutes may also be think time or an outage, so thresholds on the rate become inconclusive.
+    A pause below ten minutes may also be think time or an outage, so it makes thresholds on requests/s inconclusive.
     """
     start_ns = (unsplit.rows["end_ns"] - unsplit.rows["latency_ns"]).to_numpy()
     order = np.argsort(start_ns, kind="stable")
@@ -117,7 +117,7 @@ def _split_at_pauses(unsplit: RequestRecording, appends: bool) -> list[RequestRe
 
 
 def _add_pause_warning(test: RequestRecording, resumed_ns: Int64Array, pauses_ns: Int64Array) -> RequestRecording:
-    """Add a warning if the pauses within this test take a noticeable part of its time."""
+    """Add a warning if pauses, in which no request was in flight, exceed `_MIN_PAUSE_SHARE` of the test's duration."""
     from_ns, to_ns = test.span_ns
     pauses_ns = pauses_ns[(resumed_ns - pauses_ns >= from_ns - test.tick_ns) & (resumed_ns <= to_ns + test.tick_ns)]
     if not pauses_ns.size or pauses_ns.sum() <= _MIN_PAUSE_SHARE * (to_ns - from_ns):

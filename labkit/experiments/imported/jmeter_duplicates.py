@@ -27,7 +27,11 @@ _MS = 1_000_000
 
 @dataclass(frozen=True)
 class DuplicateRows:
-    """Duplicate rows. `left_out` maps each reason to a mask of rows to drop. `warning` is set if some may remain."""
+    """The rows of a JMeter log that would count a request twice.
+
+    `left_out` maps the reason for dropping rows to a mask of these rows. `warning` is set if some duplicates may not
+    have been detected.
+    """
 
     left_out: dict[str, Mask]
     warning: str = ""
@@ -134,7 +138,8 @@ def _build_timeline(
     columns: LogColumns, start_ns: Int64Array, latency_ns: Int64Array, tick_ms: int
 ) -> _PerThreadTimeline:
     thread, start = _assign_thread_numbers(columns), (start_ns - start_ns.min()) // _MS
-    start += thread * (int(start.max()) + 2**33)  # The offset exceeds any latency plus idle time.
+    # Shift each thread into its own time range. The margin of 2**33 ms (99 days) exceeds any sample's duration.
+    start += thread * (int(start.max()) + 2**33)
     return _PerThreadTimeline(start, start + latency_ns // _MS + tick_ms, thread)
 
 
@@ -156,7 +161,7 @@ def _find_sub_results(columns: LogColumns, timeline: _PerThreadTimeline) -> Mask
         key_by_thread_and_label(children, base_codes[codes[children]]), candidates, on="row", by="key"
     ).dropna()
     child, parent = pairs["row"].to_numpy(), pairs["parent"].to_numpy(np.int64)
-    # A parallel download may end slightly after the recorded end of its page.
+    # Compare the sub-result's start, not its end: a parallel download may end slightly after its parent page.
     begins_within = (timeline.start[child] >= timeline.start[parent]) & (timeline.start[child] < timeline.end[parent])
     is_within[child] = begins_within | (timeline.end[child] == timeline.end[parent])
     return is_within
@@ -165,23 +170,27 @@ def _find_sub_results(columns: LogColumns, timeline: _PerThreadTimeline) -> Mask
 def _classify_transactions(
     columns: LogColumns, timeline: _PerThreadTimeline, is_transaction: Mask, is_sample: Mask, succeeded: Mask
 ) -> tuple[Mask, Mask]:
-    """Return two masks of transactions whose samples are in the file: duplicates, and those with unexplained failures.
+    """Find the transaction rows whose samples are also in the log, and return them as two masks.
 
-    A failure is unexplained if none of the transaction's samples failed. The sample count in a transaction's message is
-    of no use here, because JMeter includes nested controllers in it.
+    The first mask has the duplicates, which can be dropped. The second has the transactions that failed although none
+    of their samples did. Samples are matched by time. The sample count in a transaction's message is of no use, because
+    JMeter includes nested controllers in it.
     """
     rows = np.flatnonzero(is_transaction)
-    # A transaction's elapsed time may exclude timers. Its row follows its samples, unless they are its sub-results.
+    # Find each transaction's real end: `elapsed` may exclude the time spent in timers. Add the logged idle time, or
+    # else use the end of the thread's previous row, because JMeter writes a transaction after its samples (unless they
+    # are its sub-results).
     idle = read_idle_time_ms(columns)[rows]
     previous_end = pd.Series(timeline.end).groupby(timeline.thread).shift(fill_value=0).to_numpy()[rows]
-    previous_end *= not idle.any()  # Logged idle time already gives the transaction's true end.
+    previous_end *= not idle.any()  # If the log has idle times, ignore the previous row.
     start, end = timeline.start[rows], np.maximum(timeline.end[rows] + idle, previous_end)
 
     def sum_within_transactions(parts: Mask, values: npt.NDArray[np.generic]) -> Int64Array:
         """Sum `values` over the rows in the mask `parts` that start within each transaction."""
         order = np.flatnonzero(parts)[np.lexsort((timeline.end[parts], timeline.start[parts]))]
         sums = np.r_[0, np.cumsum(values[order])]
-        # A row that begins just as the transaction ends belongs to it only if it takes no time.
+        # A sample that starts exactly at a transaction's end belongs to it only if the sample took 0 ms. Doubling the
+        # times, and adding 1 for longer samples, makes the search below follow that rule.
         sort_keys = 2 * timeline.start[order] + (timeline.end[order] > timeline.start[order])
         return np.asarray(
             sums[np.searchsorted(sort_keys, 2 * end, "right")] - sums[np.searchsorted(sort_keys, 2 * start)]
@@ -203,9 +212,10 @@ def _classify_transactions(
 
 
 def _count_nested_rows(columns: LogColumns, timeline: _PerThreadTimeline, counted: Mask, may_contain: Mask) -> int:
-    """Count the rows whose time span is contained in that of a differently labelled row of the same thread.
+    """Count the rows that may be undetected duplicates, because they lie within another row of the same thread.
 
-    The outer row must start at the same time as the inner one, or be marked in `may_contain`.
+    The two rows must have different labels. The outer row must also start at the same time as the inner one, or be
+    marked in the mask `may_contain`.
     """
     rows = np.flatnonzero(counted & (timeline.end > timeline.start + 1))
     rows = rows[np.lexsort((-timeline.end[rows], timeline.start[rows]))]

@@ -28,7 +28,8 @@ _MAX_PROBLEMS = 10
 def import_logs(tool: str, arguments: Sequence[str], *, by: str = "", warmup_s: float = 0.0, encoding: str = "") -> Run:
     """Import log files as a run. Raises BadInput.
 
-    Each of `arguments` is `SIDE=FILES`, or further files for the preceding side. FILES may be a glob pattern.
+    Each of `arguments` is `SIDE=FILES`, where SIDE names a variant to compare, as in `before=a.log`. An argument
+    without `SIDE=` adds files to the preceding variant. FILES may be a glob pattern.
     """
     problems: list[str] = []
     sides: dict[str, dict[int, RequestRecording]] = {}
@@ -86,7 +87,7 @@ def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> ParsedL
 
 
 def split_variant_name_and_files(argument: str) -> tuple[str | None, str]:
-    """Split `SIDE=FILES` into its two parts. The side is None if the argument is only a path or a pattern."""
+    """Split "before=a.log" into ("before", "a.log"). The variant name is None if there is only a path or pattern."""
     side, equals, files = argument.partition("=")
     return (
         (sanitize_name(side), files) if equals and "/" not in side and not _path_exists(argument) else (None, argument)
@@ -101,7 +102,7 @@ def _path_exists(argument: str) -> bool:
 
 
 def _group_files_by_variant(arguments: Sequence[str], problems: list[str]) -> dict[str, dict[Path, bool]]:
-    """Return each variant's files, each mapped to whether a glob pattern matched it. Append errors to `problems`."""
+    """Return {variant name: {file: whether it came from a glob or directory}}. Append any errors to `problems`."""
     sides: dict[str, dict[Path, bool]] = {}
     side = DEFAULT_VARIANT_NAME
     for argument in arguments:
@@ -132,7 +133,7 @@ def _group_into_rounds(recordings: Sequence[RequestRecording]) -> list[RequestRe
     since_ns = until_ns = 0
     for test in sorted(recordings, key=lambda test: test.span_ns):
         from_ns, to_ns = test.span_ns
-        # Compare the overlap with the shorter span, because a thread's log may end early.
+        # Join the current round if the overlap exceeds half of the shorter duration: a thread's log may end early.
         if rounds and 2 * (min(to_ns, until_ns) - from_ns) > min(to_ns - from_ns, until_ns - since_ns):
             rounds[-1].append(test)
         else:

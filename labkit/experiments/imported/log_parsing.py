@@ -225,7 +225,6 @@ class ColumnBuilder:
 
 
 def split_csv_line(line: str, separator: str) -> list[str]:
-    """Return the cells of one line of CSV."""
     try:
         return next(csv.reader([line], delimiter=separator, skipinitialspace=True))
     except csv.Error:
@@ -244,8 +243,8 @@ def read_csv_columns(
 ) -> LogColumns:
     """Read the `required` and `optional` columns of a CSV file. Raises BadInput.
 
-    `file_kind` describes the expected file, for error messages. `row_filter` holds the values to keep in the first
-    required column, and the reason to record for the other rows.
+    `file_kind` describes the expected file, for error messages. `row_filter` is a pair (values, reason): a row is kept
+    only if its first required column has one of these values, and other rows are counted as skipped for that reason.
     """
     head = list(itertools.islice(text, _HEAD_LINES))
     skipped, separator, header = _find_header(file, head, required, file_kind, detect_headerless)
@@ -254,7 +253,8 @@ def read_csv_columns(
         raise BadInput(f"{file} has two columns called {duplicated[0]}")
     positions = [header.index(name) for name in names]
     pick, padding = operator.itemgetter(*positions), [""] * len(header)
-    # Editors drop trailing empty cells. A JMeter row must reach `success`, and a k6 row must include its tags.
+    # The fewest cells that a complete row has. Editors drop trailing empty cells, so a JMeter row may end after its
+    # required columns. A k6 row (which has a `row_filter`) must also have its tag columns.
     width = max(positions if row_filter else positions[: len(required)]) + 1
     reader = csv.reader(itertools.chain(head[skipped:], text), delimiter=separator, skipinitialspace=True)
     columns, short_line = ColumnBuilder(file, names), 0
@@ -291,7 +291,7 @@ def _find_header(
     file_kind: str,
     detect_headerless: HeaderlessColumnDetector | None,
 ) -> tuple[int, str, list[str]]:
-    """Find the header, and return the number of lines before the data, the separator and the column names."""
+    """Find the CSV header in the lines `head`. Return (number of lines before the data, separator, column names)."""
     best_match: list[str] = []
     for (number, line), separator in itertools.product(enumerate(head), ",;\t|"):
         names = [name.strip().strip("\"'").strip().lower() for name in line.split(separator)]

@@ -34,7 +34,7 @@ class RequestRecording:
     files: tuple[str, ...] = ()
     tick_ns: int = 0
     """The clock's resolution if it is 1 s or coarser, else 0. If it is set, end_ns is the middle of a clock tick."""
-    one_in: float = 1.0  # The log holds one in this many requests.
+    one_in: float = 1.0  # The sampling factor: 100 if the tool logged only one in 100 requests.
     paced: bool = False  # Whether the tool sent its requests at a fixed rate.
     errors_recorded: bool = True
     doubts: tuple[str, ...] = ()
@@ -46,7 +46,8 @@ class RequestRecording:
     def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> RequestRecording:
         """Return a copy with a warning.
 
-        `undecided` names the metrics whose thresholds can no longer pass: "errors", "latency" or "requests/s".
+        `undecided` names the metrics that the warning makes unreliable: "errors", "latency" or "requests/s". A
+        threshold on such a metric cannot pass.
         """
         return replace(
             self, doubts=(*self.doubts, warning), undecided=dict.fromkeys(undecided, warning) | {**self.undecided}
@@ -54,9 +55,10 @@ class RequestRecording:
 
     @property
     def span_ns(self) -> tuple[int, int]:
-        """The start and end of the time over which throughput is computed.
+        """The start and end of the period over which throughput is computed.
 
-        With a coarse clock, the first and last clock ticks are excluded, because the test covers only part of them.
+        If the timestamps are whole seconds or coarser, the first and last clock ticks are excluded, because the test
+        ran for only part of each.
         """
         ends = self.rows["end_ns"]
         if self.tick_ns:
@@ -70,7 +72,8 @@ class RequestRecording:
         if not warmup_s:
             return self
         tick_ns = self.tick_ns or 1
-        from_ns = self.span_ns[0] - round(-warmup_s * SECOND_NS) // tick_ns * tick_ns  # Round up to whole ticks.
+        # The double negation rounds the warm-up up to a whole number of clock ticks.
+        from_ns = self.span_ns[0] - round(-warmup_s * SECOND_NS) // tick_ns * tick_ns
         return replace(self, rows=self.rows[self.rows["end_ns"] >= from_ns], from_ns=from_ns)
 
 
@@ -83,7 +86,6 @@ class ParsedLog:
     remarks: tuple[str, ...] = ()
 
     def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> ParsedLog:
-        """Add a warning to every test."""
         return replace(self, tests=[test.with_warning(warning, undecided) for test in self.tests])
 
 

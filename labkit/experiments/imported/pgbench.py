@@ -100,7 +100,9 @@ def _assign_lines_to_runs(client: Int64Array, number: Int64Array, end_us: Int64A
     all_ends, begins = np.sort(end_us), []
     for last, first in zip(spans["max"], spans["min"][1:], strict=False):
         between = all_ends[all_ends.searchsorted(last) : all_ends.searchsorted(first, "right")]
-        if len(between) > 1:  # Other clients also logged in this period, so split the runs at the longest gap.
+        # Other clients may log until later or start earlier than the reference client, so split the two runs at the
+        # longest gap in all clients' lines.
+        if len(between) > 1:
             begins.append(between[np.diff(between).argmax() + 1])
     return np.searchsorted(begins, end_us, "right")
 
@@ -110,7 +112,8 @@ def _build_recording(file: Path, lines: Int64Array, by: str) -> RequestRecording
     client, number, latency_us, script, second, us, *extra = lines.T
     failure = (-latency_us).clip(min=0)
     succeeded, skipped = failure == 0, failure == 1
-    # A seventh column is either the schedule lag or the retries. Retries are mostly 0; the lag is some microseconds.
+    # Detect -R from the extra columns. A single one is either the schedule lag (-R) or the retry count (--max-tries).
+    # Tell them apart by size: retry counts are mostly 0, while the lag is many microseconds.
     paced = len(extra) == 2 or bool(
         extra and (skipped.any() or (succeeded.any() and np.median(extra[0][succeeded]) >= _MIN_LAG_US))
     )

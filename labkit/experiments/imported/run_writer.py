@@ -42,10 +42,10 @@ _MAX_DURATION_S = 400 * 86_400
 _MIN_PAUSE_SHARE = 0.1
 """A pause causes a warning only if it exceeds this fraction of the recording's duration."""
 _MIN_PAUSE_GAPS = 50
-"""A gap between requests counts as a pause if it is this many times the mean gap, which chance cannot explain."""
+"""A gap between requests counts as a pause if it is this many times the mean gap; random gaps are never that long."""
 
 RecordingsByRound = Mapping[int, RequestRecording]
-"""One variant's recordings by round number. Rounds with the same number are paired across variants."""
+"""One variant's recordings by round number. Round n of one variant is compared with round n of another."""
 IntervalEdgesNs = npt.NDArray[np.int64]
 MIN_REQUESTS_PER_WINDOW = 20
 
@@ -68,7 +68,8 @@ class RecordingSegment:
 def split_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[RecordingSegment]:
     """Return the segments of all variants, ordered by variant, workload and round."""
     unsplit_rounds = [sorted(rounds) for rounds in sides.values() if len(rounds) >= MIN_ROUNDS]
-    # A variant with too few rounds is split into time windows. Reuse another variant's round numbers, to pair them.
+    # A variant with too few rounds is split into time windows. Number these like the rounds of the variant that has the
+    # most, so that each window has a round to be compared with.
     numbers = max(unsplit_rounds, key=len, default=list(range(SEGMENTS)))
     return [
         segment for side, rounds in sides.items() for segment in _split_variant_into_segments(side, rounds, numbers)
@@ -123,7 +124,10 @@ def _assign_requests_to_intervals(rows: pd.DataFrame, edges: IntervalEdgesNs) ->
 
 
 def _compute_metrics_per_slice(rows: pd.DataFrame, edges: IntervalEdgesNs) -> npt.NDArray[np.float64]:
-    """Return each time slice's throughput and mean log latency. These two show a slowdown with the least noise."""
+    """Return the throughput and the mean of log(latency) in each time slice, as two rows.
+
+    Of all metrics, these two reveal a temporary slowdown with the least noise.
+    """
     succeeded = rows[(rows["state"] == "") & rows["end_ns"].between(edges[0], edges[-1] - 1)]
     indexes, n = _assign_requests_to_intervals(succeeded, edges), len(edges) - 1
     counts = np.bincount(indexes, minlength=n)
@@ -154,7 +158,8 @@ def store_run(
         IMPORTED, parameters, comparisons=comparisons, versions={"labkit": __version__}
     )
     try:
-        with run.driven() if files.HAS_LOCKS else contextlib.nullcontext():  # An import needs no file locks.
+        # Lock the run if this platform has file locks; an import also works without them.
+        with run.driven() if files.HAS_LOCKS else contextlib.nullcontext():
             blocks = [
                 _build_block(number, segment, zero_ns, pauses[id(segment.recording)])
                 for number, segment in enumerate(segments)
@@ -239,7 +244,7 @@ def _format_tick(recording: RequestRecording) -> str:
 
 
 def _build_coarse_clock_remarks(recording: RequestRecording) -> list[str]:
-    """Return a remark if the recording's timestamps are whole seconds or coarser."""
+    """Return a note for the summary if the recording's timestamps are whole seconds or coarser; else an empty list."""
     remark = f"Timestamps are in {_format_tick(recording)}, so requests/s excludes a recording's first and last step."
     if recording.tick_ns > SECOND_NS:
         remark += " Charts over time show all requests of a step in one second."
@@ -247,7 +252,7 @@ def _build_coarse_clock_remarks(recording: RequestRecording) -> list[str]:
 
 
 def _warn_of_long_pause(side: str, recording: RequestRecording) -> list[str]:
-    """Return a warning if no request ended for a long time: an outage looks the same as two tests in one file."""
+    """Return a warning if no request ended for a long time. The pause may be an outage, or a gap between two tests."""
     gaps = np.diff(np.sort(recording.rows["end_ns"].to_numpy()))
     threshold_ns = max(
         _MIN_PAUSE_SHARE * gaps.sum(), _MIN_PAUSE_GAPS * gaps.sum() / max(len(gaps), 1), SECOND_NS, recording.tick_ns

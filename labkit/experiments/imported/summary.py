@@ -56,7 +56,7 @@ def _build_summary(run: Run) -> Answer:
         else _describe_single_variant(run)
     )
     rounds = len({block.round for block in all_blocks})
-    # If there are too many rows, prefer significant changes, then the median. The mean is dropped first.
+    # The summary has room for only a few rows. Prefer significant changes, then the median latency, and the mean last.
     kept = sorted(rows, key=lambda row: (row.shows == "nothing", row.measure == _MEAN, row.measure != _P50))[
         : paired_changes.MAX_SUMMARY_ROWS
     ]
@@ -103,7 +103,7 @@ def _build_load_label(run: Run, workload: str, side: str, *, min_sides: int = 2)
 
 
 def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
-    """Yield (variant name, row) for the change of each metric and workload against the baseline."""
+    """Yield each variant's change from the baseline, per metric and workload, as (variant name, summary row)."""
     rounds = frames.rounds(run)
     for metric, (measure, better) in _MEASURES.items():
         for comparison in iter_rows(compare.arms(run, [metric])):
@@ -200,7 +200,7 @@ def _describe_differences(
 
 
 def _is_significant_after_correction(row: KeyFigure, comparisons: int) -> bool:
-    """Return whether the change stays significant after a Bonferroni correction for that many comparisons."""
+    """Return whether the change stays significant after a Bonferroni correction for `comparisons` tests."""
     estimate, high = math.log1p(row.change or 0), math.log1p(row.high or 0)
     return abs(estimate) > (high - estimate) * intervals.bonferroni_factor(comparisons, len(row.rounds))
 
@@ -216,7 +216,8 @@ def _describe_change(row: KeyFigure, *, with_label: bool = True) -> str:
 
 def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) -> Iterator[Caveat]:
     all_blocks = list_imported_blocks(run)
-    if different_load_rows and not frames.validity(run):  # Failed requests could explain the lower rate instead.
+    # Warn that the variants got different loads only if the run is valid: failed requests also lower the throughput.
+    if different_load_rows and not frames.validity(run):
         yield offered_rates.DIFFERENT_LOADS_WARNING
     for phrase in dict.fromkeys(phrase for block in all_blocks for phrase in block.doubts):
         yield Caveat(phrase=phrase, tag="see the log")

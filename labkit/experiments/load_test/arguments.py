@@ -68,7 +68,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
 
     @classmethod
     def names(cls) -> list[str]:
-        """Return the options that a caller may give."""
+        """Return the names of the keyword options that `labkit.load_test` accepts."""
         return [name for name in cls.model_fields if name not in (*_NOT_OPTIONS, *_FROM_ARGUMENTS)]
 
     @functools.cached_property
@@ -84,7 +84,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
 
     @property
     def measured(self) -> tuple[Arm, ...]:
-        """The arms to validate: none, because a load test names running nodes, which `validate_load_test` checks."""
+        """No arms: a load test is given running nodes instead, and `validate_load_test` checks those."""
         return ()
 
     @property
@@ -115,7 +115,7 @@ def is_script_text(workload: str) -> bool:
 
 @dataclass(frozen=True)
 class ValidatedLoadTest:
-    """A load test whose arguments are valid. `seeded` describes the users table, if the workload reads it."""
+    """The validated arguments of a load test. `seeded` describes the users table, if the workload reads it."""
 
     cluster: Cluster
     options: LoadTestOptions
@@ -128,7 +128,7 @@ class ValidatedLoadTest:
 
 @dataclass(frozen=True)
 class PrimaryWithFailover(ServingNodes):
-    """A target that finds the new primary after a failover: reconnects also try the `standbys`, as in libpq."""
+    """The primary as a load target that follows a failover: on reconnecting, clients also try the `standbys`."""
 
     standbys: Sequence[Node] = ()
 
@@ -183,7 +183,8 @@ def validate_load_test(
     if problems:
         raise BadInput(problems, subject="arguments")
     if "connections" not in given and options.vus and not options.stages:
-        # More than one connection per user and node would stay idle. A writing script also connects to the primary.
+        # Open at most one connection per user and node, because more would stay idle. For a user's script, count all
+        # nodes: if it writes, it connects to the primary as well as to the target nodes.
         max_nodes = len(cluster.nodes) if options.own and on != "primary" else max(map(len, targets.values()))
         options = options.model_copy(update={"connections": min(options.connections, options.vus * max_nodes)})
     serving: dict[Arm, ServingNodes] = {}

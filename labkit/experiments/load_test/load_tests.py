@@ -99,7 +99,7 @@ def background_load(
     connections: int | None = None,
     **options: Any,
 ) -> BackgroundLoad:
-    """Run a load test for as long as a with-block lasts. Several can run at once.
+    """Run a load test in the background until a with-block ends. Several such loads can run at once.
 
     For example::
 
@@ -181,7 +181,7 @@ def _run_load_rounds(load: ReadLoad, request: ValidatedLoadTest) -> None:
 
 @contextlib.contextmanager
 def _run_load_in_thread(load: ReadLoad, request: ValidatedLoadTest) -> Iterator[None]:
-    """Run the load in a thread. Enter the with-block once it is being measured, and stop it on exit."""
+    """Run the load in a background thread. Yield once its warm-up has ended, and stop the load on exit."""
     started, ended, stop_file = Future[int](), Future[None](), layout.make_stop_file_path(load.run.path)
     load = dataclasses.replace(load, stop_file=stop_file, on_start=started.set_result)
 
@@ -214,7 +214,10 @@ def _stop_load_and_wait(stop_file: Path, ended: Future[None]) -> None:
 
 @contextlib.contextmanager
 def _open_load_session(request: ValidatedLoadTest, bar: Progress) -> Iterator[ReadLoad]:
-    """Create the run, start generators and sampler, and record the operations on the cluster until the block ends."""
+    """Create the run, and start the load generators and the metrics sampler.
+
+    Until the with-block ends, operations on the cluster, such as a kill, are recorded as events of the run.
+    """
     cluster, p = request.cluster, request.options
     with contextlib.ExitStack() as stack:
         stack.enter_context(interrupts.raise_on_sigterm())

@@ -1,4 +1,4 @@
-"""`labkit.audit`: look up the rows of an insert load on a node."""
+"""`labkit.audit`: check that a node has every row that a load test with the workload "insert" wrote."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ class RowAudit:
 
     Attributes:
         node: the node's name.
-        acknowledged: the server reported their commit.
-        lost: acknowledged, but not on the node.
-        unknown: the writer never learned the outcome, usually because the connection broke.
-        recovered: unknown, and on the node.
+        acknowledged: rows whose commit the server reported.
+        lost: acknowledged rows that are not on the node.
+        unknown: rows whose outcome the writer never learned, usually because the connection broke.
+        recovered: rows with an unknown outcome that are on the node.
         passed: whether some rows were acknowledged, and no row is lost, duplicated or unexpected.
         reason: why the audit passed or failed.
     """
@@ -117,7 +117,8 @@ def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
     def has_replay_finished() -> bool:
         if (sql.read_wal_position(connection).replayed or 0) >= received:
             return True
-        # The WAL of a killed primary may end in the middle of a record, which replay never reaches.
+        # If the primary was killed, the received WAL may end in the middle of a record, and replay never reaches that
+        # LSN. Replay has then finished once the startup process waits for more WAL.
         return (
             time.monotonic() > torn_record_deadline
             and connection.execute(_REPLAY_WAITS_FOR_WAL_SQL).fetchone() is not None

@@ -49,7 +49,7 @@ def _summarize_single_target(run: Run) -> Answer:
             KeyFigure(label=load.workload, measure=measure, value=formatting.finite_or_none(getattr(load, metric)))
             for metric, (measure, _) in paired_changes.METRIC_LABELS_AND_DIRECTIONS.items()
         ),
-        # A fault breaks the steady state that the other warnings assume.
+        # After a cluster operation, such as a kill, omit the warnings that assume a steady state.
         doubts=tuple(caveats.warn_about_busy_generator(run) if operations else caveats.collect_load_warnings(run)),
     )
 
