@@ -48,11 +48,12 @@ class PromotionDecision:
         refusals: reasons not to promote, which `accept_data_loss` overrides.
         impossible: reasons why no replica can be promoted at all.
         remedies: suggestions for resolving `refusals` and `impossible`.
-        loss: the known loss from promoting `chosen`. None if nothing is lost, or if the loss is unknown; a refusal says
-            so in that case.
-        unconfirmed: commits that only the primary has, made under quorum commit. None of them was acknowledged,
-            unless its session had a lower synchronous_commit or its wait was cancelled.
-        unproven: why the commits in `loss` may have been acknowledged, although the last setting requires a quorum.
+        loss: the WAL and commits that are lost by promoting `chosen`. None if nothing is lost. Also None if the loss is
+            unknown, in which case `refusals` says so.
+        unconfirmed: commits that only the primary has, and that were still waiting for a synchronous replica. No client
+            saw them acknowledged, unless its session had lowered synchronous_commit or its wait was cancelled.
+        unproven: why the commits in `loss` may have been acknowledged, although the primary's last setting made commits
+            wait for replicas. Empty if there is no such doubt.
     """
 
     chosen: SurveyedReplica | None
@@ -95,8 +96,9 @@ class FailedPrimaryEvidence:
         timeline: its newest timeline, or None if that is unknown.
         is_end: whether its last known LSN is the end of its WAL, not just a lower bound.
         lacks: a function that returns the WAL and commits that the primary has and a given replica lacks.
-        split_brain_nodes: nodes that hold commits from a split brain, which no failover or rejoin has discarded yet.
-        why_unproven: a function that returns why the quorum may not cover a given loss, or "" if it does.
+        split_brain_nodes: the nodes that still hold commits made on a second primary during a split brain.
+        why_unproven: a function that takes the WAL which a replica lacks, and returns why commits in it may have been
+            acknowledged despite synchronous replication, or "" if none was.
     """
 
     sync_settings: Sequence[Replication] = ()
@@ -134,7 +136,8 @@ def choose_candidate(
     timeline_problems = rules.find_timeline_refusals(chosen, survivors, primary.timeline)
     loss = primary.lacks(chosen) if primary.lacks else UnreplicatedWal(lag_bytes) if lag_bytes else None
     unconfirmed, unproven = None, ""
-    # Quorum commit guarantees only that the replica with the most WAL has every commit. Another may have been chosen.
+    # Synchronous replication guarantees every acknowledged commit only on the replica with the most WAL. `chosen` may
+    # be another replica, for example because `to` names it.
     has_most_wal = not rules.list_replicas_ahead_of(chosen, survivors)
     if (
         not timeline_problems
@@ -147,8 +150,8 @@ def choose_candidate(
     refusals = timeline_problems or rules.find_data_loss_refusals(
         chosen, survivors, sync_settings, primary_lsn if primary.is_end else None, loss
     )
-    # If quorum commit may not have been in force, treat the replication as asynchronous: refuse to promote unless the
-    # end of the primary's WAL, and so the size of the loss, is known.
+    # If commits may not have waited for replicas, treat the replication as asynchronous. The size of the loss is then
+    # known only from the primary's WAL, so refuse to promote if that WAL cannot be read.
     if unproven and not primary.is_end:
         refusals.append(
             FailoverSafetyRule.NO_DATA_LOSS.cite(
@@ -299,6 +302,6 @@ MANAGER_RULES: dict[str, Callable[[Sequence[SurveyedReplica], int | None, Replic
 def _pick_highest_ranked_replica(
     survivors: Sequence[SurveyedReplica], rank: Callable[[SurveyedReplica], tuple[int, ...]]
 ) -> str | None:
-    """Return the name of the highest-ranked replica. The first name wins a tie, as the lowest node id would."""
+    """Return the name of the highest-ranked replica. A tie goes to the first name, which has the lowest node ID."""
     ordered = sorted(survivors, key=lambda s: s.name)
     return max(ordered, key=rank).name if ordered else None

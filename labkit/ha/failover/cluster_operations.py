@@ -30,7 +30,8 @@ def fail_over(
         frozen.enter_context(_freeze_partitioned_nodes(cluster))
 
         def handle_promotion(new: Node) -> None:
-            # Unfreeze the partitioned nodes now: the later steps query only nodes that have responded.
+            # Unfreeze the partitioned nodes now. The steps after the promotion query only nodes that have responded
+            # before, so they will not contact these.
             frozen.close()
             if on_promoted is not None:
                 on_promoted(new)
@@ -89,14 +90,17 @@ def switch_over(cluster: Cluster, successor: str) -> Node:
 
 
 def rejoin(cluster: Cluster, node: Node) -> str:
-    """Heal, resume, start or rewind a node until it streams from the primary; return what was done."""
+    """Make a node stream from the primary again, and return a description of what was done.
+
+    Depending on the node's state, this ends its network partition, unfreezes it, starts it or rewinds it.
+    """
     with progress_journal.hold_failover_lock(cluster):
         primary = rejoining.find_source_primary(cluster, node)
         cluster.check_connected(primary, f"{node.name} cannot follow it")
         cluster.heal(node)
         if node.control.running():
             node.resume()
-            # Kill a running server that refuses connections, or the recovery below would wait for it.
+            # Kill a running server that refuses connections: `recover_node` would take it for one that is starting.
             if query_role_or_none(node) is None:
                 node.kill()
         outcome = recover_node(cluster, node, primary) or "the node follows the primary again"
@@ -121,7 +125,7 @@ def check_all_reachable(cluster: Cluster, consequence: str) -> None:
 
 
 def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
-    """Raise ClusterError if too few replicas would follow a new primary for `synchronous_standby_names`."""
+    """Raise ClusterError if a new primary would have fewer replicas than `synchronous_standby_names` requires."""
     with primary.session() as connection:
         setting, streaming = sync_replication.read_sync_setting(connection), sql.list_streaming_replicas(connection, 0)
     not_streaming = [n for n in cluster.nodes if n is not primary and not (n.name in streaming and n.control.running())]
@@ -138,9 +142,10 @@ def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
 
 @contextlib.contextmanager
 def _freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
-    """Freeze the processes of the nodes that are partitioned by blocking labkit's TCP relays between the nodes.
+    """Freeze the processes of partitioned nodes during the with-block, so that the failover cannot reach them.
 
-    The failover's connections bypass the relays. Without freezing, it would reach nodes that their peers cannot.
+    This concerns partitions that are simulated by blocking labkit's TCP relays between the nodes. The failover's
+    connections bypass those relays, so it would otherwise reach nodes that no other node can reach.
     """
     partitioned = [
         node for node in map(cluster.node, cluster.partitioned()) if not isinstance(node.control, Isolatable)

@@ -1,7 +1,7 @@
 """Detection of diverged nodes, whose WAL history differs from the primary's even if timeline IDs and LSNs match.
 
-Divergence results from manual promotions. Diverged nodes are recorded in the journal until they rejoin, because the WAL
-that shows the divergence is eventually recycled, and fencing hides that a node was a primary.
+Divergence results from manual promotions. A diverged node is recorded on disk (progress_journal.py) until it rejoins,
+because the evidence does not last: its WAL is eventually recycled, and after fencing its files look like a replica's.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ from labkit.ha.failover.rules import SurveyedReplica
 def find_diverged_nodes(
     cluster: Cluster, primary: Node, sessions: Mapping[str, sql.Connection], *, is_latest_primary: bool = False
 ) -> set[str]:
-    """Return the names of the nodes that have diverged from `primary`. Nodes without a session are read from disk.
+    """Return the names of the nodes that have diverged from `primary`.
 
-    If `primary` has no session, another node may have been promoted since. The nodes are then compared with that newer
-    primary. Set `is_latest_primary` if `primary` is known to be the most recent primary.
+    A node's timeline history is queried through its connection in `sessions`, or read from its files if it has none.
+
+    If `primary` itself has no connection, another node may have been promoted since it failed. The nodes are then
+    compared with that newer primary. Set `is_latest_primary` to rule this out.
     """
     histories = {
         node.name: timeline_history.read_from_server(sessions[node.name])
@@ -48,9 +50,12 @@ def find_diverged_nodes(
         name for name, other in others.items() if other.timeline > reference.timeline and name not in successors
     }
     undetermined = {name for name, other in others.items() if reference.conflicts_with(other) is None}
-    if primary.name in recorded:  # a diverged node was promoted by hand, so the other nodes are now the diverged ones
+    # If `primary` is itself recorded as diverged, it was promoted by hand. Its history is now the reference, so the
+    # other nodes become the diverged ones.
+    if primary.name in recorded:
         recorded = undetermined - recorded
-    # A second primary on the same timeline has diverged, and so have its replicas. Its slots carry their names.
+    # A second primary on the same timeline has diverged, and so have its replicas. These replicas are found through its
+    # replication slots, which are named after them.
     for name in others.keys() - recorded:
         node, is_rejoining = cluster.node(name), progress_journal.read_rejoin_state(cluster, name).begun
         if others[name].timeline == reference.timeline and not is_rejoining and _would_start_as_primary(node):
@@ -73,7 +78,10 @@ def _would_start_as_primary(node: Node) -> bool:
 def find_split_brain_nodes(
     cluster: Cluster, diverged: set[str], unresponsive: Iterable[Node], last_primary: Node
 ) -> list[str]:
-    """Return the `diverged` and `unresponsive` nodes that hold split-brain commits which nobody has discarded yet."""
+    """Return the nodes, among `diverged` and `unresponsive`, that still hold commits made on a second primary.
+
+    A node is left out if an earlier failover or a rejoin has already given up its commits.
+    """
     abandoned = {name for name in read_diverged_nodes(cluster) if not _would_start_as_primary(cluster.node(name))}
     earlier_primaries = {node.name for node in unresponsive if _has_unresolved_split_brain_commits(node, last_primary)}
     return sorted(

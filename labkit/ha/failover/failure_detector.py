@@ -31,11 +31,11 @@ class FailureDetector:
     It polls every `interval_s`, and a query times out after `patience_s`. `primary_lsn` and `replication` (the
     synchronous replication setting) come from the last response. `timeline` is the primary's timeline.
 
-    A broken connection alone is no failure: a new connection must also get no response within `patience_s`. A server
-    that rejects the login because it is starting or has too many clients counts as alive.
+    The primary counts as failed only if the query fails and a new connection also gets no response within `patience_s`.
+    A server that rejects the login because it is starting or has too many clients counts as alive.
 
-    It also keeps a connection to each replica in `others`, so that a failover need not connect first. `take_sessions`
-    hands them over.
+    The detector also keeps a connection to each replica in `others`, so that a failover need not connect first.
+    `take_sessions` returns these connections.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class FailureDetector:
         return ""
 
     def keep_replica_connections(self, others: Sequence[Node]) -> None:
-        """Keep connections to exactly these replicas, skipping those that do not respond."""
+        """Connect to each responding replica in `others`, and close the connections to all other replicas."""
         wanted = {other.name: other for other in others}
         for name in self._others.keys() - wanted.keys():
             self._others.pop(name).close()

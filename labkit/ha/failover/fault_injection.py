@@ -22,7 +22,7 @@ def check_fault_supported(node: Node, fault: Injection) -> None:
 
 
 def inject_fault(node: Node, fault: Injection) -> SignalTiming:
-    """Inject a fault into the node, and return when it took effect. Raises BadInput, ClusterError.
+    """Inject a fault into the node, and return the time at which it took effect. Raises BadInput, ClusterError.
 
     kill: send SIGKILL to all processes of the server or container at once.
     postmaster: send SIGKILL to the postmaster only; its backends live on briefly.

@@ -1,4 +1,4 @@
-"""Descriptions of the faults that can be injected into a primary. Imports no server code."""
+"""Descriptions of the faults that can be injected into a primary. No I/O."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ REQUIRED_CAPABILITY: dict[str, type] = {
     "pause": Killable,
     "isolate": Isolatable,
 }
-"""The capability that a node needs for each fault. A switchover is a clean stop, which every node supports."""
+"""Fault -> the interface that the node's `control` must implement. A switchover needs none: it is a clean stop."""
 
 
 @dataclass(frozen=True, eq=False)
 class PrimaryFault(str):
     """A fault of the primary, optionally while replicas are lagging.
 
-    `does` is the fault to inject. `behind` says how many replicas stop receiving WAL before it: none, `one` or
-    `all`. The object is also a string: `name` if given, otherwise a name derived from the other two fields.
+    `does` is the fault to inject. `behind` says which replicas stop receiving WAL before the fault: none (""), `one` or
+    `all`. The object is also a string, which is `name` if that is given, and otherwise like `kill` or
+    `kill-one-behind`.
     """
 
     does: Injection

@@ -41,9 +41,9 @@ def cancel_promotion(node: Node) -> None:
 def keep_crashed_candidate_as_replica(node: Node) -> bool:
     """Make sure that a server which crashed during its promotion stays a replica. Raises ClusterError.
 
-    Returns False, with nothing changed, if it may have become a primary.
+    Returns False, and changes nothing, if the server may already have become a primary.
     """
-    with contextlib.suppress(WaitTimeout):  # the postmaster exits shortly after its startup process
+    with contextlib.suppress(WaitTimeout):  # when the startup process crashes, the postmaster exits shortly after
         wait_until(lambda: not node.control.running(), _SHUTDOWN_S, "the server to exit")
     if node.control.running() or not (
         offline_state.has_standby_signal(node) or offline_state.has_crashed_during_promotion(node)
@@ -65,7 +65,7 @@ def could_be_primary(node: Node, *, promote_requested: bool) -> bool:
 
 
 def write_standby_signal(node: Node) -> str:
-    """Create standby.signal on the node. Return "" on success, otherwise why it could restart as a second primary."""
+    """Create standby.signal, so that the node restarts as a replica. Return an error message, or "" on success."""
     control = node.control
     if not isinstance(control, SupportsOfflineFileAccess):
         return f"{node.name} cannot be fenced by its provider: it could come back as a second primary"

@@ -23,13 +23,13 @@ from labkit.ha.failover.rules import SurveyedReplica
 from labkit.ha.failover.surviving_replicas import APPLY_DELAY_SETTING, has_apply_delay
 
 _SHORT_QUERY_S = 1.0
-"""A recovery conflict that ends within this time does not exclude a replica from following the new primary."""
+"""How long a query may block a replica's replay before the failover continues without that replica."""
 
 
 class FollowingReplicas:
-    """The replicas that should follow the new primary, reached through the failover's `sessions`.
+    """The replicas that should follow the new primary. `sessions` holds the failover's connection to each node.
 
-    A replica that dies or hangs at any point is left behind.
+    If a replica dies or hangs at any point, it is recorded in `left_behind` and the failover continues without it.
     """
 
     def __init__(self, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
@@ -66,9 +66,13 @@ class FollowingReplicas:
                     raise error
 
     def repoint(self, new: Node, deadline_s: float) -> None:
-        """Point the replicas at the new primary, except those that need a rejoin. Wait until healthy ones stream."""
+        """Point the replicas at the new primary, and wait until the `available` ones stream.
+
+        Replicas that need a rejoin are skipped.
+        """
         source = self._sessions[new.name]
-        # A diverged replica would report the end of its own WAL, and so acknowledge commits that it never receives.
+        # Never repoint a diverged replica. It would report the end of its own WAL to the new primary, and so
+        # acknowledge commits that it has not received.
         excluded = {*divergence.read_diverged_nodes(self._cluster), *self._need_rejoin}
         for name in [*self.available, *(name for name in self._names if name in self.left_behind.keys() - excluded)]:
             with self._exclude_replica_on_error(name, new) as (node, session):
@@ -142,7 +146,10 @@ def explain_stalled_replay(
 
 
 def _find_persistent_recovery_conflict(node: Node, session: sql.Connection) -> ClusterError | None:
-    """Return an error naming the sessions that keep blocking replay. No WAL receiver starts until they end."""
+    """Return an error that names the sessions which keep blocking replay, or None if replay continues.
+
+    The replica cannot stream meanwhile, because its WAL receiver starts only after the WAL on disk is replayed.
+    """
     with contextlib.suppress(WaitTimeout):
         wait_until(
             lambda: replay_blockers.find_recovery_conflict(session, node.name) is None,

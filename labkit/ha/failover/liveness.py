@@ -20,10 +20,10 @@ from labkit.loadgen.generator.query_cancellation import is_query_in_flight
 # (ProcessStartupPacket in backend_startup.c).
 _SSL_REQUEST = struct.pack("!ii", 8, 80877103)
 _RESPONSE_TIMEOUT_S = 0.25
-# A busy connection is checked this many times before it times out.
+# How often `enforce_timeout` checks the connections within one timeout period.
 _POLLS_PER_TIMEOUT = 20
 STATEMENT_TIMEOUT_S = 5.0
-"""The timeout for a few short statements."""
+"""The time allowed for a few short SQL statements, after which the server counts as hung."""
 
 
 def is_responding(node: Node, timeout_s: float = _RESPONSE_TIMEOUT_S) -> bool:
@@ -38,10 +38,11 @@ def is_responding(node: Node, timeout_s: float = _RESPONSE_TIMEOUT_S) -> bool:
 
 @contextlib.contextmanager
 def enforce_timeout(timeout_s: float, sessions: Mapping[str, Connection]) -> Iterator[None]:
-    """Time out statements on `sessions` (node name -> connection): a hung server ignores statement_timeout.
+    """Time out statements on the client side during the with-block, because a hung server ignores statement_timeout.
 
-    A connection that stays busy for `timeout_s` without a pause is shut down. An idle one never is, however long the
-    block takes. Raises WaitTimeout after a timeout, and ClusterError for any other error of a statement.
+    `sessions` maps node names to connections. A connection that waits for the server for `timeout_s` without a pause is
+    shut down. Idle connections are left alone, however long the block takes. Raises WaitTimeout after a timeout, and
+    ClusterError for any other error of a statement.
     """
     ended = threading.Event()
     timed_out: list[str] = []

@@ -34,7 +34,8 @@ _TIMELINE = re.compile(r"^Latest checkpoint's TimeLineID:\s+(\d+)$", re.MULTILIN
 # pg_waldump always ends with an error at the first invalid record. The message names the start of the last valid one.
 _LAST_VALID_RECORD = re.compile(r"error in WAL record at ([0-9A-F]+/[0-9A-F]+)")
 _RECORD = re.compile(r"len \(rec/tot\):\s*\d+/\s*(\d+), tx:\s*\d+, lsn: ([0-9A-F]+/[0-9A-F]+),.* desc: (\w+)(.*)")
-# A primary writes whole zero-filled pages, so these errors mean damage, not the normal end of WAL (xlogreader.c).
+# These pg_waldump errors mean that the WAL is damaged (xlogreader.c). They do not occur at the normal end of a
+# primary's WAL, because a primary fills the rest of the last page with zeros.
 _DAMAGED = re.compile(r"data checksum|prev-link|resource manager ID|contrecord (?:length|flag)|too long")
 _COMMITS = ("COMMIT", "COMMIT_PREPARED", "PREPARE")
 _STARTUP_FAILED = re.compile(r"LOG:  startup process \(PID \d+\) exited with exit code 1")
@@ -51,13 +52,16 @@ _DEFAULTS = {_STANDBY_NAMES: "", "synchronous_commit": "on"}
 
 @dataclass
 class SyncReplicationHistory:
-    """The history of synchronous replication in a primary's log. Times are epoch seconds on the primary's clock.
+    """The periods in which a primary's commits waited for enough replicas, according to its log.
+
+    "Enough" means as many as its last synchronous replication setting requires. Times are Unix times on the primary's
+    clock.
 
     Attributes:
-        in_force_since: the time of the last start, or of the last change that may have made a setting stricter.
-            Infinite if the log shows neither.
+        in_force_since: the time since which the setting has certainly required enough replicas: the server's last
+            start, or the last change that may have raised the number. Infinite if the log shows neither.
         has_sync_standby: whether the log shows a standby becoming synchronous after `in_force_since`.
-        weaker_until: the last time at which commits waited for fewer replicas, or for standbys outside the cluster.
+        weaker_until: the last time at which commits waited for too few replicas, or for standbys outside the cluster.
             None if the log shows no such time.
         external_standbys: synchronous standbys since the last start that are not nodes of the cluster.
     """
@@ -68,10 +72,10 @@ class SyncReplicationHistory:
     external_standbys: set[str] = field(default_factory=set)
 
     def why_unproven(self, missing_since: float | None, replayed_until: float | None) -> str:
-        """Explain why commits that no replica has may have been acknowledged; return "" if they cannot have been.
+        """Explain why unreplicated commits may have been acknowledged; "" if the log rules that out.
 
-        `missing_since` is the earliest time at which these commits can have been made. `replayed_until` is the time up
-        to which a replica has replayed all commits.
+        Unreplicated commits are those that only the primary has, and `missing_since` is the earliest time at which they
+        can have been made. `replayed_until` is the time up to which a replica has replayed all commits.
         """
         if reason := self.find_evidence_of_acknowledged_loss(missing_since):
             return reason
@@ -83,7 +87,10 @@ class SyncReplicationHistory:
         return "the primary's log does not show that commits waited for synchronous_standby_names"
 
     def find_evidence_of_acknowledged_loss(self, missing_since: float | None) -> str:
-        """Return log evidence that commits which no replica has may have been acknowledged; "" if there is none."""
+        """Describe any sign in the log that unreplicated commits were acknowledged; "" if there is none.
+
+        The signs are a period with a weaker setting, and a synchronous standby outside the cluster.
+        """
         if self.external_standbys:
             return f"{join_with_and(sorted(self.external_standbys))}, outside this cluster, could acknowledge commits"
         if self.weaker_until is not None and (missing_since or 0) <= self.weaker_until:
@@ -92,9 +99,14 @@ class SyncReplicationHistory:
 
 
 def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -> SyncReplicationHistory:
-    """Parse a server log. `replicas_needed` is the number of standbys that the server's last setting requires."""
+    """Extract the history of synchronous replication from a primary's log.
+
+    `nodes` names the cluster's nodes. `replicas_needed` is the number of standbys that a commit waits for under the
+    server's last setting.
+    """
     history, has_start = SyncReplicationHistory(), False
-    # Setting name -> the number of standbys that a commit waits for under its last logged value.
+    # For synchronous_standby_names and synchronous_commit: the number of standbys that a commit waits for under the
+    # last logged value.
     standbys_by_setting: dict[str, int] = {}
     for prefix, message in _parse_log_entries(log):
         if message.startswith(STARTUP_MESSAGE):
@@ -110,16 +122,20 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
             history.external_standbys |= {announced[1].lower()} - set(nodes)  # standby names are case-insensitive
         elif changed := _CHANGED.match(message):
             name, value = changed[1], _DEFAULTS[changed[1]] if changed[2] is None else changed[2]
-            # The startup value is not logged. If a standby became synchronous, the setting cannot have been empty.
+            # The log does not show a setting's value at startup. But if a standby has become synchronous,
+            # synchronous_standby_names must have required at least one.
             at_start = name == _STANDBY_NAMES and history.has_sync_standby
             if standbys_by_setting.get(name, at_start) < replicas_needed:
                 history.in_force_since, history.has_sync_standby = parse_timestamp(prefix) or math.inf, False
                 history.weaker_until = parse_timestamp(prefix) or history.weaker_until
             standbys_by_setting[name] = _count_required_standbys(name, value, replicas_needed)
-    # If the last logged setting waits for fewer standbys than the configuration files, they were never reloaded.
+    # If the last logged value requires too few standbys, the stricter value in the configuration files was never
+    # loaded. Commits then waited for too few replicas until the very end.
     if min(standbys_by_setting.values(), default=math.inf) < replicas_needed:
         history.weaker_until = math.inf
-    if not has_start:  # the log lacks the server's start, so it may omit a sync standby outside the cluster
+    # A log that does not reach back to the server's start proves nothing: a standby outside the cluster may have become
+    # synchronous in the missing part.
+    if not has_start:
         history.in_force_since = math.inf
     return history
 
@@ -140,7 +156,10 @@ def parse_timestamp(text: str) -> float | None:
 
 
 def _count_required_standbys(name: str, value: str, replicas_needed: int) -> int:
-    """Return how many standbys a commit waits for, given synchronous_standby_names or synchronous_commit."""
+    """Return how many standbys a commit waits for if the setting `name` has this `value`.
+
+    `name` is synchronous_standby_names or synchronous_commit. The latter gives either `replicas_needed` or 0.
+    """
     if name != _STANDBY_NAMES:
         return replicas_needed if value.lower() in (*REMOTE_LEVELS, "true", "yes", "1") else 0
     try:
@@ -168,7 +187,7 @@ def read_primary_wal_end(node: Node) -> int | None:
 
 
 def _scan_wal_to_end(node: Node) -> tuple[int | None, bool]:
-    """Return the LSN at which reading the node's WAL stops, and whether there is more WAL after it."""
+    """Return the LSN at which the node's valid WAL ends, and whether more WAL follows, which suggests damage."""
     control = node.control
     if not isinstance(control, SupportsOfflineFileAccess):
         return None, False
@@ -202,8 +221,8 @@ def _find_end_of_valid_wal(
     stop = compute_record_end_lsn(parse_lsn(last[1]), int(record[1]), segment_bytes)
     if _DAMAGED.search(message):
         return stop, True
-    # Zeroed bytes in damaged WAL look like its end, so look for records on the next two pages: the damage may include
-    # the first one's header.
+    # A zeroed stretch inside damaged WAL looks like the end of the WAL, so check whether any records follow it. Try two
+    # pages, because the damage may extend into the header of the next page.
     for page in range(stop // PAGE_BYTES + 1, min(stop // PAGE_BYTES + 3, end // PAGE_BYTES)):
         with contextlib.suppress(ClusterError):
             return stop, bool(dump((page * PAGE_BYTES, end), "--limit=1"))
@@ -224,9 +243,10 @@ def compute_record_end_lsn(start: int, length: int, segment_bytes: int) -> int:
 
 
 def measure_unreplicated_wal(node: Node, end: int | None, survivor: SurveyedReplica) -> UnreplicatedWal | None:
-    """Return the WAL and commits that a failed primary has, up to LSN `end`, and `survivor` lacks.
+    """Measure the WAL and commits that the failed primary `node` has and `survivor` lacks.
 
-    Returns None if the survivor lacks nothing, or if the primary's files cannot be read.
+    `end` is the end of the primary's WAL. Returns None if the survivor lacks nothing, or if the primary's files cannot
+    be read.
     """
     control, replica_end = node.control, survivor.has
     if survivor.stray:

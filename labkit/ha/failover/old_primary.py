@@ -20,8 +20,9 @@ from labkit.ha.failover.offline_state import SyncReplicationHistory
 from labkit.ha.failover.rules import FailoverSafetyRule
 
 _LOG_LINES = (2000, 100_000)
-"""Numbers of log lines to search for the server's start. The smaller is tried first, to keep the outage short."""
-# pg_control on a replica holds the time of the last replayed checkpoint, which survives a restart.
+"""How many lines at the end of a log are searched for the server's start: few at first, to keep the outage short."""
+# pg_last_xact_replay_timestamp() is NULL after a restart, so also use the time of the last replayed checkpoint, which
+# pg_control keeps.
 _REPLAYED_UNTIL = """
 SELECT extract(epoch FROM greatest(pg_last_xact_replay_timestamp(),
     (SELECT checkpoint_time FROM pg_control_checkpoint() WHERE pg_is_in_recovery())))::float8
@@ -56,11 +57,11 @@ def identify_failed_primary(cluster: Cluster) -> Node:
 
 
 def check_primary_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[Node] = ()) -> None:
-    """Raise ClusterError if `old` responds, because a failover would kill it, or if it was not the primary.
+    """Raise ClusterError unless `old` was the primary and is unresponsive. A failover must not kill a working server.
 
-    If `old` is already `fenced`, it is allowed to be running as a replica. Otherwise a standby.signal file suggests
-    that the wrong node was named. `certain` overrides that check, unless one of the `others` could be the primary
-    (it is unresponsive and has no standby.signal).
+    A standby.signal file on `old` suggests that the caller has named the wrong node. There are two exceptions. With
+    `fenced`, an interrupted failover has created the file, and `old` may even be running as a replica. With `certain`,
+    the file is ignored, provided that every unresponsive node among `others` has one too.
     """
     is_running = old.control.running()
     role = query_role_or_none(old) if is_running else None
@@ -111,9 +112,9 @@ def is_only_primary(cluster: Cluster, old: Node) -> bool:
 class OldPrimary:
     """The facts that a failover has collected about the failed primary.
 
-    `lsn`, `sync_setting` and `timeline` are the values that it last reported, if a FailureDetector was monitoring it.
-    Reading its files lengthens the outage. So they are read only if it was not monitored, or if the replicas cannot
-    prove that nothing is lost.
+    `lsn`, `sync_setting` and `timeline` are the values that the primary last reported, if a FailureDetector was
+    monitoring it. Reading the primary's files lengthens the outage, so they are read only if it was not monitored, or
+    if the replicas alone cannot prove that nothing is lost.
     """
 
     def __init__(self, node: Node, lsn: int | None, sync_setting: Replication | None, timeline: int | None) -> None:
@@ -146,15 +147,17 @@ class OldPrimary:
     def gather_evidence(
         self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
     ) -> None:
-        """Collect the old primary's state, and set `sync_setting` to the strictest one that may have been in force.
+        """Collect the facts that `decide` needs to tell whether a promotion would lose commits.
+
+        Sets `sync_setting` to the strictest synchronous replication setting that may have been in force.
 
         Another unresponsive node may have been primary more recently, or the user may have named the wrong node. So the
         loss is measured against the node with the newest timeline and, among those, the most WAL.
 
-        labkit gives all nodes the same synchronous replication setting, but a node that was down misses the change.
-        So the primary's setting may have been weaker than the replicas report, if a node is unresponsive or has not
-        rejoined since an earlier failover. Also, a rejoin makes the setting stricter before the rejoined node has
-        caught up: until it finishes, earlier commits may be on no replica.
+        The replicas' settings are not always a reliable guide to the primary's. labkit gives all nodes the same
+        setting, but a node that is down misses a change. So the primary's setting may have been weaker if a node is
+        unresponsive, or has not rejoined since an earlier failover. Also, a rejoin makes the setting stricter before
+        the rejoined node has caught up. Until that rejoin finishes, earlier commits may be on no replica.
         """
         self._last_log_line = self.node.control.log_tail(1)
         unresponsive = [cluster.node(s.name) for s in survivors if not s.answers]
@@ -205,7 +208,8 @@ class OldPrimary:
         end = wal_ends[latest_node] if was_last_primary and wal_ends[self.node] is not None else None
         measure_loss = partial(offline_state.measure_unreplicated_wal, latest_node, end)
         split_brain_nodes = divergence.find_split_brain_nodes(cluster, self.diverged, wal_ends, promoted or latest_node)
-        # Do not report the old primary as a split brain here: `decide_after_promotion` counts its lost commits.
+        # If a replica is already promoted, the old primary's extra commits are an ordinary loss and no split brain.
+        # `decide_after_promotion` counts them.
         if promoted and split_brain_nodes == [self.node.name]:
             split_brain_nodes = []
         why_unproven = partial(
@@ -220,7 +224,7 @@ class OldPrimary:
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
 
     def has_restarted(self) -> bool:
-        """Return whether the old primary has restarted since the failover inspected it, judging by its log."""
+        """Return whether the old primary may have run again since `gather_evidence`: its log has a new last line."""
         return self.node.control.log_tail(1) != self._last_log_line
 
     def newest_timeline(self, survivors: Sequence[SurveyedReplica]) -> int:
@@ -237,7 +241,9 @@ class OldPrimary:
     def decide_after_promotion(
         self, decision: PromotionDecision, promoted: sql.Connection, *, by_hand: bool
     ) -> PromotionDecision:
-        """Update the failover decision for an already promoted node, counting lost commits from the timeline fork.
+        """Return `decision` with the loss corrected for a replica that is already promoted (connection `promoted`).
+
+        The lost commits are those that the old primary made after the new timeline forked from its own.
 
         After a manual promotion (`by_hand`), the old primary may have kept committing, acknowledged by its remaining
         synchronous replicas.
@@ -269,7 +275,7 @@ class OldPrimary:
 def _read_sync_replication_history(
     cluster: Cluster, primary: Node, settings: Sequence[Replication]
 ) -> SyncReplicationHistory:
-    """Read from a primary's log when its commits waited for as many standbys as the weakest of `settings` requires."""
+    """Parse a primary's log for the periods in which the weakest of `settings`, or a stricter one, was in force."""
     needed = rules.pick_weakest_sync_setting(settings).guaranteed_replicas
     if not needed:
         return SyncReplicationHistory()
@@ -285,7 +291,8 @@ def _query_last_replayed_commit_time(
 ) -> float | None:
     """Return the time, on the old primary's clock, up to which a replica has replayed all commits; None if unknown."""
     responsive = [s for s in survivors if s.answers and not s.stray]
-    # After a promotion the other replicas replay commits of the new primary.
+    # Prefer a node that is already promoted: the other replicas may since have replayed that node's own commits, whose
+    # times say nothing about the old primary.
     furthest = max(responsive, key=lambda s: (s.role == "primary", s.replayed or 0), default=None)
     if furthest is None:
         return None
@@ -296,9 +303,10 @@ def _query_last_replayed_commit_time(
 def _explain_unproven_quorum(
     log: SyncReplicationHistory, replayed_until: float | None, wal_was_read: bool, loss: rules.UnreplicatedWal | None
 ) -> str:
-    """Explain why commits that a replica lacks may have been acknowledged; return "" if they cannot have been."""
-    # If the primary's WAL is unreadable, no commit is known to be missing. Its log was probably lost with the same
-    # disk. So refuse to promote only if the log shows that commits may have been acknowledged without a replica.
+    """Explain why the commits in `loss` may have been acknowledged despite synchronous replication; "" if none was."""
+    # If the primary's WAL is unreadable, no commit is known to be missing, and the primary's log was probably lost with
+    # the same disk. Demanding proof from that log would block the failover, so object only if the log shows that
+    # commits may have been acknowledged without a replica.
     if not wal_was_read:
         return log.find_evidence_of_acknowledged_loss(replayed_until)
     if loss is None or loss.commits == 0:

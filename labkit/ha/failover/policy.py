@@ -1,4 +1,4 @@
-"""The options of a failover. This module does no I/O: experiment parameters and the CLI import its defaults."""
+"""The options of a failover. Experiment parameters and the CLI import the defaults, so this module does no I/O."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Policy:
         accept_data_loss: promote even if committed rows may be lost. An ineligible replica is still refused.
         priorities: node -> priority, as in HA managers. A higher priority breaks ties, and 0 is never promoted.
         hold_writes: if the old primary used synchronous replication, the new one acknowledges no commit until a replica
-            follows it. Without this, writes resume sooner, but are briefly on one server only.
+            follows it. If False, writes resume sooner, but the first commits are briefly on one server only.
         deadline_s: the timeout of each step.
         old_returns: the old primary rejoins at once, as in a switchover, so it counts as a synchronous standby.
         fences: fence the old primary. Without fencing, it becomes a second primary as soon as it responds again.

@@ -1,6 +1,7 @@
-"""The on-disk progress of a failover or rejoin, used to report and to resume an interrupted one.
+"""The failover journal: files that record the progress of a failover or rejoin, to report and resume it if interrupted.
 
-The files are in the folder that a purge removes, so a new cluster of the same name does not inherit them.
+The files are in the cluster's folder, which `down --purge` deletes, so a new cluster of the same name does not inherit
+them.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class FailoverProgress:
         old: the failed primary.
         step: the last step that was started.
         new: the chosen replica.
-        fenced: whether the old primary would start as a replica.
+        fenced: whether the old primary was given a standby.signal file, so that it would start as a replica.
         promoting: the replica that was asked to promote, whether or not it has done so.
     """
 
@@ -44,12 +45,14 @@ class RejoinState:
     """The state of a node that has yet to rejoin the cluster. The field names are the keys of rejoin-NODE.json.
 
     Attributes:
-        replication: the synchronous replication setting to restore, if one is known from before the failover.
+        replication: the synchronous replication setting from before the failover, which the rejoin restores; None if it
+            is unknown.
         begun: whether a rejoin has started.
         replacing: whether its data directory is being rewritten. An interruption leaves the data unusable.
         kept: the path at which a copy of the node's old data directory was saved, if any.
         stray: whether its WAL history has diverged from the primary's.
-        raising: whether it was made a synchronous standby while it may still lack earlier commits.
+        raising: whether its rejoin has made the synchronous replication setting stricter, while the node may still lack
+            earlier commits.
     """
 
     replication: Replication | None = None
@@ -76,7 +79,6 @@ def read_rejoin_state(cluster: Cluster, node: str) -> RejoinState:
 
 
 def write_rejoin_state(cluster: Cluster, node: str, rejoin: RejoinState) -> None:
-    """Replace the recorded rejoin state of a node."""
     file = _get_rejoin_state_path(cluster, node)
     file.parent.mkdir(parents=True, exist_ok=True)
     files.write_atomically(file, json.dumps(asdict(rejoin)), durable=False)
@@ -99,7 +101,6 @@ def read_failover_progress(cluster: Cluster) -> FailoverProgress | None:
 
 
 def write_failover_progress(cluster: Cluster, progress: FailoverProgress) -> None:
-    """Replace the recorded progress of the failover."""
     file = _get_failover_progress_path(cluster)
     file.parent.mkdir(parents=True, exist_ok=True)
     files.write_atomically(file, json.dumps(asdict(progress)), durable=False)

@@ -1,4 +1,4 @@
-"""The audit of a failover trial: read the rows back from the servers, store them, and compare them with the writes."""
+"""The audit of a failover trial: read and store the servers' rows, and compare them with the clients' writes."""
 
 from __future__ import annotations
 
@@ -103,8 +103,9 @@ def record_rows(run: Run, block: int, view: View, node: str, keys: Int64Array, x
 class FailoverTrialRecorder:
     """The recorder of one failover trial: its events, the rows read from the nodes, and the audit's verdict.
 
-    `views` maps each server that was read (`promoted`, `other` or `old`) to its node name, keys and transaction ids.
-    `record_fault` sets `fault_timing`, and `audit_trial` sets `writes` and `audited`.
+    `views` holds the rows that were read, as (node name, keys, transaction ids). Its keys are `promoted` (the new
+    primary), `other` (another replica) and `old` (the old primary). `record_fault` sets `fault_timing`, and
+    `audit_trial` sets `writes` and `audited`.
     """
 
     def __init__(self, run: Run, block: int, replication: Replication, fault: str, seed: int) -> None:
@@ -154,21 +155,21 @@ class FailoverTrialRecorder:
         """Read the primary's rows, to check later which of the clients' writes survived. Raises ClusterError."""
         keys, xids = read_primary_rows(node, table)
         self.record_step(trial_events.RowsReadBack, node=node.name, rows=len(keys))
-        # Discard the rows that an interrupted attempt has read.
+        # If this method has run before, as in an interrupted attempt, replace the rows that it read then.
         self.views.pop("promoted", None)
         self.views = {"promoted": (node.name, keys, xids), **self.views}
 
     @property
     def primary_keys(self) -> Int64Array | None:
-        """Return the keys on the final primary, or None if it was not read."""
+        """The keys of the rows that `read_primary` has read, or None if it has not run."""
         return self.views["promoted"][1] if "promoted" in self.views else None
 
     def audit_trial(
         self, load: WriteLoad, old: Node, new: Node | None, read_ns: int, why_not_read: str = ""
     ) -> dict[str, Any]:
-        """Store the rows read from each node, check which writes survived, and return the fields of an `AuditedBlock`.
+        """Store the rows read from each node, check which writes survived, and return the trial's results.
 
-        Call `stop_writers` first.
+        The results are the fields of an `AuditedBlock`. Call `stop_writers` first.
         """
         result = load.result
         assert result is not None
@@ -182,7 +183,7 @@ class FailoverTrialRecorder:
             else audit.audit_writes(self.writes, present_keys, read_ns)
         )
         self.record_step(trial_events.WritesAudited, verdict=audited.verdict, reason=audited.reason, **audited.counts)
-        # The writers were not redirected; they searched for the new primary themselves.
+        # `serving` is None if the writers had to find the new primary themselves, instead of being redirected to it.
         if load.serving is None:
             outage = outages.compute_longest_outage(self.writes, self.fault_ns, result.to_ns)
         else:

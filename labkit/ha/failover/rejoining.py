@@ -1,6 +1,6 @@
 """Turning the old primary into a replica after a failover, with pg_rewind or a base backup.
 
-An interrupted rejoin can be restarted: the state that it needs is written to the journal before anything is changed.
+An interrupted rejoin can be restarted, because its state is saved (progress_journal.py) before anything is changed.
 """
 
 from __future__ import annotations
@@ -123,8 +123,8 @@ def check_can_rebuild(old: Node, new: Node) -> None:
 def find_source_primary(cluster: Cluster, old: Node) -> Node:
     """Return the primary that `old` should follow. Raises WaitTimeout, and ClusterError if there is none.
 
-    If that primary is down and `old` has no standby.signal either, start the primary. No other command would start it,
-    because both nodes would come up as primaries.
+    If neither `old` nor the primary has standby.signal and the primary is down, this function starts the primary. No
+    other command would, because starting all nodes would bring up two primaries.
     """
     try:
         return cluster.source_for(old.name)
@@ -145,7 +145,7 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
     _stop_for_rejoin(old, new)
     has_diverged = old.name in divergence.refresh_diverged_nodes(cluster, new)
     if progress_journal.read_rejoin_state(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
-        # The node's data is already gone, so the rejoin discards nothing more.
+        # The node's data directory is overwritten or unreadable, so there are no commits left to discard.
         return 0
     old_history = offline_state.read_timeline_history(old)
     if old_history is None or (has_diverged and not _timeline_shows_divergence(old, new)):
@@ -171,9 +171,9 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
 def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) -> Replication:
     """Return the synchronous replication setting from before the failover lowered it.
 
-    This is the strictest of the settings on the responsive nodes, in the files of `old`, and in the journal of an
-    interrupted rejoin. For a node that was down during a change, its pending setting is used. Raises
-    ClusterError, BadInput.
+    The result is the strictest of the settings on the responsive nodes, in the files of `old`, and in the saved state
+    of an interrupted rejoin. If a node was down during a change, the setting that it has yet to receive is used
+    (pending_sync_config.py). Raises ClusterError, BadInput.
     """
     settings = []
     for node in (new, *(node for node in cluster.replicas() if node is not old)):
@@ -232,7 +232,10 @@ def restore_sync_replication(
 
 @contextlib.contextmanager
 def _journal_added_sync_standby(cluster: Cluster, rejoined: Node | None) -> Iterator[None]:
-    """Record in the journal that the node `rejoined` is becoming a synchronous standby. Undo that on a timeout."""
+    """Record on disk that `rejoined` is becoming a synchronous standby, and may still lack earlier commits.
+
+    The record is undone if the with-block times out.
+    """
     if rejoined is None:
         yield
         return
@@ -258,7 +261,7 @@ def restore_sync_if_lowered(cluster: Cluster, rejoined: Node, new: Node) -> None
 
 
 def _can_acknowledge_commits(replica: Node, wanted: Replication, new: Node, source: sql.Connection) -> bool:
-    """Return whether a streaming replica can acknowledge commits. With remote_apply, its replay must not stall."""
+    """Return whether a streaming replica can acknowledge commits. Under remote_apply it cannot while replay stalls."""
     if wanted.level != "remote_apply":
         return True
     with replica.session() as session:
@@ -267,7 +270,7 @@ def _can_acknowledge_commits(replica: Node, wanted: Replication, new: Node, sour
 
 @contextlib.contextmanager
 def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> Iterator[None]:
-    """Restore synchronous replication after the with-block, in which the caller makes `old` a replica.
+    """Wrap code that makes `old` a replica. On exit, restore the synchronous replication that a failover lowered.
 
     Raises ClusterError, WaitTimeout.
     """
@@ -285,7 +288,7 @@ def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> 
 
 
 def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
-    """Stop the old primary, and return the object that gives access to its files.
+    """Stop the old primary, and return its `control`, through which the rejoin reads and writes its files.
 
     Raises WaitTimeout. Raises ClusterError, without stopping the node, if it cannot rejoin.
     """
@@ -311,7 +314,7 @@ def _lacks_program(node: Node, program: str) -> bool:
 
 
 def _timeline_shows_divergence(old: Node, new: Node) -> bool:
-    """Return whether the timeline ID alone shows that `old` has diverged, which is all that pg_rewind checks."""
+    """Return whether pg_rewind can detect that `old` has diverged. It compares only timeline IDs, not their WAL."""
     with new.session() as connection:
         new_history = timeline_history.read_from_server(connection)
         old_history = offline_state.read_timeline_history(old)
@@ -357,11 +360,11 @@ def _choose_no_sync_option(new: Node) -> list[str]:
 
 
 def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFileAccess) -> None:
-    """Replace the data directory of `old` with a base backup of `new`."""
     old.control.stop("immediate")
     control.clear()
     with new.session() as connection:
-        # If the node requested WAL that was already removed, its slot may have moved back to that LSN and be lost.
+        # Create the slot again: it may have been invalidated, if the node asked for WAL that was already removed and so
+        # moved the slot back to that LSN.
         sql.create_slot(connection, old.name)
         if isinstance(control, SupportsBaseBackup) and not control.has_program("pg_basebackup"):
             control.take_base_backup(connection, old.following(new))
@@ -386,8 +389,8 @@ def _start_as_replica(
 ) -> None:
     """Start `old` as a replica of `new`, and wait until it streams steadily.
 
-    `on_consistent` is called as soon as its data is consistent. Raises WaitTimeout, and ClusterError if the node can
-    never follow.
+    `on_consistent` is called as soon as `old` has reached a consistent state and accepts connections. Raises
+    WaitTimeout, and ClusterError if the node can never follow.
     """
     control.put("standby.signal", "")
     settings = old.following(new) | {"recovery_target_timeline": "latest"}
@@ -398,7 +401,9 @@ def _start_as_replica(
     on_consistent()
     with old.session() as connection, new.session() as source:
         too_low = replay_blockers.find_settings_lower_than_primary(source, connection)
-    if too_low:  # if pg_rewind has nothing to rewind, it does not copy the configuration either
+    # Settings such as max_connections must be at least the primary's. pg_rewind normally copies the primary's
+    # configuration, but not if it has nothing to rewind.
+    if too_low:
         with old.session() as connection:
             sql.configure(connection, {name: str(value) for name, value in too_low.items()})
         old.control.stop("fast")
@@ -406,6 +411,6 @@ def _start_as_replica(
         old.wait_ready(deadline_s)
     with old.session() as connection:
         old.wait_following(new, connection, deadline_s)
-        # The slots of its former replicas would retain WAL forever.
+        # Drop the slots that the node kept for its replicas when it was primary: they would retain WAL forever.
         for (slot,) in connection.execute("SELECT slot_name FROM pg_replication_slots WHERE NOT active").fetchall():
             sql.drop_slot(connection, slot)

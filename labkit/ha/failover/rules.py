@@ -63,7 +63,10 @@ class SurveyedReplica:
     delayed: bool = False
     """Whether recovery_min_apply_delay is set."""
     lacks: Mapping[str, int] = field(default_factory=dict)
-    """Setting -> required value, where the replica's value is below the primary's. Replay pauses until it is raised."""
+    """Settings such as max_connections that are lower than on the primary, each with the value that it needs.
+
+    Replay pauses until they are raised.
+    """
     stray: bool = False
     """Whether its WAL history has diverged from the primary's, so that its timeline and LSNs are not comparable."""
 
@@ -125,7 +128,7 @@ def pick_best_candidate(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica
 
 
 def rank_candidate(survivor: SurveyedReplica) -> tuple[int, ...]:
-    """Return a sort key for candidates that does not change as replay progresses."""
+    """Return a sort key that is highest for the best candidate. It ignores replay progress, so it stays constant."""
     return not survivor.stray, survivor.timeline or 0, survivor.has, survivor.priority, not survivor.delayed
 
 
@@ -154,7 +157,10 @@ def pick_weakest_sync_setting(settings: Iterable[Replication]) -> Replication:
 
 
 def list_replicas_with_unknown_wal(survivors: Iterable[SurveyedReplica], chosen: SurveyedReplica | None) -> list[str]:
-    """Return the replicas whose end of WAL is unknown, except `chosen`, whose promotion replays all of its WAL."""
+    """Return the replicas that may have more WAL than they report.
+
+    `chosen` is left out, because its promotion replays all of its WAL anyway.
+    """
     return [s.name for s in survivors if s.may_have_more and not (chosen and chosen.name == s.name)]
 
 
@@ -163,7 +169,7 @@ def is_quorum_proven(
 ) -> bool:
     """Return whether every commit acknowledged under `setting` is on a responsive replica with a known end of WAL.
 
-    A diverged replica does not count: when it streams, it acknowledges WAL that it cannot replay.
+    A diverged replica does not count: it may have acknowledged WAL that it cannot replay.
     """
     unknown = list_replicas_with_unknown_wal(survivors, chosen)
     return setting.guaranteed_replicas > sum(s.stray or not s.answers or s.name in unknown for s in survivors)
@@ -239,8 +245,9 @@ def find_data_loss_refusals(
 def could_be_primary(*, has_standby_signal: bool | None, promote_requested: bool) -> bool:
     """Return whether an unresponsive node may be a primary, or become one when it is started or resumed.
 
-    `has_standby_signal` is None if the node's files cannot be read. A server deletes standby.signal before it accepts
-    its first write. A hung server with a promote request, from a failover or a user, promotes as soon as it resumes.
+    A node without standby.signal may be a primary, because a server deletes that file before it accepts its first
+    write. `has_standby_signal` is None if the node's files cannot be read. A hung server that was asked to promote, by
+    a failover or a user, does so as soon as it resumes.
     """
     return promote_requested or not has_standby_signal
 
@@ -249,7 +256,7 @@ def could_be_primary(*, has_standby_signal: bool | None, promote_requested: bool
 
 
 def cap_sync_setting(strictest: Replication, followers: int) -> Replication:
-    """Return the synchronous replication setting `strictest`, capped at `followers` replicas."""
+    """Return the setting `strictest`, lowered to wait for at most `followers` replicas: ANY 2 with 1 gives ANY 1."""
     k = min(strictest.k, followers)
     return replace(strictest, mode=strictest.mode if k else "off", k=k)
 
@@ -262,7 +269,7 @@ def describe_weakened_sync(before: Replication, after: Replication) -> str:
 
 
 def order_followers_first(replicas: Iterable[str], followers: Sequence[str]) -> list[str]:
-    """Order replicas for synchronous_standby_names, with the followers first.
+    """Order replicas for synchronous_standby_names, starting with `followers`, those that can follow the primary.
 
     FIRST waits for the first connected standbys in the list, whether or not they keep up.
     """

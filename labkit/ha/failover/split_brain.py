@@ -17,12 +17,12 @@ from labkit.ha.failover import offline_state
 from labkit.ha.failover.rules import SurveyedReplica, format_commit_count
 
 _ASYNC_FLUSH_S = 0.7
-"""With synchronous_commit = off, a commit is on disk within three times wal_writer_delay."""
+"""How long to wait for asynchronous commits to reach the disk, which takes up to three times wal_writer_delay."""
 
 
 @dataclass(frozen=True)
 class CompetingPrimary:
-    """One of several primaries. `own_commits` counts the commits that no other has, or is None if that is unknown."""
+    """One of several primaries. `own_commits` is the number of commits that only it has, or None if that is unknown."""
 
     node: str
     timeline: int
@@ -30,7 +30,7 @@ class CompetingPrimary:
 
 
 def find_competing_primaries(cluster: Cluster) -> list[CompetingPrimary]:
-    """Describe the primaries if there is more than one; else return an empty list. Raises ClusterError."""
+    """Return the cluster's primaries if it has more than one, and otherwise an empty list. Raises ClusterError."""
     nodes = [cluster.node(name) for name, role in cluster.roles().items() if role == "primary"]
     if len(nodes) < 2:
         return []

@@ -48,7 +48,7 @@ from labkit.results.schema import trial_events
 
 Log = Callable[..., None]
 T = TypeVar("T")
-# This time is added to each step's deadline. Only a hung server makes a step take that long.
+# A statement times out after the step's deadline plus this margin. Only a hung server takes that long.
 _STEP_GRACE_S = 60.0
 
 
@@ -77,7 +77,8 @@ class FailoverSteps:
 
     `old` is the primary that failed. It defaults to the old primary of an interrupted failover, or else to the only
     unresponsive node. `primary_lsn`, `replication` and `timeline` are its last known state. `sessions` are open
-    connections to the survivors, which this object will close. A FailureDetector provides all four.
+    connections to the survivors, which this object will close. A FailureDetector that has monitored the primary
+    provides these four arguments.
 
     Raises ClusterError if another failover of this cluster is in progress, or if the failed node cannot be identified.
     """
@@ -151,7 +152,7 @@ class FailoverSteps:
         return self._survivors
 
     def decide(self) -> PromotionDecision:
-        """Choose the replica to promote. Raises Refused, after which the replicas keep waiting for the old primary."""
+        """Choose the replica to promote. Raises Refused if none is safe; the replicas then wait for the old primary."""
         with self._track_step(failover_steps.DECIDE) as details:
             self.decision = decision = self._decide_on_candidate()
             details["loss"] = str(decision.loss or "")
@@ -192,7 +193,7 @@ class FailoverSteps:
         """Create standby.signal on the old primary and kill it, so that it cannot restart as a second primary.
 
         Every unresponsive node that could be a primary is fenced in the same way. Raises Refused if one of these nodes
-        responds by now, or if the decision no longer holds.
+        responds by now, or if WAL written since `decide` makes the chosen replica unsafe to promote.
         """
         with self._track_step(failover_steps.FENCE) as details:
             if not self.policy.fences:
@@ -255,7 +256,8 @@ class FailoverSteps:
         """
         with self._track_step(failover_steps.REPAIR) as details:
             new = self._require_chosen_replica()
-            # Remove the journal entry that an almost finished, interrupted rejoin may have left.
+            # The new primary may still have a saved rejoin state, if its own rejoin was interrupted just before the
+            # end.
             progress_journal.remove_rejoin_state(self.cluster, new.name)
             if not self._has_old_primary_rejoined():
                 progress_journal.record_sync_setting(self.cluster, self.old.name, self._require_sync_setting())
@@ -451,7 +453,7 @@ class FailoverSteps:
         return None
 
     def _choose_next_candidate(self, crash: ClusterError) -> None:
-        """Choose another replica after the candidate crashed. The known LSNs still hold, as no WAL has arrived."""
+        """Choose another replica after the candidate crashed. No WAL has arrived since the survey, so it is reused."""
         self._survivors = [replace(s, priority=0) if s.name == crash.node else s for s in self._survivors]
         self.decision = decision = self._decide_on_candidate()
         reason = f"{crash.node}: {crash.reason}"
@@ -482,7 +484,7 @@ class FailoverSteps:
         return rules.cap_sync_setting(self._require_sync_setting(), followers)
 
     def _has_old_primary_rejoined(self) -> bool:
-        """Return whether the old primary already streams from the new one, as it may when a failover is resumed."""
+        """Return whether the old primary already streams from the new one, which can happen in a resumed failover."""
         return self._promoted is not None and self.old.name in sql.list_streaming_replicas(
             self._get_session(self._promoted), 0
         )
@@ -501,9 +503,10 @@ class FailoverSteps:
         raise Refused(reasons, self.decision, overridable=overridable, remedies=remedies)
 
     def _write_standby_signal(self, node: Node) -> str:
-        """Create standby.signal on a node. Return "" on success, otherwise the reason for the failure."""
+        """Create standby.signal on a node, and record that. Return an error message, or "" on success."""
         if node is self.old:
-            # Record the fencing before doing it, so that a resumed failover checks whether it took effect.
+            # Save `fenced` before writing the file, so that no interruption leaves an unrecorded standby.signal. A
+            # resumed failover checks whether the fencing took effect.
             self._save_progress(fenced=True)
         if not (problem := fencing.write_standby_signal(node)):
             self._fenced_nodes.append(node)

@@ -35,11 +35,12 @@ def stop_wal_receivers(
 ) -> None:
     """Make sure that no more WAL can arrive from `old`. Raises ClusterError, WaitTimeout.
 
-    WAL receivers exit by themselves when the primary is down. If it hangs, primary_conninfo is cleared to stop them.
+    WAL receivers exit by themselves when the primary is down. If the primary hangs, they are stopped by clearing
+    primary_conninfo.
 
-    If a replica is already promoted, nothing is stopped: the others may stream from it. A replica whose replay is
-    stalled would not act on the change until replay resumes, so it is skipped. Its receiver stops when the hung primary
-    is fenced, and it is surveyed again then.
+    If a replica is already promoted, nothing is stopped, because the others may stream from it. A replica whose replay
+    is stalled is skipped, because it would not act on the cleared setting until replay resumes. Its WAL receiver stops
+    when the hung primary is fenced, and the failover then reads its LSNs again.
     """
     connected = [node for node in nodes if node.name in sessions]
     if any(sql.read_role(sessions[node.name]) == "primary" for node in connected):
@@ -61,7 +62,8 @@ def stop_wal_receivers(
 def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
     """Point replicas back at the old primary if this or an interrupted failover has cleared their primary_conninfo.
 
-    A replica that an earlier failover left behind is skipped: it lacks the timeline of `old`, which has no slot for it.
+    A replica that never followed `old` after an earlier failover is skipped: it is on an older timeline, and `old` has
+    no slot for it.
     """
     old_timeline = offline_state.read_timeline(old) or 0
     diverged = divergence.find_diverged_nodes(cluster, old, {})
@@ -111,7 +113,11 @@ def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[
 def read_node_states(
     nodes: Sequence[Node], sessions: Mapping[str, sql.Connection], priorities: Mapping[str, int]
 ) -> list[SurveyedReplica]:
-    """Read every node's state. Wait briefly for replay, so that momentary replay lag does not break a tie."""
+    """Return each node's LSNs, timeline and replay state.
+
+    If the replicas with the most WAL have replayed different amounts of it, wait briefly for them to draw level.
+    Otherwise a momentary replay lag would decide which of them is promoted.
+    """
     surveyed: list[SurveyedReplica] = []
 
     def have_candidates_replayed_equally() -> bool:

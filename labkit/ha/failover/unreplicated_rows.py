@@ -32,14 +32,14 @@ class UnreplicatedRows:
 
 
 def read_old_primary_rows(old: Node, deadline_s: float = 60.0) -> tuple[Int64Array, Int64Array, int, int]:
-    """Start the fenced old primary in isolation, and return its keys, xids, last LSN and timeline.
+    """Start the fenced old primary, and return the keys and transaction ids of its rows, its last LSN and its timeline.
 
-    It follows no primary, replays its own WAL to the end, and accepts no writes. Afterwards it is stopped cleanly, as
-    pg_rewind requires. Raises WaitTimeout, and ClusterError if it was not fenced.
+    The server runs as a replica without an upstream: it replays its own WAL to the end, and accepts no writes.
+    Afterwards it is stopped cleanly, as pg_rewind requires. Raises WaitTimeout, and ClusterError if it was not fenced.
     """
     old.control.start()
     if isinstance(old.control, Isolatable):
-        # Reconnecting the node is safe, because it is fenced.
+        # End the node's network partition. That is safe, because a fenced node starts as a replica.
         old.control.rejoin_network()
     try:
         old.wait_ready(deadline_s)
@@ -80,7 +80,7 @@ def _read_commit_records(old: Node, start: int, end: int, timeline: int) -> dict
 
 
 def record_unreplicated_rows(run: Run, block: int, unreplicated: UnreplicatedRows) -> None:
-    """Write the rows that only the failed primary has to the run's table for them, `ghosts`."""
+    """Write the rows that only the failed primary has to the run's `ghosts` table."""
     timestamps, codes = np.unique(np.array(unreplicated.commit_utc, dtype=str), return_inverse=True)
     with run.writer("ghosts", block) as writer:
         writer.write(
