@@ -1,9 +1,11 @@
 """High-availability managers, which watch a cluster and fail it over: Patroni, pg_auto_failover, repmgr and labkit's.
 
-Each manager has a subpackage, and the modules here hold the shared code: declarations and presets, adoption (putting an
-existing embedded cluster under a manager), faults, and the relays that partition the network. An *agent* is a manager's
-process on one node; the *DCS* (`stores` in parameters) holds its shared state, such as etcd or pg_auto_failover's
-monitor.
+Each manager has a subpackage. The modules here hold the shared code: each manager's description and timing presets,
+adoption (putting an existing embedded cluster under a manager), and fault injection.
+
+An *agent* is a manager's process on one node. The *DCS* (distributed configuration store; `stores` in parameters) holds
+the manager's shared state, as etcd or pg_auto_failover's monitor do. *Relays* (`links` in parameters) are labkit's TCP
+proxies between these processes, which can delay or block the traffic.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ _MANAGER_CLASSES: dict[names.Manager, tuple[str, str]] = {
     "pg_auto_failover": ("pg_auto_failover.manager", "PgAutoFailoverManager"),
     "repmgr": ("repmgr.manager", "RepmgrManager"),
 }
-"""The module in this package and the class of each manager. Only the requested manager is imported."""
+"""Manager name -> its module in this package and its class. Only the requested manager is imported."""
 
 
 def get_manager(name: str) -> EmbeddedManager[ManagedCluster]:

@@ -1,4 +1,4 @@
-"""Rollback of a failed or interrupted adoption, that is, of putting an existing cluster under an HA manager.
+"""Rollback of a failed or interrupted attempt to put an existing cluster under an HA manager (an *adoption*).
 
 The servers' state is saved before the adoption, so that it can be restored.
 """
@@ -35,10 +35,11 @@ def save_node_state(node: Node, manager: str) -> None:
 
 
 def restore_cluster(name: str, manager: str) -> None:
-    """Undo an HA manager's takeover of a stopped cluster: restore settings, slots and a primary; delete manager.json.
+    """Return a stopped cluster to its state before an HA manager took control of it.
 
-    The servers are left stopped. The saved files are deleted last, so that the next `up` repeats an interrupted
-    restore.
+    This restores the settings and slots, makes the node that accepted writes last the primary, and deletes
+    manager.json. The servers are left stopped. The saved state is deleted last, so that the next `up` can repeat an
+    interrupted restore.
     """
     cluster = EmbeddedProvider().find(name)
     assert cluster is not None
@@ -54,7 +55,7 @@ def restore_cluster(name: str, manager: str) -> None:
             _read_saved_node_state(node, manager).get("primary", False),
         ),
     )
-    # Patroni starts even the primary as a standby, and then promotes it.
+    # The primary may have a standby.signal file, because Patroni starts it as a standby and then promotes it.
     get_embedded_server(primary).remove_file("standby.signal")
     primary.control.start()
     primary.wait_ready(READY_DEADLINE_S)
@@ -85,8 +86,9 @@ def read_newest_timeline(server: EmbeddedServer) -> int:
 def _rank_by_latest_write(server: EmbeddedServer) -> tuple[int, bool, int]:
     """Return a sort key that is highest for the stopped server that accepted writes last.
 
-    The manager may have promoted another node meanwhile. A replica's latest checkpoint comes from its primary, so it is
-    never later than the primary's.
+    That need not be the original primary, because the manager may have promoted another node. The key is the timeline,
+    then whether the server starts as a primary, then the LSN of its latest checkpoint. A replica's checkpoints come
+    from its primary, so they are never later than the primary's.
     """
     if not server.state.has_data:
         return 0, False, 0
@@ -104,7 +106,7 @@ def _drop_slots(stopped: Node, names: set[str]) -> None:
 
 
 def _repoint_stopped_replica(replica: Node, primary: Node) -> None:
-    """Point a stopped replica at a new primary, and leave it stopped."""
+    """Start a stopped replica, point it at a new primary, and stop it again."""
     replica.control.start()
     replica.wait_ready(READY_DEADLINE_S)
     replica.configure(replica.following(primary))

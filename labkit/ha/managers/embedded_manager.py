@@ -1,6 +1,6 @@
-"""The base class of HA managers for embedded servers.
+"""The base class of the HA managers that labkit runs for embedded servers (processes on this machine).
 
-A manager *adopts* a cluster when it is put in control of existing servers (`adopt`). This is not a failover.
+To *adopt* a cluster means to put its existing servers under a manager's control.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ _FIRST_MAJOR_WITH_REQUIRE_AUTH = 16
 class EmbeddedManager(ABC, Generic[C]):
     """Creates, adopts and finds the clusters of one HA manager.
 
-    Subclasses implement the abstract methods, which receive the cluster from the embedded provider and its `stored`
-    manager record. `extension` names the PostgreSQL extension that the manager needs, if any.
+    Subclasses implement the abstract methods. These receive `cluster`, the plain cluster from the embedded provider,
+    and `stored`, the content of its manager.json. `extension` names the PostgreSQL extension that the manager needs, if
+    any.
     """
 
     declared: ManagerDeclaration
@@ -58,14 +59,14 @@ class EmbeddedManager(ABC, Generic[C]):
 
     @abstractmethod
     def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> C | None:
-        """Start the stopped processes of a managed cluster. Return None if the manager must take it over again."""
+        """Start the stopped processes of a managed cluster and return it, or return None to have `up` call `adopt`."""
 
     @abstractmethod
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:
         """Undo the changes made by an unfinished attempt to put the cluster under this manager."""
 
     def build_manager_record_fields(self, cluster: Cluster, spec: ManagedClusterSpec) -> dict[str, object]:  # noqa: ARG002
-        """Return the manager-specific fields of a new manager record, such as ports."""
+        """Return the values, such as ports, that this manager adds to a new manager.json."""
         return {}
 
     def find(self, name: str) -> C | None:
@@ -115,9 +116,10 @@ class EmbeddedManager(ABC, Generic[C]):
     def add_relays_if_needed(self, spec: ManagedClusterSpec) -> ManagedClusterSpec:
         """Return `spec`, with TCP relays between the nodes enabled if PostgreSQL is too old for `require_auth`.
 
-        Without `require_auth`, libpq sends its password in clear text to any server that asks for it. The relays
-        prevent that leak, because they never forward a connection to another user's process. A cluster that is already
-        managed without relays stays that way. Raises ProviderUnavailable if one of the manager's programs is missing.
+        Without `require_auth`, libpq sends its password in clear text to any server that asks for it. Another user of
+        the machine could collect passwords by listening on the port of a stopped server. The relays prevent that,
+        because they never forward a connection to another user's process. A cluster that is already managed without
+        relays stays that way. Raises ProviderUnavailable if one of the manager's programs is missing.
         """
         self.check_installed()
         stored = manager_record.read(spec.name)
@@ -154,5 +156,8 @@ class EmbeddedManager(ABC, Generic[C]):
 
 
 def _hold_lock(name: str) -> AbstractContextManager[None]:
-    """Take the named lock. `down` waits for a cluster's lock, so it also stops processes started under the lock."""
+    """Take the lock file of that name.
+
+    `down` waits for the lock that has the cluster's name, so it cannot miss a process that is started under that lock.
+    """
     return startup_checks.lock_cluster(paths.clusters_folder(), name, EmbeddedProvider.lock_deadline_s)

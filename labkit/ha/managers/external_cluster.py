@@ -1,4 +1,4 @@
-"""Attached servers whose failover is handled by an external manager.
+"""Attached servers (the user's own, from $LABKIT_ATTACH) whose failover is handled by their own HA manager.
 
 labkit only queries these servers, and writes to nothing but its own scratch table.
 """
@@ -26,7 +26,8 @@ from labkit.loadgen.generator import server_limits
 from labkit.loadgen.workloads.append_rows import AppendRows
 
 SCRATCH_TABLE = "labkit_written"
-# Each server needs one connection each for role polling, LSN polling, the probe commit, and reading rows back.
+# On each server labkit opens four connections besides the writers': to poll the role, to poll the LSN, to test whether
+# commits succeed, and to read the rows back.
 _MONITORING_CONNECTIONS = 4
 _TIMELINE_SQL = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 _READ_MARK_SQL = f"SELECT col_description(to_regclass('{SCRATCH_TABLE}'), 1)"
@@ -115,9 +116,10 @@ def find_newest_primary(cluster: Cluster) -> Node | None:
 
 
 def wait_healthy(cluster: Cluster, replication: Replication, deadline_s: float) -> Node:
-    """Wait until there is one primary with the `replication` setting and all other nodes follow it. Return the primary.
+    """Wait until exactly one node is primary and all others follow it, and return that primary.
 
-    Call this inside `create_scratch_table`. Raises WaitTimeout, with the remaining problem.
+    The primary must also have the synchronous replication setting `replication`. Call this inside the with-block of
+    `create_scratch_table`. Raises WaitTimeout, with the remaining problem.
     """
     mark, problem = secrets.token_hex(8), ""
 
@@ -140,9 +142,9 @@ def wait_healthy(cluster: Cluster, replication: Replication, deadline_s: float) 
 def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Node:
     """Return the primary if the cluster is healthy; otherwise raise ClusterError with the problem.
 
-    To test replication, set `mark` as a column comment on the primary and look for it on each replica. LSNs would not
-    work: an old primary may be ahead, on its own timeline. Nor would pg_stat_replication, which needs a privilege and
-    omits cascading replicas.
+    Replication is tested by storing the random string `mark` as a column comment on the primary, and looking for it on
+    each replica. Comparing LSNs would not work, because an old primary may be ahead on its own timeline.
+    pg_stat_replication would not work either, because it needs a privilege and omits cascading replicas.
     """
     roles = cluster.roles()
     primaries = [name for name, role in roles.items() if role == "primary"]
@@ -177,7 +179,7 @@ def create_scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator
     workload, primary = AppendRows(table=SCRATCH_TABLE), cluster.primary()
     check_can_create_scratch_table(primary)
     with primary.session() as connection:
-        connection.execute("SET synchronous_commit = local")  # the replicas may be down; they are awaited below
+        connection.execute("SET synchronous_commit = local")  # do not wait for replicas here: they may be down
         connection.execute(_TERMINATE_WRITERS_SQL)
         with connection.transaction():
             for statement in workload.schema:

@@ -41,7 +41,7 @@ class UserShellCommand:
     deadline_s: float
 
     def find_syntax_problems(self) -> list[str]:
-        """Return the reasons why the shell could not run the command, without running it."""
+        """Check the command's syntax with `sh -n`, which does not run it, and return the problems."""
         if "\0" in self.text:
             return [f"{self.name}: the command has a NUL character"]
         syntax_check = subprocess.run(
@@ -91,7 +91,8 @@ class UserShellCommand:
             hint = "raise command_s, or make the command exit by itself"
         size = os.fstat(output.fileno()).st_size
         tail = os.pread(output.fileno(), _TAIL_BYTES, max(0, size - _TAIL_BYTES)).decode(errors="replace")
-        # Skip a truncated first line: it may have lost the keyword by which a secret is recognized.
+        # If the output was cut, skip its partial first line. That line may contain a secret without the preceding
+        # keyword, such as `password=`, that `mask_secrets` looks for.
         for line in tail.splitlines()[size > _TAIL_BYTES :][-_TAIL_LINES:]:
             print_to_stderr(f"{self.name} said: {mask_secrets(line)[:500]}")
         raise ClusterError(f"{self.name} {outcome}", remedy=make_text_remedy(hint))

@@ -18,9 +18,10 @@ class FaultType:
 
     Attributes:
         does: a one-sentence description.
-        server, agent, store, links: the action on each component; empty for none.
+        server, agent, store, links: what the fault does to PostgreSQL, to the manager's process on the node, to the
+            DCS, and to the network. Empty if it leaves that component alone.
         to: the role of the node that the fault targets, or that is observed during the fault.
-        unit: the unit of the fault's amount; empty if it has no amount.
+        unit: the unit of the fault's amount, such as `ms` for a delay; empty if the fault has no amount.
         usual, max_amount: the default and the maximum amount.
     """
 
@@ -41,7 +42,10 @@ class FaultType:
 
     @property
     def required_components(self) -> list[Component]:
-        """The cluster components that the fault needs. A fault that hits server and HA agent needs only the server."""
+        """The components that a manager must have for this fault to be injected.
+
+        A fault that hits both the server and its agent also works under a manager without agents.
+        """
         return [part for part in get_args(Component) if getattr(self, part) and not (part == "agent" and self.server)]
 
 
@@ -93,7 +97,7 @@ _FAULT_PATTERN = re.compile(r"([a-z-]+?)(?:-(\d+(?:\.\d+)?)(s|ms|%))?")
 
 @dataclass(frozen=True)
 class ManagedFault:
-    """A fault with its `amount`, in the unit of its type or 0. Written as `agent-paused-30s` or `node-killed`."""
+    """A fault type and its `amount`, written like `agent-paused-30s`, or `node-killed` if it has no amount."""
 
     name: str
     amount: float = 0

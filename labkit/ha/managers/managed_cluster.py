@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 class ManagedClusterSpec:
     """The requested configuration of a managed cluster.
 
-    `preset` names one of the manager's presets, and `timings` override single values of it. `stores`
-    is the number of DCS members (etcd: 1 or 3). `links` routes the traffic between nodes and the DCS through relays, so
-    that it can be partitioned.
+    `preset` names one of the manager's sets of timings, and `timings` overrides single values in that set. `stores` is
+    the number of DCS members (etcd: 1 or 3). `links` routes the traffic between the nodes and the DCS through labkit's
+    TCP relays, so that the network can be partitioned.
     """
 
     name: str = "lab"
@@ -73,7 +73,8 @@ _SERVER_LOG_LINE = re.compile(r"UTC \[\d+\] .*?LOG:  (.*)")
 _HEALTH_CHECK_INTERVAL_S = 0.5
 """The time between health checks, each of which opens new connections to every node.
 
-With a shorter interval, checks of parallel clusters would take CPU from the failover that is being measured.
+With a shorter interval, the checks of other clusters that run in parallel would take CPU from the failover that is
+being measured.
 """
 
 
@@ -84,7 +85,7 @@ class ManagedCluster(Cluster):
         manager: the manager's name.
         agents: node -> the manager's process on that node. Empty if one process watches all nodes.
         stores: the processes that hold the manager's state: etcd members, a monitor, or the built-in watcher.
-        links: the relays between the nodes and the DCS; None if there are none. Clients do not use them.
+        links: labkit's TCP relays between the nodes and the DCS; None if there are none. Clients do not use them.
     """
 
     manager: names.Manager
@@ -115,7 +116,7 @@ class ManagedCluster(Cluster):
         return MANAGER_DECLARATIONS[self.manager].title
 
     def check_owned(self, verb: str) -> None:
-        """Raise ClusterError: if labkit and the manager both promoted nodes, there could be two primaries."""
+        """Refuse a manual role change with ClusterError: if the manager promoted too, there would be two primaries."""
         raise self.build_role_change_error(verb)
 
     def build_role_change_error(self, verb: str) -> ClusterError:
@@ -157,7 +158,8 @@ class ManagedCluster(Cluster):
         """
         with self._operation("switchover"):
             primaries = [self.node(name) for name, role in self.roles().items() if role == "primary"]
-            slots = {old: logical_slots.read_slot_names(old) for old in primaries}  # the manager may delete them
+            # Read the logical slots before the switchover, because the manager may delete them.
+            slots = {old: logical_slots.read_slot_names(old) for old in primaries}
             new = self._switch_over(self.node(to).name if isinstance(to, Node) else to or "", deadline_s)
         for old, old_slots in slots.items():
             logical_slots.warn_about_lost_slots(old_slots, old, self.node(new))
@@ -282,7 +284,7 @@ class ManagedCluster(Cluster):
         node = self.node(node or "")
         kind = fault.kind
         agent = self.agents.get(node.name) if kind.agent else None
-        if kind.server == "pause":  # simulate a reboot, which no process survives
+        if kind.server == "pause":  # a frozen host recovers by rebooting, which no process survives
             if isinstance(node.control, Killable) and node.control.running():
                 node.control.kill()
             if agent:

@@ -1,4 +1,4 @@
-"""Static descriptions of the HA managers: their timing presets, documented failover times and limits.
+"""Static descriptions of the HA managers: their timing presets, documented failover times and unsupported features.
 
 Parameter validation reads this module, so it must not import psycopg, docker or the managers themselves.
 """
@@ -26,7 +26,7 @@ _CHECK_INTERVAL_UNITS = {
     "monitor_interval_secs": 1,
     "child_nodes_check_interval": 1,
 }
-"""The settings that define a manager's check interval, each with the length of its unit in seconds."""
+"""The settings that say how often a manager checks the nodes, each with the factor that converts it to seconds."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class TimingPreset:
 
     @property
     def check_interval_s(self) -> float:
-        """The longest time between two of the manager's checks."""
+        """The time between two of the manager's health checks. If it has several kinds of check, the longest time."""
         return max(self.timings.get(name, 0) * unit_s for name, unit_s in _CHECK_INTERVAL_UNITS.items())
 
 
@@ -63,7 +63,8 @@ class ManagerDeclaration:
         why_timings_invalid: a function that checks the combination of timings, and returns the problem or "".
         why_sync_unsupported: a function that checks a synchronous replication setting for a number of replicas, and
             returns the problem or "".
-        lacks: component -> why no fault can be injected into it.
+        lacks: the components that this manager does not have, each with an explanation for error messages. Faults that
+            need such a component are refused.
         can_grow: whether an existing cluster can be given more replicas and different settings.
     """
 
@@ -104,7 +105,10 @@ class ManagerDeclaration:
 
 
 def _validate_patroni_timings(timings: Mapping[str, int]) -> str:
-    """Reject timings that Patroni would adjust itself, with only a log message (patroni/config.py)."""
+    """Return why Patroni would not use these timings as given, or "" if it would.
+
+    Patroni itself only logs a message and adjusts them (patroni/config.py).
+    """
     ttl, loop_wait, retry_timeout = timings["ttl"], timings["loop_wait"], timings["retry_timeout"]
     if loop_wait + 2 * retry_timeout <= ttl:
         return ""
@@ -115,11 +119,12 @@ def _validate_patroni_timings(timings: Mapping[str, int]) -> str:
 
 
 def _build_patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> TimingPreset:
-    """Build a Patroni preset, with the bounds from Patroni's documentation.
+    """Build a Patroni preset, with the failover times that Patroni's documentation states.
 
-    The outage bound is the "Worst case failover time for primary failure" under primary_start_timeout. ttl is "the
-    length of time before initiation of the automatic failover process", and is renewed every loop_wait. The
-    documentation does not say how long that process takes.
+    The longest outage is the "Worst case failover time for primary failure" in the entry for primary_start_timeout. If
+    the whole node dies, only the detection time is documented: ttl is "the length of time before initiation of the
+    automatic failover process", and the leader renews it every loop_wait. The documentation does not say how long that
+    process takes.
     """
     restart_s = primary_start_timeout + loop_wait if primary_start_timeout else 0
     return TimingPreset(
@@ -136,7 +141,9 @@ def _build_patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_
 
 
 def _build_pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> TimingPreset:
-    """Build a Patroni preset from a mode of Pigsty's pg_rto_plan, with the best and worst case of its published phases.
+    """Build a Patroni preset from one of the `pg_rto_plan` modes of the PostgreSQL distribution Pigsty.
+
+    The failover times are the sums of the best and of the worst cases that Pigsty publishes for each phase.
 
     If PostgreSQL is killed, detection takes up to loop_wait, and the restart attempt up to primary_start_timeout. If
     the node is killed, its lease expires after ttl - loop_wait to ttl instead. In both cases a replica then notices
@@ -159,10 +166,12 @@ def _build_pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_s
 def _build_pg_auto_failover_preset(
     period: int, timeout: int, retries: int, delay: int, unhealthy: int, demote: int, grace: int, partition: int
 ) -> TimingPreset:
-    """Build a pg_auto_failover preset, with the bounds from its documentation. `partition` is in s, the rest in ms.
+    """Build a pg_auto_failover preset, with the failover times that its documentation states.
 
-    According to the FAQ, an unavailable node is replaced after `unhealthy` plus "the delay between health checks and
-    the retry policy". According to the configuration reference, the promotion then waits for `demote`.
+    The arguments are the settings in the dictionary below; `partition` is in seconds, the others are in milliseconds.
+    According to the FAQ, an unavailable node is replaced after node_considered_unhealthy_timeout plus "the delay
+    between health checks and the retry policy". According to the configuration reference, the promotion then waits for
+    primary_demote_timeout.
     """
     checks_ms, min_outage_ms = period + retries * delay, unhealthy + demote
     return TimingPreset(
@@ -198,7 +207,7 @@ def _validate_pg_auto_failover_sync(mode: Replication, replicas: int) -> str:
 
 
 def _build_repmgr_preset(monitor_interval_secs: int, reconnect_attempts: int, reconnect_interval: int) -> TimingPreset:
-    """Build a repmgr preset, with the bounds from repmgr's documentation.
+    """Build a repmgr preset, with the failover times that repmgr's documentation states.
 
     repmgrd checks the primary every monitor_interval_secs, then retries reconnect_attempts times "before initiating a
     failover", with "an interval of reconnect_interval seconds between each reconnection attempt". The promotion may
@@ -224,8 +233,8 @@ def _add_repmgr_fencing(preset: TimingPreset, check_s: int, timeout_s: int, send
     """Add the fencing from repmgr's manual, "Monitoring standby disconnections on the primary node", to a preset.
 
     The primary's repmgrd checks pg_stat_replication every `check_s`, and stops its server once no replica has been
-    listed for `timeout_s`. An unresponsive replica stays listed for wal_sender_timeout. The replicas do not wait for
-    the fencing, so the sum of the three must be shorter than a failover.
+    listed for `timeout_s`. An unresponsive replica stays listed for `sender_ms` (wal_sender_timeout). The replicas do
+    not wait for the fencing, so these three times together must be shorter than a failover, or there are two primaries.
     """
     fence = {
         "child_nodes_check_interval": check_s,
@@ -244,8 +253,8 @@ BUILTIN = ManagerDeclaration(
     "labkit's own steps",
     "one watcher of all nodes",
     {
-        # The interval between queries to the primary, and their timeout. After a timeout the query is retried once
-        # on a new connection, with the same timeout.
+        # `interval_ms` is the time between two queries to the primary, and `patience_ms` is their timeout. After a
+        # timeout the watcher tries once to reconnect, with the same timeout.
         DEFAULT_PRESET: TimingPreset({"interval_ms": 20, "patience_ms": 1000}),
         FASTEST_PRESET: TimingPreset({"interval_ms": 5, "patience_ms": 100}),
     },
@@ -273,10 +282,10 @@ PG_AUTO_FAILOVER = ManagerDeclaration(
     "a monitor",
     {
         DEFAULT_PRESET: _build_pg_auto_failover_preset(5000, 5000, 2, 2000, 20_000, 30_000, 10_000, 20),
-        # pg_auto_failover accepts 1 ms for every timing. But a node reports once a second, and not at all while its
-        # server restarts, so an unhealthy timeout below 3 s would exclude replicas from elections.
-        # primary_demote_timeout is the time that an old primary gets to stop itself, and may be too short: a
-        # partitioned old primary may still accept writes when the new one starts to.
+        # pg_auto_failover accepts 1 ms for every timing. But a node reports only once a second, and not at all while
+        # its server restarts, so a node_considered_unhealthy_timeout below 3 s would exclude replicas from elections.
+        # The 2 s of primary_demote_timeout, in which an old primary must stop itself, may be too short: a partitioned
+        # old primary may still accept writes after the new one has begun to.
         FASTEST_PRESET: _build_pg_auto_failover_preset(1000, 1000, 1, 500, 3000, 2000, 1000, 2),
     },
     min_timings=dict.fromkeys(_build_pg_auto_failover_preset(1, 1, 1, 1, 1, 1, 1, 1).timings, 1),

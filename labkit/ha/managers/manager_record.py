@@ -29,9 +29,10 @@ class ManagerRecord:
         preset: one of the manager's presets in manager_metadata.py.
         timings: overrides of the preset, by the manager's own setting names.
         stores: the number of DCS members.
-        links: whether the nodes and the DCS connect through relays.
+        links: whether the nodes and the DCS connect through labkit's TCP relays.
         ports: purpose -> local port. The manager chooses the keys, such as `pg1.rest`, `etcd1.client`, `monitor`.
-        ready: whether the manager has ever reported the cluster healthy. Until then, `up` may restart the adoption.
+        ready: whether the manager has ever reported the cluster healthy. Until then, `up` may set up the manager again
+            from the start.
     """
 
     manager: names.Manager
@@ -53,7 +54,7 @@ class ManagerRecord:
 
 
 def read(name: str) -> ManagerRecord | None:
-    """Return a cluster's record; None if it has no manager or does not exist. Raises ClusterError if corrupt."""
+    """Read a cluster's manager.json; None if there is no such file. Raises ClusterError if the file is corrupt."""
     file = _get_record_path(name)
     return state.read_versioned_json(file, SCHEMA_VERSION, _parse_record) if file.parent.is_dir() else None
 
@@ -68,14 +69,13 @@ def _parse_record(content: dict[str, Any]) -> ManagerRecord:
 
 
 def write(name: str, record: ManagerRecord) -> None:
-    """Write the record; a crash leaves either the old or the new one."""
+    """Write a cluster's manager.json atomically."""
     file = _get_record_path(name)
     file.parent.mkdir(parents=True, exist_ok=True)
     files.write_atomically(file, json.dumps({"schema": SCHEMA_VERSION, **asdict(record)}, indent=1) + "\n")
 
 
 def delete(name: str) -> None:
-    """Delete a cluster's record, if it has one."""
     _get_record_path(name).unlink(missing_ok=True)
 
 

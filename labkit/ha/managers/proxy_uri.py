@@ -1,4 +1,4 @@
-"""Checks of the `through` URI: the single address, such as a proxy's, at which clients reach attached servers."""
+"""Checks of the parameter `through`: the URI of a proxy or other single address in front of attached servers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SELECT {START_TIME_SQL}, current_database(), current_setting('synchronous_commit
 
 
 def validate_uri(through: str) -> list[str]:
-    """Return why the proxy address (parameter `through`) is not a valid URI for one host, never quoting a password."""
+    """Return the reasons why `through` is not a valid URI for a single host. They never quote its password."""
     if problem := find_syntax_problem(through):
         return [problem]
     keywords = conninfo_to_dict(through)
@@ -26,7 +26,7 @@ def validate_uri(through: str) -> list[str]:
 
 
 def build_writer_conninfo(through: str) -> str:
-    """Return the writers' connection string. Its application_name lets a later run find a killed run's sessions."""
+    """Return the writers' connection string, with an application_name by which leftover sessions can be found."""
     return make_conninfo(through, application_name="labkit")
 
 
@@ -45,7 +45,7 @@ def check_reaches_primary(through: str, primary: Node, table: str) -> None:
         )
     if reached[1] != database:
         raise BadInput(f"through: connects to the database {reached[1]}, and {ATTACH_VARIABLE} to {database}")
-    if reached[2] != level:  # the run would report a synchronous_commit that its writers do not use
+    if reached[2] != level:  # otherwise the run would report a synchronous_commit that its writers do not use
         raise BadInput(
             f"through: commits run with synchronous_commit = {reached[2]}, and {ATTACH_VARIABLE} with {level}"
         )

@@ -1,8 +1,8 @@
 """A monitor that records when each node claims to be primary, and when it first accepts a commit.
 
 Leaving recovery does not prove that a node accepts writes: its manager may keep it read-only, or its commits may wait
-for a replica that does not follow yet. The load's writers cannot show the moment either, because they hang on the old
-primary until their own timeouts expire.
+for a replica that does not follow yet. The load generator's clients cannot show when writes become possible either,
+because they hang on the old primary until their own timeouts expire.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _CONNECT_TIMEOUT_S = 2
 
 
 class RoleMonitor:
-    """Polls pg_is_in_recovery() on every node during a with-block, in separate threads so that a hung node delays none.
+    """Polls pg_is_in_recovery() on every node during a with-block. Each node has its own threads, in case it hangs.
 
     A *claim* is a period in which a node reports itself as primary in every poll. At the start of each claim,
     one probe transaction is committed on the writers' `table`. The probe rolls back its row, so it leaves no data, but
@@ -64,7 +64,7 @@ class RoleMonitor:
         return [name for name, is_primary in self._is_primary.items() if is_primary]
 
     def list_claims(self) -> list[PrimaryClaim]:
-        """Return each period in which a node reported itself as primary, with the time of a test commit, in order."""
+        """Return, in order, each period in which a node reported itself as primary, and when it first could commit."""
         spans = [(begin, end, name) for name, node_spans in self._spans.items() for begin, end in node_spans]
         return [
             PrimaryClaim(node=name, from_ns=begin, to_ns=end, committed_ns=self._committed.get((name, begin)))

@@ -37,15 +37,15 @@ class BuiltinCluster(ManagedCluster):
     manager = "labkit"
 
     def __init__(self, cluster: Cluster, folder: Path, links: Relays | None) -> None:
-        # The TCP relays attribute a connection to a node by the process's working directory, so give the watcher a
-        # directory that belongs to no node.
+        # labkit's TCP relays tell which node a connection comes from by the working directory of the connecting
+        # process. So give the watcher a directory that belongs to no node.
         self.watcher = BackgroundAgent("watcher", folder / "watcher")
         super().__init__(cluster, {}, [self.watcher], links)
         self.servers = cluster
-        """The same nodes as a plain Cluster, for the failover steps: a ManagedCluster refuses manual failovers."""
+        """The same nodes as a plain Cluster. The failover steps need one: a ManagedCluster refuses to fail over."""
 
     def check_owned(self, verb: str) -> None:
-        """Allow manual role changes. They are safe, because they take the same failover lock as the watcher."""
+        """Raise nothing: the user may fail over or rejoin by hand, because that takes the same lock as the watcher."""
 
     def start_watcher(self) -> None:
         """Start the watcher unless it is already running. Raises ClusterError."""
@@ -53,7 +53,7 @@ class BuiltinCluster(ManagedCluster):
         (self.watcher.folder / STATUS_FILE).unlink(missing_ok=True)
         inherited = {name: os.environ[name] for name in ("LABKIT_PG_USER",) if name in os.environ}
         command = [sys.executable, "-P", "-m", "labkit.ha.managers.builtin", self.name]
-        # Run as the user who runs labkit, who may kill the servers and read their passwords.
+        # Run the watcher as the current user, not the servers' user: it must kill the servers and read their passwords.
         self.watcher.start(
             command, server_account.get_current_account(), inherited | {"LABKIT_DATA": str(paths.data_folder())}
         )

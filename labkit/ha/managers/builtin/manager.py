@@ -1,4 +1,4 @@
-"""Putting existing clusters under labkit's built-in HA manager (adoption), and restarting them."""
+"""The code that puts a cluster under labkit's built-in HA manager, and restarts such a cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from labkit.ha.managers.manager_record import ManagerRecord
 class BuiltinManager(EmbeddedManager[BuiltinCluster]):
     """The built-in HA manager.
 
-    A failed takeover of a cluster needs no rollback: the next `up` continues where the failed one stopped.
+    If putting a cluster under this manager fails, nothing is rolled back: the next `up` continues from that point.
     """
 
     declared = BUILTIN

@@ -85,7 +85,7 @@ def _needs_rejoin(cluster: Cluster, node: Node, primary: Node) -> bool:
 
 
 def _is_host_reachable(node: Node) -> bool:
-    """Return whether a stopped node's host is reachable: a connection is refused or closed instead of timing out."""
+    """Return whether a stopped node's host is reachable, which it is unless a connection attempt times out."""
     try:
         with socket.create_connection(node.peer, _CONNECT_TIMEOUT_S) as connection:
             connection.recv(1)

@@ -6,8 +6,8 @@ primary.
 
 This has a cost. The watcher cannot distinguish a dead primary from one that hangs or is only partitioned from the
 watcher, so it may kill a primary that clients still reach. Acknowledged commits that no replica had received are then
-lost, unless replication is synchronous. If the known state shows that a promotion could lose rows, the old primary is
-restarted instead. No failover happens while the watcher is not running.
+lost, unless replication is synchronous. If the watcher can tell beforehand that a promotion could lose rows, it
+restarts the old primary instead. No failover happens while the watcher is not running.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class FailoverWatcher:
         self.cluster, self._folder = cluster, folder
         self._interval_s, self._timeout_s = timings["interval_ms"] / 1000, timings["patience_ms"] / 1000
         self._nodes_with_commits = {node.name for node in cluster.nodes}
-        """Nodes that may hold committed data, because they have streamed from the primary since its promotion."""
+        """The nodes that have streamed from the current primary, and so may hold commits that it has acknowledged."""
         self._returning: threading.Thread | None = None
         self._retry_at: dict[str, float] = {}
 
@@ -87,7 +87,10 @@ class FailoverWatcher:
             )
 
     def _check_replicas(self, detector: FailureDetector, streaming: set[str]) -> None:
-        """Keep sessions to the streaming replicas ready for a promotion, and recover the other nodes one at a time."""
+        """Write the status file, and start the recovery of one node that does not stream, unless one is in progress.
+
+        Also keep a connection open to each streaming replica, so that a failover need not connect first.
+        """
         replicas = [node for node in self.cluster.nodes if node is not detector.node]
         streaming_nodes = [node for node in replicas if node.application_name in streaming]
         detector.keep_replica_connections(streaming_nodes)
@@ -123,8 +126,8 @@ class FailoverWatcher:
         These nodes have acknowledged no commit since the primary's promotion, and are on an older timeline.
         """
         others = [node for node in self.cluster.nodes if node.name not in self._nodes_with_commits]
-        # Read the timeline from disk: since the last check, a node may have come back, acknowledged commits and
-        # become unresponsive again.
+        # Read the timeline from disk instead of trusting `_nodes_with_commits` alone. Since the last check, a node may
+        # have come back, acknowledged commits and become unresponsive again.
         return [node.name for node in others if (offline_state.read_timeline(node) or 0) < timeline]
 
     def _run_failover(self, failover: FailoverSteps) -> Node:
@@ -145,9 +148,10 @@ class FailoverWatcher:
     # --- while there is no primary ----------------------------------------------------------------------------------
 
     def _find_primary(self) -> Node:
-        """Return the running primary, or obtain one without losing data.
+        """Return the running primary. Raises ClusterError.
 
-        Without a running primary, resume an interrupted failover or restart the last primary. Raises ClusterError.
+        An interrupted failover is finished first. If no primary is running, the last primary is restarted, which loses
+        no data. Only if that fails is a replica promoted.
         """
         if (unfinished := progress_journal.read_failover_progress(self.cluster)) is not None:
             if unfinished.promoting is not None:

@@ -44,7 +44,7 @@ _LEADER_ROLES = ("leader", "standby_leader")
 
 _LOCK_OWNER = re.compile(r"INFO: Lock owner: (\S+); I am (\S+)")
 _LEADER_RACE = ("INFO: Got response from ", "WARNING: Request failed to ")
-"""Lines that a member logs when there is no leader and it polls the other candidates."""
+"""The starts of the lines that Patroni logs when it finds no leader, and asks the other members for their state."""
 _ELECTION_WON = ("INFO: promoted self to leader ", "INFO: acquired session lock as a leader")
 _DCS_LOST = "INFO: demoting self because DCS is not accessible"
 _NOT_RUNNING = "WARNING: Postgresql is not running."
@@ -54,7 +54,8 @@ _ACCEPTS_WRITES = "LOG:  database system is ready to accept connections"
 def parse_patroni_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEntry]:
     """Yield the entries of a Patroni log that report a detected failure (`detected`) or a new leader (`elected`).
 
-    `detected` means that the node's primary server has exited, that it has lost the DCS, or that there is no leader.
+    A failure is `detected` if this node was primary and its server has exited, if it has lost the connection to etcd,
+    or if it finds no leader.
     """
     stopped: tuple[float, str] | None = None
     in_leader_race = False
@@ -85,7 +86,7 @@ def parse_postgres_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogE
 
 
 def _make_failover_log_entry(at_s: float, text: str, node: str, phase: names.FailoverPhase) -> FailoverLogEntry:
-    return FailoverLogEntry(at_s, node, phase, text.partition(": {")[0])  # drop the member's long JSON response
+    return FailoverLogEntry(at_s, node, phase, text.partition(": {")[0])  # drop any JSON that ends the line
 
 
 class PatroniCluster(ManagedCluster):
@@ -127,7 +128,6 @@ class PatroniCluster(ManagedCluster):
         ]
 
     def _parse_failover_logs(self) -> list[FailoverLogEntry]:
-        """Parse the logs of Patroni and of the servers."""
         entries: list[FailoverLogEntry] = []
         for name, agent in self.agents.items():
             entries += parse_patroni_log(name, read_log_lines(agent.log))
@@ -184,7 +184,9 @@ class PatroniCluster(ManagedCluster):
 
     def set_timings(self, timings: Mapping[str, int]) -> None:
         """Change the timings of every Patroni agent, with immediate effect. Raises ClusterError."""
-        for node in self.rest:  # a PATCH wakes that agent's HA loop, even if the values are unchanged
+        # Send the change to every node. A PATCH makes that Patroni run its HA loop at once, even if the values are
+        # unchanged.
+        for node in self.rest:
             self._patch_config(timings, node)
 
     def start_agent(self, node: str) -> None:
@@ -205,9 +207,9 @@ class PatroniCluster(ManagedCluster):
         This changes Patroni's dynamic configuration, because only Patroni may write synchronous_standby_names. It also
         sets synchronous_mode_strict, without which commits stop waiting whenever no replica is synchronous.
 
-        Returns replica -> sync_state from pg_stat_replication, once Patroni would promote only a replica that has every
-        synchronous commit. Raises BadInput if k exceeds the number of running replicas, ClusterError, or WaitTimeout;
-        after a timeout the previous settings are restored.
+        Waits until the change has taken full effect, so that Patroni would promote only a replica that has every
+        synchronous commit. Returns each replica's sync_state from pg_stat_replication. Raises BadInput if k exceeds the
+        number of running replicas, ClusterError, or WaitTimeout; after a timeout the previous settings are restored.
 
         With `wait=False`, returns an empty dict as soon as Patroni accepts the change, even if too few replicas are
         running.
@@ -272,7 +274,7 @@ class PatroniCluster(ManagedCluster):
         raise ClusterError(f"Patroni does not respond ({'; '.join(failures)})", remedy=self.remedy("up", "starts it"))
 
     def _patch_config(self, changes: Mapping[str, Any], node: str = "") -> None:
-        """PATCH the dynamic configuration through the agent of `node`, or the leader's, which applies it at once."""
+        """Send PATCH /config to the Patroni of `node` (by default the leader), which applies the change at once."""
 
         def try_patch_config() -> bool:
             try:
@@ -288,9 +290,10 @@ class PatroniCluster(ManagedCluster):
     def _send_rest_request(
         self, path: str, content: object, *, node: str = "", method: str = "POST", timeout_s: float = 10.0
     ) -> None:
-        """Send an authenticated request to the agent of `node`, or the leader's. Raises ClusterError."""
+        """Send an authenticated request to the Patroni of `node`, by default the leader. Raises ClusterError."""
         target = node or self.leader() or next(iter(self.rest))
-        self._check_agents_running([target])  # never send the password to a dead agent's port, which anyone may own
+        # Never send the password to the port of a Patroni that has exited: any user could be listening there now.
+        self._check_agents_running([target])
         if port_owner.is_port_owned_by_other_user(
             (HOST, self.rest[target]), server_account.choose_server_account().uid
         ):
@@ -300,7 +303,7 @@ class PatroniCluster(ManagedCluster):
                 self.rest[target], path, content, method=method, headers=self._auth_header, timeout_s=timeout_s
             )
         except HttpStatusError as error:
-            log_tail = self.agents[target].log_tail(12)  # the response may omit the reason
+            log_tail = self.agents[target].log_tail(12)  # the HTTP response may omit the reason
             raise ClusterError(f"Patroni refuses: {error.body}", node=target, log_tail=log_tail) from error
         except NoHttpResponse as error:
             raise ClusterError(f"Patroni does not respond: {error}", node=target) from error
@@ -330,7 +333,7 @@ class PatroniServer(EmbeddedServer):
         super().stop(mode)
 
     def _build_config_arguments(self) -> list[str]:
-        """Start postgres with the postgresql.conf that Patroni writes, which includes labkit's configuration file."""
+        """Return arguments that select the postgresql.conf that Patroni writes, which includes labkit's settings."""
         return ["-D", self.data]
 
 
@@ -355,7 +358,8 @@ def _has_expected_sync_standbys(
 ) -> bool:
     """Return whether as many running replicas are synchronous as Patroni's configuration requires.
 
-    In `quorum` mode that means every promotable replica, and at least k.
+    That is synchronous_node_count replicas. In `quorum` mode, every replica that may be promoted must be synchronous
+    too.
     """
     mode, k = config.get("synchronous_mode"), int(config.get("synchronous_node_count") or 1)
     promotable = [

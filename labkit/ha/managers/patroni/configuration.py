@@ -27,11 +27,13 @@ COMMAND_LINE_SETTINGS = (
     "wal_level",
     "wal_log_hints",
 )
-"""Settings that Patroni passes on every server's command line, with its own defaults unless they are configured."""
+"""The PostgreSQL settings that Patroni puts on the postgres command line, where they override postgresql.conf.
+
+Patroni uses its own defaults for those that its dynamic configuration does not set.
+"""
 
 
 def get_config_path(folder: Path) -> Path:
-    """Return the path of patroni.yml in a node's folder."""
     return folder / "patroni.yml"
 
 
@@ -77,7 +79,8 @@ def render_node_config(
             "data_dir": str(node.data),
             "bin_dir": str(binaries),
             "bin_name": {"postgres": str(get_wrapper_script_path(node.folder))},
-            # labkit's settings, including an experiment's. Patroni's own settings override them.
+            # This file holds labkit's PostgreSQL settings, including an experiment's. Patroni's own settings override
+            # them.
             "custom_conf": str(node.folder / "postgresql.conf"),
             "pgpass": str(node.folder / "patroni.pgpass"),
             "parameters": {"hba_file": str(node.folder / "pg_hba.conf"), "unix_socket_directories": socket or ""},
@@ -86,7 +89,7 @@ def render_node_config(
                 "replication": build_login_settings(ROLE_NAMES["replication"]),
             },
         },
-        # A watchdog would reset the whole machine, which all nodes and the user share.
+        # A kernel watchdog would reboot the whole machine, not just this node.
         "watchdog": {"mode": "off"},
     }
     return yaml.safe_dump(content, sort_keys=False)
@@ -98,7 +101,7 @@ def get_wrapper_script_path(folder: Path) -> Path:
 
 
 def render_wrapper_script(node: NodeState, binaries: Path) -> str:
-    """Return the wrapper script, which redirects PostgreSQL's log so that it does not mix with Patroni's."""
+    """Return a shell script that runs postgres with its own log file, so that its log does not mix with Patroni's."""
     return f'#!/bin/sh\nexec {_shell_quote(binaries / "postgres")} "$@" 2>>{_shell_quote(node.log)}\n'
 
 

@@ -25,11 +25,11 @@ from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.ha.managers.patroni.etcd import Etcd
 
 PASSWORD_NAMES = [configuration.REST_USER, "etcd"]
-# The long primary_start_timeout gives a slow leader time to start.
+# Timings while the cluster starts: the fastest ones, except that the primary gets 300 s to start before a failover.
 _STARTUP_TIMINGS = {**PATRONI.presets[FASTEST_PRESET].timings, "primary_start_timeout": 300}
 _LEADER_KEY_TTL_S, _HEALTHY_TIMEOUT_S = 60, 180.0
-# Unless it has a separate ctl login, Patroni sends its REST API password with every request to another member, and so
-# to anyone who listens on a dead member's port. Those requests are read-only and need no password.
+# Give Patroni a dummy `ctl` login for its requests to other members, which are read-only and need no password. Without
+# one it would send the real REST API password, even to another user who listens on a dead member's port.
 _ANONYMOUS_CTL_LOGIN = {"PATRONI_CTL_USERNAME": "anonymous", "PATRONI_CTL_PASSWORD": "none"}
 
 
@@ -99,7 +99,7 @@ class PatroniDeployment:
     # --- adoption and its rollback ----------------------------------------------------------------------------------
 
     def has_config_in_etcd(self) -> bool:
-        """Return whether etcd has the dynamic configuration, which marks the cluster as Patroni's."""
+        """Return whether etcd holds Patroni's dynamic configuration. Once it does, Patroni is in charge."""
         return self.etcd.get(self._build_etcd_key("config")) is not None
 
     def adopt(self) -> None:
@@ -132,9 +132,10 @@ class PatroniDeployment:
     def start(self) -> None:
         """Start each Patroni that is not running, and wait until the cluster is healthy.
 
-        If no agent is running and exactly one data directory is a primary's, that node is given the leader key.
-        Otherwise a replica with equal WAL could win the election. In that case the fastest timings are also set to
-        speed up the start; `set_timings` applies the requested ones. Raises ClusterError, WaitTimeout.
+        If the whole cluster is stopped and exactly one data directory is a primary's, that node is written to etcd as
+        the leader, because a replica with equal WAL could otherwise win the election. The fastest timings are then set
+        too, to speed up the start; the caller applies the requested ones with `set_timings`. Raises ClusterError,
+        WaitTimeout.
         """
         self._check_system_identifier()
         without_agent = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
@@ -181,7 +182,7 @@ class PatroniDeployment:
         for file in (script, node_state.log):
             user.chown(file)
         command = [*python.command, str(configuration.get_config_path(node_state.folder))]
-        # Patroni logs in local time, and its log is read together with the server's, which is in UTC.
+        # Patroni logs in local time. Agents run with TZ=UTC, so its log can be merged with the server's.
         self.cluster.agents[node.name].start(command, user, {**python.environment, **_ANONYMOUS_CTL_LOGIN})
 
     # --- preflight checks -------------------------------------------------------------------------------------------
@@ -199,7 +200,7 @@ class PatroniDeployment:
                     local_ports.check_port_free(agent.name, self.known.ports[f"{agent.name}.{role}"])
 
     def _check_system_identifier(self) -> None:
-        """Raise ClusterError if the system identifier that etcd has under this name belongs to another cluster."""
+        """Raise ClusterError if etcd records a different PostgreSQL system identifier for this cluster name."""
         in_etcd = self.etcd.get(self._build_etcd_key("initialize"))
         node = self.cluster.nodes[0]
         control_data = get_embedded_server(node).program("pg_controldata", "-D", get_embedded_server(node).data)

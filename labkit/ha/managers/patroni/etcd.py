@@ -80,7 +80,10 @@ class Etcd:
 
     @property
     def tls(self) -> tuple[str, str] | None:
-        """The certificate and key files; None for members created without TLS, whose stored URLs use `http`."""
+        """The paths of the certificate and its key; None if this etcd cluster was created without TLS.
+
+        Such a cluster cannot switch to TLS, because etcd has stored its members' `http` URLs.
+        """
         folder = self.agents[0].folder
         return (str(folder / _CERTIFICATE), str(folder / _KEY)) if (folder / _CERTIFICATE).exists() else None
 
@@ -104,7 +107,8 @@ class Etcd:
                 "listen-peer-urls": f"{scheme}://{HOST}:{peer}",
                 "initial-advertise-peer-urls": f"{scheme}://{HOST}:{peer}",
                 "initial-cluster": members,
-                # The password is long and random, so a higher bcrypt cost would only delay each agent's start.
+                # Use the lowest bcrypt cost. The password is long and random, so a higher cost would only slow down
+                # logins.
                 "bcrypt-cost": "4",
                 **{f"{prefix}{name}": value for prefix in ("", "peer-") for name, value in tls.items()},
             }

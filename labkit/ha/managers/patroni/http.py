@@ -11,7 +11,7 @@ from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any
 
-_NO_PROXY = urllib.request.ProxyHandler({})  # a proxy cannot reach this machine's loopback
+_NO_PROXY = urllib.request.ProxyHandler({})  # ignore $http_proxy: a proxy cannot reach this machine's loopback
 _OPENER = urllib.request.build_opener(_NO_PROXY)
 
 
@@ -53,7 +53,7 @@ def request_json(
     except (OSError, http.client.HTTPException) as error:
         raise NoHttpResponse(str(error)) from error
     if status is not None:
-        # An HTML error page adds nothing to the status line.
+        # If the body is an HTML error page, report the reason phrase instead: the page says no more than that.
         raise HttpStatusError(status, reason if text.lower().startswith(("<!doctype", "<html")) else text)
     try:
         return json.loads(text)
@@ -76,5 +76,4 @@ def _fetch_response(
 
 
 def build_basic_auth_header(user: str, password: str) -> dict[str, str]:
-    """Return the Authorization header for HTTP Basic authentication."""
     return {"Authorization": f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}

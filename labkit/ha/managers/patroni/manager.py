@@ -1,4 +1,4 @@
-"""Adoption of existing clusters by Patroni, and their restart.
+"""The code that puts a cluster under Patroni's control, and restarts such a cluster.
 
 1. The embedded provider creates the cluster, and its servers are stopped.
 2. The dynamic configuration is written to etcd.
@@ -27,7 +27,7 @@ _ETCD_SIZES = (1, 3)
 
 
 class PatroniManager(EmbeddedManager[PatroniCluster]):
-    """The Patroni HA manager. If it fails to take over a cluster, the rollback leaves the servers stopped."""
+    """The Patroni HA manager. If putting a cluster under it fails, the rollback leaves the servers stopped."""
 
     declared = PATRONI
 
@@ -47,7 +47,7 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
         return self.add_relays_if_needed(spec)
 
     def build_manager_record_fields(self, cluster: Cluster, spec: ManagedClusterSpec) -> dict[str, object]:
-        # The passwords must exist before the manager record is written.
+        # Create the passwords now: once manager.json exists, opening the cluster requires them.
         state.add_passwords(paths.clusters_folder(), cluster.name, deployment.PASSWORD_NAMES)
         ports = deployment.allocate_ports(
             [node.name for node in cluster.nodes], spec.stores, [node.port for node in cluster.nodes]
@@ -66,7 +66,8 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
         patroni = deployment.start_etcd_and_relays(cluster, stored)
         if stored.ready or patroni.has_config_in_etcd():
             return _start_cluster(patroni)
-        patroni.roll_back_adoption()  # an interrupted takeover by Patroni may have reset server settings
+        # An earlier `up` was interrupted before Patroni had control, and may have reset server settings. Undo that.
+        patroni.roll_back_adoption()
         return None
 
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:

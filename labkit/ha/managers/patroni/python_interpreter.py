@@ -42,8 +42,9 @@ import psutil, psycopg
 assert find_spec("etcd"), "it has no python-etcd"
 print(__version__)
 """
-# Patroni's REST API has a pool of five threads and no timeout setting, so five idle connections would hide a node from
-# load balancers, and from the other members during an election. Use one thread per request and a timeout instead.
+# Start Patroni with a patched REST API, which uses one thread per request and a timeout. The original has a pool of
+# five threads and no timeout setting, so five idle connections would make the node unresponsive to load balancers, and
+# to the other members during an election.
 _START_SCRIPT = """
 from socketserver import ThreadingMixIn
 from patroni import __main__, api
@@ -173,7 +174,7 @@ def _copy_patroni_packages() -> Path:
             target = staging / file
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(str(file.locate()), target)
-    # Precompile: the servers' user cannot write bytecode there, and would recompile everything at each start.
+    # Compile now: the servers' user cannot write bytecode into the copy, and would recompile everything at each start.
     compileall.compile_dir(staging, quiet=2)
     for path in [staging, *staging.rglob("*")]:
         path.chmod(0o755 if path.is_dir() else 0o644)
@@ -190,7 +191,7 @@ def _list_required_distributions() -> list[metadata.Distribution]:
         try:
             distribution = metadata.distribution(name)
         except metadata.PackageNotFoundError:
-            # A missing dependency is required only on another platform or Python version.
+            # A dependency that is not installed is one that only another platform or Python version requires.
             continue
         if distribution.files is None:
             remedy = make_env_variable_remedy(PYTHON_VARIABLE, "an interpreter that has Patroni")

@@ -34,7 +34,7 @@ from labkit.ha.managers.pg_auto_failover.server import KeeperManagedServer
 
 FORMATION = "default"
 KEEPER_TIMINGS = ("network_partition_timeout",)
-"""The timings that are set on pg_autoctl, in seconds. All others are set on the monitor, in milliseconds."""
+"""The timings that are pg_autoctl's settings, in seconds. All other timings are the monitor's, in milliseconds."""
 _STABLE_PRIMARY_STATES = ("single", "primary")
 _WRITABLE_STATES = (*_STABLE_PRIMARY_STATES, "wait_primary", "apply_settings", "join_primary")
 _MAX_REPORT_AGE_S = 3.0  # a node reports every second
@@ -48,9 +48,9 @@ _PROMOTED = re.compile(rf'New state is reported by {_NODE}: "(?:wait_primary|sin
 def parse_monitor_log(lines: Iterable[str]) -> list[FailoverLogEntry]:
     """Return the entries about failovers and switchovers in the monitor's log, in log order.
 
-    `detected` names the old primary; `elected` and `promoted` name the new one. A node that first fetches WAL from
-    another node gets only one `elected` entry. `promoted` is the report of `wait_primary`: before that, the node is out
-    of recovery but read-only.
+    A `detected` entry names the old primary; `elected` and `promoted` name the new one. A node that first fetches WAL
+    from another node is assigned two states, but gets only one `elected` entry. A node counts as `promoted` when it
+    reports the state `wait_primary`: before that, it may be out of recovery but is read-only.
     """
     entries: list[FailoverLogEntry] = []
     chosen = ""
@@ -153,7 +153,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         self.monitor.start(server.binaries, server.account)
 
     def _describe_health_problem(self) -> str:
-        """Return the nodes' states unless the cluster is healthy. Raises ClusterError if the monitor is down."""
+        """Return "" if the cluster is healthy, else the node states. Raises ClusterError if the monitor is down."""
         rows = self.monitor.query_nodes()
         self._in_transition = [row["name"] for row in rows if row["reported"] != row["goal"]]
         states = ", ".join(f"{row['name']} {row['reported']} (goal: {row['goal']})" for row in rows)
@@ -218,7 +218,11 @@ class PgAutoFailoverCluster(ManagedCluster):
         return {name: expected[name] for name in responding}
 
     def _apply_sync_settings(self, quorum: Mapping[str, bool], number: int, level: str, deadline: float) -> None:
-        """Set synchronous_commit, then the quorum and number_sync_standbys in an order that the monitor accepts."""
+        """Set synchronous_commit, each node's membership in the replication quorum, and number_sync_standbys.
+
+        The monitor rejects a number that the quorum cannot meet. So nodes join the quorum before the number is raised,
+        and leave it after the number is lowered.
+        """
         for node in self.nodes:
             if query_role_or_none(node) is not None:
                 node.configure({"synchronous_commit": level})
@@ -259,7 +263,7 @@ class PgAutoFailoverCluster(ManagedCluster):
     def _is_healthy(self, rows: Sequence[Mapping[str, Any]]) -> bool:
         """Return whether both the monitor and the servers report a healthy cluster.
 
-        An old report does not count, because the node's server may have been killed since.
+        A node's report to the monitor must be recent, because its server may have been killed since.
         """
         if not all(row["is_running"] and time.time() - row["last_report_s"] < _MAX_REPORT_AGE_S for row in rows):
             return False
@@ -279,5 +283,5 @@ def _get_keeper_server(node: Node) -> KeeperManagedServer:
 
 
 def _is_primary(row: Mapping[str, Any]) -> bool:
-    """Return whether both the reported state and the goal state of a node accept writes."""
+    """Return whether a node is a writable primary in both its reported state and its goal state."""
     return row["reported"] in _WRITABLE_STATES and row["goal"] in _WRITABLE_STATES

@@ -1,4 +1,4 @@
-"""Adoption of existing clusters by pg_auto_failover, and their restart.
+"""The code that puts a cluster under pg_auto_failover's control (adoption), and restarts such a cluster.
 
 1. The embedded provider creates the cluster, and its servers are stopped.
 2. A monitor is created.
@@ -57,7 +57,7 @@ _HEALTHY_TIMEOUT_S, _FIRST_NODE_TIMEOUT_S, _REPORT_TIMEOUT_S = 120.0, 60.0, 30.0
 
 
 class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
-    """The pg_auto_failover HA manager. If it fails to take over a cluster, the rollback leaves the servers stopped."""
+    """The pg_auto_failover HA manager. If putting a cluster under it fails, the rollback leaves the servers stopped."""
 
     declared = PG_AUTO_FAILOVER
     extension = EXTENSION
@@ -106,7 +106,8 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         passwords = state.add_passwords(paths.clusters_folder(), cluster.name, [NODE_USER, REPLICATION_USER])
         with primary.session() as connection:
             sql.ensure_login_role(connection, REPLICATION_USER, passwords[REPLICATION_USER], "SUPERUSER REPLICATION")
-            # Create this role without LOGIN, which it does not need: pg_autoctl would give it a well-known password.
+            # Create the health check role here, without LOGIN, which it does not need. If pg_autoctl created it, the
+            # role could log in with a well-known password.
             connection.execute(
                 f"DO $$ BEGIN CREATE ROLE {HEALTH_CHECK_USER}; EXCEPTION WHEN duplicate_object THEN NULL; END $$"
             )
@@ -176,7 +177,11 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
 
 
 def _start_relays(cluster: Cluster, stored: ManagerRecord) -> Relays:
-    """Start the relays unless they are running. Raises ClusterError if a relay cannot use its node's port number."""
+    """Start labkit's TCP relays between the nodes, unless they are running.
+
+    pg_auto_failover has a single port number per node, so each relay must listen on its node's port, at another
+    loopback address. Raises ClusterError if it cannot.
+    """
     servers = {node.name: node.port for node in cluster.nodes}
     relays = control.start_relays(
         get_embedded_server(cluster.nodes[0]).state.folder.parent, servers, [stored.ports[MONITOR]]
@@ -212,7 +217,7 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
             }
             return reported.issuperset(group)
 
-        with contextlib.suppress(WaitTimeout):  # the monitor handles nodes that do not come up
+        with contextlib.suppress(WaitTimeout):  # continue anyway: the monitor deals with nodes that stay down
             wait_until(
                 have_nodes_reported_running,
                 _REPORT_TIMEOUT_S,

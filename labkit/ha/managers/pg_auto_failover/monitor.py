@@ -92,7 +92,7 @@ class Monitor:
                 "unix_socket_directories": "",
                 "shared_preload_libraries": EXTENSION,
                 "cluster_name": self.state.name,
-                # cluster.py parses the monitor's decisions from this log, so keep STATEMENT lines out of it.
+                # labkit parses the monitor's decisions from its log. So fix the format, and keep STATEMENT lines out.
                 "log_line_prefix": "%m [%p] %a %e ",
                 "log_timezone": "UTC",
                 "log_min_error_statement": "panic",
@@ -102,7 +102,9 @@ class Monitor:
         wait_until(self._accepts_connections, _READY_TIMEOUT_S, "the monitor to accept connections")
 
     def configure(self, timings: Mapping[str, int]) -> None:
-        """Write the timings, named without `pgautofailover.`, and reload the monitor if it is running.
+        """Write the timings to the monitor's configuration, and reload the monitor if it is running.
+
+        The keys of `timings` are setting names without the prefix `pgautofailover.`.
 
         Raises ClusterError.
         """

@@ -112,7 +112,7 @@ class PgAutoctlKeeper:
             return None
 
     def save_slot_name(self, name: str) -> None:
-        """Save the slot name in a file, because the monitor, which assigns it, may be down when it is needed."""
+        """Save the slot name that the monitor has assigned, so that it is known even while the monitor is down."""
         self._slot_file.write_text(name, encoding="ascii")
 
     @property
@@ -151,7 +151,8 @@ class KeeperManagedServer(EmbeddedServer):
         """Remove leftovers of a crash, check the port, and write the settings, so that the server can start."""
         self._remove_crash_leftovers()
         check_port_free(self.state.name, self.state.port)
-        # A zombie postmaster named in the socket's lock file counts as alive, and pg_autoctl would wait for minutes.
+        # Remove the socket's lock file. If it names a zombie postmaster, that process would count as alive, and
+        # pg_autoctl would wait for it for minutes.
         (self.state.folder / f".s.PGSQL.{self.state.port}.lock").unlink(missing_ok=True)
         self.write_settings()
 
@@ -176,7 +177,7 @@ class KeeperManagedServer(EmbeddedServer):
         super().stop(mode)
 
     def _build_config_arguments(self) -> list[str]:
-        """Start postgres as pg_autoctl does, with the data directory's postgresql.conf. It includes labkit's file."""
+        """Return arguments that select the data directory's postgresql.conf, which includes labkit's settings."""
         return ["-D", self.data]
 
     def write_settings(self) -> None:

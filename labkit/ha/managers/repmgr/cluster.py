@@ -51,9 +51,10 @@ def parse_repmgr_failover_logs(
     """Return the log entries about failovers and switchovers, in time order.
 
     `server_logs` maps each node to its PostgreSQL log. A `detected` entry names the old primary, once for each repmgrd
-    that gave up on it; `elected` and `promoted` name the new primary. repmgrd logs only whole seconds, so `detected`
-    gets the end of its second as its time. If a promote request falls within that second, `detected` gets the request's
-    time instead, because detection comes first.
+    that gave up on it; `elected` and `promoted` name the new primary.
+
+    repmgrd logs only whole seconds, so a `detected` entry is dated to the end of the logged second. If a promote
+    request falls within that second, it is dated to that request instead, because detection comes first.
     """
     entries = [
         FailoverLogEntry(at_s, node, phase, text.strip())
@@ -98,13 +99,12 @@ class RepmgrCluster(ManagedCluster):
         )
 
     def _parse_failover_logs(self) -> list[FailoverLogEntry]:
-        """Parse the logs of repmgrd and of the servers."""
         repmgrd_logs = [read_log_lines(control.agent.log) for control in self.controls.values()]
         server_logs = {name: read_log_lines(control.server.state.log) for name, control in self.controls.items()}
         return parse_repmgr_failover_logs(repmgrd_logs, server_logs)
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
-        """Run `repmgr standby switchover` on `to`, or else on the replica with the most WAL: repmgr does not choose."""
+        """Run `repmgr standby switchover` on `to`, or on the replica with the most WAL if `to` is empty."""
         old = self.primary()
         if not to:
             replicas = self.replicas()
@@ -158,7 +158,8 @@ class RepmgrCluster(ManagedCluster):
             "rejoin",
             f"--dbname={self.controls[source.name].conninfo}",
             "--force-rewind",
-            # Keep the node's postgresql.auto.conf, or it would inherit the primary's synchronous_standby_names.
+            # Keep the node's own postgresql.auto.conf. pg_rewind would replace it with the primary's, including the
+            # primary's synchronous_standby_names.
             "--config-files=postgresql.auto.conf",
             f"--config-archive-dir={control.folder}",
         ]
@@ -167,7 +168,8 @@ class RepmgrCluster(ManagedCluster):
         except WaitTimeout:
             raise
         except ClusterError:
-            # The data directory may be half rewound, and a second attempt would treat it as consistent.
+            # Clone instead of retrying: the data directory may be half rewound, and a second pg_rewind would treat it
+            # as consistent.
             self._clone_standby(control, source, deadline_s)
         control.start_repmgrd()
 
@@ -204,14 +206,14 @@ class RepmgrCluster(ManagedCluster):
     def _is_monitored_by_repmgrd(self, node: str, primary: RepmgrNodeControl) -> bool:
         """Return whether the node's repmgrd is running, is registered with its server, and sees the primary.
 
-        Otherwise the other nodes would leave this node out of an election.
+        If any of these is missing, the other nodes leave this node out of an election.
         """
         process = self.agents[node].process()
         with self.node(node).session(dbname=DATABASE) as connection:
             ((pid, upstream, last_seen_s),) = connection.execute(_REPMGRD_STATUS_SQL).fetchall()
         if process is None or pid != process.pid:
             return False
-        # repmgrd itself counts the primary as recently seen for twice monitor_interval_secs.
+        # A replica must have seen the primary within twice monitor_interval_secs, which is repmgrd's own criterion.
         return node == primary.name or (upstream == primary.number and last_seen_s in range(2 * self._interval_s + 1))
 
     def _describe_health_problem(self) -> str:

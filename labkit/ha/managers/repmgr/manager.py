@@ -1,11 +1,11 @@
-"""Adoption of existing clusters by repmgr, and their restart.
+"""The code that puts a cluster under repmgr's control, and restarts such a cluster.
 
 1. The embedded provider creates or starts the cluster.
 2. repmgr gets its own database, and a configuration file on every node.
 3. The nodes are registered, and the replicas follow the primary with repmgr's settings.
 4. One repmgrd starts on each node.
 
-Every step is idempotent, so an adoption and an `up` of an already managed cluster run the same steps.
+Every step is idempotent, so `up` runs the same steps for a cluster that repmgr already manages.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _HEALTHY_TIMEOUT_S = 60.0
 
 
 class RepmgrManager(EmbeddedManager[RepmgrCluster]):
-    """The repmgr HA manager. If it fails to take over a cluster, the rollback leaves the servers running."""
+    """The repmgr HA manager. If putting a cluster under it fails, the rollback leaves the servers running."""
 
     declared = REPMGR
     extension = EXTENSION
@@ -89,7 +89,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         return managed
 
     def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> None:
-        """Start only the servers. Return None, so that `up` repeats the idempotent repmgr setup for the rest."""
+        """Start only the servers. Return None, so that `up` calls `adopt`, which is idempotent and starts repmgrd."""
         _start_servers(self._start_relays(cluster, stored))
 
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:  # noqa: ARG002
@@ -102,14 +102,16 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
             for node in unmanaged.nodes
             if not node.control.running() and not get_embedded_server(node).starts_as_primary
         ]
-        # Start the stopped replicas to repoint them, because they still use repmgr's slot and a stopped relay.
+        # Start the stopped replicas, so that they too can be repointed. They are still configured to use repmgr's slot,
+        # and to connect through a TCP relay that no longer runs.
         for node in stopped:
             node.control.start()
             node.wait_ready(READY_DEADLINE_S)
         primary = unmanaged.primary()
         for replica in unmanaged.replicas():
             replica.repoint(primary)
-        # Delete manager.json only now: after an earlier interruption, the next `up` needs it to restart the TCP relays.
+        # Delete manager.json only after the replicas are repointed. If the rollback is interrupted earlier, the next
+        # `up` needs that file to restart the TCP relays through which they still connect.
         manager_record.delete(cluster.name)
         with primary.session(dbname="postgres") as connection:
             connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
@@ -117,7 +119,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
                 sql.drop_slot(connection, format_slot_name(number))
 
     def _start_relays(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
-        """Start the cluster's relays, if it has any, and return it as a RepmgrCluster."""
+        """Start the cluster's TCP relays, if it has any, and return the cluster as a RepmgrCluster."""
         if stored.links:
             cluster_state = manager_record.read_cluster_state(cluster.name)
             control.start_relays(cluster_state.servers, {node.name: node.port for node in cluster_state.nodes})
@@ -125,7 +127,11 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
 
 
 def _build_server_settings(spec: ManagedClusterSpec, stored: ManagerRecord | None) -> dict[str, str]:
-    """Add repmgr's library and the preset's wal_sender_timeout to the settings, and drop an outdated timeout."""
+    """Return `spec.settings` plus the PostgreSQL settings that repmgr needs.
+
+    These are its entry in shared_preload_libraries, and wal_sender_timeout if the preset has fencing. A
+    wal_sender_timeout that came from the cluster's previous preset is removed.
+    """
     settings = {**spec.settings, "shared_preload_libraries": ", ".join(_list_preload_libraries(spec.settings))}
     old_timeout = stored.all_timings.get(SENDER_TIMEOUT) if stored else None
     if old_timeout and settings.get(SENDER_TIMEOUT) == f"{old_timeout}ms":
@@ -141,7 +147,7 @@ def _list_preload_libraries(settings: Mapping[str, str]) -> list[str]:
 
 
 def _start_servers(cluster: RepmgrCluster) -> None:
-    """Start the stopped servers, and rejoin old primaries, which repmgr would otherwise let run next to the new one."""
+    """Start the stopped servers, and rejoin old primaries as replicas: repmgr would let them run as primaries."""
     old_primaries = _find_old_primaries(cluster)
     for node in cluster.nodes:
         if node.name not in old_primaries:
@@ -195,7 +201,7 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
     with ThreadPoolExecutor() as pool:
         list(pool.map(register_and_repoint_replica, managed.replicas()))
     with primary.session() as connection:
-        for node in managed.nodes:  # drop the slots that the replicas used before the adoption
+        for node in managed.nodes:  # drop labkit's slots, because the replicas now use repmgr's
             sql.drop_slot(connection, node.name)
     for node_control in managed.controls.values():
         node_control.start_repmgrd()

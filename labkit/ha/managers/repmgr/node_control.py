@@ -1,4 +1,4 @@
-"""The programs on one repmgr node: configuring and running repmgr and repmgrd, and the server that repmgr can start."""
+"""One node under repmgr: its configuration files, the repmgr command, the repmgrd daemon and the server."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DATABASE = "repmgr"
 EXIT_NODE_STATUS = 25
 """The exit status of `repmgr cluster show` if a node is in an unexpected state (errcode.h: ERR_NODE_STATUS)."""
 SENDER_TIMEOUT = "wal_sender_timeout"
-"""The only fencing timing that is a PostgreSQL setting rather than a repmgr setting, in ms."""
+"""The one timing of the `-fenced` presets that goes into postgresql.conf instead of repmgr.conf. Its unit is ms."""
 _ERROR = re.compile(r"^ERROR: (.*)", re.MULTILINE)
 # During a switchover repmgr runs commands on other nodes through ssh. All nodes are on this machine, so this stand-in
 # runs the command locally. Like ssh, it joins the arguments with spaces and passes them to a shell.
