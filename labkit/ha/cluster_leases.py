@@ -1,4 +1,8 @@
-"""Leasing of clusters to runs. A leased cluster starts healthy, even after a crashed run, and is stopped afterwards."""
+"""Leases: a run reserves a cluster, gets it in a healthy state even after a crashed run, and stops it afterwards.
+
+Three marker files record a cluster's history. `own`: only labkit's runs have used it, so it holds no data of the user.
+`run`: a run will stop it. `unfinished`: a run is using it, or ended abnormally while using it.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,8 @@ def lease_cluster(
 ) -> Iterator[Cluster]:
     """Start a reserved cluster for a run. Stop it afterwards, unless it was already running or `stays` is set.
 
-    `by_hand` means that the user works on the cluster during the run. Raises the same errors as `Provider.up`.
+    `by_hand` means that the user works on the cluster during the run, so it may hold their data and is never recreated
+    automatically. Raises the same errors as `Provider.up`.
     """
     cluster_provider, name = providers.get_provider(provider), spec.name
     if not cluster_provider.declared.owns_servers:
@@ -69,7 +74,7 @@ def lease_cluster(
         write_marker(provider, name, "unfinished", run)
         try:
             yield cluster
-        except (BadInput, Declined):  # a rejected request leaves the cluster healthy
+        except (BadInput, Declined):  # these errors only reject a request, so the cluster is still healthy
             remove_markers(provider, name, "unfinished")
             raise
     remove_markers(provider, name, "unfinished")
@@ -90,7 +95,8 @@ def _start_healthy_cluster(provider: ProviderName, spec: ClusterSpec, run: str) 
     existing = up_down.find(name, provider=provider)
     if isinstance(existing, ManagedCluster):
         return up_down.up(name, spec.replicas, provider=provider)
-    if is_new := name not in cluster_provider.names():  # `find` misses a Docker cluster that has data but no containers
+    # Ask `names` instead of using `existing`: `find` misses a Docker cluster that has data but no containers.
+    if is_new := name not in cluster_provider.names():
         write_marker(provider, name, "own", run)
         write_marker(provider, name, "unfinished", run)
     elif existing and (interrupted := describe_unfinished_operation(existing)):
@@ -106,7 +112,7 @@ def _start_healthy_cluster(provider: ProviderName, spec: ClusterSpec, run: str) 
         cluster_provider.down(name, purge=True)
         return _start_healthy_cluster(provider, spec, run)
     except LabkitError:
-        if is_new:  # the provider has removed the half-created cluster
+        if is_new:  # after a failed creation, the provider has already deleted the cluster
             remove_markers(provider, name, "own", "unfinished")
         raise
 
@@ -143,7 +149,7 @@ def lease_disposable_clusters(provider: ProviderName, run: str, *names: str) -> 
 
 
 def make_temporary_cluster_name() -> str:
-    """Return a unique cluster name: the process id, plus a random part, because PIDs repeat across containers."""
+    """Return a unique cluster name. It has a random part besides the PID, because PIDs repeat across containers."""
     return f"{reservation.TEMPORARY_PREFIX}{os.getpid()}-{secrets.token_hex(3)}"
 
 

@@ -113,7 +113,8 @@ def up(
     for agent in background_agents.find_agents(cluster_state.servers) if cluster_state else []:
         # Resume the HA manager's paused processes. They count as running, so `up` would wait for them in vain.
         agent.resume()
-    # Lock the cluster only if an HA manager must be installed: that restarts servers that an experiment may be using.
+    # Reserve the cluster only if it is getting a new HA manager, because that restarts servers which an experiment may
+    # be using.
     with contextlib.nullcontext() if manager_record else reserve_cluster(EMBEDDED.name, name):
         mark_as_user_owned(EMBEDDED.name, name)
         return managers.get_manager(manager_record.manager if manager_record else str(manager)).up(
@@ -167,7 +168,7 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
 
 
 def was_started_by_user(name: str, provider: ProviderName) -> bool:
-    """Return whether the cluster is running and no experiment is due to stop it. The caller must hold its lock."""
+    """Return whether the cluster is running and was not started for an experiment. The caller must hold its lock."""
     existing = None if read_marker(provider, name, "run") else providers.get_provider(provider).find(name)
     return existing is not None and any(node.control.running() for node in existing.nodes)
 

@@ -29,11 +29,11 @@ from labkit.ha.failover.cluster_operations import build_rejoin_remedy, check_all
 from labkit.ha.temporary.snapshot import BackgroundDeletionFolder, FolderSnapshot, SnapshotStore
 
 _PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
-"""For each labkit command, the Python call that a test uses instead."""
+"""Command-line verb -> the Python call that error messages suggest instead, because a test cannot use the CLI."""
 
 
 class TemporaryNode(Node):
-    """A node of a temporary cluster. It wraps `node`, which the other nodes reach through the relay at `peer`."""
+    """A node of a temporary cluster, made from `node`. Other nodes reach it through the TCP relay at `peer`."""
 
     def __init__(self, node: Node, peer: tuple[str, int]) -> None:
         super().__init__(
@@ -43,8 +43,8 @@ class TemporaryNode(Node):
     def url_for(self, user: User) -> Url:
         """Return the node's URL, which points at labkit's TCP relay in front of the server.
 
-        The relay keeps its port while the server is down. Another user could then listen on the server's own port and
-        ask for passwords.
+        The server's own port would be unsafe: while the server is down, another user could listen there and collect
+        passwords. The relay keeps its port all the time.
         """
         host, port = self.peer
         return Url.of(conninfo_to_dict(super().url_for(user)) | {"host": host, "port": port})
@@ -107,14 +107,15 @@ class TemporaryCluster(Cluster):
         return self._build_primary_url("admin")
 
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
-        """Wait as `Cluster.wait_for_catchup` does. Also raises ClusterError if a failover left a replica behind."""
+        """Wait as `Cluster.wait_for_catchup` does. Also raises ClusterError if a replica needs a rejoin."""
         with self._operation_context():
             super().wait_for_catchup(deadline_s)
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
         if reason := explain_why_not_following_primary(node, self.without(self.primary().name).nodes):
-            # The node may stream from another replica, so check whether it replays the WAL anyway. Its own streaming
-            # status is unreliable, because it notices a lost WAL sender late.
+            # The node does not follow the primary directly, but may get its WAL through another replica. So check
+            # whether its replay reaches `target`. Its WAL receiver's status would be unreliable, because a replica is
+            # slow to notice that its WAL sender is gone.
             try:
                 wait_until(
                     lambda: (sql.read_wal_position(connection).replayed or 0) >= target,
@@ -169,7 +170,10 @@ class TemporaryCluster(Cluster):
 
     @contextlib.contextmanager
     def _operation_context(self) -> Iterator[None]:
-        """Switch to the cluster's data folder: the test may have changed its working directory or environment."""
+        """Run the with-block with the real clock, and with the labkit data folder in which the cluster was created.
+
+        The test may have frozen the time, or changed its working directory or environment.
+        """
         if not self._folder.exists():
             raise ClusterError(f"cluster {self.name} is gone: its with-block has ended")
         frozen_time.use_real_time()
@@ -191,7 +195,7 @@ def _snapshot_servers(cluster: Cluster, snapshots: SnapshotStore) -> None:
 def _kill_servers(cluster: Cluster, folder: Path) -> None:
     """Kill the servers, whatever their state, and any PostgreSQL tools working in `folder`. Raises WaitTimeout."""
     for server in map(get_embedded_server, cluster.nodes):
-        with contextlib.suppress(ClusterError):  # the server is not running
+        with contextlib.suppress(ClusterError):  # raised if the server is not running
             server.kill()
     processes.kill_processes_in_folder(folder)
 

@@ -70,7 +70,7 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
 
 
 def _prepare_for_application(created: TemporaryCluster) -> None:
-    """Make the application's role own its database, let any role log in, and route replication through the relays."""
+    """Make the `app` role own its database, let every role log in, and route replication through the TCP relays."""
     primary, *replicas = created.nodes
     app = Identifier(ROLE_NAMES["app"])
     for node in created.nodes:
@@ -92,9 +92,9 @@ def _prepare_for_application(created: TemporaryCluster) -> None:
 def _reserve_ports(count: int) -> Iterator[range]:
     """Reserve `count` consecutive free ports, so that parallel tests cannot take them while a server is down.
 
-    On Linux, a socket that is bound but not listening makes its port look taken, yet a server can still listen there
-    once both have SO_REUSEADDR (socket(7)). On other systems the ports are only checked, not reserved. Raises
-    ClusterError, BadInput.
+    Each port is held by a socket that is bound but does not listen. On Linux this makes the port look taken to others,
+    yet PostgreSQL can still listen there, because both sockets have SO_REUSEADDR (socket(7)). On other systems the
+    ports are only checked, not reserved. Raises ClusterError, BadInput.
     """
     allowed = local_ports.read_port_range()
     starts = range(allowed.start, allowed.stop - count + 1)

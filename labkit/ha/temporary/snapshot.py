@@ -15,13 +15,17 @@ from pathlib import Path
 from labkit.clusters.system.server_account import ServerAccount
 
 _OLD_TIMESTAMPS = (1, 1)
-"""The timestamps given to copied files, so that any later write changes the mtime even with a coarse clock."""
+"""The atime and mtime given to each file that matches its snapshot.
+
+They lie far in the past, so that any later write changes the mtime, even with a coarse clock.
+"""
 
 
 class BackgroundDeletionFolder:
-    """A folder whose contents are deleted in the background. It must be on the same file system as the files.
+    """A trash folder: files are moved into it, and then deleted by a background thread.
 
-    On some disks, deleting a thousand files takes seconds, while moving them takes almost no time.
+    On some disks, deleting a thousand files takes seconds, while moving them within the file system takes almost no
+    time. So the folder must be on the same file system as the files.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -56,7 +60,7 @@ class FolderSnapshot:
         self.location, self._owner = location, owner
         self._copies = {folder: location / folder.name for folder in folders}
         self._unchanged: dict[str, tuple[int, ...]] = {}
-        """For each file path, the fingerprint that the file had when it last matched its saved copy."""
+        """File path -> the file's inode, size, times and mode when it last matched its saved copy."""
         location.mkdir(mode=0o700)
         for folder, copy in self._copies.items():
             shutil.copytree(folder, copy, symlinks=True, copy_function=self._copy_file)
@@ -124,7 +128,7 @@ class SnapshotStore:
         self._by_scope[self.scope] = snapshot
 
     def keep_only(self, scopes: Collection[object]) -> bool:
-        """Delete the snapshots of all pytest scopes that are not in `scopes`, and return whether there were any."""
+        """Delete the snapshots of all pytest scopes except `scopes`, and return whether any was deleted."""
         others = [scope for scope in self._by_scope if scope not in scopes]
         for scope in others:
             with self._trash.open_batch() as discarded:
