@@ -15,17 +15,17 @@ Names are loaded on first use, so that a load generator's process does not impor
 """
 
 from labkit._internal import (
-    missing_packages as missing_packages,  # imported first, to explain how to install a missing dependency
+    missing_packages as missing_packages,  # imported first: it adds install hints to later import errors
 )
 
 # isort: split
 import lazy_loader
 
 from labkit import _layer_hooks
-from labkit._internal import frozen_time as _frozen_time  # `labkit.frozen_time` is a deprecated alias
+from labkit._internal import frozen_time as _frozen_time  # the name `labkit.frozen_time` is taken by a deprecated alias
 
 # isort: split
-from labkit._compat import audit as audit  # `audit` and `compare` are functions that also act as modules
+from labkit._compat import audit as audit  # callable modules: `labkit.audit(…)` and `labkit.audit.NAME` both work
 from labkit._compat import compare as compare
 
 _layer_hooks.register_layer_hooks()
@@ -43,5 +43,9 @@ _SHOWN = (
 
 
 def __dir__() -> list[str]:
-    """List the main names of `__all__`, for tab completion. While freezegun is active, list only those imported."""
+    """List the most important public names, for tab completion.
+
+    freezegun reads every name that `dir` lists, which would import all of labkit. So while it is active, only the names
+    that are already imported are listed.
+    """
     return [name for name in _SHOWN if name in globals() or not _frozen_time.is_time_frozen()]

@@ -1,4 +1,8 @@
-"""Lets low-level modules call two higher-level ones, imported on first use: Run's analysis and deprecated aliases."""
+"""Callbacks through which low-level modules reach two higher-level ones without importing them.
+
+`Run` needs the analysis code for methods such as `plot`, and `_internal/deprecation.py` needs the deprecated aliases.
+Each is imported on first use.
+"""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
     LabkitError
     ├── BadInput          invalid parameters or arguments; lists every problem before anything starts
     ├── ClusterError      a server or its provider failed
-    │   ├── Declined      tables could not be created; the servers are unaffected
+    │   ├── Declined      labkit refused to create or replace tables; the servers are unaffected
     │   ├── Refused       a failover that would lose data, or cannot be done; nothing was promoted
     │   ├── WaitTimeout   a condition that did not come true before its deadline
     │   └── ProviderUnavailable   no PostgreSQL binaries or Docker engine; says what to install
@@ -76,7 +76,7 @@ class LabkitError(deprecation.LegacyAttributeSupport, Exception):
         return _unpickle, (type(self), self.args), self.__dict__
 
     def _render_traceback_(self) -> list[str]:
-        """Return the lines that a notebook shows: the user's call and the error, without labkit's own frames."""
+        """Return the traceback that a notebook shows: the user's call and the error, without labkit's frames."""
         return [*format_caller_line(self), f"{type(self).__name__}: {self}", *self.notes]
 
     def as_dict(self) -> dict[str, Any]:
@@ -136,7 +136,7 @@ class ClusterError(LabkitError):
 
 
 class Declined(ClusterError):
-    """Tables could not be created as requested. The servers are healthy and need not be recreated."""
+    """labkit refused to create or replace tables, for example because they are in use. The servers are healthy."""
 
 
 class WaitTimeout(ClusterError):
@@ -148,7 +148,7 @@ class ProviderUnavailable(ClusterError):
 
 
 class LoadError(LabkitError):
-    """The load could not start, or was aborted because further measurements would be meaningless."""
+    """The load generator could not start, or was aborted because further measurements would be meaningless."""
 
 
 class RunError(LabkitError):

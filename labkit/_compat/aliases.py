@@ -44,7 +44,8 @@ class _Loader(Loader):
             __getattr__=functools.partial(resolve_legacy_name, module.__name__),
             __dir__=lambda: [] if frozen_time.is_time_frozen() else _list_names(module.__name__),
         )
-        # Importing an old module such as `labkit.cluster` hides today's function of that name, so make it callable.
+        # Importing an old module such as `labkit.cluster` replaces today's function `labkit.cluster` with the module.
+        # Make the module callable, so that calls to the function still work.
         name = module.__name__.removeprefix("labkit.")
         if name in vars(labkit)["__all__"] and inspect.isfunction(function := getattr(labkit, name)):
             make_module_callable(module.__name__, function.__module__)
@@ -52,7 +53,10 @@ class _Loader(Loader):
 
 @functools.cache
 def _current_modules(module: str) -> tuple[str, ...]:
-    """Return the modules that now hold the names of an old module. Submodules move with their package by default."""
+    """Return the modules that now hold the names of an old module.
+
+    A submodule that MODULES does not list is looked for, under its old name, in the new location of its package.
+    """
     if known := MODULES.get(module.removeprefix("labkit.")):
         homes = ((home, f"labkit.{home}") for home in known.split())
         return tuple(real for home, full in homes for real in (_current_modules(full) if home in MODULES else (full,)))
@@ -123,7 +127,7 @@ def resolve_legacy_member(owner: object, name: str) -> Any:
 def rename_legacy_arguments(
     function: Callable[..., Any], renamed: Mapping[str, str], named: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Translate old keyword arguments to today's names. Raises TypeError if both names of one are given."""
+    """Translate old keyword arguments to today's names. Raises TypeError if an argument is given under both names."""
     found = dict(named)
     for old, new in renamed.items():
         if old in found:

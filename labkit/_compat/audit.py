@@ -1,4 +1,4 @@
-"""`labkit.audit(run, on=node)`, with the functions of the module that had this name in earlier releases."""
+"""A callable module: `labkit.audit(run, on=node)` runs an audit, and the old `labkit.audit.NAME` still resolves."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""`labkit.compare(before, after)`, with the functions of the module that had this name in earlier releases."""
+"""A callable module: `labkit.compare(before, after)` compares runs, and the old `labkit.compare.NAME` resolves too."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _STATISTICS = "labkit.analysis.statistics.compare"  # a string, so that `import 
 
 
 def __dir__() -> list[str]:
-    """List this module's public names, unless that would import pandas: freezegun calls `dir` on every module."""
+    """List this module's public names, or none if that would import pandas: freezegun calls `dir` on every module."""
     is_harmless = _STATISTICS in sys.modules or ("pandas" in sys.modules and not frozen_time.is_time_frozen())
     return _public() if is_harmless else []
 

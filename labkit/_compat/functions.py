@@ -29,7 +29,7 @@ INSTEAD = {
     "scalability": "labkit.experiments.concurrency_sweep.findings.compute_usl_parameters",
     "upper_bound": "labkit.analysis.statistics.intervals.proportion_upper_bound(0, trials)",
 }
-"""The replacement that the warning suggests. For a constant, the warning shows its value instead."""
+"""Removed function -> the replacement that its deprecation warning suggests. A constant's warning shows its value."""
 
 
 def upper_bound(trials: int) -> float:

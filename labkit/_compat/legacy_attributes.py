@@ -8,7 +8,7 @@ from typing import Any
 
 def _event(run: Any) -> Callable[..., None]:
     def event(kind: str, **details: Any) -> None:
-        """Append an event to events.jsonl, stamped with the run's clock."""
+        """Append an event to the run's events.jsonl, with the current time."""
         from labkit.results.schema import Event
 
         run.note(Event(kind=kind, **details))

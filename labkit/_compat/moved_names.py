@@ -118,8 +118,10 @@ MODULES = {
         "loadgen.workloads.search_users"
     ),
 }
-"""Old module -> the modules that are searched for its names, in order. An unlisted submodule of a listed package has
-kept its name within the new package."""
+"""Old module -> the modules that are searched for its names, in order.
+
+If a package is listed but one of its submodules is not, that submodule has kept its name within the new package.
+"""
 
 NAMES = {
     "analysis.frames.Block": "analysis.frames.measured_blocks.MeasuredBlock",
@@ -213,7 +215,7 @@ NAMES = {
     "synchronous.Synchronous": "_internal.sync_replication_setting.Replication",
     "synchronous.parse_names": "_compat.functions.parse_names",
 }
-"""Old name -> today's name, for names that were renamed or that MODULES does not lead to."""
+"""Old name -> today's name, for names that were renamed, or that moved to a module which MODULES does not list."""
 
 _SENTENCES = "compared confounded difference generator_busy limits no_interval of_arms piled_up what_of"
 _EXPERIMENTS = (

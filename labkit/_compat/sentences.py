@@ -24,7 +24,7 @@ from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS
 from labkit.results.checkers.arm_comparisons import CONNECTIONS
 from labkit.results.store import Run
 
-_FEW = 4  # with more comparisons than this, a summary gives only their number
+_FEW = 4  # if a run has more comparisons than this, `compared` only counts them
 _METRICS = {
     "mean_ms": "mean latency",
     "p50_ms": "median latency",
@@ -37,7 +37,7 @@ _METRICS = {
 
 
 def of_arms(run: Run, row: Any) -> str:
-    """Describe a row of `compare.arms`, with the numbers of connections if nothing else differs."""
+    """Describe the difference between two arms. Name their connection counts if the arms differ only in those."""
     for pair in compare.comparisons(run):
         things = [what.thing for what in pair.differs]
         if (pair.arm, pair.against) == (row.arm, row.against) and things == [CONNECTIONS]:
@@ -61,7 +61,7 @@ def compared(run: Run) -> Sentences:
 
 
 def confounded(run: Run) -> list[str]:
-    """Return a sentence for each comparison in which several things differ, as in runs of labkit 0.1."""
+    """Warn about each pair of compared arms that differ in more than one respect, as in runs of labkit 0.1."""
     return [
         f"{len(pair.differs)} things differ between {format_arm_with_article(pair.arm)} and "
         f"{format_arm_with_article(pair.against)} ({pair.in_words}), so any of them may be the cause of a difference."
@@ -78,7 +78,7 @@ def difference(row: Any, other: str = "") -> str:
 
 
 def what_of(row: Any) -> str:
-    """Name the metric and workload of a row of `compare.arms` or `compare.runs`."""
+    """Name the metric and workload of a row of `compare.arms` or `compare.runs`: "the p99 latency of get-user"."""
     if row.metric == "requests_per_s":
         return f"{row.workload} requests per second"
     return f"the {_METRICS[row.metric]} of {row.workload}"
@@ -114,7 +114,7 @@ def _describe_difference(row: Any, other: str, against: str, what: str, unit: st
 
 
 def limits(found: pd.DataFrame, where: str = "") -> list[str]:
-    """Return sentences that name what limited each arm's throughput, and why. Equal results share a sentence."""
+    """Return sentences that name each arm's bottleneck and the evidence. Arms with the same result share a sentence."""
     alike: dict[tuple[str, str], list[str]] = {}
     for row in iter_rows(found):
         alike.setdefault((row.limit, row.reason), []).append(f"{row.workload} on {format_arm_with_article(row.arm)}")
