@@ -48,9 +48,8 @@ def check_resource_limits(p: ServerParameters) -> None:
         )
     tasks = processes * _PROCESS_TASKS
     if p.provider == "embedded":  # each connection is a backend process on this machine
-        per_cluster = _SERVER_TASKS * (1 + values.get("replicas", 0)) + values.get(
-            "connections", values.get("writers", 0)
-        )
+        connections = values.get("connections", values.get("writers", 0))
+        per_cluster = _SERVER_TASKS * (1 + values.get("replicas", 0)) + connections
         tasks += per_cluster * values.get("at_once", 1)
     if limits.tasks and tasks > limits.tasks:
         problems.append(
@@ -113,11 +112,8 @@ def check_session_connection_limit(p: ScriptParameters, cluster: Cluster) -> Non
     node_limits = {node.name: query_connection_limit(node, provider) for node in cluster.nodes}
     name, limit = min(node_limits.items(), key=lambda item: item[1])
     if connections > limit:
-        why = (
-            ""
-            if PROVIDER_DECLARATIONS[provider].owns_servers
-            else "; on attached servers labkit uses at most half of the free connections"
-        )
+        is_attached = not PROVIDER_DECLARATIONS[provider].owns_servers
+        why = "; on attached servers labkit uses at most half of the free connections" if is_attached else ""
         max_sessions = max(0, limit - OBSERVER_CONNECTIONS) * sessions // (connections - OBSERVER_CONNECTIONS)
         raise BadInput(
             f"sessions: {sessions} sessions need {connections} connections to {name}, where the limit is {limit}"

@@ -130,12 +130,11 @@ def build_mime_bundle(run: Run) -> dict[str, Any]:
         run_answer, figure = build_answer(run), build_answer_chart(run)
     except LabkitError:  # a later notebook cell that reads the run's results will raise this error
         return {"text/plain": state}
+    metadata = notebook_results.build_run_metadata(run, run_answer, find_changed_parameters(run))
     return {
         "text/plain": f"{plain_text.render_summary(run_answer)}\n\n{state}",
         "text/html": html.render_for_notebook(run_answer, figure, state),
-        notebook_results.FIGURES_MIME: notebook_results.build_run_metadata(
-            run, run_answer, find_changed_parameters(run)
-        ),
+        notebook_results.FIGURES_MIME: metadata,
     }
 
 
@@ -147,14 +146,9 @@ def display_run(run: Run, bundle: Mapping[str, Any]) -> None:
     run_answer, figure = build_answer(run), build_answer_chart(run)
     question = CellOutput({**bundle, **html_output(tag("em", run_answer.question)).data})
     images = figure.outputs() if figure else []
-    display_outputs(
-        [
-            question,
-            html.build_summary_output(run_answer),
-            *images,
-            html.build_follow_ups_output(run_answer, _format_status_line(run)),
-        ]
-    )
+    summary = html.build_summary_output(run_answer)
+    follow_ups = html.build_follow_ups_output(run_answer, _format_status_line(run))
+    display_outputs([question, summary, *images, follow_ups])
 
 
 def _format_status_line(run: Run) -> str:

@@ -130,25 +130,17 @@ def record_server_comparison(
 def _choose_cpu_test_session_count(run: Run, primary: Node, replica: Node) -> int:
     """Return the number of concurrent sessions for the CPU test, or 0 if the test is not worth running."""
     blocks = [block for block in run.blocks_of(LoadBlock) if block.has_figures and block.measured_s > 0]
-    blocks_by_node = [
-        [b for b in blocks if b.nodes == [primary.name]],
-        [b for b in blocks if replica.name in b.nodes],
-    ]
-    if min(map(len, blocks_by_node)) < MIN_ROUNDS:
+    on_primary = [block for block in blocks if block.nodes == [primary.name]]
+    on_replica = [block for block in blocks if replica.name in block.nodes]
+    if min(len(on_primary), len(on_replica)) < MIN_ROUNDS:
         return 0
     primary_log_rate, replica_log_rate = (
         statistics.fmean(math.log(max(b.measured, 1) / b.measured_s) for b in node_blocks)
-        for node_blocks in blocks_by_node
+        for node_blocks in (on_primary, on_replica)
     )
-    connections = (
-        node_blocks[0].connections[node.name]
-        for node_blocks, node in zip(blocks_by_node, (primary, replica), strict=True)
-    )
-    return (
-        min(*connections, _MAX_CPU_TEST_SESSIONS)
-        if abs(primary_log_rate - replica_log_rate) > _MIN_LOG_THROUGHPUT_GAP
-        else 0
-    )
+    if abs(primary_log_rate - replica_log_rate) <= _MIN_LOG_THROUGHPUT_GAP:
+        return 0
+    return min(on_primary[0].connections[primary.name], on_replica[0].connections[replica.name], _MAX_CPU_TEST_SESSIONS)
 
 
 def record_explain_results(
@@ -167,25 +159,20 @@ def record_explain_results(
         return
     if not statements:
         run.note(ExplainSkipped(why="no script is read-only, or its statements follow one that changes a setting"))
-    for name, statement, share in statements[:MAX_STATEMENTS]:
-        seconds, overtime_s = (
-            budget_s / min(len(statements), MAX_STATEMENTS) for budget_s in (EXPLAIN_BUDGET_S, EXPLAIN_EXTRA_BUDGET_S)
-        )
+    selected = statements[:MAX_STATEMENTS]
+    for name, statement, share in selected:
+        seconds, overtime_s = EXPLAIN_BUDGET_S / len(selected), EXPLAIN_EXTRA_BUDGET_S / len(selected)
         try:
-            run.note(
-                explains.explain_on_primary_and_replica(
-                    primary, replica, statement, name, seconds, timeout_s, share * per_s, overtime_s
-                )
+            explained = explains.explain_on_primary_and_replica(
+                primary, replica, statement, name, seconds, timeout_s, share * per_s, overtime_s
             )
+            run.note(explained)
         except (BadInput, ClusterError) as error:
             is_conflict = isinstance(error, explains.ReplayConflict)
             run.note(ExplainSkipped(statement=name, why=error.reason, is_conflict=is_conflict))
     if skipped := len(statements[MAX_STATEMENTS:]):
-        run.note(
-            ExplainSkipped(
-                statement=format_quantity(skipped, "more statement"), why=f"only the first {MAX_STATEMENTS} are tried"
-            )
-        )
+        remaining = format_quantity(skipped, "more statement")
+        run.note(ExplainSkipped(statement=remaining, why=f"only the first {MAX_STATEMENTS} are tried"))
 
 
 def _select_statements_to_explain(
@@ -206,7 +193,5 @@ def _select_statements_to_explain(
                 break
             if isinstance(step, Statement) and (values := validated.values.get((script.name, number))) is not None:
                 name = script.name if len(script.statements) == 1 else f"{script.name}, line {step.line}"
-                bound = explains.BoundStatement(
-                    step.sql, values, parameter_types.choose_types_for_values(step.types, values)
-                )
-                yield name, bound, shares[script.name]
+                types = parameter_types.choose_types_for_values(step.types, values)
+                yield name, explains.BoundStatement(step.sql, values, types), shares[script.name]

@@ -53,23 +53,14 @@ def run_arms_in_alternating_time_slices(
         get_cpu_limit(node) for arm in arms if isinstance(arm.serving, ServingNodes) for node in arm.serving.nodes
     }
     node_cpus = min(filter(None, limits), default=None)
-    length_s, started_at, done_s = (
-        len(arms) * (reads.warmup_s + p.interleaved_duration_s),
-        time.monotonic(),
-        reads.bar.done,
-    )
+    length_s = len(arms) * (reads.warmup_s + p.interleaved_duration_s)
+    started_at, done_s = time.monotonic(), reads.bar.done
     if reason := _explain_why_not_interleavable(reads, arms, p):
         result = InterleavedResult(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
     else:
         loads = {arm.cell.arm: _build_load_spec(reads, arm) for arm in arms}
-        spec = InterleavedSpec(
-            first.cell.workload,
-            loads,
-            p.interleaved_duration_s,
-            p.seed,
-            layout.make_stop_file_path(run.path),
-            node_cpus,
-        )
+        stop_file = layout.make_stop_file_path(run.path)
+        spec = InterleavedSpec(first.cell.workload, loads, p.interleaved_duration_s, p.seed, stop_file, node_cpus)
         result = reads.generators.run_job(
             run_interleaved_loads, spec, lambda: reads.bar.update(done_s + min(time.monotonic() - started_at, length_s))
         )

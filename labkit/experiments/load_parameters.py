@@ -143,11 +143,8 @@ class ReadLoadParameters(ClusterParameters):
         return 1
 
     def conflicts(self) -> list[str]:
-        problems = (
-            super().conflicts()
-            + find_replica_count_problems(self.replicas, self.measured)
-            + self._find_confounded_arms()
-        )
+        problems = super().conflicts() + find_replica_count_problems(self.replicas, self.measured)
+        problems += self._find_confounded_arms()
         # Skip the connection checks when reading a recorded run, which opens no connections.
         return problems if self.run_id else problems + self._find_connection_problems()
 

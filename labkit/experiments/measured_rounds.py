@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
@@ -29,21 +30,13 @@ def plan_rounds(
     Every other round runs in reverse order. Each of `variants` is a function that returns a modified copy of a block,
     for example with another number of users or another CPU quota.
     """
-    return [
-        variant(
-            ScheduledBlock(
-                BlockSchedulePosition(workload=name, arm=str(arm), round=number),
-                load,
-                reads.serving[arm],
-                when,
-                duration_s,
-            )
-        )
-        for name, load in reads.loads.items()
-        for number in range(rounds)
-        for variant in order_in_round(number, variants)
-        for arm in order_in_round(number, reads.serving)
-    ]
+    plan = []
+    for (name, load), number in itertools.product(reads.loads.items(), range(rounds)):
+        for variant in order_in_round(number, variants):
+            for arm in order_in_round(number, reads.serving):
+                position = BlockSchedulePosition(workload=name, arm=str(arm), round=number)
+                plan.append(variant(ScheduledBlock(position, load, reads.serving[arm], when, duration_s)))
+    return plan
 
 
 def measure_rounds(reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], repeats: int) -> None:

@@ -21,10 +21,7 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
     """Parameters of a closed-loop or open-loop load that is measured in rounds and in alternating time slices."""
 
     vus: int = param(
-        1000,
-        "number of virtual users, each with one request in flight; 0 if rate is set",
-        low=0,
-        high=100_000,
+        1000, "number of virtual users, each with one request in flight; 0 if rate is set", low=0, high=100_000
     )
     think_s: float = param(0.0, "think time: seconds between a user's response and the next request", low=0, high=600)
     rate: float = param(
@@ -77,12 +74,10 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
 
     @property
     def pace(self) -> str:
+        if not self.rate:
+            return UNLIMITED_RATE_DESCRIPTION
         peak_rate = max([self.rate, *(stage.value for stage in self.stages)])
-        return (
-            f"{'up to ' * bool(self.stages)}{peak_rate:g} requests per second"
-            if self.rate
-            else UNLIMITED_RATE_DESCRIPTION
-        )
+        return f"{'up to ' * bool(self.stages)}{peak_rate:g} requests per second"
 
     @property
     def least_s(self) -> float:

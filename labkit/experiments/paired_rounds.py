@@ -96,11 +96,8 @@ class InterleavingParameters(PairedRoundsParameters):
         return self.turns_s or min(self.duration_s, self.longest_default_turns_s)
 
     def model_post_init(self, context: object, /) -> None:
-        if (
-            self.model_fields_set & {"rounds", "comparison", "turns_s"} == {"rounds"}
-            and self.interleaves
-            and not self.run_id
-        ):
+        has_only_rounds = self.model_fields_set & {"rounds", "comparison", "turns_s"} == {"rounds"}
+        if has_only_rounds and self.interleaves and not self.run_id:
             vars(self)["comparison"] = "rounds"  # the user set `rounds` explicitly, so do not interleave the arms
         super().model_post_init(context)
 

@@ -209,14 +209,8 @@ class Parameters(BaseModel):
             limits = ", ".join(choices.get(name, ())) or " … ".join(
                 "" if bound is None else f"{bound:,.10g}" for bound in _get_field_bounds(field)
             )
-            rows.append(
-                {
-                    "name": name,
-                    "default": field.default,
-                    "range": limits.strip(" …") and limits,
-                    "meaning": field.description,
-                }
-            )
+            allowed = limits if limits.strip(" …") else ""
+            rows.append({"name": name, "default": field.default, "range": allowed, "meaning": field.description})
         return rows
 
     @field_validator("*", mode="before")
@@ -250,11 +244,8 @@ class Parameters(BaseModel):
             parameters = validate(values)
         except ValidationError as error:
             errors = error.errors(include_url=False)
-            problems += [
-                message
-                for detail in errors
-                for message in _translate_validation_error(cls.model_fields, detail, values)
-            ]
+            for detail in errors:
+                problems += _translate_validation_error(cls.model_fields, detail, values)
             invalid = {detail["loc"][0] for detail in errors}
             # Replace invalid values by their defaults, so that the combinations can still be checked.
             parameters = validate({name: value for name, value in values.items() if name not in invalid})

@@ -131,12 +131,8 @@ def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.D
     except RunUnreadable as error:
         warnings.warn(f"{error.reason}; only the figures in its run.json are known", stacklevel=2)
         keys = ["workload", "arm", *["vus"] * (figures_of is tabulate_sweep_steps)]
-        frame = (
-            block_timeline.tabulate_block_times(run)
-            .groupby(keys, sort=False)[block_timeline.METRIC_COLUMNS]
-            .median()
-            .reset_index()
-        )
+        blocks = block_timeline.tabulate_block_times(run)
+        frame = blocks.groupby(keys, sort=False)[block_timeline.METRIC_COLUMNS].median().reset_index()
     return pd.DataFrame(columns=_HEADLINE_COLUMNS) if frame.empty else frame
 
 
@@ -193,11 +189,7 @@ def _warn_if_empty(run: Run, frame: pd.DataFrame) -> None:
     if no_results := completeness.make_no_results_error(run):
         warnings.warn(no_results.reason, stacklevel=4)
         return
-    available = [
-        "run.answer",
-        "run.table()",
-        "run.blocks",
-        *(f'run.table("{name}")' for name in layout.list_tables(run.path)),
-    ]
+    tables = [f'run.table("{name}")' for name in layout.list_tables(run.path)]
+    available = ["run.answer", "run.table()", "run.blocks", *tables]
     why = request_table.explain_missing_requests(run)
     warnings.warn(f"{run.id} has no per-request data: {why}. Available: {', '.join(available)}", stacklevel=4)

@@ -51,11 +51,9 @@ def run(
         raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
     thresholds, problems = parser.parse_thresholds([expect] if isinstance(expect, str) else expect)
     problems += threshold_checks.find_problems_with_parameters(thresholds, validated) if thresholds else []
-    if problems := [
-        *problems,
-        *run_labels.validate_label_and_note(label, note),
-        *run_labels.find_ignored_labels(validated.as_dict(), label, note),
-    ]:
+    problems += run_labels.validate_label_and_note(label, note)
+    problems += run_labels.find_ignored_labels(validated.as_dict(), label, note)
+    if problems:
         raise BadInput(problems)
     with run_labels.label_new_runs(label, note):
         result = open_recorded_run(validated) if validated.run_id else _execute_experiment(validated, executor)
@@ -69,10 +67,8 @@ def run(
 
 def _execute_experiment(parameters: ServerParameters, executor: Executor | None) -> Run:
     experiment = catalogue.get_experiment(parameters.experiment)
-    runner = getattr(
-        importlib.import_module(f"{experiment.package}.runner"),
-        experiment.entry_point or experiment.package.rpartition(".")[2],
-    )
+    module = importlib.import_module(f"{experiment.package}.runner")
+    runner = getattr(module, experiment.entry_point or experiment.package.rpartition(".")[2])
     if executor is not None and "executor" not in inspect.signature(runner).parameters:
         raise BadInput(f"executor: {experiment.name} runs its load on this machine; omit executor")
     result: Run = runner(parameters) if executor is None else runner(parameters, executor=executor)

@@ -219,12 +219,9 @@ def _compute_change_columns(
     with np.errstate(divide="ignore", invalid="ignore"):
         relative = 0.0 if before == after else float(np.divide(after, before)) - 1
     n = min(map(len, units))
-    limits = (
-        intervals.widen_interval(intervals.unpaired_ratio(*units), factor)
-        if n >= intervals.MIN_ROUNDS
-        else (np.nan,) * 3
-    )
-    _, low, high = map(float, limits)
+    low = high = np.nan
+    if n >= intervals.MIN_ROUNDS:
+        _, low, high = map(float, intervals.widen_interval(intervals.unpaired_ratio(*units), factor))
     # Without a confidence interval, report the limits -1 and inf. NaN would be skipped by `max`, so an assertion on the
     # worst arm's limit could pass wrongly.
     known = trusted and not np.isnan([low, high, relative]).any()

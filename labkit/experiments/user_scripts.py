@@ -16,6 +16,7 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.capacity_checks import check_connections, check_session_connection_limit, resolve_nodes_per_arm
 from labkit.experiments.load_parameters import ReadLoadParameters, ScriptParameters, WorkloadOrScriptParameters
+from labkit.experiments.server_parameters import ClusterParameters
 from labkit.ha import up_down
 from labkit.loadgen.dataset import DatasetSpec, pgbench
 from labkit.loadgen.generator import server_limits
@@ -65,18 +66,18 @@ def prepare_workload(
             load, serving = validate_and_route_scripts(p, cluster, serving)
             _announce_writes(p, load, cluster)
             return load, serving
-    return None, serving if PROVIDER_DECLARATIONS[p.provider].owns_servers else _add_safety_settings(
-        p, cluster, serving
-    )
+    return None, _add_safety_settings(p, cluster, serving) if _is_attached(p) else serving
+
+
+def _is_attached(p: ClusterParameters) -> bool:
+    return not PROVIDER_DECLARATIONS[p.provider].owns_servers
 
 
 def lock_users_table(
     p: ReadLoadParameters, cluster: Cluster, data: DatasetSpec
 ) -> contextlib.AbstractContextManager[None]:
     """Lock the users table on attached servers, so that other labkit jobs cannot replace it during the load."""
-    return table_ownership.reserve_table(
-        [] if PROVIDER_DECLARATIONS[p.provider].owns_servers else [cluster.primary()], "users", data.fingerprint
-    )
+    return table_ownership.reserve_table([cluster.primary()] if _is_attached(p) else [], "users", data.fingerprint)
 
 
 def _add_safety_settings(
@@ -90,14 +91,14 @@ def _add_safety_settings(
 
 
 def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
-    if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+    if _is_attached(p):
         print_notice(f"sends the attached servers {p.pace}; Ctrl-C stops all load from this machine within a second")
         for message in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
             print_notice(message)
 
 
 def _announce_writes(p: ScriptParameters, load: ScriptWorkload, cluster: Cluster) -> None:
-    if load.writes and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+    if load.writes and _is_attached(p):
         writing = (script.name for script, writes in zip(load.scripts, load.writing, strict=True) if writes)
         print_notice(f"writes on {cluster.primary().name}: {', '.join(writing)}")
 
@@ -119,7 +120,7 @@ def _save_scripts_and_create_tables(p: ScriptParameters, run: Run, cluster: Clus
     for name, text in p.own.texts:
         save_script(run, name, text)
     if setup := _choose_table_source(p, cluster):
-        if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        if _is_attached(p):
             print_notice(f"creates tables on {cluster.primary().name} and leaves them there: {setup}")
         with show_step_in_notebook("creating the tables", about_s=3):
             create_tables(setup, cluster)
@@ -131,12 +132,7 @@ def _choose_table_source(p: ScriptParameters, cluster: Cluster) -> str:
     On labkit's own servers, pgbench's built-in scripts get the default scale if their tables do not exist yet.
     """
     is_built_in = p.own is not None and any(script.name in PGBENCH_BUILTIN_SCRIPTS for script in p.own.scripts)
-    if (
-        p.setup
-        or not is_built_in
-        or not PROVIDER_DECLARATIONS[p.provider].owns_servers
-        or pgbench.read_scale_factor(cluster.primary()) is not None
-    ):
+    if p.setup or not is_built_in or _is_attached(p) or pgbench.read_scale_factor(cluster.primary()) is not None:
         return p.tables_from
     return str(_DEFAULT_PGBENCH_SCALE)
 
@@ -168,16 +164,14 @@ def validate_session_scripts(p: ScriptParameters, cluster: Cluster) -> ScriptWor
     """Validate the scripts for client sessions, without writing. Raises BadInput and ClusterError."""
     load, write_messages = _validate_scripts(p, cluster.primary(), cluster.replicas())
     if all(load.writing):
-        raise BadInput(
-            write_messages,
-            remedy=make_text_remedy("add a script that only reads: a read policy does not affect writes"),
-        )
+        remedy = make_text_remedy("add a script that only reads: a read policy does not affect writes")
+        raise BadInput(write_messages, remedy=remedy)
     return load
 
 
 def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Node]) -> tuple[ScriptWorkload, list[str]]:
     """Validate the scripts on the servers; return the workload and a message per writing statement. Raises BadInput."""
-    mix, owned = p.own, PROVIDER_DECLARATIONS[p.provider].owns_servers
+    mix, owned = p.own, not _is_attached(p)
     assert mix is not None
     variables = {"random_seed": p.seed, "default_seed": p.seed, **parse_variable_definitions(p.define)}
     if "scale" not in variables and any("scale" in script.uses for script in mix.scripts):
@@ -191,10 +185,8 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
     write_messages = [f"workload: {message}" for messages in validated.refused for message in messages]
     if write_messages and not owned and not p.setup:
         remedy = make_text_remedy("to let the script write to existing tables, set `setup` to none")
-        raise BadInput(
-            [f"{message}; without `setup` labkit only reads on attached servers" for message in write_messages],
-            remedy=remedy,
-        )
+        problems = [f"{message}; without `setup` labkit only reads on attached servers" for message in write_messages]
+        raise BadInput(problems, remedy=remedy)
     if write_messages:
         stall_diagnosis.check_sync_replicas(primary)
     load = ScriptWorkload(
@@ -298,7 +290,7 @@ def _describe_statements(script: Script) -> list[str]:
 
 def _require_running_cluster(p: ScriptParameters) -> Cluster:
     """Return the running cluster without starting any server. Raises ClusterError if it is not running."""
-    if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+    if _is_attached(p):
         return up_down.up(p.cluster, p.replicas, provider=p.provider, makes_tables=p.makes_tables, seeds=p.seeds)
     cluster = up_down.find(p.cluster, provider=p.provider)
     if cluster is None or not all(node.control.running() for node in cluster.nodes):

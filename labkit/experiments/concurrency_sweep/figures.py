@@ -72,25 +72,11 @@ def plot_throughput_by_node_count(found: scalability_law.NodeExtrapolation) -> S
     few, many = found.measured
     with new_figure(3.2) as sheet:
         ax = sheet.subplots()
-        is_interpolated = found.nodes <= many
-        is_extrapolated = found.nodes >= many
-        ax.plot(found.nodes[is_interpolated], found.throughput[is_interpolated], color=BLUE)
-        ax.plot(
-            found.nodes[is_extrapolated],
-            found.throughput[is_extrapolated],
-            color=BLUE,
-            linestyle="--",
-            label="extrapolation",
-        )
-        ax.fill_between(
-            found.nodes[is_extrapolated],
-            found.low[is_extrapolated],
-            found.high[is_extrapolated],
-            color=BLUE,
-            alpha=0.15,
-            linewidth=0,
-            label="95 % CI",
-        )
+        within, beyond = found.nodes <= many, found.nodes >= many
+        ax.plot(found.nodes[within], found.throughput[within], color=BLUE)
+        ax.plot(found.nodes[beyond], found.throughput[beyond], color=BLUE, linestyle="--", label="extrapolation")
+        low, high = found.low[beyond], found.high[beyond]
+        ax.fill_between(found.nodes[beyond], low, high, color=BLUE, alpha=0.15, linewidth=0, label="95 % CI")
         ax.plot(found.nodes, found.throughput[0] * found.nodes, color=GREY, linewidth=1, linestyle=":", label="linear")
         ax.plot([few, many], found.throughput[[few - 1, many - 1]], "o", color=BLUE, markersize=7, label="measured")
         ax.axvspan(many, found.nodes[-1], color="#f4f4f4", zorder=0)

@@ -95,20 +95,11 @@ def user_count_stats_with_intervals(run: Run) -> pd.DataFrame:
     rounds.
     """
     rows = []
-    for _, level_blocks in blocks(run).groupby(["arm", "vus"]):
-        _, low, high = intervals.mean(level_blocks["requests_per_s"])
-        rows.append(
-            (
-                level_blocks["arm"].iloc[0],
-                round(level_blocks["vus"].iloc[0]),
-                len(level_blocks),
-                float(low),
-                float(high),
-            )
-        )
-    return stats_by_user_count(run).merge(
-        pd.DataFrame(rows, columns=["arm", "vus", "rounds", "low", "high"]), how="left"
-    )
+    for _, group in blocks(run).groupby(["arm", "vus"]):
+        _, low, high = intervals.mean(group["requests_per_s"])
+        rows.append((group["arm"].iloc[0], round(group["vus"].iloc[0]), len(group), float(low), float(high)))
+    limits = pd.DataFrame(rows, columns=["arm", "vus", "rounds", "low", "high"])
+    return stats_by_user_count(run).merge(limits, how="left")
 
 
 def fit_usl_per_arm(run: Run) -> dict[str, scalability_law.UslFit]:
@@ -193,9 +184,8 @@ def _collect_peak_rates_by_round(run: Run, arm: str) -> tuple[int, pd.Series[flo
     all_blocks = blocks(run)
     arm_blocks = all_blocks[all_blocks["arm"] == arm]
     mean = arm_blocks.groupby("vus")["requests_per_s"].mean()
-    return int(arm_blocks["nodes"].iloc[0]), arm_blocks[arm_blocks["vus"] == mean.idxmax()].set_index("round")[
-        "requests_per_s"
-    ]
+    at_peak = arm_blocks[arm_blocks["vus"] == mean.idxmax()]
+    return int(arm_blocks["nodes"].iloc[0]), at_peak.set_index("round")["requests_per_s"]
 
 
 deprecation.support_legacy_names(__name__)

@@ -63,10 +63,8 @@ def summarize_run(run: Run) -> Answer:
     peak_labels = [f"{formatting.format_number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
     main_sentence = f"Peak: {' and '.join(peak_labels)}."
     if len(curves) > 2 or len(main_sentence) > _MAX_HEADING_CHARS:
-        main_sentence = (
-            f"The peak was {formatting.format_min_to_max(curve.peak_per_s for curve in curves)} "
-            "requests/s, depending on the arm."
-        )
+        peaks = formatting.format_min_to_max(curve.peak_per_s for curve in curves)
+        main_sentence = f"The peak was {peaks} requests/s, depending on the arm."
     rounds = min(int(curve.levels["rounds"].loc[curve.peak_users]) for curve in curves)
     few_rounds = [caveats.warn_about_too_few_rounds(rounds)] if rounds < intervals.MIN_ROUNDS else []
     workload = search_hit_ratio.workload_label(run, run.blocks_of(LoadBlock)[0].workload)
@@ -148,10 +146,8 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
     if rising := [curve for curve in curves if curve.plateau_users == curve.max_users]:
         where = "" if len(rising) == len(curves) else f" on {format_arm_with_article(rising[0].arm)}"
         return f"More than {format_quantity(rising[0].max_users, 'user')} may raise throughput{where}."
-    return (
-        f"It took {_format_users([curve.plateau_users for curve in curves])} to "
-        f"reach {formatting.format_percent(PLATEAU_SHARE)} of the peak."
-    )
+    users = _format_users([curve.plateau_users for curve in curves])
+    return f"It took {users} to reach {formatting.format_percent(PLATEAU_SHARE)} of the peak."
 
 
 def _has_throughput_fallen(run: Run, curve: _ThroughputCurve) -> bool:

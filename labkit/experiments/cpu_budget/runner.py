@@ -34,9 +34,8 @@ def cpu_budget(parameters: CpuBudget) -> Run:
         return open_recorded_run(p)
     with run_on_cluster(p) as (run, cluster), cpu_quota.adjustable_cpu_limits(cluster) as set_cpu_limit:
         set_cpu_limit(None)
-        with prepare_read_load(
-            p, run, cluster, p.load_s, doing=f"measuring {format_quantity(p.rounds, 'round')}"
-        ) as reads:
+        activity = f"measuring {format_quantity(p.rounds, 'round')}"
+        with prepare_read_load(p, run, cluster, p.load_s, doing=activity) as reads:
             quotas = [p.node_cpus if budget == "limited" else None for budget in p.budgets]
             budgets = [functools.partial(_add_cpu_budget_to_block, reads, cpus, set_cpu_limit) for cpus in quotas]
             plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s, budgets)

@@ -99,12 +99,8 @@ def build_summary_chart(run: Run) -> Chart | None:
     axis_max = 1 + max(max(0.0, case.row.change or 0.0, case.row.high or 0.0) for case in cases)
     loads = group_by(cases, lambda case: case.workload)
     rows = (group_by(group, lambda case: case.budget).values() for group in loads.values())
-    return Stacked(
-        [
-            SideBySide([_build_budget_bar_chart(group, axis_max, show_workload=len(loads) > 1) for group in row])
-            for row in rows
-        ]
-    )
+    panels = [[_build_budget_bar_chart(group, axis_max, show_workload=len(loads) > 1) for group in row] for row in rows]
+    return Stacked([SideBySide(row) for row in panels])
 
 
 def _list_budget_comparisons(run: Run) -> list[_BudgetComparison]:
@@ -184,12 +180,9 @@ def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
     intervals = [
         f"{formatting.format_row_interval(case.row)} % with {case.budget}" for case in cases if case.row.low is not None
     ]
-    is_interleaved = all(case.row.interleaved for case in cases)
-    method = (
-        "The arms alternated in short turns"
-        if is_interleaved
-        else f"{format_quantity(n, 'round')} per arm, interleaved"
-    )
+    method = f"{format_quantity(n, 'round')} per arm, interleaved"
+    if all(case.row.interleaved for case in cases):
+        method = "The arms alternated in short turns"
     text = f"{method}. 95 % CI: {'; '.join(intervals)}." if intervals else paired_changes.explain_no_interval(n)
     return FollowUp(question="How sure is this?", answer=text, section="How much throughput did more nodes add?")
 

@@ -56,16 +56,9 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
         middle.set_xlim(0, 1.1 * float(cells["commit_p50_ms"].max()))
         right.set_xlim(0, None)
         marker_style: dict[str, Any] = {"linestyle": "", "markersize": 6, "color": GREY}
-        legend_markers = [
-            Line2D([], [], marker=commit_level_marker(name), label=name, **marker_style)
-            for name in dict.fromkeys(cells["level"])
-        ]
+        markers = [Line2D([], [], marker=commit_level_marker(name), label=name, **marker_style) for name in levels]
         sheet.legend(
-            handles=legend_markers,
-            loc="outside lower right",
-            ncols=len(legend_markers),
-            fontsize=SMALL_FONT_PT,
-            handletextpad=0.1,
+            handles=markers, loc="outside lower right", ncols=len(markers), fontsize=SMALL_FONT_PT, handletextpad=0.1
         )
     sheet.alt = (
         "Lost acknowledged rows by replication mode, synchronous_commit and fault, beside commit latency and outage"

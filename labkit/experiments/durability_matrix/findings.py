@@ -70,9 +70,8 @@ def tabulate_outages(run: Run) -> pd.DataFrame:
     """Tabulate outages by fault and by sync or async commit, skipping trials in which other programs used the CPU."""
     all_trials, undisturbed_blocks = trials(run), set(select_undisturbed_trials(run)["block"])
     rows = {}
-    for (fault, waited), group in all_trials.assign(waited=is_synchronous(all_trials)).groupby(
-        ["fault", "waited"], sort=False
-    ):
+    all_trials = all_trials.assign(waited=is_synchronous(all_trials))
+    for (fault, waited), group in all_trials.groupby(["fault", "waited"], sort=False):
         timed = group[group["block"].isin(undisturbed_blocks)]
         rto = timed["rto_ms"].dropna().astype(float)
         rows[fault, WAITING_LABELS[bool(waited)]] = {

@@ -35,12 +35,11 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
         p = DurabilityMatrix.build(resumed.parameters)
     schedule = [(number, *cell) for number, cell in enumerate(p.cells * p.kills)]
     activity = f"{format_quantity(len(schedule), 'failover')}, each on new servers"
+    about_s = len(schedule) * (p.before_s + p.after_s + _TRIAL_OVERHEAD_S)
     with (
         run_on_fresh_clusters(p, resumed) as (run, recreate_cluster),
         GeneratorPool() as generators,
-        Progress(
-            activity, len(schedule), "trials", about_s=len(schedule) * (p.before_s + p.after_s + _TRIAL_OVERHEAD_S)
-        ) as bar,
+        Progress(activity, len(schedule), "trials", about_s=about_s) as bar,
     ):
         run.drop_unfinished()
         run.update(planned=Counter(f"{replication}/{replication.level} {fault}" for _, replication, fault in schedule))

@@ -121,10 +121,8 @@ def _warn_of_slow_kill(run: Run) -> list[Caveat]:
 
     That version killed the WAL senders up to 15 ms before the other processes. Such runs have no `signalled_ms`.
     """
-    if (
-        run.parameters.get("provider") != "embedded"
-        or not _find_kill_trials_with_loss(run)["signalled_ms"].isna().any()
-    ):
+    is_embedded = run.parameters.get("provider") == "embedded"
+    if not is_embedded or not _find_kill_trials_with_loss(run)["signalled_ms"].isna().any():
         return []
     phrase = "This run killed a server's processes one by one, which loses rows more often than a crash"
     return [Caveat(phrase=phrase, tag="slow kill")]
@@ -159,10 +157,8 @@ def _build_latency_follow_up(run: Run) -> FollowUp:
     spans = []
     for waited, group in _split_sync_from_async(undisturbed.assign(waited=is_synchronous(undisturbed))).items():
         ms = group.groupby(["mode", "level"])["commit_p50_ms"].median()
-        spans.append(
-            f"{formatting.format_min_to_max(ms.tolist(), formatting.format_two_significant_digits)} "
-            f"ms {'with' if waited else 'without'} waiting"
-        )
+        span = formatting.format_min_to_max(ms.tolist(), formatting.format_two_significant_digits)
+        spans.append(f"{span} ms {'with' if waited else 'without'} waiting")
     text = f"A commit took {' and '.join(spans)}." if spans else "No undisturbed trial measured the commit latency."
     return FollowUp(
         question="What does waiting cost?",
@@ -214,11 +210,8 @@ def build_summary_chart(run: Run) -> Chart | None:
             for fault, subset in results.groupby("fault", sort=False)
         ]
     else:
-        grids = [
-            _build_loss_grid(
-                "Commits that …", hint, results.assign(kind=results["waited"].map(WAITING_LABELS)), "kind", "fault"
-            )
-        ]
+        labelled = results.assign(kind=results["waited"].map(WAITING_LABELS))
+        grids = [_build_loss_grid("Commits that …", hint, labelled, "kind", "fault")]
     tones = {cell.tone for grid in grids for subset in grid.rows.values() for cell in subset}
     return Stacked(
         [SideBySide(grids), Legend({label: tone for tone, label in _LEGEND_BY_TONE.items() if tone in tones})]

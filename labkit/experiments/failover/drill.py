@@ -245,15 +245,9 @@ class FailoverDrill:
     @interrupts.raise_on_sigterm()
     def _run_step(self, step: StepDefinition, **options: Any) -> None:
         assert self._steps is not None
-        missing_steps = [
-            earlier
-            for earlier in failover_steps.TRIAL[: failover_steps.TRIAL.index(step)]
-            if earlier not in self._completed
-        ]
-        if missing_steps:
-            raise ClusterError(
-                f"{step}() cannot be called yet, and nothing was changed: {missing_steps[0]}() comes first"
-            )
+        for earlier in failover_steps.TRIAL[: failover_steps.TRIAL.index(step)]:
+            if earlier not in self._completed:
+                raise ClusterError(f"{step}() cannot be called yet, and nothing was changed: {earlier}() comes first")
         try:
             self._steps.run_step(step, **options)
         except BaseException as error:
@@ -264,11 +258,7 @@ class FailoverDrill:
             )
             if step in failover_steps.FAILOVER:
                 # The replicas' WAL positions may have changed since they were read, so restart the failover.
-                self._completed = [
-                    completed_step
-                    for completed_step in self._completed
-                    if completed_step not in failover_steps.FAILOVER
-                ]
+                self._completed = [done for done in self._completed if done not in failover_steps.FAILOVER]
             raise
         self._failure = ""
         self._completed.append(step)

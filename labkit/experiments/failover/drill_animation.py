@@ -42,14 +42,8 @@ def build_animation_frame(trial: FailoverTrialSteps, last_step: StepDefinition) 
     views = {node.name: _build_server_view(trial, node, keys, last_step) for node in query_order}
     servers = tuple(views[node.name] for node in trial.cluster.nodes)
     caption, hint = _build_caption(trial, last_step, writers, servers)
-    return Frame(
-        now_ns / 1e9,
-        caption,
-        hint,
-        servers,
-        None if _has_reached_step(last_step, failover_steps.STOP_WRITING) else writers,
-        noun="row",
-    )
+    has_stopped = _has_reached_step(last_step, failover_steps.STOP_WRITING)
+    return Frame(now_ns / 1e9, caption, hint, servers, None if has_stopped else writers, noun="row")
 
 
 def _has_reached_step(last_step: StepDefinition, step: StepDefinition) -> bool:
@@ -109,27 +103,19 @@ def _build_caption(
                 f"{error.reason[:1].upper()}{error.reason[1:]}." for error in trial.failover.left_behind.values()
             )
             no_replica_note = "" if is_followed else f" New rows are on {new} alone."
-            return (f"{new} acknowledges {rate}, but ", failure_span(f"{left_behind} cannot follow it.")), (
-                reasons + no_replica_note,
-            )
-        if (
-            writers.per_s
-            and last_step is failover_steps.REPOINT
-            and is_followed
-            and not trial.trial.replication.guaranteed_replicas
-        ):
+            failure = failure_span(f"{left_behind} cannot follow it.")
+            return (f"{new} acknowledges {rate}, but ", failure), (reasons + no_replica_note,)
+        is_async = not trial.trial.replication.guaranteed_replicas
+        if writers.per_s and last_step is failover_steps.REPOINT and is_followed and is_async:
             return (f"{new} has a replica again.",), ("Writes had already resumed: no commit waits for a replica.",)
         if writers.per_s:
-            return (success_span(f"Writes have resumed: {new} acknowledges {rate}."),), (
-                "But did every earlier row survive?",
-            )
+            hint = "But did every earlier row survive?"
+            return (success_span(f"Writes have resumed: {new} acknowledges {rate}."),), (hint,)
         if not _has_reached_step(last_step, failover_steps.ROUTE):
-            return (f"{new} is the primary, and ", failure_span("writes have not resumed.")), (
-                f"The writers still connect to {old}.",
-            )
-        return (f"The writers reach {new}, and ", failure_span("their commits hang.")), (
-            "Each commit waits for a replica.",
-        )
+            hint = f"The writers still connect to {old}."
+            return (f"{new} is the primary, and ", failure_span("writes have not resumed.")), (hint,)
+        hint = "Each commit waits for a replica."
+        return (f"The writers reach {new}, and ", failure_span("their commits hang.")), (hint,)
     if trial.trial_block is None:
         return ("The writers have stopped.",), ()
     audited = trial.run.events_of(happened.WritesAudited)[-1]
@@ -144,12 +130,11 @@ def _build_caption(
         return ("Whether rows are lost is unknown.",), (audited.reason,)
     lookup_hint = (f"{format_quantity(writers.confirmed, 'row was', 'rows were')} looked up on {new}.",)
     if audited.lost:
-        return (
-            failure_span(f"{format_quantity(audited.lost, 'acknowledged row is', 'acknowledged rows are')} lost."),
-        ), lookup_hint
-    return (
-        success_span("No acknowledged row is lost.") if audited.verdict == "true" else failure_span(audited.reason),
-    ), lookup_hint
+        lost = format_quantity(audited.lost, "acknowledged row is", "acknowledged rows are")
+        return (failure_span(f"{lost} lost."),), lookup_hint
+    if audited.verdict == "true":
+        return (success_span("No acknowledged row is lost."),), lookup_hint
+    return (failure_span(audited.reason),), lookup_hint
 
 
 def _build_replica_choice_caption(trial: FailoverTrialSteps) -> tuple[RichText, RichText]:

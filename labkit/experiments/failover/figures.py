@@ -8,15 +8,7 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import (
-    BLACK,
-    GREY,
-    WIDTH_IN,
-    Sheet,
-    make_count_tick_formatter,
-    node_style,
-    style_context,
-)
+from labkit.analysis.plots.style import BLACK, GREY, Sheet, make_count_tick_formatter, new_figure, node_style
 from labkit.results.failover_steps import list_event_classes
 
 
@@ -25,8 +17,7 @@ def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
 
     `rows` comes from `findings.acknowledged_write_rate`, and `steps` from `findings.load_step_times`.
     """
-    with style_context():
-        sheet = Sheet(figsize=(WIDTH_IN, 3.2), layout="constrained")
+    with new_figure(3.2) as sheet:
         ax = sheet.subplots()
         for node, line in rows.groupby("node", sort=False):
             ax.step(line["at_ms"], line["rows_per_s"], where="mid", label=str(node), **node_style(str(node)))

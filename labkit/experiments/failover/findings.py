@@ -185,18 +185,10 @@ def tabulate_writes_by_outcome(run: Run) -> pd.DataFrame:
         }
     not_connected = block.sqlstates.get(CANNOT_CONNECT, 0)
     rows["not sent: no connection"] = {"transactions": format_integer(not_connected), "rows": UNKNOWN}
-    rows["acknowledged rows per second before the fault"] = {
-        "transactions": "",
-        "rows": format_measurement(block.rate_per_s),
-    }
-    rows["original: successful_tx_count"] = {
-        "transactions": format_integer(REFERENCE_REPORT_COUNTS["successful_tx_count"]),
-        "rows": "",
-    }
-    rows["original: failed_tx_count"] = {
-        "transactions": format_integer(REFERENCE_REPORT_COUNTS["failed_tx_count"]),
-        "rows": "",
-    }
+    rate = format_measurement(block.rate_per_s)
+    rows["acknowledged rows per second before the fault"] = {"transactions": "", "rows": rate}
+    for name, count in REFERENCE_REPORT_COUNTS.items():
+        rows[f"original: {name}"] = {"transactions": format_integer(count), "rows": ""}
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
@@ -278,25 +270,13 @@ def acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
     block, writes = read_trial(run), client_write_log.read_writes(run)
     acknowledged = writes[writes["outcome"] == "ok"]
     since_fault_ms = (acknowledged["done_ns"] - block.fault_ns) / 1e6
-    near_outage = since_fault_ms.between(
-        -1000, ((block.first_after_ns or block.fault_ns) - block.fault_ns) / 1e6 + 1000
-    )
-    bins = np.floor(since_fault_ms[near_outage] / bin_ms).astype(int)
-    binned = pd.DataFrame(
-        {
-            "bin": bins,
-            "node": acknowledged.loc[near_outage, "node"].astype(str),
-            "rows": acknowledged.loc[near_outage, "rows"],
-        }
-    )
+    resumed_ms = ((block.first_after_ns or block.fault_ns) - block.fault_ns) / 1e6
+    is_near_outage = since_fault_ms.between(-1000, resumed_ms + 1000)
+    shown, bins = acknowledged[is_near_outage], np.floor(since_fault_ms[is_near_outage] / bin_ms).astype(int)
+    binned = pd.DataFrame({"bin": bins, "node": shown["node"].astype(str), "rows": shown["rows"]})
     summed = binned.groupby(["bin", "node"], as_index=False)["rows"].sum()
-    return pd.DataFrame(
-        {
-            "at_ms": (summed["bin"] + 0.5) * bin_ms,
-            "node": summed["node"],
-            "rows_per_s": summed["rows"] / bin_ms * 1e3,
-        }
-    )
+    at_ms = (summed["bin"] + 0.5) * bin_ms
+    return pd.DataFrame({"at_ms": at_ms, "node": summed["node"], "rows_per_s": summed["rows"] / bin_ms * 1e3})
 
 
 def headline(run: Run) -> pd.DataFrame:
@@ -327,11 +307,8 @@ def validity(run: Run) -> list[str]:
     skipped_replica_audit = audit_all_servers(run).get("other") if find_skipped_better_replica(block) else None
     # If a replica that was not promoted has every row, then replication kept its guarantee, and the rows were lost by
     # promoting the wrong replica. Judge that loss as for asynchronous replication, which allows it.
-    guarantee = (
-        Replication()
-        if skipped_replica_audit is not None and skipped_replica_audit.verdict == "true"
-        else block.replication
-    )
+    is_wrong_choice = skipped_replica_audit is not None and skipped_replica_audit.verdict == "true"
+    guarantee = Replication() if is_wrong_choice else block.replication
     is_valid = audited.verdict == "true" or audit.is_loss_allowed(audited, guarantee)
     return [] if is_valid else [f"the audit {VERDICT_DESCRIPTIONS[audited.verdict]}: {audited.reason}"]
 

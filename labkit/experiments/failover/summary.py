@@ -37,17 +37,14 @@ def summarize_run(run: Run) -> Answer:
     has_outage = trial.rto_ms is not None
     # Include synchronous_commit: `ANY 1` alone would suggest durability that `local` and `off` do not provide.
     setting = trial.mode if trial.level == "on" else f"{trial.mode}/{trial.level}"
-    rows = [KeyFigure(label="confirmed", measure="rows", value=audited.acknowledged)]
-    rows.append(
-        KeyFigure(label="lost", measure="rows", value=None if audited.verdict == "unknown" else len(audited.lost))
-    )
     phase_times = ", ".join(
         f"{part.name} {formatting.format_number(part.value, 2)}" for part in _split_outage_into_phases(run)
     )
-    rows.append(
-        KeyFigure(
-            label="writes stopped", measure="ms", value=formatting.finite_or_none(trial.rto_ms), remark=phase_times
-        )
+    outage_ms = formatting.finite_or_none(trial.rto_ms)
+    rows = (
+        KeyFigure(label="confirmed", measure="rows", value=audited.acknowledged),
+        KeyFigure(label="lost", measure="rows", value=None if audited.verdict == "unknown" else len(audited.lost)),
+        KeyFigure(label="writes stopped", measure="ms", value=outage_ms, remark=phase_times),
     )
     return Answer(
         question=QUESTION,
@@ -55,7 +52,7 @@ def summarize_run(run: Run) -> Answer:
         adds=f"Writes stopped for {outage}." if has_outage else "How long writes stopped was not measured.",
         short=f"{setting}: {loss_phrase}" + f", {outage} without writes" * has_outage,
         setup=f"{trial.mode}, synchronous_commit = {trial.level}, {trial.fault}",
-        rows=tuple(rows),
+        rows=rows,
         doubts=tuple(_build_summary_warnings(run)),
         next=(
             _explain_loss(run, trial, audited),
@@ -71,10 +68,8 @@ def _describe_loss(audited: audit.Audit) -> tuple[str, str]:
     if audited.verdict == "unknown":
         return "Whether rows are lost is unknown.", "loss unknown"
     if lost := len(audited.lost):
-        return (
-            f"{format_quantity(lost, 'acknowledged row is', 'acknowledged rows are')} lost.",
-            f"{format_quantity(lost, 'row')} lost",
-        )
+        sentence = f"{format_quantity(lost, 'acknowledged row is', 'acknowledged rows are')} lost."
+        return sentence, f"{format_quantity(lost, 'row')} lost"
     if audited.verdict == "false":
         return f"Rows are wrong: {audited.reason}.", "rows are wrong"
     return "No acknowledged row is lost.", "nothing lost"
@@ -97,10 +92,8 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp
     if audited.verdict == "unknown":
         return FollowUp(question="Why is the loss unknown?", answer=f"Because {audited.reason}.", section=_LOSS_SECTION)
     if not len(audited.lost):
-        audit_scope = (
-            f"All {format_quantity(audited.acknowledged or 0, 'acknowledged row')} "
-            f"were looked up by key on {trial.new}."
-        )
+        acknowledged = format_quantity(audited.acknowledged or 0, "acknowledged row")
+        audit_scope = f"All {acknowledged} were looked up by key on {trial.new}."
         caveat = "" if required_acks else " No commit waited for a replica, so another kill may lose some."
         return FollowUp(question="How sure is this?", answer=audit_scope + caveat, section=_LOSS_SECTION)
     reason = f"Commits had to wait for {format_quantity(required_acks, 'replica')}, yet {trial.new} lacks them"
@@ -230,8 +223,6 @@ def build_summary_chart(run: Run) -> Chart | None:
     time = Axis("time since the primary was lost", "s", low=float(edges[0]), high=float(edges[-1]))
     plot = Plot("Acknowledged rows per second", series, time, Axis(unit="rows/s"), marks, height=12)
     phases = _split_outage_into_phases(run)
-    return (
-        Stacked([plot, PhaseChart(f"Where the {formatting.format_duration(trial.rto_ms)} went", phases)])
-        if phases
-        else plot
-    )
+    if not phases:
+        return plot
+    return Stacked([plot, PhaseChart(f"Where the {formatting.format_duration(trial.rto_ms)} went", phases)])

@@ -157,11 +157,8 @@ def _infer_rounds_from_interleaving(
     stretch_starts = np.flatnonzero(np.r_[True, codes[1:] != codes[:-1]])
     lengths = np.diff(np.r_[stretch_starts, len(codes)])
     has_zero_duration = time_ns[order[stretch_starts]] == time_ns[order[stretch_starts + lengths - 1]]
-    if (
-        lengths.min() < _MIN_REQUESTS_PER_TURN
-        or has_zero_duration.any()
-        or len(stretch_starts) > run_writer.MAX_BLOCKS // 10
-    ):
+    has_too_many = len(stretch_starts) > run_writer.MAX_BLOCKS // 10
+    if lengths.min() < _MIN_REQUESTS_PER_TURN or has_zero_duration.any() or has_too_many:
         return None
     rounds = np.zeros(len(codes), np.int64)
     rounds[order] = np.repeat(
@@ -187,23 +184,16 @@ class _RequestColumnReader:
                 index = level.to_series(name=level.name or "time")
                 columns += [index] * (index.name not in frame)
         available = _abbreviate_list([column.name for column in columns])
+        claimed = [name for name in column_by_role.values() if isinstance(name, Hashable)]
+        unclaimed = [column for column in columns if not any(column.name == name for name in claimed)]
         for role, name in column_by_role.items():
             if not isinstance(name, Hashable):
                 self.problems.append(f"{role}: pass the name of a column, not a {type(name).__name__}")
                 continue
-            unclaimed = [
-                candidate
-                for candidate in columns
-                if not any(candidate.name == n for n in column_by_role.values() if isinstance(n, Hashable))
-            ]
-            by_default_name = [
-                candidate
-                for candidate in unclaimed
-                if str(candidate.name).strip().lower() in _DEFAULT_COLUMN_NAMES[role]
-            ]
-            matches = (
-                by_default_name if name is None else [candidate for candidate in columns if candidate.name == name]
-            )
+            if name is None:
+                matches = [c for c in unclaimed if str(c.name).strip().lower() in _DEFAULT_COLUMN_NAMES[role]]
+            else:
+                matches = [column for column in columns if column.name == name]
             if len(matches) == 1:
                 self.by_role[role] = matches[0]
             elif matches:
@@ -256,11 +246,8 @@ class _RequestColumnReader:
             return self._zeros
         values = column.to_numpy(np.float64)
         typical = float(np.median(values))
-        if (
-            _UNIX_TIME_RANGE_S[0]
-            < typical * (guessed_ns := guess_unix_time_unit_ns(typical)) / SECOND_NS
-            < _UNIX_TIME_RANGE_S[1]
-        ):
+        guessed_ns = guess_unix_time_unit_ns(typical)
+        if _UNIX_TIME_RANGE_S[0] < typical * guessed_ns / SECOND_NS < _UNIX_TIME_RANGE_S[1]:
             unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, guessed_ns)
         else:
             # These are not Unix times. Assume seconds, unless the latency is in another unit or the numbers are too
@@ -325,11 +312,10 @@ class _RequestColumnReader:
 
         If the variants have no round name in common, pair their rounds by position: first with first, and so on.
         """
-        if "round" not in self.by_role or self._reject_rows(
-            "round", self.by_role["round"].isna(), "which is not a round"
-        ):
+        column = self.by_role.get("round")
+        if column is None or self._reject_rows("round", column.isna(), "which is not a round"):
             return None
-        numbers = pd.Series(pd.factorize(self.by_role["round"], sort=types.is_numeric_dtype(self.by_role["round"]))[0])
+        numbers = pd.Series(pd.factorize(column, sort=types.is_numeric_dtype(column))[0])
         sides = pd.Series(pd.factorize(self.by_role["side"])[0] if "side" in self.by_role else self._zeros)
         if sides.groupby(numbers).nunique().max() == 1:
             numbers = numbers.groupby(sides).rank(method="dense").astype(int) - 1

@@ -31,11 +31,8 @@ def table(run: Run) -> pd.DataFrame:
     """Tabulate all metrics of each compared variant, and the differences between the variants."""
     frame = tables.headline(run)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
-    return Table(
-        frame.drop(index=_list_unrecorded_columns(run), level=1, errors="ignore").rename_axis(
-            columns="sides: all requests"
-        )
-    )
+    frame = frame.drop(index=_list_unrecorded_columns(run), level=1, errors="ignore")
+    return Table(frame.rename_axis(columns="sides: all requests"))
 
 
 def _list_unrecorded_columns(run: Run) -> list[str]:
@@ -45,11 +42,8 @@ def _list_unrecorded_columns(run: Run) -> list[str]:
 def tabulate_rounds(run: Run) -> pd.DataFrame:
     """Tabulate each round's metrics and source files."""
     frame = frames.rounds(run).assign(number=lambda rows: rows["round"] + 1)
-    shown = [
-        name
-        for name in ("requests_per_s", "mean_ms", "p50_ms", "p99_ms", "errors")
-        if name not in _list_unrecorded_columns(run)
-    ]
+    unrecorded = _list_unrecorded_columns(run)
+    shown = [name for name in ("requests_per_s", "mean_ms", "p50_ms", "p99_ms", "errors") if name not in unrecorded]
     columns = {"seconds": frame["measured_s"].map(format_measurement), **tables.figures(frame, *shown)}
     if any(block.files for block in list_imported_blocks(run)):
         columns["files"] = pd.Series([", ".join(block.files) for block in list_imported_blocks(run)])

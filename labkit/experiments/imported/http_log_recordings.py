@@ -49,11 +49,9 @@ def build_parsed_log(
     workload = columns.parse_workload_names(by) if by else DEFAULT_WORKLOAD
     rows = parsed_log.build_request_rows(end_ns, latency_ns, workload=workload, state=state, error=error)
     unsplit = RequestRecording(rows, (columns.name,), tick_ns=tick_ns, errors_recorded=errors_recorded)
-    parts = (
-        _split_into_tests(unsplit, np.searchsorted(columns.test_start_lines, columns.rows.index, "right"))
-        if columns.test_start_lines
-        else [unsplit]
-    )
+    parts = [unsplit]
+    if columns.test_start_lines:
+        parts = _split_into_tests(unsplit, np.searchsorted(columns.test_start_lines, columns.rows.index, "right"))
     tests = [test for part in parts for test in _split_at_pauses(part, appends)]
     remark = f"{columns.name} contains {format_quantity(len(tests), 'test')}; the time between them is not counted."
     return ParsedLog(tests, columns.left_out, columns.remarks + (remark,) * (len(tests) > 1))

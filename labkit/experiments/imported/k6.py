@@ -56,14 +56,9 @@ def read_k6_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     columns = columns.drop_rows(outside_load, "requests of setup and teardown, which are not part of the load")
     columns.check_not_empty(f"{_REQUEST} outside setup and teardown")
     times = columns.parse_times_ns("timestamp"), columns.parse_latencies_ns("metric_value")
+    causes = "status", "error"
     log = http_log_recordings.build_parsed_log(
-        columns,
-        by,
-        *times,
-        succeeded[~outside_load],
-        ("status", "error"),
-        time_is_end=True,
-        errors_recorded=errors_recorded,
+        columns, by, *times, succeeded[~outside_load], causes, time_is_end=True, errors_recorded=errors_recorded
     )
     if dropped:
         log = log.with_warning(
@@ -100,12 +95,8 @@ def _read_json_columns(file: Path, lines: Iterable[str], tags: list[str]) -> Log
                     continue
                 point = entry["data"]
                 point_tags = {name.lower(): str(value) for name, value in (point.get("tags") or {}).items()}
-                row = (
-                    entry["metric"],
-                    str(point["time"]),
-                    str(point["value"]),
-                    *(point_tags.get(tag, "") for tag in tags),
-                )
+                tag_values = [point_tags.get(tag, "") for tag in tags]
+                row = (entry["metric"], str(point["time"]), str(point["value"]), *tag_values)
             except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
                 broken_line = number
                 continue

@@ -301,9 +301,7 @@ def _find_header(
             return number, separator, known
         best_match = max(best_match, [name for name in required if name in names], key=len)
     if best_match:
-        missing_column_error = BadInput(
-            f"{file} lacks the column {', '.join(name for name in required if name not in best_match)}"
-        )
+        missing = ", ".join(name for name in required if name not in best_match)
         wrong_file_error = identify_non_log_file(file, "".join(head)) if len(best_match) < 2 else None
-        raise wrong_file_error or missing_column_error
+        raise wrong_file_error or BadInput(f"{file} lacks the column {missing}")
     raise build_not_a_log_error(file, "".join(head), f"is not {file_kind}: it has no header with {', '.join(required)}")

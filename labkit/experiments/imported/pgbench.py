@@ -90,13 +90,8 @@ def _assign_lines_to_runs(client: Int64Array, number: Int64Array, end_us: Int64A
     its lines show where the runs begin.
     """
     restarts = (pd.Series(number).groupby(client).diff() < 0).groupby(client).cumsum().to_numpy()
-    is_reference_client = client == client[restarts.argmax()]
-    spans = (
-        pd.Series(end_us[is_reference_client])
-        .groupby(restarts[is_reference_client])
-        .agg(["min", "max"])
-        .sort_values("min")
-    )
+    is_reference = client == client[restarts.argmax()]
+    spans = pd.Series(end_us[is_reference]).groupby(restarts[is_reference]).agg(["min", "max"]).sort_values("min")
     all_ends, begins = np.sort(end_us), []
     for last, first in zip(spans["max"], spans["min"][1:], strict=False):
         between = all_ends[all_ends.searchsorted(last) : all_ends.searchsorted(first, "right")]

@@ -100,11 +100,8 @@ def _split_variant_into_segments(
                     RecordingSegment(side, str(workload), next(number), recording, piece_rows, from_ns, to_ns, cut)
                 )
             if cut:
-                slices.append(
-                    _compute_metrics_per_slice(
-                        rows, _compute_interval_edges(recording, SLICES_PER_SEGMENT * (len(limits) - 1))
-                    )
-                )
+                slice_edges = _compute_interval_edges(recording, SLICES_PER_SEGMENT * (len(limits) - 1))
+                slices.append(_compute_metrics_per_slice(rows, slice_edges))
         factor = (
             max(compute_interval_widening_factor(figure, len(segments)) for figure in np.hstack(slices)) if cut else 1.0
         )

@@ -34,11 +34,9 @@ _SummaryTexts = tuple[str, str, str]
 
 def summarize_run(run: Run) -> Answer:
     """Summarize the run. If several variants are compared, the first is the baseline."""
-    return (
-        read_load_summary.mark_inconclusive_on_failure(_build_summary)(run)
-        if compare.comparisons(run)
-        else _build_summary(run)
-    )
+    if compare.comparisons(run):
+        return read_load_summary.mark_inconclusive_on_failure(_build_summary)(run)
+    return _build_summary(run)
 
 
 def _build_summary(run: Run) -> Answer:
@@ -57,9 +55,8 @@ def _build_summary(run: Run) -> Answer:
     )
     rounds = len({block.round for block in all_blocks})
     # The summary has room for only a few rows. Prefer significant changes, then the median latency, and the mean last.
-    kept = sorted(rows, key=lambda row: (row.shows == "nothing", row.measure == _MEAN, row.measure != _P50))[
-        : paired_changes.MAX_SUMMARY_ROWS
-    ]
+    by_priority = sorted(rows, key=lambda row: (row.shows == "nothing", row.measure == _MEAN, row.measure != _P50))
+    kept = by_priority[: paired_changes.MAX_SUMMARY_ROWS]
     return Answer(
         question=f"Does {others[0] if len(others) == 1 else 'a side'} differ from {baseline}?"
         if others
@@ -164,12 +161,11 @@ def _describe_differences(
     tested_rows = [row for row in with_interval if row.measure in (_RATE, latency_measure)]
     if not tested_rows:
         rounds = min(len(row.rounds) for row in rows if row.measure == _RATE)
-        no_interval_reason = "The rounds vary too much, or not at all: there is no useful confidence interval."
-        return (
-            "Inconclusive.",
-            paired_changes.explain_no_interval(rounds) if rounds < intervals.MIN_ROUNDS else no_interval_reason,
-            "inconclusive",
-        )
+        if rounds < intervals.MIN_ROUNDS:
+            reason = paired_changes.explain_no_interval(rounds)
+        else:
+            reason = "The rounds vary too much, or not at all: there is no useful confidence interval."
+        return "Inconclusive.", reason, "inconclusive"
     significant = sorted(
         (row for row in tested_rows if row.shows != "nothing"), key=lambda row: -abs(math.log1p(row.change or 0))
     )

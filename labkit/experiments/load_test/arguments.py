@@ -75,12 +75,8 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
     def own(self) -> ScriptMix | None:
         if not self.script:
             return super().own
-        return ScriptMix(
-            INLINE_SCRIPT_NAME,
-            (parse_script(self.script, INLINE_SCRIPT_NAME, parse_variable_definitions(self.define)),),
-            (1,),
-            ((INLINE_SCRIPT_NAME, self.script),),
-        )
+        script = parse_script(self.script, INLINE_SCRIPT_NAME, parse_variable_definitions(self.define))
+        return ScriptMix(INLINE_SCRIPT_NAME, (script,), (1,), ((INLINE_SCRIPT_NAME, self.script),))
 
     @property
     def measured(self) -> tuple[Arm, ...]:
@@ -156,12 +152,10 @@ def validate_load_test(
     given = {name: value for name, value in arguments.items() if value is not None}
     executor, label, note = given.pop("executor", None), given.pop("label", ""), given.pop("note", "")
     known = LoadTestOptions.names()
-    problems = [
-        notebook_parameters.describe_unknown_parameter(name, known) for name in given if name not in known
-    ] + run_labels.validate_label_and_note(label, note)
-    values = {
-        name: _convert_to_plain_value(value) for name, value in given.items() if name in known
-    } | _convert_workload_to_options(workload)
+    problems = [notebook_parameters.describe_unknown_parameter(name, known) for name in given if name not in known]
+    problems += run_labels.validate_label_and_note(label, note)
+    values = {name: _convert_to_plain_value(value) for name, value in given.items() if name in known}
+    values |= _convert_workload_to_options(workload)
     roles = cluster.roles()
     targets = _resolve_targets(cluster, roles, on, problems)
     problems += _list_unsupported_combinations(values, targets, roles, executor, in_background=in_background)
@@ -173,9 +167,9 @@ def validate_load_test(
             hint = "`labkit.seed(cluster, users=100_000)` fills it"
             problems.append(f"workload: {values['workload']} needs an up-to-date users table; {hint}")
     values |= {"provider": cluster.provider, "cluster": cluster.name, "on": ", ".join(targets)}
-    values |= {"replicas": min(8, len(cluster.nodes) - 1)} | (
-        {"vus": 0} if given.get("rate") and "vus" not in given else {}
-    )
+    values["replicas"] = min(8, len(cluster.nodes) - 1)
+    if given.get("rate") and "vus" not in given:
+        values["vus"] = 0
     try:
         options = LoadTestOptions.build(values)
     except BadInput as error:

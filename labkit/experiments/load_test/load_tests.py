@@ -253,11 +253,8 @@ def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: Datas
     (primary, *_), *_ = (target.nodes for target in request.serving.values())
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         print_notice(f"writing on {primary.name} to the table {inserts.table}, which is not dropped afterwards")
-    run.note(
-        InsertTarget(
-            table=inserts.table, load=inserts.load, system_identifier=write_load.ensure_insert_table(primary, inserts)
-        )
-    )
+    system_identifier = write_load.ensure_insert_table(primary, inserts)
+    run.note(InsertTarget(table=inserts.table, load=inserts.load, system_identifier=system_identifier))
     return inserts
 
 

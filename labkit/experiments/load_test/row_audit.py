@@ -95,16 +95,8 @@ def audit(run: RunReference, on: Node | Cluster) -> RowAudit:
     result = audit_writes(client_write_log.read_writes(run), present)
     acknowledged, unknown = np.union1d(result.kept, result.lost), np.union1d(result.recovered, result.gone)
     keys = (acknowledged, result.lost, unknown, result.recovered)
-    return RowAudit(
-        node.name,
-        len(acknowledged),
-        len(result.lost),
-        len(unknown),
-        len(result.recovered),
-        bool(result.verdict),
-        result.reason,
-        *keys,
-    )
+    counts = (len(acknowledged), len(result.lost), len(unknown), len(result.recovered))
+    return RowAudit(node.name, *counts, bool(result.verdict), result.reason, *keys)
 
 
 def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
@@ -119,10 +111,8 @@ def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
             return True
         # If the primary was killed, the received WAL may end in the middle of a record, and replay never reaches that
         # LSN. Replay has then finished once the startup process waits for more WAL.
-        return (
-            time.monotonic() > torn_record_deadline
-            and connection.execute(_REPLAY_WAITS_FOR_WAL_SQL).fetchone() is not None
-        )
+        is_overdue = time.monotonic() > torn_record_deadline
+        return is_overdue and connection.execute(_REPLAY_WAITS_FOR_WAL_SQL).fetchone() is not None
 
     try:
         wait_until(has_replay_finished, _REPLAY_TIMEOUT_S, "replay", node)

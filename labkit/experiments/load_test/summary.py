@@ -16,11 +16,9 @@ _MAX_OPERATIONS = 3
 
 
 def summarize_run(run: Run) -> Answer:
-    return (
-        read_load_summary.mark_inconclusive_on_failure(_summarize_target_comparison)(run)
-        if compare.comparisons(run)
-        else _summarize_single_target(run)
-    )
+    if compare.comparisons(run):
+        return read_load_summary.mark_inconclusive_on_failure(_summarize_target_comparison)(run)
+    return _summarize_single_target(run)
 
 
 def build_summary_chart(run: Run) -> Chart | None:
