@@ -174,7 +174,7 @@ def was_started_by_user(name: str, provider: ProviderName) -> bool:
 
 
 @runtime_checkable
-class _HasStopTime(Protocol):
+class _HasExitTime(Protocol):
     def read_exit_time(self) -> float: ...
 
 
@@ -190,9 +190,6 @@ def read_last_use_time(name: str, provider: ProviderName) -> float:
         for node in (node for node in cluster_state.nodes if node.has_data):
             activity_files += [node.data / "global" / "pg_control", *(node.data / "pg_wal").iterdir()]
     existing = cluster_provider.find(name)
-    stop_times = (
-        [node.control.read_exit_time() for node in existing.nodes if isinstance(node.control, _HasStopTime)]
-        if existing
-        else []
-    )
-    return max([*stop_times, *(file.stat().st_mtime for file in activity_files)])
+    nodes = existing.nodes if existing else []
+    exit_times = [node.control.read_exit_time() for node in nodes if isinstance(node.control, _HasExitTime)]
+    return max([*exit_times, *(file.stat().st_mtime for file in activity_files)])

@@ -139,11 +139,8 @@ def choose_candidate(
     # Synchronous replication guarantees every acknowledged commit only on the replica with the most WAL. `chosen` may
     # be another replica, for example because `to` names it.
     has_most_wal = not rules.list_replicas_ahead_of(chosen, survivors)
-    if (
-        not timeline_problems
-        and has_most_wal
-        and rules.is_quorum_proven(survivors, rules.pick_weakest_sync_setting(sync_settings), chosen)
-    ):
+    weakest = rules.pick_weakest_sync_setting(sync_settings)
+    if not timeline_problems and has_most_wal and rules.is_quorum_proven(survivors, weakest, chosen):
         unproven = primary.why_unproven(loss) if primary.why_unproven else ""
         if not unproven:
             loss, unconfirmed = None, loss if loss and loss.commits else None
@@ -153,16 +150,12 @@ def choose_candidate(
     # If commits may not have waited for replicas, treat the replication as asynchronous. The size of the loss is then
     # known only from the primary's WAL, so refuse to promote if that WAL cannot be read.
     if unproven and not primary.is_end:
-        refusals.append(
-            FailoverSafetyRule.NO_DATA_LOSS.cite(
-                f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read"
-            )
-        )
+        reason = f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read"
+        refusals.append(FailoverSafetyRule.NO_DATA_LOSS.cite(reason))
     if lag_bytes > max_lag_bytes:
         reason = f"{chosen.name} is {lag_bytes:,} bytes of WAL behind the last known position of the primary"
-        refusals.append(
-            FailoverSafetyRule.NO_DATA_LOSS.cite(f"{reason}; the limit is {max_lag_bytes:,} (max_lag_bytes)")
-        )
+        reason += f"; the limit is {max_lag_bytes:,} (max_lag_bytes)"
+        refusals.append(FailoverSafetyRule.NO_DATA_LOSS.cite(reason))
     if refusals and loss is not None:
         lost_data = "data that only the primary has" if chosen is best else f"data that {chosen.name} lacks"
         refusals.append(f"a failover would lose {lost_data}: {loss}")
@@ -219,19 +212,16 @@ def prefer_pending_promotion(decision: PromotionDecision, promoting: str | None)
         "have acknowledged commits since"
     )
     refusals = (FailoverSafetyRule.ELIGIBILITY.cite(reason), *decision.refusals)
-    suggestions = make_text_remedy(f"start {pending.name}")
-    return replace(decision, refusals=refusals, remedies=(suggestions, *decision.remedies))
+    remedy = make_text_remedy(f"start {pending.name}")
+    return replace(decision, refusals=refusals, remedies=(remedy, *decision.remedies))
 
 
 def _explain_no_candidate(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[str, ...], tuple[Remedy, ...]]:
     """Return the reasons why no replica can be promoted, and the remedies."""
     responsive = [s for s in survivors if s.answers]
     if not responsive:
-        reason = "no replica responds: there is nothing to promote"
-        return (FailoverSafetyRule.ELIGIBILITY.cite(reason),), (
-            make_text_remedy("start a replica"),
-            make_text_remedy("start the primary again"),
-        )
+        reason = FailoverSafetyRule.ELIGIBILITY.cite("no replica responds: there is nothing to promote")
+        return (reason,), (make_text_remedy("start a replica"), make_text_remedy("start the primary again"))
     reasons = "; ".join(f"{s.name}: {s.why_paused if s.replay_paused else 'its priority is 0'}" for s in responsive)
     suggestions = [s.build_resume_replay_remedy("makes it eligible") for s in responsive if s.replay_paused]
     suggestions += [make_text_remedy(f"raise the priority of {s.name}") for s in responsive if s.priority <= 0]

@@ -113,11 +113,8 @@ def explain_required_rejoin(
     A rejoin is needed if the replica has diverged, or if `new` has already removed WAL that the replica needs. `source`
     is a connection to `new`.
     """
-    fork_lsn = (
-        0
-        if replica.name in divergence.read_diverged_nodes(cluster)
-        else timeline_history.find_common_wal_end(source, session)
-    )
+    has_diverged = replica.name in divergence.read_diverged_nodes(cluster)
+    fork_lsn = 0 if has_diverged else timeline_history.find_common_wal_end(source, session)
     if problem := describe_divergence(replica.replayed or 0, fork_lsn, new.name):
         remedy = cluster.remedy("rejoin", "rewinds it", node=replica.name)
         return ClusterError(problem, node=replica.name, remedy=remedy)

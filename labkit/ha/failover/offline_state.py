@@ -269,13 +269,8 @@ def measure_unreplicated_wal(node: Node, end: int | None, survivor: SurveyedRepl
     try:
         segment_bytes = _read_wal_segment_size(control)
         # Read from the start of the segment: the survivor may have only the first part of a record.
-        text = wal.run_waldump(
-            control,
-            segment_bytes,
-            newest_timeline,
-            ((replica_end - 1) // segment_bytes * segment_bytes, end),
-            "--rmgr=Transaction",
-        )
+        start = (replica_end - 1) // segment_bytes * segment_bytes
+        text = wal.run_waldump(control, segment_bytes, newest_timeline, (start, end), "--rmgr=Transaction")
     except ClusterError:
         return UnreplicatedWal(end - replica_end, node=node.name)
     commits = [record for record in _RECORD.finditer(text) if record[3] in _COMMITS]

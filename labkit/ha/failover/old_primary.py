@@ -66,15 +66,12 @@ def check_primary_has_failed(old: Node, *, fenced: bool, certain: bool = False, 
     is_running = old.control.running()
     role = query_role_or_none(old) if is_running else None
     if role == "primary":
-        remedies = make_text_remedy("stop the server first, or fencing would kill it")
-        raise ClusterError(
-            FailoverSafetyRule.FENCING.cite("the node is still running as primary"), node=old.name, remedy=remedies
-        )
+        reason = FailoverSafetyRule.FENCING.cite("the node is still running as primary")
+        remedy = make_text_remedy("stop the server first, or fencing would kill it")
+        raise ClusterError(reason, node=old.name, remedy=remedy)
     if role == "replica" and not fenced:
-        remedies = make_text_remedy("specify the node that was the primary")
-        raise ClusterError(
-            FailoverSafetyRule.FENCING.cite("the node is running as a replica"), node=old.name, remedy=remedies
-        )
+        reason = FailoverSafetyRule.FENCING.cite("the node is running as a replica")
+        raise ClusterError(reason, node=old.name, remedy=make_text_remedy("specify the node that was the primary"))
     if is_running and role is None:
         check_unresponsive(old)
     if not fenced and offline_state.has_standby_signal(old):
@@ -181,20 +178,13 @@ class OldPrimary:
             settings.append(Replication("off"))
         if self._timeline is None:
             self._timeline = offline_state.read_timeline(self.node)
-        replayed_until = (
-            _query_last_replayed_commit_time(survivors, sessions)
-            if rules.pick_weakest_sync_setting(settings).guaranteed_replicas
-            else None
-        )
-        if (
-            self.was_monitored
-            and rules.is_quorum_proven(survivors, rules.pick_weakest_sync_setting(settings))
-            and not _read_sync_replication_history(cluster, self.node, settings).why_unproven(
-                replayed_until, replayed_until
-            )
-        ):
-            self._evidence = FailedPrimaryEvidence(settings, self._timeline, is_end=False)
-            return
+        weakest = rules.pick_weakest_sync_setting(settings)
+        replayed_until = _query_last_replayed_commit_time(survivors, sessions) if weakest.guaranteed_replicas else None
+        if self.was_monitored and rules.is_quorum_proven(survivors, weakest):
+            history = _read_sync_replication_history(cluster, self.node, settings)
+            if not history.why_unproven(replayed_until, replayed_until):
+                self._evidence = FailedPrimaryEvidence(settings, self._timeline, is_end=False)
+                return
         # The setting in the configuration files may be newer than the one that the primary last reported.
         if self.was_monitored and (setting_on_disk := offline_state.read_sync_setting(self.node)) is not None:
             settings.append(setting_on_disk)
@@ -212,12 +202,8 @@ class OldPrimary:
         # `decide_after_promotion` counts them.
         if promoted and split_brain_nodes == [self.node.name]:
             split_brain_nodes = []
-        why_unproven = partial(
-            _explain_unproven_quorum,
-            _read_sync_replication_history(cluster, latest_node, settings),
-            replayed_until,
-            end is not None,
-        )
+        history = _read_sync_replication_history(cluster, latest_node, settings)
+        why_unproven = partial(_explain_unproven_quorum, history, replayed_until, end is not None)
         self._evidence = FailedPrimaryEvidence(
             settings, self._timeline, end is not None, measure_loss, split_brain_nodes, why_unproven
         )

@@ -275,11 +275,8 @@ def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> 
     Raises ClusterError, WaitTimeout.
     """
     previous_setting = read_sync_setting_before_failover(cluster, old, new)
-    progress_journal.write_rejoin_state(
-        cluster,
-        old.name,
-        replace(progress_journal.read_rejoin_state(cluster, old.name), replication=previous_setting, begun=True),
-    )
+    progress = progress_journal.read_rejoin_state(cluster, old.name)
+    progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replication=previous_setting, begun=True))
     with new.session() as connection:
         flushed_lsn = sql.flush_wal(connection)
     yield
@@ -294,11 +291,8 @@ def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
     """
     if old.name == new.name or new.role() != "primary":
         target = "itself" if old.name == new.name else f"{new.name}, which is not a primary"
-        raise ClusterError(
-            f"the node cannot become a replica of {target}",
-            node=old.name,
-            remedy=make_text_remedy("promote another node first"),
-        )
+        remedy = make_text_remedy("promote another node first")
+        raise ClusterError(f"the node cannot become a replica of {target}", node=old.name, remedy=remedy)
     control = old.control
     if not isinstance(control, SupportsOfflineFileAccess):
         remedy = make_text_remedy("rebuild it by hand")

@@ -162,9 +162,9 @@ class FailoverSteps:
                 return decision
             details |= {"table": decision.table(), "choices": decision.choices, "refusals": decision.refusals}
             if decision.impossible:
-                self._undo_and_refuse_failover(list(decision.impossible), overridable=False, remedies=decision.remedies)
+                self._undo_and_refuse(list(decision.impossible), overridable=False, remedies=decision.remedies)
             if decision.refusals and not self.policy.accept_data_loss:
-                self._undo_and_refuse_failover(list(decision.refusals), overridable=True, remedies=decision.remedies)
+                self._undo_and_refuse(list(decision.refusals), overridable=True, remedies=decision.remedies)
             assert decision.chosen is not None
             self.new = self.cluster.node(decision.chosen.name)
             details["chosen"] = self.new.name
@@ -179,14 +179,11 @@ class FailoverSteps:
             if self._promoted is not None:
                 details["primary"] = new.name
                 return []
-            problems, remedy_hints = self._run_preflight_checks(new)
+            problems, remedies = self._run_preflight_checks(new)
             details["problems"] = problems
             if problems:
-                self._undo_and_refuse_failover(
-                    [FailoverSafetyRule.ELIGIBILITY.cite(problem) for problem in problems],
-                    overridable=False,
-                    remedies=remedy_hints,
-                )
+                reasons = [FailoverSafetyRule.ELIGIBILITY.cite(problem) for problem in problems]
+                self._undo_and_refuse(reasons, overridable=False, remedies=remedies)
         return problems
 
     def fence(self) -> None:
@@ -220,7 +217,7 @@ class FailoverSteps:
                 problem for node in without_standby_signal if (problem := self._write_standby_signal(node))
             ]
             if unfenced and not self.policy.accept_data_loss:
-                self._undo_and_refuse_failover(
+                self._undo_and_refuse(
                     [FailoverSafetyRule.FENCING.cite(problem) for problem in unfenced], overridable=True
                 )
             killed_any = any(self._apply_to_nodes_or_refuse(suspects, fencing.kill_server))
@@ -288,16 +285,12 @@ class FailoverSteps:
             self._followers.repoint(new, self.policy.deadline_s)
             followers = self._followers.available
             # Reset the standby settings: they would apply again after a demotion, and in base backups of this node.
-            sql.configure(
-                self._get_session(new),
-                dict.fromkeys(("primary_conninfo", "primary_slot_name", surviving_replicas.APPLY_DELAY_SETTING)),
-            )
+            standby_settings = ("primary_conninfo", "primary_slot_name", surviving_replicas.APPLY_DELAY_SETTING)
+            sql.configure(self._get_session(new), dict.fromkeys(standby_settings))
             quorum = self._choose_sync_setting(hold_writes=True)
             if not self.policy.hold_writes or len(followers) < expected_followers:
-                sql.configure(
-                    self._get_session(new),
-                    sync_replication.build_node_settings(quorum, self._order_sync_standby_names()),
-                )
+                sync_settings = sync_replication.build_node_settings(quorum, self._order_sync_standby_names())
+                sql.configure(self._get_session(new), sync_settings)
             self.weakened = rules.describe_weakened_sync(self._require_sync_setting(), quorum)
             details |= {"followers": followers, "left_behind": self._followers.describe_left_behind()}
         progress_journal.remove_failover_progress(self.cluster)
@@ -381,8 +374,8 @@ class FailoverSteps:
         """Return the survivor that is already a primary, if any, as after an interrupted failover."""
         primaries = [survivor.name for survivor in surveyed if survivor.role == "primary"]
         if len(primaries) > 1:
-            remedy_hints = make_text_remedy("stop the outdated primary")
-            raise ClusterError(f"{' and '.join(primaries)} are both primaries", remedy=remedy_hints)
+            remedy = make_text_remedy("stop the outdated primary")
+            raise ClusterError(f"{' and '.join(primaries)} are both primaries", remedy=remedy)
         return self.cluster.node(primaries[0]) if primaries else None
 
     @property
@@ -412,21 +405,14 @@ class FailoverSteps:
     def _recheck_decision(self) -> PromotionDecision:
         """Query the replicas and choose the candidate again: the old primary may have committed more meanwhile."""
         self._survey_nodes()
-        self.decision = decision = candidates.keep_earlier_choice(
-            self._decide_on_candidate(), self._require_chosen_replica().name
-        )
-        if decision.chosen is None or decision.chosen.name != self._require_chosen_replica().name:
-            reason = f"{self._require_chosen_replica().name} no longer has the most WAL"
-            self._undo_and_refuse_failover(
-                [FailoverSafetyRule.ELIGIBILITY.cite(reason)],
-                overridable=False,
-                remedies=[make_text_remedy("run the failover again")],
-            )
+        earlier_choice = self._require_chosen_replica().name
+        self.decision = decision = candidates.keep_earlier_choice(self._decide_on_candidate(), earlier_choice)
+        if decision.chosen is None or decision.chosen.name != earlier_choice:
+            reason = FailoverSafetyRule.ELIGIBILITY.cite(f"{earlier_choice} no longer has the most WAL")
+            self._undo_and_refuse([reason], overridable=False, remedies=[make_text_remedy("run the failover again")])
         if decision.refusals and not self.policy.accept_data_loss:
-            remedy_hints = self.cluster.remedy("up", f"starts {self.old.name} again, which has all commits")
-            self._undo_and_refuse_failover(
-                list(decision.refusals), overridable=True, remedies=[remedy_hints, *decision.remedies]
-            )
+            restart = self.cluster.remedy("up", f"starts {self.old.name} again, which has all commits")
+            self._undo_and_refuse(list(decision.refusals), overridable=True, remedies=[restart, *decision.remedies])
         return decision
 
     def _run_preflight_checks(self, new: Node) -> tuple[list[str], list[Remedy]]:
@@ -460,13 +446,11 @@ class FailoverSteps:
         if decision.chosen is None:
             raise crash
         if decision.refusals and not self.policy.accept_data_loss:
-            self._undo_and_refuse_failover([reason, *decision.refusals], overridable=True, remedies=crash.remedies)
+            self._undo_and_refuse([reason, *decision.refusals], overridable=True, remedies=crash.remedies)
         self.new = self.cluster.node(decision.chosen.name)
-        problems, remedy_hints = self._run_preflight_checks(self.new)
+        problems, remedies = self._run_preflight_checks(self.new)
         if problems:
-            self._undo_and_refuse_failover(
-                [reason, *problems], overridable=False, remedies=[*crash.remedies, *remedy_hints]
-            )
+            self._undo_and_refuse([reason, *problems], overridable=False, remedies=[*crash.remedies, *remedies])
 
     def _order_sync_standby_names(self) -> list[str]:
         """Return the names for the new primary's synchronous_standby_names, with the available replicas first."""
@@ -476,11 +460,9 @@ class FailoverSteps:
 
     def _choose_sync_setting(self, *, hold_writes: bool) -> Replication:
         """Choose the new primary's synchronous replication setting. It is asynchronous if `hold_writes` is off."""
-        followers = (
-            len(self._followers.available) + (self.policy.old_returns or self._has_old_primary_rejoined())
-            if hold_writes
-            else 0
-        )
+        followers = 0
+        if hold_writes:
+            followers = len(self._followers.available) + (self.policy.old_returns or self._has_old_primary_rejoined())
         return rules.cap_sync_setting(self._require_sync_setting(), followers)
 
     def _has_old_primary_rejoined(self) -> bool:
@@ -489,9 +471,7 @@ class FailoverSteps:
             self._get_session(self._promoted), 0
         )
 
-    def _undo_and_refuse_failover(
-        self, reasons: list[str], *, overridable: bool, remedies: Sequence[Remedy] = ()
-    ) -> NoReturn:
+    def _undo_and_refuse(self, reasons: list[str], *, overridable: bool, remedies: Sequence[Remedy] = ()) -> NoReturn:
         """Undo the failover's changes and raise Refused. Nodes stay fenced if a promotion was already requested."""
         surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions)
         if self._progress.promoting is None:
@@ -519,9 +499,7 @@ class FailoverSteps:
         try:
             return [action(node) for node in nodes]
         except ClusterError as error:
-            self._undo_and_refuse_failover(
-                [f"{error.node}: {error.reason}"], overridable=False, remedies=error.remedies
-            )
+            self._undo_and_refuse([f"{error.node}: {error.reason}"], overridable=False, remedies=error.remedies)
 
 
 def _find_promotion_problems(

@@ -27,11 +27,8 @@ def save_node_state(node: Node, manager: str) -> None:
     server = get_embedded_server(node)
     saved = {"primary": server.starts_as_primary, "slots": server.list_files(_SLOT_FOLDER)}
     files.write_atomically(_get_saved_state_path(node, manager, "json"), json.dumps(saved), mode=0o600)
-    files.write_atomically(
-        _get_saved_state_path(node, manager, "conf"),
-        (server.state.data / _AUTO_CONF).read_text(encoding="utf-8"),
-        mode=0o600,
-    )
+    auto_conf = (server.state.data / _AUTO_CONF).read_text(encoding="utf-8")
+    files.write_atomically(_get_saved_state_path(node, manager, "conf"), auto_conf, mode=0o600)
 
 
 def restore_cluster(name: str, manager: str) -> None:

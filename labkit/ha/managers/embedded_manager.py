@@ -136,9 +136,9 @@ class EmbeddedManager(ABC, Generic[C]):
         settings = {name: str(value) for name, value in spec.settings.items()}
         size_mismatch = f"it has {format_quantity(replicas, 'replica')}, but the request is for {spec.replicas}"
         dcs_mismatch = f"its DCS has {format_quantity(stored.stores, 'member')}, but the request is for {spec.stores}"
+        manager_mismatch = f"it is managed by {MANAGER_DECLARATIONS[stored.manager].title}, not by {declaration.title}"
         differences = {
-            f"it is managed by {MANAGER_DECLARATIONS[stored.manager].title}, not by {declaration.title}": stored.manager
-            != declaration.name,
+            manager_mismatch: stored.manager != declaration.name,
             size_mismatch: is_fixed_size and replicas != spec.replicas,
             dcs_mismatch: stored.stores != spec.stores,
             f"it has {'' if stored.links else 'no '}relays between its nodes": stored.links != spec.links,

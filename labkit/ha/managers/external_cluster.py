@@ -75,11 +75,8 @@ class ExternalCluster(ManagedCluster):
 
     def _describe_health_problem(self) -> str:
         roles = list(self.roles().values())
-        return (
-            ""
-            if roles.count("primary") == 1 and None not in roles
-            else "not all nodes respond, or there is not exactly one primary"
-        )
+        is_healthy = roles.count("primary") == 1 and None not in roles
+        return "" if is_healthy else "not all nodes respond, or there is not exactly one primary"
 
 
 def attach_cluster(name: str) -> Cluster:
@@ -92,9 +89,8 @@ def attach_cluster(name: str) -> Cluster:
     problems = list(cluster.problems)
     if len(cluster.nodes) < 2:
         problems.append(
-            f"{ATTACH_VARIABLE} names one server: with one address it is unknown "
-            "which node acknowledged a row; name all "
-            "hosts of the cluster"
+            f"{ATTACH_VARIABLE} names one server: with one address it is unknown which node acknowledged a row; "
+            "name all hosts of the cluster"
         )
     if problems:
         raise BadInput(problems, subject=f"servers of {ATTACH_VARIABLE}")

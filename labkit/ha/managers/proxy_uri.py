@@ -39,17 +39,18 @@ def check_reaches_primary(through: str, primary: Node, table: str) -> None:
             (reached,) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table], prepare=False)
     except psycopg.Error as error:
         raise BadInput(f"through: {' '.join(str(error).split())}") from None
-    if reached[0] != start_time:
+    proxy_start_time, proxy_database, proxy_level, proxy_oid, may_insert = reached
+    if proxy_start_time != start_time:
         raise BadInput(
             f"through: the URI leads to another server than {primary.name}, the primary of {ATTACH_VARIABLE}"
         )
-    if reached[1] != database:
-        raise BadInput(f"through: connects to the database {reached[1]}, and {ATTACH_VARIABLE} to {database}")
-    if reached[2] != level:  # otherwise the run would report a synchronous_commit that its writers do not use
+    if proxy_database != database:
+        raise BadInput(f"through: connects to the database {proxy_database}, and {ATTACH_VARIABLE} to {database}")
+    if proxy_level != level:  # otherwise the run would report a synchronous_commit that its writers do not use
         raise BadInput(
-            f"through: commits run with synchronous_commit = {reached[2]}, and {ATTACH_VARIABLE} with {level}"
+            f"through: commits run with synchronous_commit = {proxy_level}, and {ATTACH_VARIABLE} with {level}"
         )
-    if reached[3] != oid or not reached[4]:
+    if proxy_oid != oid or not may_insert:
         raise BadInput(
             f"through: its user cannot write to {table}; use the user and the search_path of {ATTACH_VARIABLE}"
         )

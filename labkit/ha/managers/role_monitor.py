@@ -37,11 +37,11 @@ class RoleMonitor:
 
     def __init__(self, nodes: Sequence[Node], table: str, epoch_ns: int) -> None:
         self._epoch_ns = epoch_ns
-        self._spans: dict[str, list[list[int]]] = {node.name: [] for node in nodes}
-        self._is_primary: dict[str, bool] = dict.fromkeys(self._spans, False)
+        self._claims: dict[str, list[list[int]]] = {node.name: [] for node in nodes}
+        self._is_primary: dict[str, bool] = dict.fromkeys(self._claims, False)
         insert = f"INSERT INTO {table} (key, payload) VALUES (-1, '')"
         self._probe_sql = f"BEGIN; SAVEPOINT probe; {insert}; ROLLBACK TO probe; COMMIT".encode()
-        self._committed: dict[tuple[str, int], int] = {}
+        self._commit_times_ns: dict[tuple[str, int], int] = {}
         self._stopping = threading.Event()
         self._threads = [
             threading.Thread(target=work, args=[node], name=f"claims-{node.name}")
@@ -65,30 +65,30 @@ class RoleMonitor:
 
     def list_claims(self) -> list[PrimaryClaim]:
         """Return, in order, each period in which a node reported itself as primary, and when it first could commit."""
-        spans = [(begin, end, name) for name, node_spans in self._spans.items() for begin, end in node_spans]
+        claims = [(begin, end, name) for name, node_claims in self._claims.items() for begin, end in node_claims]
         return [
-            PrimaryClaim(node=name, from_ns=begin, to_ns=end, committed_ns=self._committed.get((name, begin)))
-            for begin, end, name in sorted(spans)
+            PrimaryClaim(node=name, from_ns=begin, to_ns=end, committed_ns=self._commit_times_ns.get((name, begin)))
+            for begin, end, name in sorted(claims)
         ]
 
     def _get_primary_since_ns(self, node: str) -> int | None:
         """Return the time since which the node has reported itself as primary; None if it does not do so now."""
-        return self._spans[node][-1][0] if self._is_primary[node] else None
+        return self._claims[node][-1][0] if self._is_primary[node] else None
 
     def _poll_role(self, node: Node) -> None:
-        spans = self._spans[node.name]
+        claims = self._claims[node.name]
         for in_recovery in poll_node(node.connect, b"SELECT pg_is_in_recovery()", self._stopping):
             is_primary, at_ns = in_recovery == "f", time.monotonic_ns() - self._epoch_ns
             if is_primary and self._is_primary[node.name]:
-                spans[-1][1] = at_ns
+                claims[-1][1] = at_ns
             elif is_primary:
-                spans.append([at_ns, at_ns])
+                claims.append([at_ns, at_ns])
             self._is_primary[node.name] = is_primary
 
     def _commit_probe_transactions(self, node: Node) -> None:
         while not self._stopping.wait(_POLL_INTERVAL_S):
             since_ns = self._get_primary_since_ns(node.name)
-            if since_ns is None or (node.name, since_ns) in self._committed:
+            if since_ns is None or (node.name, since_ns) in self._commit_times_ns:
                 continue
             with (
                 contextlib.suppress(ClusterError, psycopg.Error),
@@ -100,7 +100,7 @@ class RoleMonitor:
                     if self._stopping.wait(2 * _POLL_INTERVAL_S) or self._get_primary_since_ns(node.name) != since_ns:
                         break
                 else:
-                    self._committed[node.name, since_ns] = time.monotonic_ns() - self._epoch_ns
+                    self._commit_times_ns[node.name, since_ns] = time.monotonic_ns() - self._epoch_ns
 
     def _try_execute(self, connection: sql.Connection, statements: bytes) -> bool:
         """Execute statements without a timeout, and return whether they succeeded without a warning.

@@ -113,10 +113,8 @@ class PatroniDeployment:
             node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
         for node in sorted(self.cluster.nodes, key=lambda node: not get_embedded_server(node).starts_as_primary):
             node.control.stop()
-        self.etcd.put(
-            self._build_etcd_key("config"),
-            json.dumps(configuration.build_dynamic_config(_STARTUP_TIMINGS, parameters, replication)),
-        )
+        config = configuration.build_dynamic_config(_STARTUP_TIMINGS, parameters, replication)
+        self.etcd.put(self._build_etcd_key("config"), json.dumps(config))
 
     def roll_back_adoption(self) -> None:
         """Stop Patroni, etcd and the relays, and leave the servers stopped and ready for the embedded provider."""

@@ -119,7 +119,7 @@ class Etcd:
 
     def get(self, key: str) -> str | None:
         """Return the value of a key; None if it is not set. Raises ClusterError if no member responds."""
-        entries = self._send_authenticated_request("/v3/kv/range", {"key": _encode_base64(key)}).get("kvs")
+        entries = self._request_as_root("/v3/kv/range", {"key": _encode_base64(key)}).get("kvs")
         return b64decode(entries[0].get("value", "")).decode() if entries else None
 
     def get_with_ttl(self, key: str) -> tuple[str | None, int]:
@@ -134,12 +134,8 @@ class Etcd:
 
     def put(self, key: str, value: str, ttl_s: int = 0) -> None:
         """Set a key, with a lease of `ttl_s` seconds or permanently. Raises ClusterError if no member responds."""
-        lease = (
-            {"lease": self._send_authenticated_request("/v3/lease/grant", {"TTL": str(ttl_s)})["ID"]} if ttl_s else {}
-        )
-        self._send_authenticated_request(
-            "/v3/kv/put", {"key": _encode_base64(key), "value": _encode_base64(value), **lease}
-        )
+        lease = {"lease": self._request_as_root("/v3/lease/grant", {"TTL": str(ttl_s)})["ID"]} if ttl_s else {}
+        self._request_as_root("/v3/kv/put", {"key": _encode_base64(key), "value": _encode_base64(value), **lease})
 
     def _create_certificate(self, user: ServerAccount) -> None:
         folder = self.agents[0].folder
@@ -184,7 +180,7 @@ class Etcd:
         self._request("/v3/auth/user/grant", {"user": USER, "role": USER})
         self._request("/v3/auth/enable", {})
 
-    def _send_authenticated_request(self, path: str, content: Mapping[str, str]) -> Any:
+    def _request_as_root(self, path: str, content: Mapping[str, str]) -> Any:
         return self._request(path, content, {"Authorization": self._authenticate()})
 
     def _authenticate(self) -> str:

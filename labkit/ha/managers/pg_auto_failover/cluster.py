@@ -229,20 +229,15 @@ class PgAutoFailoverCluster(ManagedCluster):
 
         def set_replication_quorum() -> None:
             for name, in_quorum in quorum.items():
-                self.monitor.query_value(
-                    "SELECT pgautofailover.set_node_replication_quorum(%s, %s, %s)", FORMATION, name, in_quorum
-                )
+                query = "SELECT pgautofailover.set_node_replication_quorum(%s, %s, %s)"
+                self.monitor.query_value(query, FORMATION, name, in_quorum)
 
         def set_number_sync_standbys() -> None:
-            self.monitor.query_value(
-                "SELECT pgautofailover.set_formation_number_sync_standbys(%s, %s)", FORMATION, number
-            )
+            query = "SELECT pgautofailover.set_formation_number_sync_standbys(%s, %s)"
+            self.monitor.query_value(query, FORMATION, number)
 
-        for step in (
-            (set_replication_quorum, set_number_sync_standbys)
-            if any(quorum.values())
-            else (set_number_sync_standbys, set_replication_quorum)
-        ):
+        steps = [set_replication_quorum, set_number_sync_standbys]
+        for step in steps if any(quorum.values()) else steps[::-1]:
             self._wait_for_stable_primary(deadline)
             step()
         self._wait_for_stable_primary(deadline)

@@ -234,9 +234,8 @@ def _check_socket_path(spec: ManagedClusterSpec) -> None:
     socket = f"{servers}/pg{spec.replicas + 1}/.s.PGSQL.65535"
     if len(socket.encode()) > MAX_SOCKET_PATH_BYTES:
         raise BadInput(
-            "the cluster's folder is too deep: the path of a Unix socket has at "
-            f"most {MAX_SOCKET_PATH_BYTES} bytes, {socket} "
-            f"has {len(socket.encode())}",
+            "the cluster's folder is too deep: the path of a Unix socket has at most "
+            f"{MAX_SOCKET_PATH_BYTES} bytes, {socket} has {len(socket.encode())}",
             subject="cluster specification",
             remedy=make_env_variable_remedy("LABKIT_DATA", "a folder with a shorter path"),
         )

@@ -92,11 +92,8 @@ class RepmgrCluster(ManagedCluster):
 
         An old primary has the role `old primary`.
         """
-        return parse_cluster_show(
-            self.controls[self._find_node_with_newest_timeline().name].run_repmgr(
-                "cluster", "show", accepted=(0, EXIT_NODE_STATUS)
-            )
-        )
+        control = self.controls[self._find_node_with_newest_timeline().name]
+        return parse_cluster_show(control.run_repmgr("cluster", "show", accepted=(0, EXIT_NODE_STATUS)))
 
     def _parse_failover_logs(self) -> list[FailoverLogEntry]:
         repmgrd_logs = [read_log_lines(control.agent.log) for control in self.controls.values()]

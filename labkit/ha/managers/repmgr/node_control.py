@@ -154,18 +154,14 @@ class RepmgrNodeControl:
         command = [str(self.server.binaries / "repmgr"), "-f", str(self.folder / "repmgr.conf"), *arguments]
         path = f"{self.folder / 'bin'}:{processes.build_server_environment().get('PATH', '/usr/bin:/bin')}"
         extra = {**self._environment, "PATH": path}
+        label = f"repmgr {' '.join(arguments[:2])}"
         try:
             completed = processes.run_as_server_account(command, self.server.account, self.folder, extra, deadline_s)
         except subprocess.TimeoutExpired as error:
-            subcommand = " ".join(arguments[:2])
-            raise WaitTimeout(
-                f"timed out after {deadline_s:g} s waiting for repmgr {subcommand}", node=self.name
-            ) from error
+            raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for {label}", node=self.name) from error
         if completed.returncode not in accepted:
             reason = "; ".join(_ERROR.findall(completed.stderr)) or f"exit {completed.returncode}"
-            raise ClusterError(
-                f"repmgr {' '.join(arguments[:2])} failed: {reason}", node=self.name, log_tail=completed.stderr
-            )
+            raise ClusterError(f"{label} failed: {reason}", node=self.name, log_tail=completed.stderr)
         return completed.stdout
 
     @property
