@@ -72,19 +72,15 @@ def _format_remedy(remedy: Remedy, *, python: bool) -> str:
         name: value for name, value in remedy.arguments.items() if (name, value) != ("provider", DEFAULT_PROVIDER)
     }
     if template.words:
-        return template.words.format_map(
-            {"node": "it", "arguments": (_format_call_arguments if python else _format_options)(arguments)} | arguments
-        )
+        listed = _format_call_arguments(arguments) if python else _format_options(arguments)
+        return template.words.format_map({"node": "it", "arguments": listed} | arguments)
     quoted = {name: shlex.quote(str(value)) for name, value in arguments.items()}
     if template.line:
-        line = template.line.format(
-            **quoted, installing=_build_install_command(arguments) if remedy.verb == "install" else ""
-        )
+        install_command = _build_install_command(arguments) if remedy.verb == "install" else ""
+        line = template.line.format(**quoted, installing=install_command)
         return f"`{line}` in a shell" if python else f"`{line}`"
-    options = _format_options(
-        {name: value for name, value in arguments.items() if f"{{{name}}}" not in template.command}
-    )
-    line = f"{template.command.format_map(quoted)} {options}".rstrip()
+    options = {name: value for name, value in arguments.items() if f"{{{name}}}" not in template.command}
+    line = f"{template.command.format_map(quoted)} {_format_options(options)}".rstrip()
     if not python:
         text = f"`labkit {line}`"
     elif template.call:
@@ -101,20 +97,16 @@ def _format_remedy(remedy: Remedy, *, python: bool) -> str:
 def _format_call_arguments(arguments: Mapping[str, RemedyArgument]) -> str:
     """Format the arguments of a Python call, with the cluster's name first."""
     positional = [_format_python_literal(value) for name, value in arguments.items() if name == "name"]
-    return ", ".join(
-        [
-            *positional,
-            *(f"{name}={_format_python_literal(value)}" for name, value in arguments.items() if name != "name"),
-        ]
-    )
+    keywords = [f"{name}={_format_python_literal(value)}" for name, value in arguments.items() if name != "name"]
+    return ", ".join(positional + keywords)
 
 
 def _format_options(arguments: Mapping[str, RemedyArgument]) -> str:
     """Format the options of a command, with those that identify the cluster last."""
+    names = [name for name in arguments if name not in _CLUSTER_ARGUMENTS]
+    names += [name for name in _CLUSTER_ARGUMENTS if name in arguments]
     options = []
-    for name in [name for name in arguments if name not in _CLUSTER_ARGUMENTS] + [
-        name for name in _CLUSTER_ARGUMENTS if name in arguments
-    ]:
+    for name in names:
         option, value = f"--{name.replace('_', '-')}", arguments[name]
         if value is not False:
             options.append(option if value is True else f"{option} {shlex.quote(str(value))}")

@@ -44,11 +44,9 @@ def docs_folder() -> Path:
 
 def resolve_in_project(path: Path) -> Path:
     """Resolve `path` against the project folder if it exists only there. Otherwise return it unchanged."""
-    return (
-        project_folder() / path
-        if not (is_accessible(path) and path.exists()) and (project_folder() / path).exists()
-        else path
-    )
+    if is_accessible(path) and path.exists():
+        return path
+    return project_folder() / path if (project_folder() / path).exists() else path
 
 
 def is_accessible(path: Path) -> bool:

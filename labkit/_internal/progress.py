@@ -152,7 +152,7 @@ class _NotebookBar:
 
     def __init__(self, label: str, about_s: float) -> None:
         self._label = f"{label} ({_format_duration(about_s)})" if about_s else label
-        self._task_name, self._substep, self._bar = label, "", ""
+        self._task, self._substep, self._bar = label, "", ""
         self._started_at = self._rendered_at = time.monotonic()
         self._handle: Any = None
         if about_s:
@@ -173,9 +173,7 @@ class _NotebookBar:
     def close(self, _: float, *, completed: bool) -> None:
         if self._handle is not None:
             elapsed = _format_duration(time.monotonic() - self._started_at)
-            text = (
-                f"✓ {self._task_name} took {elapsed}" if completed else f"✗ {self._task_name} stopped after {elapsed}"
-            )
+            text = f"✓ {self._task} took {elapsed}" if completed else f"✗ {self._task} stopped after {elapsed}"
             self._update_cell_output(text, f'<span style="opacity:.65">{html.escape(text)}</span>')
 
     def _render(self) -> None:

@@ -52,9 +52,7 @@ def open_text(file: Path, encoding: str = "") -> Iterator[TextFile]:
     try:
         with file.open("rb") as raw:
             magic = re.sub(rb"^BZh[1-9]", b"BZh9", raw.peek(8)[:8])
-            stream = next(
-                (decompress(raw) for start, decompress in _DECOMPRESSORS.items() if magic.startswith(start)), raw
-            )
+            stream = next((opener(raw) for start, opener in _DECOMPRESSORS.items() if magic.startswith(start)), raw)
             head = stream.peek(200)[:200]
             if kind := _UNSUPPORTED.get(head[:4]):
                 raise BadInput(f"{file} is {kind}; pass a text file, plain or compressed with gzip, bzip2 or xz")
@@ -102,9 +100,8 @@ def _guess_encoding(lines: list[bytes]) -> str:
     sample = b" ".join(list(words)[:_SAMPLE_WORDS])
     # In the Latin alphabet, non-ASCII bytes appear singly, as accented letters. In other alphabets they form words.
     bytes_in_words = sum(map(len, re.findall(rb"[\x80-\xff]{3,}", sample)))
-    candidates: tuple[str, ...] = (
-        _OTHER_SCRIPTS if 2 * bytes_in_words > len(re.findall(rb"[\x80-\xff]", sample)) else _LATIN
-    )
+    non_ascii_bytes = len(re.findall(rb"[\x80-\xff]", sample))
+    candidates: tuple[str, ...] = _OTHER_SCRIPTS if 2 * bytes_in_words > non_ascii_bytes else _LATIN
     if re.search(rb"(?:\x83[@-~]){2}", sample):  # This matches katakana, whose second bytes are ASCII letters.
         candidates = ("cp932",)
     ranked = [
