@@ -47,7 +47,10 @@ def list_lab_notebooks() -> list[Path]:
 
 def read_lesson_question(notebook: str) -> str:
     """Return the question that a lesson investigates, which is the first heading of its notebook."""
-    return _read_markdown_cells(notebook)[0].splitlines()[0].removeprefix("# ")
+    # Parse the file as JSON, because nbformat takes a second to import.
+    cells = json.loads((paths.notebooks_folder() / notebook).read_text(encoding="utf-8"))["cells"]
+    texts = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "markdown"]
+    return texts[0].splitlines()[0].removeprefix("# ")
 
 
 def lesson_name(notebook: str) -> str:
@@ -76,9 +79,3 @@ def read_parameter_defaults(notebook: Path) -> dict[str, Any]:
     # For a parameter set to None, read the default from its comment: `vus = None  # [short: 200, full: 1000] …`.
     lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(source))
     return {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
-
-
-def _read_markdown_cells(notebook: str) -> list[str]:
-    """Return the source of each Markdown cell. Parse the file as JSON, since nbformat takes a second to import."""
-    document: dict[str, Any] = json.loads((paths.notebooks_folder() / notebook).read_text(encoding="utf-8"))
-    return ["".join(cell["source"]) for cell in document["cells"] if cell["cell_type"] == "markdown"]

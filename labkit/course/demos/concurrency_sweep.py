@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.formatting import format_duration, format_percent
 from labkit.course.demos.base import DemoView
 from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolMeasurement
 from labkit.loadgen.generator.arrivals import ClosedLoop
@@ -28,15 +28,12 @@ class PoolSaturationDemo(PoolDemo):
         users, connections, step = self.load, self.connections, self.measure_current_load()
         buttons = [self.build_load_button("Double the users", load=2 * users)] * (users < _MAX_USERS)
         buttons += [self.build_load_button("Halve the users", load=users // 2)] * (users > 1)
-        buttons += [self.build_load_button("Double the pool", connections=2 * connections)] * (
-            connections < _MAX_CONNECTIONS
-        )
+        if connections < _MAX_CONNECTIONS:
+            buttons.append(self.build_load_button("Double the pool", connections=2 * connections))
         setup = f"{self.format_load(users)} on {connections} connections"
         if step is None:
             return DemoView(f"{setup}: counting responses …", "", self.build_latency_chart(), buttons)
-        status = (
-            f"{setup}: {step.per_s:,.0f} responses a second, latency {formatting.format_duration(step.latency_ms)}."
-        )
+        status = f"{setup}: {step.per_s:,.0f} responses a second, latency {format_duration(step.latency_ms)}."
         return DemoView(status, _choose_hint(step), self.build_latency_chart(), buttons)
 
 
@@ -45,7 +42,7 @@ def _choose_hint(step: PoolMeasurement) -> str:
         return "Every user has a connection. Double the users: does the throughput double too?"
     if step.load == step.connections:
         return "The pool is full: each user has a connection. What throughput will twice as many users get?"
-    share = formatting.format_percent(step.wait_ms / step.latency_ms)
+    share = format_percent(step.wait_ms / step.latency_ms)
     return (
         f"The extra users only queue: {share} of a request's time is waiting. A larger pool helps here because this "
         "query only sleeps. If queries saturate the CPU, a larger pool only moves the queue into the database."

@@ -89,6 +89,7 @@ class PoolDemo(Demo):
 
     def build_latency_chart(self) -> Chart | None:
         """Return a chart with one latency bar for each recent combination of load and pool size."""
+        recent = list(self.steps.values())[-_MAX_BARS:]
         bars = [
             Bar(
                 f"{self.format_load(step.load)}, pool of {step.connections}",
@@ -100,7 +101,7 @@ class PoolDemo(Demo):
                     Segment("waiting for a connection", step.wait_ms, formatting.format_duration(step.wait_ms), "red"),
                 ],
             )
-            for step in list(self.steps.values())[-_MAX_BARS:]
+            for step in recent
         ]
-        axis_max = max([8.0 * QUERY_MS, *(step.latency_ms for step in list(self.steps.values())[-_MAX_BARS:])])
+        axis_max = max([8.0 * QUERY_MS, *(step.latency_ms for step in recent)])
         return BarChart("How long a request takes", bars, "mean", axis_max) if bars else None

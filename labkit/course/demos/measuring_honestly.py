@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 
 from labkit.analysis.charts import Bar, BarChart, SideBySide
-from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.formatting import format_duration
 from labkit.course.demos.base import Button, Demo, DemoView
 from labkit.course.demos.read_load import open_demo_readers
 from labkit.ha.temporary.factory import cluster
@@ -32,12 +32,8 @@ class ServerStallDemo(Demo):
         with cluster(replicas=0) as servers, open_demo_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
             self._server = servers.primary()
             route = ServingNodes([self._server], _USERS)
-            self._readers.start_loads(
-                {
-                    _CLOSED_LOOP: (route, ClosedLoop(_USERS, _USERS / _RATE)),
-                    _OPEN_LOOP: (route, OpenLoop(_RATE, "constant")),
-                }
-            )
+            closed_loop, open_loop = ClosedLoop(_USERS, _USERS / _RATE), OpenLoop(_RATE, "constant")
+            self._readers.start_loads({_CLOSED_LOOP: (route, closed_loop), _OPEN_LOOP: (route, open_loop)})
             yield
 
     def _freeze_server(self, seconds: float) -> None:
@@ -70,17 +66,11 @@ class ServerStallDemo(Demo):
             Bar(name, slow[name], small=f"of {tests[name].ok:,}", tone="blue" if name == _CLOSED_LOOP else "red")
             for name in tests
         ]
-        p99_bars = [
-            Bar(bar.label, p99[bar.label], formatting.format_duration(p99[bar.label]), tone=bar.tone)
-            for bar in slow_bars
-        ]
+        p99_bars = [Bar(bar.label, p99[bar.label], format_duration(p99[bar.label]), tone=bar.tone) for bar in slow_bars]
         window = f"last {_WINDOW_S} s"
-        chart = SideBySide(
-            [
-                BarChart(f"Requests slower than {_SLOW_MS} ms", slow_bars, window, max(_RATE, *slow.values())),
-                BarChart("The p99 that the test reports", p99_bars, window, max(1e3, *p99.values())),
-            ]
-        )
+        slow_chart = BarChart(f"Requests slower than {_SLOW_MS} ms", slow_bars, window, max(_RATE, *slow.values()))
+        p99_chart = BarChart("The p99 that the test reports", p99_bars, window, max(1e3, *p99.values()))
+        chart = SideBySide([slow_chart, p99_chart])
         if not any(slow.values()):
             return DemoView("Both tests agree: the server is fast.", "Now freeze it.", chart, buttons)
         status = (

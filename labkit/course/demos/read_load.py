@@ -56,9 +56,8 @@ class DemoReaders:
         """Return a load's statistics for each full second of the monotonic clock. Raises LoadError if a load failed."""
         if self._loads is not None and self._loads.future.done():
             self._loads.stop()
-        return dict(
-            list(self._stats_readers[name].read_stats_by_second().items())[1:]
-        )  # the first second is incomplete
+        seconds = list(self._stats_readers[name].read_stats_by_second().items())
+        return dict(seconds[1:])  # the first second is incomplete
 
     def stop(self) -> None:
         if self._loads is not None:

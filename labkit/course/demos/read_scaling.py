@@ -78,9 +78,8 @@ class ExplainComparisonDemo(Demo):
         ]
         if self.found is None or self._plans is None:
             return DemoView("Both servers have the same orders.", "Will they choose the same plan?", None, buttons)
-        return DemoView(
-            self.found.says, self._choose_hint(self.found), Stacked([self.found.bars(), self._plans]), buttons
-        )
+        chart = Stacked([self.found.bars(), self._plans])
+        return DemoView(self.found.says, self._choose_hint(self.found), chart, buttons)
 
     def _choose_hint(self, explanation: Explanation) -> str:
         if explanation.cause == "visibility check":

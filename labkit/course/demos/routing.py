@@ -14,7 +14,6 @@ from labkit.course.demos.read_load import open_demo_readers
 from labkit.ha.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.block_runner import TargetProvider
-from labkit.loadgen.generator.live_stats import PerSecondStats
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.load_targets import HealthCheckedNodes, route_to_replicas_via_libpq
 from labkit.loadgen.routing.replica_watcher import watch_replicas
@@ -88,13 +87,9 @@ class ReplicaFailureDemo(Demo):
             failed = ", ".join(f"{route} {reads:,}" for route, reads in self.failed_reads().items())
             status = f"pg3 is {'dead' if state == 'killed' else 'frozen'}. Failed reads: {failed}."
             label = "Start pg3 again" if state == "killed" else "Resume pg3"
-            hint = (
-                _HINTS[state]
-                + " libpq has no connection to pg3 any more, so it is unaffected." * self._libpq_unaffected
-            )
-            return DemoView(
-                status, hint, chart, [Button(label, lambda: self._set_replica_state("back"), "waiting for pg3")]
-            )
+            libpq_note = " libpq has no connection to pg3 any more, so it is unaffected." * self._libpq_unaffected
+            restore = Button(label, lambda: self._set_replica_state("back"), "waiting for pg3")
+            return DemoView(status, _HINTS[state] + libpq_note, chart, [restore])
         buttons = [
             Button("Kill pg3", lambda: self._set_replica_state("killed")),
             Button("Freeze pg3", lambda: self._set_replica_state("frozen")),
@@ -104,9 +99,7 @@ class ReplicaFailureDemo(Demo):
     def _plot_route_reads(self, route: str) -> Plot:
         end = max(time.monotonic() - self._began_s, _SHOWN_S)
         seconds = {at_s - self._began_s - 0.5: second for at_s, second in self._readers.stats_by_second(route).items()}
-        shown: dict[float, PerSecondStats] = {
-            at_s: second for at_s, second in seconds.items() if at_s > end - _SHOWN_S + 0.5
-        }
+        shown = {at_s: second for at_s, second in seconds.items() if at_s > end - _SHOWN_S + 0.5}
         x = list(shown)
         # Later series are drawn over earlier ones, so use cumulative heights to stack the columns.
         series = [
@@ -117,6 +110,5 @@ class ReplicaFailureDemo(Demo):
         changed = self._changed_s - self._began_s
         marks = [Annotation(self._state, x=changed)] if self._state != "up" and changed > end - _SHOWN_S else []
         time_axis = Axis(unit="s", low=end - _SHOWN_S, high=end)
-        return Plot(
-            route, series, time_axis, Axis(unit="reads/s", high=1.5 * _RATE), marks, _ROUTE_CAPTIONS[route], height=8
-        )
+        rate_axis = Axis(unit="reads/s", high=1.5 * _RATE)
+        return Plot(route, series, time_axis, rate_axis, marks, _ROUTE_CAPTIONS[route], height=8)

@@ -13,7 +13,8 @@ from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
-from labkit.analysis.summaries import formatting, run_comparison
+from labkit.analysis.summaries import run_comparison
+from labkit.analysis.summaries.formatting import format_number, format_relative_change
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.errors import BadInput
 from labkit.experiments import notebook_parameters, run_by_name
@@ -58,12 +59,8 @@ def sides(namespace: Mapping[str, Any]) -> tuple[list[Run], list[Run]]:
 
 def _record_runs(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
     runs: tuple[list[Run], list[Run]] = [], []
-    with Progress(
-        f"recording {2 * MIN_SAMPLES_FOR_INTERVAL} runs, alternating A and B",
-        2 * MIN_SAMPLES_FOR_INTERVAL,
-        "runs",
-        about_s=_RECORDING_S,
-    ) as bar:
+    total = 2 * MIN_SAMPLES_FOR_INTERVAL
+    with Progress(f"recording {total} runs, alternating A and B", total, "runs", about_s=_RECORDING_S) as bar:
         for number in range(MIN_SAMPLES_FOR_INTERVAL):
             for group in order_in_round(number, (0, 1)):
                 runs[group].append(run_by_name.run((a, b)[group]))
@@ -93,15 +90,12 @@ def _list_changed_parameters(a: RunGroup, b: RunGroup) -> list[str]:
 
 def _answer_run_to_run_spread(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
     _, rates_a, rates_b = _read_throughput_per_run(a, b)
-    identical_run_rates = max([rates_a, rates_b], key=len) if _list_changed_parameters(a, b) else rates_a + rates_b
-    if len(identical_run_rates) < 2 or not min(identical_run_rates) or compare.mixed(a, b):
+    rates = max([rates_a, rates_b], key=len) if _list_changed_parameters(a, b) else rates_a + rates_b
+    if len(rates) < 2 or not min(rates) or compare.mixed(a, b):
         return MeasuredAnswer(None, "No two runs have the same parameters.")
-    extremes = (
-        f"the slowest served {formatting.format_number(min(identical_run_rates))} a second and "
-        f"the fastest {formatting.format_number(max(identical_run_rates))}"
-    )
-    text = f"Of {len(identical_run_rates)} runs with the same parameters, {extremes}. Only the start time differed."
-    return MeasuredAnswer(100 * (max(identical_run_rates) / min(identical_run_rates) - 1), text)
+    extremes = f"the slowest served {format_number(min(rates))} a second and the fastest {format_number(max(rates))}"
+    text = f"Of {len(rates)} runs with the same parameters, {extremes}. Only the start time differed."
+    return MeasuredAnswer(100 * (max(rates) / min(rates) - 1), text)
 
 
 def _answer_first_pair_difference(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
@@ -109,9 +103,7 @@ def _answer_first_pair_difference(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
     if not before:
         return MeasuredAnswer(None, "The first run of A served no requests.")
     changed = _list_changed_parameters(a, b)
-    text = (
-        f'Comparing only these two runs would suggest "{formatting.format_relative_change(after / before - 1)} with B".'
-    )
+    text = f'Comparing only these two runs would suggest "{format_relative_change(after / before - 1)} with B".'
     caveat = f" {format_quantity(len(changed), 'parameter differs', 'parameters differ')}, but so does the start time."
     return MeasuredAnswer(100 * abs(after / before - 1), text + (caveat if changed else " But no parameter differs."))
 
@@ -121,14 +113,10 @@ def _answer_whether_difference_is_significant(a: RunGroup, b: RunGroup) -> Measu
     if comparison.short == "cannot tell":
         return MeasuredAnswer(_NO, f"{comparison.heading} That is no proof that A and B are the same.")
     if all(row.shows == "nothing" for row in comparison.rows):
-        return MeasuredAnswer(
-            _NO,
-            f"{comparison.heading} A difference counts only if it stands out from the noise between identical runs.",
-        )
-    alarm = " No parameter differs: a 95 % confidence interval misses once in 20, and machines drift." * (
-        not _list_changed_parameters(a, b)
-    )
-    return MeasuredAnswer(_YES, comparison.heading + alarm)
+        rule = "A difference counts only if it stands out from the noise between identical runs."
+        return MeasuredAnswer(_NO, f"{comparison.heading} {rule}")
+    false_alarm = " No parameter differs: a 95 % confidence interval misses once in 20, and machines drift."
+    return MeasuredAnswer(_YES, comparison.heading + ("" if _list_changed_parameters(a, b) else false_alarm))
 
 
 def _build_chart(a: RunGroup, b: RunGroup) -> Chart | None:

@@ -11,7 +11,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySide
 from labkit.analysis.charts.markup import assign_arm_colours
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.formatting import format_duration, format_number, format_percent
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.concurrency_sweep import findings
 from labkit.experiments.concurrency_sweep.summary import PLATEAU_SHARE
@@ -39,9 +39,7 @@ def _answer_users_at_plateau(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(
             None, f"Throughput was still rising at {format_quantity(max_users, 'user')}, the most that were tried."
         )
-    served = [
-        f"{formatting.format_number(float(rates.loc[users]))} requests a second" for users in (plateau, max_users)
-    ]
+    served = [f"{format_number(float(rates.loc[users]))} requests a second" for users in (plateau, max_users)]
     return MeasuredAnswer(
         plateau,
         f"The plateau began at {format_quantity(plateau, 'user')}, with {served[0]}. "
@@ -56,8 +54,8 @@ def _answer_latency_growth(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(None, "Too few concurrency levels were measured on the plateau.")
     before, after = map(float, levels["mean_ms"].iloc[-2:])
     text = (
-        f"From {fewer_users:,} to {max_users:,} users the mean latency went from {formatting.format_duration(before)} "
-        f"to {formatting.format_duration(after)}."
+        f"From {fewer_users:,} to {max_users:,} users the mean latency went from {format_duration(before)} "
+        f"to {format_duration(after)}."
     )
     law = "Little's law: users = throughput × latency. If throughput stays flat, latency grows with the users."
     return MeasuredAnswer((after / before) ** (1 / math.log2(max_users / fewer_users)), f"{text} {law}")
@@ -67,10 +65,7 @@ def _answer_throughput_at_max_users(run: Run) -> MeasuredAnswer:
     rates = _read_first_arm_results(run)["requests_per_s"]
     max_users, connections = int(rates.index.max()), run.parameter("connections", int)
     best = int(rates.index[int(rates.argmax())])
-    text = (
-        f"Peak throughput was {formatting.format_number(float(rates.max()))} a "
-        f"second, with {format_quantity(best, 'user')}."
-    )
+    text = f"Peak throughput was {format_number(float(rates.max()))} a second, with {format_quantity(best, 'user')}."
     if max_users > connections:
         text += f" Of {max_users:,} users, no more than {connections} are in the database at once: the others queue."
     return MeasuredAnswer(100 * float(rates.iloc[-1] / rates.max()), text)
@@ -84,18 +79,11 @@ def _build_chart(run: Run) -> Chart:
         x, low, high = (rows[column].tolist() for column in ("vus", "low", "high"))
         rates.append(Series(name, x, rows["requests_per_s"].tolist(), tone, "line and dots", low, high))
         times.append(Series(name, x, rows["mean_ms"].tolist(), tone, "line and dots"))
-    marks = [
-        Annotation(
-            f"{formatting.format_percent(PLATEAU_SHARE)} of the best",
-            x=_find_users_at_plateau(_read_first_arm_results(run)),
-        )
-    ]
-    return SideBySide(
-        [
-            Plot("Requests per second", rates, users, Axis(unit="requests/s"), marks, "with 95 % CI"),
-            Plot("Latency, ms", times, users, Axis(unit="ms", log=True), marks, "mean; logarithmic"),
-        ]
-    )
+    plateau = _find_users_at_plateau(_read_first_arm_results(run))
+    marks = [Annotation(f"{format_percent(PLATEAU_SHARE)} of the best", x=plateau)]
+    throughput = Plot("Requests per second", rates, users, Axis(unit="requests/s"), marks, "with 95 % CI")
+    latency = Plot("Latency, ms", times, users, Axis(unit="ms", log=True), marks, "mean; logarithmic")
+    return SideBySide([throughput, latency])
 
 
 LESSON = Lesson(

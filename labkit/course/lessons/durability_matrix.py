@@ -42,9 +42,8 @@ def _answer_sync_commit_cost(run: Run) -> MeasuredAnswer:
     waits = is_synchronous(undisturbed)
     if waits.all() or not waits.any():
         return MeasuredAnswer(None, "The comparison needs undisturbed trials of synchronous and asynchronous commits.")
-    with_ms, without_ms = (
-        float(group["commit_p50_ms"].median()) for group in (undisturbed[waits], undisturbed[~waits])
-    )
+    commit_ms = undisturbed["commit_p50_ms"]
+    with_ms, without_ms = float(commit_ms[waits].median()), float(commit_ms[~waits].median())
     return MeasuredAnswer(
         with_ms / without_ms,
         f"{formatting.format_duration(with_ms)} instead of {formatting.format_duration(without_ms)}, "

@@ -36,20 +36,15 @@ def count_lost_rows(run: Run) -> MeasuredAnswer:
     if audit.verdict == "unknown":
         return MeasuredAnswer(None, f"The number of lost rows is unknown, because {audit.reason}.")
     waited, lost_rows = trial.replication.guaranteed_replicas, len(audit.lost)
-    text = (
-        f"{format_quantity(audit.acknowledged or 0, 'acknowledged row was', 'acknowledged rows were')} "
-        f"looked up on {trial.new}. "
-    )
+    rows_were = format_quantity(audit.acknowledged or 0, "acknowledged row was", "acknowledged rows were")
+    text = f"{rows_were} looked up on {trial.new}. "
     if lost_rows and (better_replica := findings.find_skipped_better_replica(trial)):
-        text += (
-            f"{better_replica} had received more WAL, and {format_quantity(lost_rows, 'row')} "
-            "never reached the replica you chose."
-        )
+        text += f"{better_replica} had received more WAL, and {format_quantity(lost_rows, 'row')} "
+        text += "never reached the replica you chose."
+    elif lost_rows and waited:
+        text += f"Commits were configured to wait for a replica, yet {lost_rows:,} never reached {trial.new}."
     elif lost_rows:
-        text += (
-            "Commits were configured to wait for a replica, yet " if waited else "No commit waited for a replica, and "
-        )
-        text += f"{lost_rows:,} never reached {trial.new}."
+        text += f"No commit waited for a replica, and {lost_rows:,} never reached {trial.new}."
     elif waited:
         text += "Each row was on a replica before it was acknowledged."
     elif run.parameters.get("fault") == "switchover":
@@ -87,13 +82,10 @@ def _count_rows_lost_on_other_replica(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(None, "No other replica could be read.")
     rows_saved = len(other.lost) - len(findings.audit_all_servers(run)["promoted"].lost)
     if rows_saved > 0:
-        return MeasuredAnswer(
-            len(other.lost),
-            f"Choosing {trial.new} saved {format_quantity(rows_saved, 'row')}. So compare WAL positions first.",
-        )
-    return MeasuredAnswer(
-        len(other.lost), f"This time the other replica was as good as {trial.new}. Always check both."
-    )
+        text = f"Choosing {trial.new} saved {format_quantity(rows_saved, 'row')}. So compare WAL positions first."
+    else:
+        text = f"This time the other replica was as good as {trial.new}. Always check both."
+    return MeasuredAnswer(len(other.lost), text)
 
 
 LESSON = Lesson(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.formatting import format_duration, format_number
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.results.store import Run
 
@@ -20,7 +20,7 @@ def _answer_max_sustainable_rate(run: Run) -> MeasuredAnswer:
     above = trials.loc[~trials["holds"] & (trials["offered_per_s"] > 1.001 * rate), "offered_per_s"]
     if above.empty:
         return MeasuredAnswer(rate, "No higher rate failed, so the true limit may be higher.")
-    failed = f"At {formatting.format_number(float(above.min()))} a second a trial failed."
+    failed = f"At {format_number(float(above.min()))} a second a trial failed."
     return MeasuredAnswer(rate, f"{failed} The result holds only for this query, machine and load test.")
 
 
@@ -37,13 +37,10 @@ def _answer_latency_growth_source(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(None, "No trial was too slow.")
     query_ms = worst.service_p99_ms - passed.service_p99_ms
     total_change, query_change = (
-        " to ".join(formatting.format_duration(getattr(trial, figure)) for trial in (passed, worst))
+        " to ".join(format_duration(getattr(trial, figure)) for trial in (passed, worst))
         for figure in ("p99_ms", "service_p99_ms")
     )
-    text = (
-        f"In the slowest trial, at {formatting.format_number(worst.offered_per_s)} "
-        f"a second, the p99 went from {total_change}."
-    )
+    text = f"In the slowest trial, at {format_number(worst.offered_per_s)} a second, the p99 went from {total_change}."
     text += f" Without the queueing time, the p99 went from {query_change}."
     if query_ms > (worst.p99_ms - passed.p99_ms) / 2:
         return MeasuredAnswer(_QUERY, f"{text} The queries themselves became slower.")
@@ -56,10 +53,8 @@ def _answer_whether_rate_passes_again(run: Run) -> MeasuredAnswer:
     repeats = trials.loc[trials["holds"].groupby(rates).cumsum() - trials["holds"] > 0, "holds"]
     if repeats.empty:
         return MeasuredAnswer(None, "No rate that passed was tried again.")
-    text = (
-        f"A rate that had passed was tried again in {format_quantity(len(repeats), 'trial')}, "
-        f"and passed in {int(repeats.sum())}."
-    )
+    tried = format_quantity(len(repeats), "trial")
+    text = f"A rate that had passed was tried again in {tried}, and passed in {int(repeats.sum())}."
     if repeats.all():
         return MeasuredAnswer(_ALWAYS, f"{text} Still leave headroom: a longer trial hits more rare stalls.")
     return MeasuredAnswer(_NOT_ALWAYS, f"{text} Near the limit one short stall fails a trial, so leave headroom.")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.statistics.intervals import binomial_upper_quantile
-from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.formatting import format_duration, format_percent
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.measuring_honestly import findings, summary
 from labkit.results.checkers.arm_comparisons import CLOSED, OPEN
@@ -16,17 +16,13 @@ def _answer_reported_p99(run: Run, arm: str) -> MeasuredAnswer:
         return MeasuredAnswer(None, "The stall was outside the measurement window.")
     load, stall_ms = findings.headline(run).set_index("arm").loc[arm].to_dict(), 1e3 * (stall[1] - stall[0])
     slow, total = findings.count_slower_than(run, arm, summary.SLOW_SHARE_OF_STALL * stall_ms), int(load["requests"])
-    text = (
-        f"The server stalled for {formatting.format_duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
-    )
-    text += f": {formatting.format_percent(slow / total)}."
+    text = f"The server stalled for {format_duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
+    text += f": {format_percent(slow / total)}."
     if slow < total / 100:
-        cause = " A user who waits sends nothing." * (arm == CLOSED)
-        return MeasuredAnswer(
-            load["p99_ms"], f"{text}{cause} The p99 ignores the slowest 1 %, and with them the stall."
-        )
-    cause = " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
-    return MeasuredAnswer(load["p99_ms"], f"{text}{cause} At least 1 % were slow, so the p99 shows the stall.")
+        text += " A user who waits sends nothing." * (arm == CLOSED)
+        return MeasuredAnswer(load["p99_ms"], f"{text} The p99 ignores the slowest 1 %, and with them the stall.")
+    text += " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
+    return MeasuredAnswer(load["p99_ms"], f"{text} At least 1 % were slow, so the p99 shows the stall.")
 
 
 def _answer_false_positive_rate(run: Run) -> MeasuredAnswer:
@@ -36,14 +32,10 @@ def _answer_false_positive_rate(run: Run) -> MeasuredAnswer:
     false_positives = int(comparisons["differs"].sum())
     text = f"A difference appeared in {false_positives} of {format_quantity(len(comparisons), 'comparison')}."
     if false_positives > binomial_upper_quantile(len(comparisons)):
-        return MeasuredAnswer(
-            100 * false_positives / len(comparisons),
-            f"{text} That is more than chance explains. Was the machine steady?",
-        )
-    return MeasuredAnswer(
-        100 * false_positives / len(comparisons),
-        f"{text} A 95 % confidence interval misses once in 20: many comparisons yield false positives.",
-    )
+        text += " That is more than chance explains. Was the machine steady?"
+    else:
+        text += " A 95 % confidence interval misses once in 20: many comparisons yield false positives."
+    return MeasuredAnswer(100 * false_positives / len(comparisons), text)
 
 
 LESSON = Lesson(

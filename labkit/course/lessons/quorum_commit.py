@@ -15,14 +15,8 @@ _YES, _NO = "yes", "no"
 
 
 def _answer_sync_latency_ratio(run: Run) -> MeasuredAnswer:
-    step = next(
-        (
-            row
-            for row in iter_rows(findings.latency_cost_per_level(run))
-            if row.before == BASELINE_SETTING and row.low > 0
-        ),
-        None,
-    )
+    costs = iter_rows(findings.latency_cost_per_level(run))
+    step = next((row for row in costs if row.before == BASELINE_SETTING and row.low > 0), None)
     if step is None:
         return MeasuredAnswer(
             None, f"Too little data: run three rounds of `{BASELINE_SETTING}` and a synchronous mode."

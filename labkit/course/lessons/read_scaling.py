@@ -10,7 +10,8 @@ from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, Chart, Stacked
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import list_result_blocks
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries import paired_changes
+from labkit.analysis.summaries.formatting import format_number, format_percent, format_two_significant_digits
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.results.schema.answer import KeyFigure
 from labkit.results.store import Run
@@ -20,11 +21,9 @@ _WAITING, _WORKING = "waiting for a connection", "being answered"
 
 def _read_throughput_changes(run: Run) -> list[KeyFigure]:
     """Return the throughput comparisons. Raises LookupError if there are none, as at a fixed request rate."""
-    rows = (
-        []
-        if frames.is_open(run)
-        else paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
-    )
+    if frames.is_open(run):
+        raise LookupError(REPLICAS)
+    rows = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")
     if not rows:
         raise LookupError(REPLICAS)
     return rows
@@ -34,16 +33,13 @@ def _answer_replica_speedup(run: Run) -> MeasuredAnswer:
     row = _read_throughput_changes(run)[0]
     if row.change is None or row.low is None or row.high is None:
         return MeasuredAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
-    between = (
-        f"between {formatting.format_number(1 + row.low, 3, math.floor)} and "
-        f"{formatting.format_number(1 + row.high, 3, math.ceil)}"
-    )
+    between = f"between {format_number(1 + row.low, 3, math.floor)} and {format_number(1 + row.high, 3, math.ceil)}"
     if paired_changes.assess_gain([row]).shown == "nothing":
         return MeasuredAnswer(
             None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
         )
-    rates = f"The primary alone served {formatting.format_number(row.before)} reads a second"
-    rates += "" if row.interleaved else f", the replicas {formatting.format_number(row.value)}"
+    rates = f"The primary alone served {format_number(row.before)} reads a second"
+    rates += "" if row.interleaved else f", the replicas {format_number(row.value)}"
     return MeasuredAnswer(1 + row.change, f"{rates}. The true factor is probably {between}.")
 
 
@@ -52,7 +48,7 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
     if math.isnan(share):
         return MeasuredAnswer(None, "The wait for a connection was not recorded.")
     users, connections = (int(run.parameters[name] or 0) for name in ("vus", "connections"))
-    spent = f"With the primary alone, {formatting.format_percent(share)} of a read's time was spent in the queue."
+    spent = f"With the primary alone, {format_percent(share)} of a read's time was spent in the queue."
     sharing = (
         f" {format_quantity(users, 'user')} share {format_quantity(connections, 'connection')}, "
         "and each carries one read at a time."
@@ -65,10 +61,10 @@ def _answer_idle_cpu_share(run: Run) -> MeasuredAnswer:
     if cpu is None or not cpu.servers:
         return MeasuredAnswer(None, "The run did not record the servers' CPU use.")
     idle, cores = cpu.idle / cpu.cores, format_quantity(cpu.cores, "core")
-    used = f"Of {cores}, the servers used {formatting.format_two_significant_digits(sum(cpu.servers.values()))}"
-    used += f" and the load generator {formatting.format_two_significant_digits(cpu.generator)}."
+    used = f"Of {cores}, the servers used {format_two_significant_digits(sum(cpu.servers.values()))}"
+    used += f" and the load generator {format_two_significant_digits(cpu.generator)}."
     if cpu.disturbed:
-        used += f" Other programs used {formatting.format_two_significant_digits(cpu.taken)}."
+        used += f" Other programs used {format_two_significant_digits(cpu.taken)}."
     if cpu.is_saturated:
         return MeasuredAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
     return MeasuredAnswer(
@@ -85,9 +81,9 @@ def build_speedup_chart(run: Run, *, show_linear: bool = True) -> Chart:
 
 def _build_bars(row: KeyFigure, replicas: int, axis_max: float, show_linear: bool) -> BarChart:
     speedup, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
-    text = "no CI" if speedup is None else f"{formatting.format_number(speedup)} ×"
+    text = "no CI" if speedup is None else f"{format_number(speedup)} ×"
     bars = [
-        Bar("the primary alone", 1.0, "1 ×", f"{formatting.format_number(row.before)}/s", tone="blue"),
+        Bar("the primary alone", 1.0, "1 ×", f"{format_number(row.before)}/s", tone="blue"),
         Bar(format_quantity(replicas, "replica"), speedup, text, paired_changes.format_rate(row), low, high, "red"),
     ]
     if show_linear:

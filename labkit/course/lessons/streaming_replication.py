@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from labkit._internal.number_formatting import MIB
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.formatting import format_duration, format_number
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.streaming_replication import findings
 from labkit.results.schema.events import ReplicaRebuilt, SlotSample
@@ -25,9 +25,7 @@ def _answer_stale_read_share(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(
             0, f"{text}. Only `{_APPLY}` guarantees that, and only on the replica that commits wait for."
         )
-    return MeasuredAnswer(
-        100 * missed / reads, f"{text}, for {formatting.format_duration(float(rows['max_ms'].max()))} at most."
-    )
+    return MeasuredAnswer(100 * missed / reads, f"{text}, for {format_duration(float(rows['max_ms'].max()))} at most.")
 
 
 def _answer_which_level_guarantees_visibility(run: Run) -> MeasuredAnswer:
@@ -46,14 +44,14 @@ def _answer_which_level_guarantees_visibility(run: Run) -> MeasuredAnswer:
 
 def _answer_slot_limit_outcome(run: Run) -> MeasuredAnswer:
     steps = findings.require_events(run, SlotSample)
-    kept = f"The slot kept {formatting.format_number(max(step.retained_bytes or 0 for step in steps) / MIB)} MiB"
+    kept = f"The slot kept {format_number(max(step.retained_bytes or 0 for step in steps) / MIB)} MiB"
     if steps[-1].wal_status != "lost":
         return MeasuredAnswer(None, f"{kept}, and the run ended before the slot was invalidated.")
     rebuilt = findings.require_events(run, ReplicaRebuilt)[0]
     return MeasuredAnswer(
         _LOST,
         f"{kept}, then the primary deleted that WAL. {rebuilt.node} needed a new base backup, which took "
-        f"{formatting.format_duration(1e3 * rebuilt.seconds)}; a WAL archive would have avoided that. "
+        f"{format_duration(1e3 * rebuilt.seconds)}; a WAL archive would have avoided that. "
         "By default a slot has no limit, and the primary's disk fills up instead.",
     )
 

@@ -34,10 +34,8 @@ def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
     row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, "requests_per_s")[0]
     if row.change is None or paired_changes.assess_gain([row]).shown == "nothing":
         return MeasuredAnswer(None, "The rounds vary too much.")
-    text = (
-        f"The primary alone served {formatting.format_number(row.before)} requests a second, "
-        f"the replicas {formatting.format_number(row.value)}"
-    )
+    before, after = formatting.format_number(row.before), formatting.format_number(row.value)
+    text = f"The primary alone served {before} requests a second, the replicas {after}"
     caveat = " Every request still passes through the same single service process." * (row.shows != "better")
     return MeasuredAnswer(100 * row.change, f"{text} (95 % CI: {formatting.format_row_interval(row)} %).{caveat}")
 
@@ -46,10 +44,8 @@ def _answer_slowdown_explained_by_lock(run: Run) -> MeasuredAnswer:
     if (pick_ns := mutex_cost.estimate_max_locked_pick_ns(run)) is None:
         return MeasuredAnswer(None, "Replica selection under a lock was not timed.")
     needed_ns = mutex_cost.read_reference_report_rates().needed_ns
-    pick, needed = (
-        formatting.format_number(pick_ns / 1e3, 2, math.ceil),
-        formatting.format_two_significant_digits(needed_ns / 1e3),
-    )
+    pick = formatting.format_number(pick_ns / 1e3, 2, math.ceil)
+    needed = formatting.format_two_significant_digits(needed_ns / 1e3)
     text = f"This is an upper bound: the lock takes up to {pick} µs per request, and the loss equals {needed} µs."
     return MeasuredAnswer(100 * min(pick_ns / needed_ns, 1), f"{text} Measure a suspected cause before you blame it.")
 

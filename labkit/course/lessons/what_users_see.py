@@ -23,11 +23,8 @@ _YES, _NO = "yes", "no"
 
 
 def _index_anomaly_by_policy(run: Run, anomaly: Anomaly) -> dict[str, Any]:
-    return {
-        row.policy: row
-        for row in iter_rows(filter_first_scenario(compute_anomaly_rates(run)))
-        if row.anomaly == anomaly
-    }
+    rates = filter_first_scenario(compute_anomaly_rates(run))
+    return {row.policy: row for row in iter_rows(rates) if row.anomaly == anomaly}
 
 
 def _primary_share_by_policy(run: Run) -> dict[str, float]:
@@ -86,12 +83,8 @@ def _build_chart(run: Run) -> Chart:
     primary_shares = [
         Bar(policy, share, formatting.format_percent(share)) for policy, share in _primary_share_by_policy(run).items()
     ]
-    return SideBySide(
-        [
-            BarChart("Reads that missed the user's own write", missed),
-            BarChart("Reads that the primary served", primary_shares, most=1),
-        ]
-    )
+    missed_chart = BarChart("Reads that missed the user's own write", missed)
+    return SideBySide([missed_chart, BarChart("Reads that the primary served", primary_shares, most=1)])
 
 
 LESSON = Lesson(

@@ -8,7 +8,8 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import list_result_blocks
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries import paired_changes
+from labkit.analysis.summaries.formatting import format_number, format_percent
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import KeyFigure
@@ -33,17 +34,14 @@ def _read_throughput_change(run: Run, budget: str) -> KeyFigure:
 def _describe_speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> MeasuredAnswer:
     if row.change is None or row.low is None or row.high is None:
         return MeasuredAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
-    between = (
-        f"between {formatting.format_number(1 + row.low, 2, math.floor)} and "
-        f"{formatting.format_number(1 + row.high, 2, math.ceil)}"
-    )
+    between = f"between {format_number(1 + row.low, 2, math.floor)} and {format_number(1 + row.high, 2, math.ceil)}"
     if paired_changes.assess_gain([row]).shown == "nothing":
         return MeasuredAnswer(
             None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
         )
-    rates = f"From {formatting.format_number(row.before)} to {formatting.format_number(row.value)} reads a second"
+    rates = f"From {format_number(row.before)} to {format_number(row.value)} reads a second"
     if row.interleaved:
-        rates = f"The primary alone served {formatting.format_number(row.before)} reads a second"
+        rates = f"The primary alone served {format_number(row.before)} reads a second"
     explanation = if_gain if row.shows == "better" else if_no_gain
     return MeasuredAnswer(1 + row.change, f"{rates}; the true factor is probably {between}. {explanation}")
 
@@ -71,7 +69,7 @@ def _answer_which_budget_leaves_cpu_idle(run: Run) -> MeasuredAnswer:
     )
     if shared is None or limited is None:
         return MeasuredAnswer(None, "The run did not record the machine's CPU use.")
-    idle = [formatting.format_percent(cpu.idle / cpu.cores) for cpu in (shared, limited)]
+    idle = [format_percent(cpu.idle / cpu.cores) for cpu in (shared, limited)]
     text = f"With the primary alone, {idle[0]} of the CPU was idle when it was shared, and {idle[1]} under a budget."
     if abs(limited.idle - shared.idle) < 0.05 * shared.cores:
         return MeasuredAnswer(None, f"{text} The difference is too close to call.")

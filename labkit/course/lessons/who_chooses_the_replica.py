@@ -38,10 +38,8 @@ def _answer_whether_libpq_rebalances(run: Run) -> MeasuredAnswer:
     if math.isnan(row.even_s):
         return MeasuredAnswer(None, "The trial ended too soon after the replica was restarted.")
     if math.isinf(row.even_s):
-        cause = (
-            "libpq chooses a host when it opens a connection. Connections that moved to the other replica stay there"
-        )
-        return MeasuredAnswer(_NO, f"{cause}: give pooled connections a limited lifetime.")
+        text = "libpq chooses a host when it opens a connection. Connections that moved to the other replica stay there"
+        return MeasuredAnswer(_NO, f"{text}: give pooled connections a limited lifetime.")
     return MeasuredAnswer(
         _YES,
         f"After {formatting.format_two_significant_digits(row.even_s)} s the replica served half "
@@ -58,10 +56,8 @@ def _answer_balancer_throughput(run: Run) -> MeasuredAnswer:
     if math.isnan(low) or (low < 0 < high and max(-low, high) > paired_changes.INCONCLUSIVE_GAIN):
         return MeasuredAnswer(None, "The rounds vary too much.")
     interval = formatting.format_change_interval(low, high)
-    text = (
-        f"{row.route} changed the reads per second by {formatting.format_relative_change(row.relative)} "
-        f"(95 % CI: {interval} %)."
-    )
+    change = formatting.format_relative_change(row.relative)
+    text = f"{row.route} changed the reads per second by {change} (95 % CI: {interval} %)."
     cause = " Each request passes through one more program, which needs CPU too." * (high < 0)
     return MeasuredAnswer(100 * (1 + row.relative), text + cause)
 
@@ -83,11 +79,8 @@ def _build_chart(run: Run) -> Chart:
             )
             for row in iter_rows(rows)
         ]
-        charts.append(
-            BarChart(
-                capitalize_first(describe_failure(str(kind))), bars, "seconds in which reads failed or hung", axis_max
-            )
-        )
+        title = capitalize_first(describe_failure(str(kind)))
+        charts.append(BarChart(title, bars, "seconds in which reads failed or hung", axis_max))
     return SideBySide(charts)
 
 

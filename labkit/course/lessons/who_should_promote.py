@@ -9,7 +9,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.formatting import format_duration
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.managed_failover.findings import summarize_by_manager_and_fault
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET
@@ -21,9 +21,8 @@ _YES, _NO = "yes", "no"
 
 def _list_measured_outages(run: Run) -> list[Any]:
     """Return the results with a measured outage, with the lesson's example (Patroni, node-killed, ANY 1) first."""
-    rows = [
-        row for row in iter_rows(summarize_by_manager_and_fault(run)) if row.timed and math.isfinite(row.net_p50_ms)
-    ]
+    results = summarize_by_manager_and_fault(run)
+    rows = [row for row in iter_rows(results) if row.timed and math.isfinite(row.net_p50_ms)]
     return sorted(rows, key=lambda row: (row.manager != "patroni", row.fault != "node-killed", row.mode != "ANY 1"))
 
 
@@ -48,10 +47,7 @@ def _answer_outage_duration(run: Run) -> MeasuredAnswer:
     text = f"Measured with {_format_manager_label(row)} after `{row.fault}`, in {format_quantity(row.timed, 'trial')}."
     for builtin in rows:
         if (builtin.manager, builtin.fault, builtin.mode) == (BUILTIN_MANAGER, row.fault, row.mode):
-            text += (
-                " The built-in failover, which waits for no lease, took "
-                f"{formatting.format_duration(builtin.net_p50_ms)}."
-            )
+            text += f" The built-in failover, which waits for no lease, took {format_duration(builtin.net_p50_ms)}."
     return MeasuredAnswer(row.net_p50_ms / 1e3, text)
 
 
@@ -63,14 +59,11 @@ def _answer_longest_failover_phase(run: Run) -> MeasuredAnswer:
         _CHOOSE: row.elected_ms - row.detected_ms,
         _PROMOTE: row.promoted_ms - row.elected_ms,
     }
+    manager = _format_manager_label(row)
     if not all(map(math.isfinite, durations_ms.values())):
-        return MeasuredAnswer(
-            None, f"The log of {_format_manager_label(row)} does not show all three phases in this run."
-        )
-    parts = ", ".join(f"{formatting.format_duration(max(ms, 0.0))} on {name}" for name, ms in durations_ms.items())
-    return MeasuredAnswer(
-        max(durations_ms, key=durations_ms.__getitem__), f"{_format_manager_label(row)} spent {parts}."
-    )
+        return MeasuredAnswer(None, f"The log of {manager} does not show all three phases in this run.")
+    parts = ", ".join(f"{format_duration(max(ms, 0.0))} on {name}" for name, ms in durations_ms.items())
+    return MeasuredAnswer(max(durations_ms, key=durations_ms.__getitem__), f"{manager} spent {parts}.")
 
 
 def _answer_whether_sync_commits_lose_rows(run: Run) -> MeasuredAnswer:
@@ -78,10 +71,8 @@ def _answer_whether_sync_commits_lose_rows(run: Run) -> MeasuredAnswer:
     synchronous = results[is_synchronous(results)]
     asynchronous, async_note = results[~is_synchronous(results)], ""
     if async_trials := int(asynchronous["judged"].sum()):
-        async_note = (
-            f" Where no commit waited, rows were lost in {asynchronous['losing'].sum()} "
-            f"of {format_quantity(async_trials, 'trial')}."
-        )
+        trials = format_quantity(async_trials, "trial")
+        async_note = f" Where no commit waited, rows were lost in {asynchronous['losing'].sum()} of {trials}."
     if not (sync_trials := int(synchronous["judged"].sum())):
         return MeasuredAnswer(None, f"No trial was checked in which commits waited for a replica.{async_note}")
     lossy_trials = int(synchronous["losing"].sum())

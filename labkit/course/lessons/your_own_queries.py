@@ -26,18 +26,13 @@ def _answer_relative_throughput(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(None, "The rounds vary too much.")
     rates = f"The primary alone served {formatting.format_number(row.before)} a second, the replicas"
     rates += "" if row.interleaved else f" {formatting.format_number(row.value)}"
-    return MeasuredAnswer(
-        100 * (1 + row.change),
-        f"{rates}: {formatting.format_relative_change(row.change)} (95 % CI: {formatting.format_row_interval(row)} %).",
-    )
+    change = f"{formatting.format_relative_change(row.change)} (95 % CI: {formatting.format_row_interval(row)} %)"
+    return MeasuredAnswer(100 * (1 + row.change), f"{rates}: {change}.")
 
 
 def _find_slowest_statement(run: Run) -> Explanation | None:
-    return max(
-        diagnose_explained_statements(run),
-        key=lambda explanation: min(explanation.measured.primary.took_ms),
-        default=None,
-    )
+    explanations = diagnose_explained_statements(run)
+    return max(explanations, key=lambda explanation: min(explanation.measured.primary.took_ms), default=None)
 
 
 def _compare_plans(run: Run) -> MeasuredAnswer:

@@ -77,11 +77,8 @@ def _explain_rejoin_refusal(state: ClusterState, server: ServerState) -> str:
     if state.manager:
         return f"{state.manager} rejoins it as a replica."
     if not [primary for primary in state.reachable_primaries if primary != server]:
-        return (
-            "{} is the only primary."
-            if server in state.reachable_primaries
-            else "There is no primary for {} to follow."
-        )
+        is_primary = server in state.reachable_primaries
+        return "{} is the only primary." if is_primary else "There is no primary for {} to follow."
     if any(primary.leads and primary.state == "up" and primary.cut for primary in state.primaries if primary != server):
         return "There are two primaries. Make one of them a replica first."
     if server.leads:

@@ -128,12 +128,10 @@ class ClusterState:
     @property
     def streaming_replicas(self) -> list[ServerState]:
         """The replicas that are streaming WAL from the primary."""
+        if not self.reachable_primaries:
+            return []
         streaming = [server for server in self.replicas if server.streams and server.follows == self.primary.name]
-        return [
-            server
-            for server in streaming
-            if server.is_reachable and not server.needs_rejoin and self.reachable_primaries
-        ]
+        return [server for server in streaming if server.is_reachable and not server.needs_rejoin]
 
     @property
     def is_healthy(self) -> bool:
@@ -149,7 +147,6 @@ class ClusterState:
     def all_commits_blocked(self) -> bool:
         """Whether the primary is up but every commit is blocked waiting for a synchronous replica."""
         unavailable = [bool(server.unreachable_reason or server.needs_rejoin) for server in self.replicas]
-        lacks_replica = self.primary.cut or (
-            any(unavailable) if self.switches["confirm"] == "first" else all(unavailable)
-        )
+        needed_replica_is_down = any(unavailable) if self.switches["confirm"] == "first" else all(unavailable)
+        lacks_replica = self.primary.cut or needed_replica_is_down
         return self.is_synchronous and lacks_replica and self.primary.state == "up" and self.writers.waiting == WRITERS

@@ -88,9 +88,8 @@ class PlaygroundEngine:
             self._on_startup_step("creating three servers")
             self.machines = control = cleanup.enter_context(self._create_cluster())
             self._on_startup_step("opening the shop")
-            self._writers = cleanup.enter_context(
-                contextlib.closing(OrderWriters(control.cluster, control.links.folder))
-            )
+            self._writers = OrderWriters(control.cluster, control.links.folder)
+            cleanup.callback(self._writers.close)
             self._apply_delay_and_sync_settings(self._switches, self._writers.to[0])
             self._monitor = cleanup.enter_context(contextlib.closing(ClusterMonitor(control, self._writers)))
             self._quests = QuestBoard(self._settings.quests, managed=bool(control.manager))
@@ -174,12 +173,10 @@ class PlaygroundEngine:
             self.machines.set_replica_delay(DELAY_MS[value], state.primary.name)
         elif switch != "readers":
             self._apply_sync_replication(new_switches)
-            if not state.manager and derive_sync_replication_setting(new_switches) != derive_sync_replication_setting(
-                self._switches
-            ):
-                self._outdated_primaries |= {
-                    server.name for server in state.primaries if server.state in ("dead", "frozen")
-                }
+            old, new = derive_sync_replication_setting(self._switches), derive_sync_replication_setting(new_switches)
+            if not state.manager and new != old:
+                stopped = {server.name for server in state.primaries if server.state in ("dead", "frozen")}
+                self._outdated_primaries |= stopped
         self._switches = new_switches
         spec = _SWITCHES[switch]
         self._add_event_mark(EventMark(state.time_s, "switch", f"{spec.label.capitalize()} {spec.values[value]}"))
@@ -249,10 +246,9 @@ class PlaygroundEngine:
             if not self._closing.is_set():
                 self.failure = error
                 log.error("the playground has stopped", exc_info=not isinstance(error, LabkitError))
+                reason = str(error).partition("\n")[0]
                 with self._changed:
-                    self._append_frame(
-                        Frame(time_s, (failure_span("The playground has stopped."),), (str(error).partition("\n")[0],))
-                    )
+                    self._append_frame(Frame(time_s, (failure_span("The playground has stopped."),), (reason,)))
 
     def _poll_and_append_frame(self, time_s: float) -> None:
         # Read the action's state before polling. Otherwise a frame could show a finished action with stale servers.
@@ -269,16 +265,10 @@ class PlaygroundEngine:
             return
         if is_done:
             self._action_done_s = self._action_done_s or time_s
-            is_done = (
-                self._monitor.has_polled_all_since(self._action_done_s)
-                or time_s - self._action_done_s > _POLL_AFTER_ACTION_TIMEOUT_S
-            )
+            timed_out = time_s - self._action_done_s > _POLL_AFTER_ACTION_TIMEOUT_S
+            is_done = self._monitor.has_polled_all_since(self._action_done_s) or timed_out
         self._quests.update(state)
-        frame = replace(
-            frame_builder.build_frame(state, self._quests.next_step(state), is_safe=self._quests.is_safe),
-            quests=self._quests.shown,
-            lease=lease,
-        )
+        frame = frame_builder.build_frame(state, self._quests.next_step(state), is_safe=self._quests.is_safe)
         with self._changed:
             if is_done:
                 self._action, self._action_is_done, self._action_done_s = None, False, None
@@ -286,19 +276,14 @@ class PlaygroundEngine:
                 self._refusal = None
             marks, self._marks = (*self._marks, *self._build_manager_promotion_marks(state)), []
             self.situation = state
-            status = (
-                _describe_running_action(self._action) if self._action else self._refusal[1] if self._refusal else None
-            )
-            self._append_frame(replace(frame, marks=marks, doing=status))
+            refusal = self._refusal[1] if self._refusal else None
+            status = _describe_running_action(self._action) if self._action else refusal
+            self._append_frame(replace(frame, quests=self._quests.shown, lease=lease, marks=marks, doing=status))
 
     def _build_manager_promotion_marks(self, state: ClusterState) -> list[EventMark]:
         """Return a marker for the animation if the HA manager just promoted a server. User actions add their own."""
-        if (
-            state.manager
-            and self._frame_count
-            and state.reachable_primaries
-            and state.primary.name != self.situation.primary.name
-        ):
+        has_new_primary = self._frame_count > 0 and state.primary.name != self.situation.primary.name
+        if state.manager and state.reachable_primaries and has_new_primary:
             return [EventMark(state.time_s, "crown", f"{state.manager} promoted {state.primary.name}")]
         return []
 

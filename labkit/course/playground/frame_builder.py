@@ -91,12 +91,10 @@ def _describe_missing_orders(server: ServerState) -> RichText:
     if server.needs_rejoin and not server.leads:
         # Use plain text, because red would suggest data loss.
         return (f"{format_count(server.lacks, 'order')} behind",)
+    if not server.follows or server.needs_rejoin:
+        return ()
     # The count is an upper bound: the replica may have received more orders between its last response and its failure.
-    return (
-        ("up to ", failure_span(format_count(server.lacks, "order")), " missing")
-        if server.follows and not server.needs_rejoin
-        else ()
-    )
+    return "up to ", failure_span(format_count(server.lacks, "order")), " missing"
 
 
 def _build_buttons(state: ClusterState, server: ServerState, step: SuggestedStep) -> tuple[ActionButton, ...]:

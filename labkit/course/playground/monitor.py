@@ -105,9 +105,8 @@ class NodeProbe:
                 with enforce_timeout(_QUERY_TIMEOUT_S, {self._node.name: self._connection}):
                     self._connection.execute(_PREPARE_SQL)
                     self._timeline = sql.read_newest_timeline(self._connection)
-            return self._run_queries(
-                newest, floor if complete else first, () if complete else earlier, complete=complete
-            )
+                first, earlier = floor, ()
+            return self._run_queries(newest, first, earlier, complete=complete)
         except (ClusterError, psycopg.Error):
             self.close()
             self._retry_at = time.monotonic() + _RETRY_INTERVAL_S
@@ -175,9 +174,8 @@ def _audit_orders(primary: Node, acknowledged: Keys, failed: Keys, indeterminate
 
 def _build_order_listing(title: str, number: int, keys: Sequence[int], tone: Tone = "bad") -> LostOrDivergedRows:
     """Build the list of orders that the page shows. `number` is the total; only the first keys are listed."""
-    return LostOrDivergedRows(
-        title, number, tuple(shop_workload.describe_order(key) for key in keys[:_MAX_LISTED_ORDERS]), tone
-    )
+    orders = tuple(shop_workload.describe_order(key) for key in keys[:_MAX_LISTED_ORDERS])
+    return LostOrDivergedRows(title, number, orders, tone)
 
 
 def _delete_old_orders(primary: Node, floor: int) -> None:
@@ -277,11 +275,7 @@ class ClusterMonitor:
             primaries,
             switches,
             WriterStats(
-                writers.confirmed,
-                writers.orders_per_s,
-                writers.to,
-                writers.latency_ms,
-                writers.blocked_writers,
+                writers.confirmed, writers.orders_per_s, writers.to, writers.latency_ms, writers.blocked_writers
             ),
             self._compute_reader_stats(time_s, switches, primaries),
             self._control.manager,
@@ -369,11 +363,8 @@ class ClusterMonitor:
         """Return the server's state, with its order counts and whether it can follow the primary."""
         server, tracker, primary = polled.server, self._tracker, self._servers[self._latest_primary].server
         primary_is_reachable = primary.leads and primary.is_reachable
-        streams = (
-            server.streams
-            and server.state == "up"
-            and server.timeline == self._servers[server.follows or server.name].server.timeline
-        )
+        upstream = self._servers[server.follows or server.name].server
+        streams = server.streams and server.state == "up" and server.timeline == upstream.timeline
         if streams or action or not (primary_is_reachable and server.is_reachable):
             polled.last_streaming_s = time_s
         needs_rejoin = (
@@ -384,13 +375,11 @@ class ClusterMonitor:
         # A streaming replica may already have the orders acknowledged since its poll, so do not count them as missing.
         among = polled.polled_orders if streams and primary_is_reachable and server.is_reachable else -1
         other_primaries = [name for name in self._primaries if name != server.name] if server.leads else []
+        is_replica = not server.leads and server.name != self._latest_primary
         return replace(
             server,
             streams=streams,
-            needs_rejoin=needs_rejoin
-            and not server.leads
-            and server.name != self._latest_primary
-            and not _will_be_repointed(server, action),
+            needs_rejoin=needs_rejoin and is_replica and not _will_be_repointed(server, action),
             has=tracker.count_present(server.name),
             lacks=tracker.count_missing(server.name, among),
             alone=tracker.find_orders_only_on(server.name, other_primaries).bit_count() if other_primaries else 0,
@@ -444,11 +433,8 @@ class ClusterMonitor:
             with contextlib.suppress(ClusterError):  # the primary failed during the audit; retry later
                 self._record_audit(server.name, done.result())
         # Repeat the audit if needed: the old primary's last acknowledgements may be logged after the audit began.
-        if (
-            self._audit is None
-            and self._audit_result
-            and (self._audit_due or tracker.count_missing(server.name, polled.polled_orders))
-        ):
+        is_due = self._audit_due or tracker.count_missing(server.name, polled.polled_orders) > 0
+        if self._audit is None and self._audit_result and is_due:
             keys = (tracker.to_keys(bits) for bits in (tracker.surviving, tracker.failed, tracker.indeterminate))
             self._audit = self._pool.submit(_audit_orders, polled.node, *keys)
 
@@ -466,15 +452,12 @@ class ClusterMonitor:
 
     def _build_order_listings(self) -> tuple[LostOrDivergedRows, ...]:
         if len(self._primaries) > 1:
-            only = {
-                name: self._tracker.find_orders_only_on(name, set(self._primaries) - {name}) for name in self._primaries
-            }
-            return tuple(
-                _build_order_listing(
-                    f"Only on {name}", bits.bit_count(), self._tracker.lowest_keys(bits, _MAX_LISTED_ORDERS)
-                )
-                for name, bits in only.items()
-            )
+            listings = []
+            for name in self._primaries:
+                bits = self._tracker.find_orders_only_on(name, set(self._primaries) - {name})
+                keys = self._tracker.lowest_keys(bits, _MAX_LISTED_ORDERS)
+                listings.append(_build_order_listing(f"Only on {name}", bits.bit_count(), keys))
+            return tuple(listings)
         serves = self._primaries and self._servers[self._latest_primary].server.is_reachable
         return self._audit_result.listings if self._audit_result and serves else ()
 
@@ -486,11 +469,8 @@ class ClusterMonitor:
                 polled.pending_poll is None and polled.server.state == "up" for polled in self._servers.values()
             )
             keys = tracker.key_span - KEPT_ORDERS
-            if (
-                is_idle
-                and not any(orders_on & tracker.lost for orders_on in tracker.orders_on.values())
-                and tracker.forget_oldest_keys(keys)
-            ):
+            any_server_has_lost_orders = any(orders & tracker.lost for orders in tracker.orders_on.values())
+            if is_idle and not any_server_has_lost_orders and tracker.forget_oldest_keys(keys):
                 for polled in self._servers.values():
                     polled.polled_orders >>= keys
                 # If this DELETE fails, the next one removes these orders too.

@@ -37,9 +37,8 @@ def describe_state(state: ClusterState) -> RichText:
     if not primary.leads:
         return (failure_span("There is no primary. Nobody can order."),)
     if state.reckoning and state.audit_is_current and not primary.cut:
-        return _describe_audit(state.reckoning) + (
-            (" ", failure_span("Every customer waits.")) if state.all_commits_blocked else ()
-        )
+        blocked: RichText = (" ", failure_span("Every customer waits.")) if state.all_commits_blocked else ()
+        return _describe_audit(state.reckoning) + blocked
     if state.all_commits_blocked:
         missing = "its first replica" if state.streaming_replicas else "a replica"
         return f"{primary.name} gets no response from {missing}. ", failure_span("Every customer waits.")
@@ -74,9 +73,8 @@ def _describe_split_brain(state: ClusterState) -> RichText:
     stopped, other = (old, new) if old.state != "up" else (new, old)
     if other.state != "up":
         return (failure_span("There are two primaries, and neither responds. Nobody can order."),)
-    return f"{other.name} is primary. {stopped.name} is {stopped.state}, ", failure_span(
-        "and will come back as a second primary."
-    )
+    warning = failure_span("and will come back as a second primary.")
+    return f"{other.name} is primary. {stopped.name} is {stopped.state}, ", warning
 
 
 def _describe_audit(audit: AuditResult) -> RichText:
@@ -88,9 +86,8 @@ def _describe_audit(audit: AuditResult) -> RichText:
     if audit.lost is None:
         return event, "Checking for lost orders."
     if audit.lost:
-        return event, failure_span(
-            f"{format_quantity(audit.lost, 'acknowledged order is', 'acknowledged orders are')} gone."
-        )
+        orders_are = format_quantity(audit.lost, "acknowledged order is", "acknowledged orders are")
+        return event, failure_span(f"{orders_are} gone.")
     return event, success_span("No acknowledged order is lost.")
 
 
@@ -110,14 +107,11 @@ def suggest_repair_step(state: ClusterState) -> SuggestedStep:
             hint = f"{replica.name} {reason}. ", bold_span("Make it a replica.")
             return SuggestedStep(hint, ("rejoin", replica.name))
         if replica.unreachable_reason:
-            enough = (
-                "The other replica has not become synchronous yet. "
-                if state.streaming_replicas
-                else "One replica is enough. "
-            )
-            return suggest_recovery(
-                replica, enough if state.all_commits_blocked else f"{replica.name} misses every new order. "
-            )
+            if not state.all_commits_blocked:
+                return suggest_recovery(replica, f"{replica.name} misses every new order. ")
+            if state.streaming_replicas:
+                return suggest_recovery(replica, "The other replica has not become synchronous yet. ")
+            return suggest_recovery(replica, "One replica is enough. ")
     return SuggestedStep(("Watch the replicas catch up.",))
 
 
@@ -126,9 +120,8 @@ def suggest_recovery(server: ServerState, reason: str) -> SuggestedStep:
     if server.state == "starting":
         return SuggestedStep((f"{server.name} is starting and replaying its WAL.",))
     verb = {"dead": "start", "frozen": "thaw", "up": "reconnect"}[server.state]
-    return SuggestedStep(
-        (reason, bold_span(f"{verb.capitalize()} {server.name}{' again' * (verb == 'start')}.")), (verb, server.name)
-    )
+    instruction = bold_span(f"{verb.capitalize()} {server.name}{' again' * (verb == 'start')}.")
+    return SuggestedStep((reason, instruction), (verb, server.name))
 
 
 def _suggest_step_to_restore_primary(state: ClusterState) -> SuggestedStep:
@@ -152,9 +145,8 @@ def _suggest_step_to_restore_primary(state: ClusterState) -> SuggestedStep:
         return SuggestedStep(hint, ("promote", best.name))
     if old.leads:
         return suggest_recovery(old, "No replica is eligible to take over. ")
-    return suggest_recovery(
-        next(server for server in state.replicas if server.unreachable_reason), "No replica responds. "
-    )
+    unreachable = next(server for server in state.replicas if server.unreachable_reason)
+    return suggest_recovery(unreachable, "No replica responds. ")
 
 
 def _suggest_step_under_ha_manager(state: ClusterState) -> SuggestedStep:
@@ -175,8 +167,6 @@ def _suggest_step_to_end_split_brain(state: ClusterState) -> SuggestedStep:
         return SuggestedStep((f"Only one primary holds the leader lease. {state.manager} will stop the other.",))
     for server in (old, new):
         if not actions.explain_action_refusal(state, "rejoin", server.name):
-            return SuggestedStep(
-                ("One primary must discard its orders. ", bold_span(f"Make {server.name} a replica.")),
-                ("rejoin", server.name),
-            )
+            hint = "One primary must discard its orders. ", bold_span(f"Make {server.name} a replica.")
+            return SuggestedStep(hint, ("rejoin", server.name))
     return suggest_recovery(new, "One of the primaries must be reachable. ")

@@ -45,9 +45,8 @@ class PatroniClusterControl(ClusterControl):
         if (known := self._lease) is None:
             return None
         holder, expires_at = known
-        return LeaderLease(
-            self.manager, holder, max(0.0, expires_at - time.monotonic()), self._deployment.known.all_timings["ttl"]
-        )
+        left_s = max(0.0, expires_at - time.monotonic())
+        return LeaderLease(self.manager, holder, left_s, self._deployment.known.all_timings["ttl"])
 
     def watch_lease(self, stop: threading.Event) -> None:
         """Poll etcd for the leader lease until `stop` is set."""

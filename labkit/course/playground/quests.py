@@ -36,12 +36,8 @@ class QuestHistory:
             self.is_safe or any(not server.lacks for server in state.streaming_replicas)
         )
         # Require settings that rule out stale reads. Seeing none is not enough: nearby replicas are rarely behind.
-        if (
-            state.readers.stale_share != 0
-            or not state.writers.per_s
-            or not _guarantees_fresh_reads(state)
-            or self.stale_at_s is None
-        ):
+        reads_are_fresh = state.readers.stale_share == 0 and state.writers.per_s and _guarantees_fresh_reads(state)
+        if not reads_are_fresh or self.stale_at_s is None:
             self.stale_at_s = state.time_s
 
 
@@ -79,9 +75,8 @@ def _suggest_network_delay(state: ClusterState) -> SuggestedStep | None:
 
 
 def _suggest_power_failure(state: ClusterState, question: str) -> SuggestedStep:
-    return SuggestedStep(
-        (question.format(state.primary.name), bold_span("Pull its plug.")), ("unplug", state.primary.name)
-    )
+    primary = state.primary.name
+    return SuggestedStep((question.format(primary), bold_span("Pull its plug.")), ("unplug", primary))
 
 
 def _suggest_partition(name: str, hint_start: str) -> SuggestedStep:
@@ -122,10 +117,8 @@ def _suggest_step_to_block_commits(state: ClusterState, _: QuestHistory) -> Sugg
             state, "confirm", "any", "Make orders wait for a replica. Below, have them acknowledged by "
         )
     if reachable := [server for server in state.replicas if server.is_reachable]:
-        last = len(reachable) == 1
-        return _suggest_partition(
-            reachable[0].name, "What if the last replica is unreachable? " if last else "Orders need one replica. "
-        )
+        hint_start = "What if the last replica is unreachable? " if len(reachable) == 1 else "Orders need one replica. "
+        return _suggest_partition(reachable[0].name, hint_start)
     return SuggestedStep(("No replica is left. Watch the customers.",))
 
 
@@ -133,17 +126,13 @@ def _suggest_step_to_split_brain(state: ClusterState, _: QuestHistory) -> Sugges
     async_step = _suggest_setting_change(state, "confirm", "primary", "For two primaries, have orders acknowledged by ")
     if state.is_split_brain:
         stopped = [server for server in state.primaries if server.state != "up"]
-        return async_step or (
-            narration.suggest_recovery(stopped[0], "What happens when the server comes back? ")
-            if stopped
-            else SuggestedStep(("Watch the two primaries diverge.",))
-        )
+        if stopped:
+            return async_step or narration.suggest_recovery(stopped[0], "What happens when the server comes back? ")
+        return async_step or SuggestedStep(("Watch the two primaries diverge.",))
     if state.promotion_candidates and state.primary.leads and state.primary.state == "up":
         hint_start = f"The replicas think that {state.primary.name} is dead. What if it is not fenced? "
-        return SuggestedStep(
-            (hint_start, bold_span("Take over without fencing.")),
-            ("promote_unfenced", state.promotion_candidates[0].name),
-        )
+        click = "promote_unfenced", state.promotion_candidates[0].name
+        return SuggestedStep((hint_start, bold_span("Take over without fencing.")), click)
     if state.is_healthy:
         return async_step or _suggest_partition(state.primary.name, "What if the primary only seems dead? ")
     return None
@@ -155,22 +144,18 @@ def _suggest_step_to_replica_lag(state: ClusterState, history: QuestHistory) -> 
     if state.is_healthy:
         return _suggest_partition(state.replicas[-1].name, "What happens to a disconnected replica? ")
     unreachable = [server for server in state.replicas if server.unreachable_reason and not server.needs_rejoin]
-    return (
-        SuggestedStep((f"Watch {unreachable[0].name} fall behind.",))
-        if unreachable and state.streaming_replicas and state.writers.per_s
-        else None
-    )
+    if unreachable and state.streaming_replicas and state.writers.per_s:
+        return SuggestedStep((f"Watch {unreachable[0].name} fall behind.",))
+    return None
 
 
 def _suggest_step_to_stale_read(state: ClusterState, _: QuestHistory) -> SuggestedStep | None:
     readers_step = _suggest_setting_change(state, "readers", "copies", "Offload the primary: have readers query ")
     if any(server.cut and server.state == "up" for server in state.replicas) and state.writers.per_s:
         return readers_step or SuggestedStep(("Watch the readers.",))
-    return (
-        readers_step or _suggest_partition(state.replicas[-1].name, "A replica serves reads even if it lags. ")
-        if state.is_healthy
-        else None
-    )
+    if state.is_healthy:
+        return readers_step or _suggest_partition(state.replicas[-1].name, "A replica serves reads even if it lags. ")
+    return None
 
 
 def _saw_stale_read(state: ClusterState, _: QuestHistory) -> bool:
@@ -182,9 +167,8 @@ def _saw_stale_read(state: ClusterState, _: QuestHistory) -> bool:
 def _suggest_step_to_fresh_reads(state: ClusterState, _: QuestHistory) -> SuggestedStep | None:
     if state.is_split_brain or not state.reachable_primaries or not state.writers.per_s:
         return None
-    return _suggest_setting_change(
-        state, "readers", "primary", "Which server always has the newest order? Query "
-    ) or SuggestedStep(("Watch the readers.",))
+    step = _suggest_setting_change(state, "readers", "primary", "Which server always has the newest order? Query ")
+    return step or SuggestedStep(("Watch the readers.",))
 
 
 QUEST_SPECS = {

@@ -12,7 +12,7 @@ from markupsafe import Markup
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput
-from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.formatting import format_duration, format_number
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.course.runtime.lesson_spec import MeasuredAnswer, Question
 from labkit.course.runtime.widget_card import build_widget_card
@@ -100,12 +100,9 @@ class GuessResult:
         if isinstance(value, str):
             return f"“{value}”"
         if self.question.unit == "ms" and value >= 0:
-            return formatting.format_duration(value)
-        figure = (
-            formatting.format_number(int(value))
-            if value == int(value)
-            else formatting.format_number(value, 2 if abs(value) < 100 else 3)
-        )
+            return format_duration(value)
+        digits = 2 if abs(value) < 100 else 3
+        figure = format_number(int(value)) if value == int(value) else format_number(value, digits)
         return f"{figure} {self.question.unit}".strip()
 
     def _describe_sample_answer(self) -> str:
@@ -120,9 +117,8 @@ class GuessResult:
             tag("strong", render_inline_code(self.heading)),
             render_inline_code(self.answer.says),
         ]
-        lines += (
-            [tag("em", render_inline_code(self._describe_sample_answer()))] if self._describe_sample_answer() else []
-        )
+        if sample_answer := self._describe_sample_answer():
+            lines.append(tag("em", render_inline_code(sample_answer)))
         return tag("li", [tag("div", line) for line in lines], style="margin-bottom:1em")
 
     def html(self) -> Markup:
@@ -152,12 +148,8 @@ class GuessResults(Chart):
         return tag("ol.replies", [result.html() for result in self.results])
 
     def output(self) -> CellOutput:
-        return CellOutput(
-            {
-                "text/html": str(tag("ol", [result.render_unstyled_html() for result in self.results])),
-                "text/plain": self.title,
-            }
-        )
+        html = tag("ol", [result.render_unstyled_html() for result in self.results])
+        return CellOutput({"text/html": str(html), "text/plain": self.title})
 
     def outputs(self) -> list[CellOutput]:
         return [self.output()]

@@ -67,9 +67,8 @@ def build_sections_widget(cells: Sequence[NotebookCell], variables: Mapping[str,
             area.layout.display = None if change.new else "none"
             if not area.outputs:
                 area.outputs = (_PLACEHOLDER,)
-                area.outputs = tuple(
-                    _execute_section(_find_prerequisite_statements(cells, section_cells), section_cells, executor)
-                )
+                prerequisites = _find_prerequisite_statements(cells, section_cells)
+                area.outputs = tuple(_execute_section(prerequisites, section_cells, executor))
 
         button.observe(toggle_section, "value")
         return button, area
@@ -209,10 +208,8 @@ class LessonSession:
             return self._build_guess_results(answers)
         from IPython.display import display
 
-        self._displayed_answers = (
-            display(self._build_guess_results(answers).output().data, raw=True, display_id=True),
-            answers,
-        )
+        handle = display(self._build_guess_results(answers).output().data, raw=True, display_id=True)
+        self._displayed_answers = handle, answers
         return None
 
     def more(self) -> None:

@@ -77,19 +77,14 @@ def build_site(
         source, extra, new_site, old = (Path(folder) / name for name in ("source", "extra", "site", "old"))
         source.mkdir()
         extra.mkdir()
-        outputs = notebook_cache.execute_notebooks(
-            [
-                *map(_make_report_job, runs),
-                *(notebook_cache.make_notebook_job(*item) for item in course.items() if item[1]),
-            ]
-        )
+        lesson_jobs = [notebook_cache.make_notebook_job(lesson, shown) for lesson, shown in course.items() if shown]
+        outputs = notebook_cache.execute_notebooks([*map(_make_report_job, runs), *lesson_jobs])
         cards = _write_reports(runs, outputs, extra / "runs")
         cards += [gallery.build_unreadable_run_card(entry) for entry in collected if isinstance(entry, UnreadableRun)]
         problems = [f"{card.machine}, {card.id}: {card.heading}" for card in cards if not card.page]
         pages = doc_pages.copy_pages(source)
-        doc_pages.link_reports(
-            source, {card.id: card.page for card in cards if card.machine == SAMPLES_MACHINE and card.page}
-        )
+        sample_reports = {card.id: card.page for card in cards if card.machine == SAMPLES_MACHINE and card.page}
+        doc_pages.link_reports(source, sample_reports)
         problems += _write_lessons(source, course, outputs)
         _write_index(source, pages)
         gallery.write_page(source / "runs.md", cards, own)

@@ -21,13 +21,10 @@ def copy_pages(source: Path) -> list[str]:
 
     Notebooks are listed but not copied. The README becomes `index.md`.
     """
-    docs = sorted(
-        path.relative_to(paths.project_folder()).as_posix() for path in (paths.project_folder() / "docs").glob("*.md")
-    )
-    notebooks = [
-        path.relative_to(paths.project_folder()).as_posix()
-        for path in (*outline.list_lab_notebooks(), *outline.list_lesson_notebooks())
-    ]
+    root = paths.project_folder()
+    docs = sorted(path.relative_to(root).as_posix() for path in (root / "docs").glob("*.md"))
+    notebook_paths = [*outline.list_lab_notebooks(), *outline.list_lesson_notebooks()]
+    notebooks = [path.relative_to(root).as_posix() for path in notebook_paths]
     pending, pages = [_README, *docs, *notebooks], []
     while pending:
         name = pending.pop(0)
@@ -78,7 +75,5 @@ def _find_project_file(name: str) -> Path | None:
 
 def _resolve_link(page: Path, link: str) -> str:
     """Resolve a page's link to a path relative to the project root. Return an empty string if it points outside."""
-    target = (page.parent / link).resolve()
-    return (
-        target.relative_to(paths.project_folder()).as_posix() if target.is_relative_to(paths.project_folder()) else ""
-    )
+    root, target = paths.project_folder(), (page.parent / link).resolve()
+    return target.relative_to(root).as_posix() if target.is_relative_to(root) else ""

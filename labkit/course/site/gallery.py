@@ -145,10 +145,7 @@ def write_page(page: Path, cards: list[RunCard], own: str) -> None:
     # the script element.
     plain = [{name: value for name, value in vars(card).items() if name != "picture"} for card in cards]
     data = json.dumps(json.loads(to_json(plain, inf_nan_mode="strings")), separators=(",", ":"))
-    names = {
-        name: list(dict.fromkeys(sorted(getattr(card, name) for card in cards)))
-        for name in ("experiment", "machine", "host")
-    }
+    names = {name: sorted({getattr(card, name) for card in cards}) for name in ("experiment", "machine", "host")}
     text = environment.get_template("gallery.html.j2").render(
         cards=cards, data=data.replace("<", "\\u003c"), figures=_METRIC_LABELS, own=own, names=names
     )

@@ -37,11 +37,7 @@ def execute_notebooks(jobs: Iterable[NotebookJob]) -> dict[NotebookJob, Path | s
     Results are cached in `data/site` by digest. Missing ones are executed in parallel, one per core.
     """
     results: dict[NotebookJob, Path | str] = {job: _compute_cache_path(*job) for job in jobs}
-    missing = {
-        job: cache_path
-        for job, cache_path in results.items()
-        if isinstance(cache_path, Path) and not cache_path.exists()
-    }
+    missing = {job: path for job, path in results.items() if isinstance(path, Path) and not path.exists()}
     if missing:
         workers = min(len(missing), os.cpu_count() or 1)
         private_folders.create_private_folder(paths.data_folder() / "site")

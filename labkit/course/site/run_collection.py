@@ -137,6 +137,5 @@ def _infer_machine_name(root: Path, runs_folder: Path) -> str:
         if runs_folder.is_relative_to(known_folder.resolve()):
             return machine
     candidates = [*runs_folder.relative_to(root).parts, *(above.name for above in (root, *root.parents))]
-    return escape_controls(
-        next((name for name in candidates if name and name not in _STANDARD_FOLDERS), root.name), keep=""
-    )
+    folder_name = next((name for name in candidates if name and name not in _STANDARD_FOLDERS), root.name)
+    return escape_controls(folder_name, keep="")

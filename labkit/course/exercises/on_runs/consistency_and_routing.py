@@ -104,11 +104,8 @@ def _find_largest_latency_parts(run: Run) -> set[str]:
     """Return the largest part of the latency, and any part whose confidence interval overlaps that part's."""
     breakdown = _read_latency_breakdown(run)
     largest = breakdown.iloc[int(breakdown["share"].argmax())]
-    return {
-        _PART_LABELS[row.part]
-        for row in iter_rows(breakdown)
-        if row.part == largest["part"] or row.high > largest["low"]
-    }
+    tied = [row for row in iter_rows(breakdown) if row.part == largest["part"] or row.high > largest["low"]]
+    return {_PART_LABELS[row.part] for row in tied}
 
 
 def _list_route_names(run: Run) -> list[str]:
@@ -132,9 +129,8 @@ def _build_pool_size_worksheet(run: Run) -> Worksheet:
 
 def _build_latency_worksheet(run: Run) -> Worksheet:
     breakdown = _read_latency_breakdown(run)
-    rows = [
-        [_PART_LABELS[part], f"{ms:,.2f}"] for part, ms in zip(breakdown["part"], breakdown["ms"].cumsum(), strict=True)
-    ]
+    ends_ms = breakdown["ms"].cumsum()
+    rows = [[_PART_LABELS[part], f"{ms:,.2f}"] for part, ms in zip(breakdown["part"], ends_ms, strict=True)]
     caption = "The path of an average request, in milliseconds since it was sent."
     return Worksheet(caption, ["part", "ends at"], rows, {"PART": list(_PART_LABELS.values())})
 
@@ -143,12 +139,8 @@ def _build_routes_worksheet(run: Run) -> Worksheet:
     results = route_tradeoffs(run).dropna(subset=["bad_s"])
     rows = [[str(row.route), f"{row.cpu_us:,.0f}", f"{row.bad_s:.1f}"] for row in iter_rows(results)]
     headers = ["route", "CPU per request, µs", "seconds with reads that fail or hang"]
-    return Worksheet(
-        "CPU in normal operation, and downtime over one failure of each kind.",
-        headers,
-        rows,
-        {"ROUTE": _list_route_names(run)},
-    )
+    caption = "CPU in normal operation, and downtime over one failure of each kind."
+    return Worksheet(caption, headers, rows, {"ROUTE": _list_route_names(run)})
 
 
 EXERCISES = (

@@ -72,11 +72,10 @@ class _ReplicationSettingResult:
         return self.audited_trials > 0 and not self.lossy_trials
 
     def grade_no_rows_lost(self) -> RubricPoint:
-        hint = "Count the trials that lost rows, over all faults."
         return RubricPoint(
             f"{self.name} lost no acknowledged row in this run",
             self.safe,
-            hint,
+            "Count the trials that lost rows, over all faults.",
             f"this run does not show that {self.name} loses no rows",
         )
 
@@ -85,9 +84,8 @@ def _summarize_by_replication_setting(run: Run) -> dict[str, _ReplicationSetting
     settings = {}
     for (mode, level), group in summarize_by_mode_level_and_fault(run).groupby(["mode", "level"], sort=False):
         name, commit_ms = f"{mode}/{level}", float(group["commit_p50_ms"].median())
-        settings[name] = _ReplicationSettingResult(
-            name, int(group["judged"].sum()), int(group["losing"].sum()), commit_ms
-        )
+        audited, lossy = int(group["judged"].sum()), int(group["losing"].sum())
+        settings[name] = _ReplicationSettingResult(name, audited, lossy, commit_ms)
     return settings
 
 
@@ -97,13 +95,12 @@ def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[RubricP
     safe = [other.commit_ms for other in settings.values() if other.safe]
     if not safe:
         raise build_missing_data_error(run, "a mode and level that lost nothing", "with the mode `ANY 1` may show one")
-    hint = "Compare the median commit latencies."
     return [
         setting.grade_no_rows_lost(),
         RubricPoint(
             "no other safe setting has clearly faster commits",
             setting.commit_ms <= _LATENCY_TOLERANCE * min(safe),
-            hint,
+            "Compare the median commit latencies.",
             "another setting that lost nothing has clearly faster commits",
         ),
     ]
@@ -161,9 +158,8 @@ def _build_audit_worksheet(run: Run) -> Worksheet:
         raise build_missing_data_error(run, "which rows the other replica had", "with two replicas shows it")
     kept, lost = other.counts["kept"] or 0, other.counts["lost"] or 0
     headers = ["acknowledged by the old primary", "found on the other replica"]
-    return Worksheet(
-        "Numbers of rows, from looking up each acknowledged key.", headers, [[f"{kept + lost:,}", f"{kept:,}"]]
-    )
+    rows = [[f"{kept + lost:,}", f"{kept:,}"]]
+    return Worksheet("Numbers of rows, from looking up each acknowledged key.", headers, rows)
 
 
 def _build_settings_worksheet(run: Run) -> Worksheet:

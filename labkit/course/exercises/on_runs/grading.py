@@ -103,14 +103,8 @@ def build_number_check(template: str, measured: Callable[[Run], tuple[float, flo
     def grade_answer(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
         number = parse_number(answer[0])
         low, high = measured(run)
-        return [
-            RubricPoint(
-                template.format(format_measurement(number)),
-                low <= number <= high,
-                hint,
-                f"this run does not show that {template.format(format_measurement(number))}",
-            )
-        ]
+        claim = template.format(format_measurement(number))
+        return [RubricPoint(claim, low <= number <= high, hint, f"this run does not show that {claim}")]
 
     return grade_answer
 
@@ -124,14 +118,9 @@ def build_choice_check(
     """
 
     def grade_answer(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
-        return [
-            RubricPoint(
-                template.format(require_choice(choices(run), answer[0])),
-                answer[0] in accepted(run),
-                hint,
-                f"`{answer[0]}` is not what this run shows",
-            )
-        ]
+        choice = require_choice(choices(run), answer[0])
+        claim = template.format(choice)
+        return [RubricPoint(claim, choice in accepted(run), hint, f"`{choice}` is not what this run shows")]
 
     return grade_answer
 
@@ -159,10 +148,8 @@ def build_prediction_check(
         )
         if not predicted.right:
             return [predicted]
-        is_close = (
-            expected > above
-            and (low - above) / PREDICTION_FACTOR <= expected - above <= (high - above) * PREDICTION_FACTOR
-        )
+        min_excess, max_excess = (low - above) / PREDICTION_FACTOR, (high - above) * PREDICTION_FACTOR
+        is_close = expected > above and min_excess <= expected - above <= max_excess
         direction_hint = f"The measured value was {'less' if expected > high else 'more'}. {hint}"
         return [
             predicted,

@@ -34,9 +34,13 @@ _SCRIPT = ParameterField(
 )
 
 
+def _list_changed_parameters(a: Sequence[Run], b: Sequence[Run]) -> list[str]:
+    return [name for name in compare.parameters(a, b)["parameter"] if name not in _IGNORED_PARAMETERS]
+
+
 def _check_single_parameter_change(_: Run, answer: Sequence[str]) -> list[RubricPoint]:
     a, b = compare.sides(*answer)
-    changed = [name for name in compare.parameters(a, b)["parameter"] if name not in _IGNORED_PARAMETERS]
+    changed = _list_changed_parameters(a, b)
     rates = compare.runs(a, b, ["requests_per_s"])
     differs = bool(((rates["relative_low"] > 0) | (rates["relative_high"] < 0)).any())
     return [
@@ -102,14 +106,11 @@ def _read_recorded_scripts(run: Run) -> str:
 
 
 def _check_script_has_expect_comment(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+    comments = [line.rpartition("--")[2] for line in _read_recorded_scripts(run).splitlines() if "--" in line]
     return [
         RubricPoint(
             "the script checks its query results",
-            any(
-                match_expect_comment(line.rpartition("--")[2])
-                for line in _read_recorded_scripts(run).splitlines()
-                if "--" in line
-            ),
+            any(match_expect_comment(comment) for comment in comments),
             "Put an `-- expect` comment after a statement to specify its result; see docs/own_queries.md.",
             "no script of this run checks its query results",
         ),
@@ -118,11 +119,10 @@ def _check_script_has_expect_comment(run: Run, _: Sequence[str]) -> list[RubricP
 
 
 def _grade_no_failed_requests(run: Run) -> RubricPoint:
-    hint = "Some requests failed; the report says with which SQLSTATE."
     return RubricPoint(
         "every request succeeded",
         int(frames.headline(run)["errors"].sum()) == 0,
-        hint,
+        "Some requests failed; the report says with which SQLSTATE.",
         "some requests failed, or returned a wrong result",
     )
 
@@ -130,7 +130,7 @@ def _grade_no_failed_requests(run: Run) -> RubricPoint:
 def _check_repeated_run(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     """Grade the student's answer to how much throughput changed since the previous run (first workload and arm)."""
     (before,), _ = compare.sides("previous", str(run.path))
-    changed = [name for name in compare.parameters([before], [run])["parameter"] if name not in _IGNORED_PARAMETERS]
+    changed = _list_changed_parameters([before], [run])
     first, second = (float(frames.headline(compared)["requests_per_s"].iloc[0]) for compared in (before, run))
     difference, given = 100 * abs(second / first - 1), parse_number(answer[0])
     return [
@@ -155,9 +155,7 @@ def _build_recent_runs_worksheet(run: Run) -> Worksheet:
     for name in [name for name in store.ids(run.experiment) if name <= run.id][-_MAX_LISTED_RUNS:]:
         with contextlib.suppress(RunError):  # an interrupted run has no results
             other = store.open(name)
-            changed = [
-                name for name in compare.parameters([other], [run])["parameter"] if name not in _IGNORED_PARAMETERS
-            ]
+            changed = _list_changed_parameters([other], [run])
             differs = ", ".join(f"{name}={other.parameters.get(name)}" for name in changed)
             for rate in frames.headline(other)["requests_per_s"].iloc[:1]:
                 rows.append([other.id.rpartition("-")[2], differs or "nothing", f"{rate:,.0f}"])

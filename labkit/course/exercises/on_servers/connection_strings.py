@@ -189,9 +189,9 @@ def _query_port(cluster: Cluster, conninfo: str) -> subprocess.CompletedProcess[
         "PGUSER": credentials["user"],
         "PGPASSWORD": credentials["password"],
         "PGDATABASE": credentials["dbname"],
+        # Require SCRAM: another program on a dead server's port could ask for a cleartext password.
+        "PGREQUIREAUTH": SCRAM,
     }
-    # Require SCRAM: another program on a dead server's port could ask for a cleartext password.
-    variables["PGREQUIREAUTH"] = SCRAM
     try:
         return subprocess.run(
             [binaries.find_psql_at_least(16), "--dbname", conninfo, "-XAtwc", "SELECT inet_server_port()"],

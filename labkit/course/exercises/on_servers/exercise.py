@@ -76,9 +76,8 @@ class LiveClusterExercise:
             problem = f"has {len(cluster.nodes)} servers, and the exercise began with {servers}"
         else:
             return
-        remedy = build_start_exercise_remedy(
-            self.name, cluster.name if current else "", discard=bool(read_unsolved_exercise(cluster))
-        )
+        is_unsolved = bool(read_unsolved_exercise(cluster))
+        remedy = build_start_exercise_remedy(self.name, cluster.name if current else "", discard=is_unsolved)
         raise BadInput(f"cluster {cluster.name} {problem}", remedy=remedy)
 
 

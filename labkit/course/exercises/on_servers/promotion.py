@@ -19,6 +19,7 @@ from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
 from labkit.errors import ClusterError
 from labkit.ha.failover.fault_injection import stop_wal_receiver
 
+_NO_PRIMARY_HINT = "No server accepts writes: every running server is still in recovery. What ends recovery?"
 _SPLIT_BRAIN_HINT = (
     "Two servers accept writes: what is written to one of them will be lost. A promotion cannot be undone; begin "
     "the exercise again, or make one of the two a replica."
@@ -45,15 +46,10 @@ def _kill_primary_with_replica_behind(cluster: Cluster) -> None:
 def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
     roles = cluster.roles()
     primaries = [node for node in cluster.nodes if roles[node.name] == "primary"]
-    hint = (
-        _SPLIT_BRAIN_HINT
-        if primaries
-        else "No server accepts writes: every running server is still in recovery. What ends recovery?"
-    )
     single_primary = RubricPoint(
         "one server accepts writes",
         len(primaries) == 1,
-        hint,
+        _SPLIT_BRAIN_HINT if primaries else _NO_PRIMARY_HINT,
         "more than one server accepts writes" if primaries else "no server accepts writes",
     )
     if not single_primary.right:

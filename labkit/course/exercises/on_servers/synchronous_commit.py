@@ -130,9 +130,8 @@ def _is_commit_blocked_after_reload(primary: Node, min_wait_s: float) -> bool:
     with primary.session() as connection:
         row = connection.execute("SELECT extract(epoch FROM clock_timestamp() - pg_conf_load_time())").fetchone()
     assert row is not None
-    return becomes_true_within(
-        lambda: _is_commit_blocked(primary, min_wait_s), max(0.0, RELOAD_DELAY_S - float(row[0]))
-    )
+    remaining_delay_s = max(0.0, RELOAD_DELAY_S - float(row[0]))
+    return becomes_true_within(lambda: _is_commit_blocked(primary, min_wait_s), remaining_delay_s)
 
 
 def _is_commit_blocked(primary: Node, min_wait_s: float) -> bool:
@@ -151,10 +150,8 @@ def _is_commit_blocked(primary: Node, min_wait_s: float) -> bool:
                 is_overdue = time.monotonic() - sent_at >= min_wait_s
                 return "waits" if is_overdue and row and row[0] == "SyncRep" else ""
 
-            return (
-                wait_until(poll_commit_state, COMMIT_TIMEOUT_S, "a commit to end, or to wait for a replica", primary)
-                == "waits"
-            )
+            awaited = "a commit to end, or to wait for a replica"
+            return wait_until(poll_commit_state, COMMIT_TIMEOUT_S, awaited, primary) == "waits"
     finally:
         connection.close()
 

@@ -95,11 +95,8 @@ class ExerciseCardController:
 
     def _run_action(self, state: _ExerciseState, click: ButtonClick) -> None:
         state.problem, self._running_verb = "", click.verb
-        self._set_status(
-            _SERVER_CHECK_STATUS
-            if click.verb == "check" and isinstance(state.workspace, ClusterWorkspace)
-            else _STATUS_BY_VERB[click.verb]
-        )
+        checks_servers = click.verb == "check" and isinstance(state.workspace, ClusterWorkspace)
+        self._set_status(_SERVER_CHECK_STATUS if checks_servers else _STATUS_BY_VERB[click.verb])
         try:
             self._dispatch_click(state, click)
         except (LabkitError, OSError) as error:
@@ -138,9 +135,8 @@ class ExerciseCardController:
     def _grade_and_log_answer(self, state: _ExerciseState, filled: Mapping[str, str]) -> None:
         task, state.points, state.wants_hint = state.workspace.task, (), False
         answer = [filled.get(name, "").strip() for name in task.answer]
-        if missing := [
-            _format_field_label(name).lower() for name, value in zip(task.answer, answer, strict=True) if not value
-        ]:
+        missing = [_format_field_label(name).lower() for name in task.answer if not filled.get(name, "").strip()]
+        if missing:
             raise BadInput(f"give your answer first: {' and '.join(missing)}")
         submission, state.points = state.workspace.check(answer)
         try:
@@ -163,6 +159,8 @@ class ExerciseCardController:
         choices = worksheet.choices if worksheet else {"NODE": [server.name for server in servers]}
         offers = self._list_available_actions(workspace)
         missed_hints = [point.hint for point in state.points if not point.right]
+        blanks = workspace.task.blanks if isinstance(workspace, RunWorkspace) else ()
+        shows_solution = state.is_right or (task.name in solved and not state.points)
         return CardView(
             tally=f"{registry.format_progress(solved)} solved in all lessons",
             tabs=[_build_tab(tab_state.workspace.task, name in solved) for name, tab_state in self._states.items()],
@@ -174,18 +172,14 @@ class ExerciseCardController:
             first_sql=task.first_sql if isinstance(task, LiveClusterExercise) else "",
             printed=workspace.printed if isinstance(workspace, ClusterWorkspace) and servers else [],
             worksheet=worksheet,
-            blanks=[_build_parameter_field(blank) for blank in workspace.task.blanks]
-            if isinstance(workspace, RunWorkspace)
-            else [],
+            blanks=[_build_parameter_field(blank) for blank in blanks],
             answers=[_build_answer_field(name, choices.get(name, ())) for name in task.answer if "check" in offers],
             waiting=self._status,
             is_busy=self._running_verb not in ("", "open"),
             problem=state.problem,
             remarks=[FeedbackLine(point.right, point.feedback) for point in state.points],
             hints=list(dict.fromkeys([*missed_hints, task.guide.hint])) if state.wants_hint else [],
-            reward=_build_solved_panel(task, solved)
-            if state.is_right or (task.name in solved and not state.points)
-            else None,
+            reward=_build_solved_panel(task, solved) if shows_solution else None,
         )
 
     def _list_available_actions(self, workspace: ClusterWorkspace | RunWorkspace) -> dict[str, str]:
@@ -234,9 +228,8 @@ def _format_field_label(name: str) -> str:
 
 
 def _build_answer_field(name: str, choices: Sequence[str]) -> InputField:
-    return InputField(
-        name, _format_field_label(name), "one" if choices else "wide" if name in _WIDE_FIELDS else "line", choices
-    )
+    kind = "one" if choices else "wide" if name in _WIDE_FIELDS else "line"
+    return InputField(name, _format_field_label(name), kind, choices)
 
 
 def _build_parameter_field(blank: ParameterField) -> InputField:

@@ -28,18 +28,13 @@ def exercises(lesson: str | int | None = None, run: Run | None = None) -> Exerci
     notebook = "" if lesson is None else numbers.get(str(lesson).partition("_")[0].zfill(2), "")
     problems = []
     if lesson is not None and not (str(lesson) and registry.list_lesson_exercises(notebook)):
-        problems.append(
-            f"lesson: {lesson!r} has no exercises; lessons with exercises: {', '.join(_list_lessons_with_exercises())}"
-        )
+        with_exercises = dict.fromkeys(task.lesson.partition("_")[0] for task in registry.all_exercises().values())
+        problems.append(f"lesson: {lesson!r} has no exercises; lessons with exercises: {', '.join(with_exercises)}")
     if not isinstance(run, Run | None):
         problems.append(f"run: this is a {type(run).__name__}, not a run; omit it, or pass the lesson's run")
     if problems:
         raise BadInput(problems, subject="arguments")
     return ExercisesDisplay(notebook, run)
-
-
-def _list_lessons_with_exercises() -> list[str]:
-    return list(dict.fromkeys(task.lesson.partition("_")[0] for task in registry.all_exercises().values()))
 
 
 class ExercisesDisplay:
@@ -52,10 +47,8 @@ class ExercisesDisplay:
         solved = submissions.solved_exercises()
         if not self._notebook:
             return f"{registry.format_progress(solved)} exercises are solved; `labkit exercise` lists them."
-        lines = [
-            f"labkit exercise {task.name}  # {task.guide.tag}"
-            for task in registry.list_lesson_exercises(self._notebook)
-        ]
+        tasks = registry.list_lesson_exercises(self._notebook)
+        lines = [f"labkit exercise {task.name}  # {task.guide.tag}" for task in tasks]
         return "\n".join(["Exercises, in JupyterLab or in a terminal:", *lines])
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, Any]:

@@ -82,9 +82,8 @@ class ClusterWorkspace:
             self.printed = [ConsoleOutput(node.name, psql_console.run_psql(node, psql_input)) for node in nodes]
 
     def read_log(self, server: str) -> None:
-        self.printed = [
-            ConsoleOutput(f"the log of {server}", self._require_cluster().node(server).control.log_tail(_LOG_LINES))
-        ]
+        tail = self._require_cluster().node(server).control.log_tail(_LOG_LINES)
+        self.printed = [ConsoleOutput(f"the log of {server}", tail)]
 
     def check(self, answer: Sequence[str]) -> tuple[Submission, list[RubricPoint]]:
         with self._lock:
@@ -131,9 +130,8 @@ class RunWorkspace:
         elif not self.task.needs_several_runs:
             # Keep the reason why the student's run is unsuitable; searching the samples could replace it.
             reason = self.unsuitable_reason
-            self.sample = self._find_newest_suitable_run(
-                RunStore(paths.sample_runs_folder()), load_lesson(self.task.lesson).sample
-            )
+            samples = RunStore(paths.sample_runs_folder())
+            self.sample = self._find_newest_suitable_run(samples, load_lesson(self.task.lesson).sample)
             self.unsuitable_reason = reason
 
     def use_run(self, run: Run) -> None:

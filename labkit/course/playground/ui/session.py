@@ -86,17 +86,12 @@ class PlaygroundSession:
         return self.engine.act(verb, argument)
 
     def _create_engine(self) -> PlaygroundEngine:
+        settings, report_step = self._options.settings(), self._report_startup_step
         if self._options.manager is None:
-            return PlaygroundEngine(
-                self._options.settings(), cluster_control.create_unmanaged_cluster, self._report_startup_step
-            )
+            return PlaygroundEngine(settings, cluster_control.create_unmanaged_cluster, report_step)
         from labkit.course.playground import patroni  # slow to import, and only needed here
 
-        return PlaygroundEngine(
-            self._options.settings(),
-            lambda: patroni.create_patroni_cluster(self._report_startup_step),
-            self._report_startup_step,
-        )
+        return PlaygroundEngine(settings, lambda: patroni.create_patroni_cluster(report_step), report_step)
 
     def _report_startup_step(self, step: str) -> None:
         story, hint = f"{step[:1].upper()}{step[1:]} …", "These are real PostgreSQL servers. You can safely break them."

@@ -78,17 +78,15 @@ def render_page() -> HTMLResponse:
     script = animation.build_animation_script() + Path(__file__).with_name("page.js").read_text(encoding="utf-8")
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     body = Markup("<main></main><noscript><p>The playground needs JavaScript.</p></noscript><script>{}</script>")
-    return _build_html_response(
-        "labkit playground", body.format(Markup(script)), f"script-src 'sha256-{digest}'; connect-src 'self'"
-    )
+    policy = f"script-src 'sha256-{digest}'; connect-src 'self'"
+    return _build_html_response("labkit playground", body.format(Markup(script)), policy)
 
 
 def _render_lesson_placeholder(notebook: str, *, is_rendering: bool) -> HTMLResponse:
     body = Markup("<p><b>{}</b></p>{}<p>To do this lesson, run <code>labkit lab</code> and open {}.</p>")
     notice = Markup("<p>Rendering a recorded run, which takes a few seconds …</p>") if is_rendering else ""
-    response = _build_html_response(
-        outline.read_lesson_question(notebook), body.format(outline.read_lesson_question(notebook), notice, notebook)
-    )
+    question = outline.read_lesson_question(notebook)
+    response = _build_html_response(question, body.format(question, notice, notebook))
     if is_rendering:
         response.headers["refresh"] = "1"
     return response

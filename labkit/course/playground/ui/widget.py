@@ -138,10 +138,9 @@ class NotebookPlayground:
             self._close_input()
             if not self._widget.ended:
                 self._log.seek(0)
-                last = self._log.read().decode(errors="replace").strip().rpartition("\n")[2]
-                self._show_stop_reason(
-                    f"The playground has failed: {last or 'its process was killed'}.", self._widget.still
-                )
+                last_line = self._log.read().decode(errors="replace").strip().rpartition("\n")[2]
+                reason = f"The playground has failed: {last_line or 'its process was killed'}."
+                self._show_stop_reason(reason, self._widget.still)
 
     def _show_stop_reason(self, reason: str, still: str) -> None:
         self._widget.still = still

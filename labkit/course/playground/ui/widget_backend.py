@@ -68,19 +68,13 @@ def _write_messages(session: PlaygroundSession, messages: queue.SimpleQueue[_Mes
                     refusal = session.act(message.get("verb"), message.get("argument"))
                     send_to_widget(kind="answer", click=message.get("click"), refusal=refusal)
                 elif message.get("kind") == "watch":
-                    send_to_widget(
-                        kind="frames",
-                        view=message.get("view"),
-                        frames=FrameFeed(session).take_new_frames_json() or "[]",
-                    )
+                    history = FrameFeed(session).take_new_frames_json()
+                    send_to_widget(kind="frames", view=message.get("view"), frames=history or "[]")
             if (frames := feed.take_new_frames_json()) or time.monotonic() - sent_at > _KEEPALIVE_S:
                 send_to_widget(kind="frames", frames=frames or "[]")
                 sent_at = time.monotonic()
-        send_to_widget(
-            kind="ended",
-            words=session.ended,
-            still=frames_to_json([feed.last] if feed.last and feed.last.servers else []),
-        )
+        last_frame = frames_to_json([feed.last] if feed.last and feed.last.servers else [])
+        send_to_widget(kind="ended", words=session.ended, still=last_frame)
 
 
 if __name__ == "__main__":
