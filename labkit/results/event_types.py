@@ -19,18 +19,9 @@ _DECLARED_TYPES = {
 
 def map_kinds_to_event_classes() -> dict[str, type[Event]]:
     """Return the class of every known event kind."""
-    failures: dict[str, type[Event]] = {
-        step.failure_event_kind: trial_events.StepFailed for step in failover_steps.TRIAL
-    }
-    return (
-        _DECLARED_TYPES
-        | failures
-        | {
-            event_class.default_kind(): event_class
-            for event_class in failover_steps.list_event_classes()
-            if not event_class.fact
-        }
-    )
+    failures = {step.failure_event_kind: trial_events.StepFailed for step in failover_steps.TRIAL}
+    step_events = {event.default_kind(): event for event in failover_steps.list_event_classes() if not event.fact}
+    return {**_DECLARED_TYPES, **failures, **step_events}
 
 
 def get_event_class(kind: str) -> type[Event]:

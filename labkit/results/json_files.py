@@ -204,11 +204,6 @@ class EventLog:
             return pd.DataFrame({"t_ns": pd.Series(dtype="int64"), "kind": pd.Series(dtype="str")})
         return pd.DataFrame([event.as_json() for event in recorded])
 
-    @property
-    def has_truncated_last_event(self) -> bool:
-        """Whether the last event was only partly written. Readers skip such an event."""
-        return has_truncated_last_line(self._file)
-
     def compute_current_digest(self) -> LinesDigest | None:
         """Return the current length and digest for run.json. If the file is damaged, keep the recorded values."""
         return self._record.events if self.find_damage() else digests.hash_lines(self._file)

@@ -47,14 +47,12 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
     over_http = summary.metric("http_reqs") is not None
     counter = summary.metric("http_reqs" if over_http else "iterations")
     if counter is None:
-        raise _make_bad_summary_error(
-            file, f"metrics has neither {summary.name('http_reqs')} nor {summary.name('iterations')}"
-        )
+        raise _make_error(file, f"metrics has neither {summary.name('http_reqs')} nor {summary.name('iterations')}")
     requests = int(counter.number("count"))
     if measured_s is None:
         rate = counter.number("rate")
         if not requests or not rate:
-            raise _make_bad_summary_error(file, f"{counter.path}: no request was made")
+            raise _make_error(file, f"{counter.path}: no request was made")
         measured_s = requests / rate
     errors = _count_errors(summary, requests, over_http=over_http)
     trend = _find_success_duration_metric(summary, errors) if over_http else summary.metric("iteration_duration")
@@ -109,12 +107,10 @@ class _K6Metric:
     def number(self, name: str) -> float:
         """Return a value. Raises BadInput if it is missing, or is not a finite, non-negative number."""
         if name not in self.values:
-            raise _make_bad_summary_error(self.file, f"{self.path}.{name} is missing")
+            raise _make_error(self.file, f"{self.path}.{name} is missing")
         value = self.values[name]
         if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:
-            raise _make_bad_summary_error(
-                self.file, f"{self.path}.{name} is {value!r:.60}, which is neither a count nor a time"
-            )
+            raise _make_error(self.file, f"{self.path}.{name} is {value!r:.60}, which is neither a count nor a time")
         return value
 
 
@@ -138,7 +134,7 @@ class _K6Summary:
         if isinstance(values, dict) and "values" in values:
             path, values = f"{path}.values", values["values"]
         if not isinstance(values, dict):
-            raise _make_bad_summary_error(self.file, f"{path} is {values!r:.60}, not a JSON object")
+            raise _make_error(self.file, f"{path} is {values!r:.60}, not a JSON object")
         return _K6Metric(self.file, path, values)
 
 
@@ -146,7 +142,7 @@ def _read_metrics(file: Path) -> dict[str, Any]:
     try:
         content = from_json(read_text(file, _MAX_MIB))
     except ValueError as error:
-        raise _make_bad_summary_error(file, f"it is not JSON, or is truncated: {error}") from error
+        raise _make_error(file, f"it is not JSON, or is truncated: {error}") from error
     match content:
         case {"metrics": dict(metrics)}:
             return metrics
@@ -154,7 +150,7 @@ def _read_metrics(file: Path) -> dict[str, Any]:
             duration_s = _K6Metric(file, "config", _dict_or_empty(content.get("config"))).number("duration")
             checks = _dict_or_empty(results.get("checks")).get("metrics")
             return _convert_metric_list(file, [*listed, *(checks if isinstance(checks, list) else [])], duration_s)
-    raise _make_bad_summary_error(file, "it has neither metrics, a JSON object, nor results.metrics, a list")
+    raise _make_error(file, "it has neither metrics, a JSON object, nor results.metrics, a list")
 
 
 def _convert_metric_list(file: Path, listed: list[Any], duration_s: float) -> dict[str, Any]:
@@ -175,6 +171,6 @@ def _dict_or_empty(value: object) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _make_bad_summary_error(file: Path, reason: str) -> BadInput:
+def _make_error(file: Path, reason: str) -> BadInput:
     remedy = make_text_remedy("export a summary from k6: k6 run --summary-export summary.json script.js")
     return BadInput(f"{file} cannot be read as a k6 summary: {reason}", remedy=remedy)

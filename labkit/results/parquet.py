@@ -206,9 +206,8 @@ class Tables:
                 threads = file.metadata.num_rows >= _MIN_ROWS_FOR_THREADS
                 arrow_tables.append(file.read(columns=list(columns) if columns else None, use_threads=threads))
         combined = pa.concat_tables(arrow_tables).unify_dictionaries()
-        return sanitize.check_text_columns(
-            combined.to_pandas(use_threads=len(combined) >= _MIN_ROWS_FOR_THREADS), self._folder / table
-        )
+        rows = combined.to_pandas(use_threads=len(combined) >= _MIN_ROWS_FOR_THREADS)
+        return sanitize.check_text_columns(rows, self._folder / table)
 
     def batches(self, table: Table, columns: Sequence[str], block: int | None = None) -> Iterator[pd.DataFrame]:
         """Read a table, or one block of it, one row group at a time, to limit memory use.
@@ -225,10 +224,8 @@ class Tables:
             with _open_part(part) as file:
                 _check_columns(part, table, file)
                 for group in range(file.num_row_groups):
-                    yield (
-                        RowGroupLocation(part, group),
-                        sanitize.check_text_columns(_read_row_group(file, group, columns), part),
-                    )
+                    rows = _read_row_group(file, group, columns)
+                    yield RowGroupLocation(part, group), sanitize.check_text_columns(rows, part)
 
     def read_row_group_at(self, location: RowGroupLocation, columns: Sequence[str]) -> pd.DataFrame:
         """Read a row group that `iter_batches_with_location` has located and verified. Raises RunDamaged."""
@@ -286,11 +283,8 @@ class Tables:
         """Return the parts that have no digest and were not created here; none if the run has no digests at all."""
         if self._record is None or self._record.digests is None:
             return []
-        return [
-            part
-            for part in parts
-            if self._get_relative_name(part) not in self._digests and not self._was_created_here(part)
-        ]
+        without_digest = [part for part in parts if self._get_relative_name(part) not in self._digests]
+        return [part for part in without_digest if not self._was_created_here(part)]
 
     def _was_created_here(self, part: Path) -> bool:
         return part in self._created or any(layout.is_shard(part, created) for created in self._created)
@@ -452,9 +446,8 @@ class PartWriter:
         """
         if self._write_error is not None:
             raise self._write_error  # Arrow would only say that the file is closed, and hide why
-        batch = pa.record_batch(
-            [_to_arrow(columns[column.name], column.type) for column in self._schema], schema=self._schema
-        )
+        arrays = [_to_arrow(columns[column.name], column.type) for column in self._schema]
+        batch = pa.record_batch(arrays, schema=self._schema)
         try:
             self._writer.write_batch(batch)
         except OSError as error:

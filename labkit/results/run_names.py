@@ -39,11 +39,8 @@ def find_run_directory(
     if text == layout.LATEST or text.endswith(f"/{layout.LATEST}"):
         run_ids = list_run_ids(root, experiment if text == layout.LATEST else text.removesuffix(f"/{layout.LATEST}"))
         return root / run_ids[-1] if run_ids else None
-    matches = [
-        run_id
-        for run_id in list_run_ids(root)
-        if text and (text in run_id if parts else _matches_exactly(run_id, text))
-    ]
+    run_ids = list_run_ids(root)
+    matches = [run_id for run_id in run_ids if text and (text in run_id if parts else _matches_exactly(run_id, text))]
     in_experiment = [run_id for run_id in matches if run_id.split("/")[0] == experiment]
     if len(candidates := in_experiment or matches) == 1:
         return root / candidates[0]
@@ -92,11 +89,8 @@ def suggest_numeric_id_remedies(name: str) -> list[Remedy]:
     """Return advice to quote the run id if it seems to have been parsed as a number (230e76 becomes 2.3e+78)."""
     if not re.fullmatch(r"\d+(?:\.\d+)?(?:e\+\d+)?|inf", name):
         return []
-    return [
-        make_text_remedy(
-            "if the id was read as a number, pass it as text: `-r run_id ID` in papermill, in quotes in YAML"
-        )
-    ]
+    advice = "if the id was read as a number, pass it as text: `-r run_id ID` in papermill, in quotes in YAML"
+    return [make_text_remedy(advice)]
 
 
 def format_run_ids(ids: Sequence[str]) -> str:

@@ -212,7 +212,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     @property
     def events_are_torn(self) -> bool:
         """Whether the last event was only partly written. Readers skip such an event."""
-        return self._log.has_truncated_last_event
+        return json_files.has_truncated_last_line(self.path / layout.EVENTS)
 
     def damaged(self) -> list[RunDamaged]:
         """Return an error for each file that differs from what was recorded; none if the run has no digests."""
@@ -262,9 +262,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         finished = {recorded.block for recorded in self.blocks}
         block_by_file = {file: layout.parse_block_number(file) for file in layout.list_block_files(self.path)}
         unfinished = [
-            file
-            for file, file_block in block_by_file.items()
-            if file_block not in finished and block in (None, file_block)
+            file for file, number in block_by_file.items() if number not in finished and block in (None, number)
         ]
         with self._lock:
             if self.record.digests is not None:

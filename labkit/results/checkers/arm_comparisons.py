@@ -89,9 +89,8 @@ def _group_settings_by_arm(blocks: Sequence[LoadBlock]) -> SettingsByArm:
         by_position = settings.setdefault(block.arm, {})
         # A sweep over load levels has several blocks per arm and round. Match them across arms by their order.
         positions = ((block.workload, block.round, n) for n in itertools.count())
-        by_position[next(position for position in positions if position not in by_position)] = _get_block_settings(
-            block
-        )
+        first_free = next(position for position in positions if position not in by_position)
+        by_position[first_free] = _get_block_settings(block)
     return settings
 
 
@@ -147,9 +146,8 @@ def _format_setting(value: Setting) -> str:
         vus, think_s, rate, arrival = value
         if vus is None:
             return f"{_format_setting(rate)} requests/s, {arrival}"
-        return format_quantity(float(vus), "user") + (
-            f" who think {1000 * float(think_s or 0):.3g} ms" if think_s else ""
-        )
+        thinking = f" who think {1000 * float(think_s):.3g} ms" if think_s else ""
+        return format_quantity(float(vus), "user") + thinking
     if isinstance(value, int | float):
         return f"{value:,.0f}" if value >= 100 or value == int(value) else f"{value:.3g}"
     return "no limit" if value is None else value
@@ -167,21 +165,17 @@ def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[
     for mode in dict.fromkeys(block.mode for block in blocks if block.mode != ASYNC):
         steps += itertools.pairwise([*async_settings[-1:], *((mode, level) for level in levels_by_mode[mode])])
     candidates = [
-        Comparison(
-            arm="/".join(after), against="/".join(before), differs=_find_commit_setting_differences(before, after)
-        )
+        Comparison(arm="/".join(after), against="/".join(before), differs=_find_commit_differences(before, after))
         for before, after in steps
     ]
     # Drop pairs that differ in both replication mode and synchronous_commit. They occur if `local` was not measured.
     return [candidate for candidate in candidates if len(candidate.differs) == 1]
 
 
-def _find_commit_setting_differences(before: tuple[str, str], after: tuple[str, str]) -> list[SettingDifference]:
+def _find_commit_differences(before: tuple[str, str], after: tuple[str, str]) -> list[SettingDifference]:
     (mode, level), (other_mode, other_level) = before, after
     if mode == ASYNC and level == "local" and other_level in REMOTE_LEVELS:
         level = other_level  # without synchronous replicas, the remote levels behave like local
-    settings = [
-        {"replicas that commits wait for": mode, "synchronous_commit": level},
-        {"replicas that commits wait for": other_mode, "synchronous_commit": other_level},
-    ]
-    return _find_differences([(settings[0], settings[1])])
+    baseline = {"replicas that commits wait for": mode, "synchronous_commit": level}
+    candidate = {"replicas that commits wait for": other_mode, "synchronous_commit": other_level}
+    return _find_differences([(baseline, candidate)])

@@ -84,25 +84,17 @@ def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None
     failed = collect_distinct_keys(writes[writes["outcome"] == "fail"])
     unknown = collect_distinct_keys(writes[~ok & (writes["outcome"] != "fail")])
     attempted, occurrences = np.unique(_expand_keys(writes), return_counts=True)
-    classes: dict[str, Any] = classify_keys(
-        acknowledged, failed, unknown, present if present is not None else _make_empty_keys()
-    )
     late_count = int((writes.loc[ok, "done_ns"] > read_ns).sum()) if read_ns is not None else 0
     if present is None:
-        return make_unknown_audit(
-            f"nothing was read back, of {format_quantity(int(writes.loc[ok, 'rows'].sum()), 'acknowledged row')}"
-        )
-    if len(reused_keys := attempted[occurrences > 1]):
-        key_count = format_quantity(len(reused_keys), "key")
-        return Audit(
-            "unknown", f"the ledger is wrong: it holds {key_count} more than once, as {reused_keys[0]}", **classes
-        )
+        rows = format_quantity(int(writes.loc[ok, "rows"].sum()), "acknowledged row")
+        return make_unknown_audit(f"nothing was read back, of {rows}")
+    classes: dict[str, Any] = classify_keys(acknowledged, failed, unknown, present)
+    if len(reused := attempted[occurrences > 1]):
+        keys = format_quantity(len(reused), "key")
+        return Audit("unknown", f"the ledger is wrong: it holds {keys} more than once, as {reused[0]}", **classes)
     if late_count:
-        return Audit(
-            "unknown",
-            f"{format_quantity(late_count, 'row was', 'rows were')} acknowledged after the rows were read back",
-            **classes,
-        )
+        rows_were = format_quantity(late_count, "row was", "rows were")
+        return Audit("unknown", f"{rows_were} acknowledged after the rows were read back", **classes)
     if defects := [f"{len(classes[name]):,} {name}" for name in DEFECT_CLASSES if len(classes[name])]:
         return Audit("false", ", ".join(defects), **classes)
     if not len(acknowledged):
@@ -121,9 +113,8 @@ def classify_keys(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys
     classes["recovered"], classes["gone"] = _split_by_membership(unknown, distinct)
     classes["contradicted"], classes["refused"] = _split_by_membership(failed, distinct)
     classes["duplicated"] = distinct[occurrences > 1]
-    classes["unexpected"] = _split_by_membership(
-        distinct, _sort_unique_keys(np.concatenate([acknowledged, failed, unknown]))
-    )[1]
+    sent = _sort_unique_keys(np.concatenate([acknowledged, failed, unknown]))
+    _, classes["unexpected"] = _split_by_membership(distinct, sent)
     return classes
 
 
@@ -141,7 +132,7 @@ def _sort_unique_keys(keys: Keys) -> Keys:
 
 def make_unknown_audit(reason: str) -> Audit:
     """Return an `unknown` audit for rows that were not read back."""
-    empty_classes: dict[str, Any] = dict.fromkeys(ROW_CLASSES, _make_empty_keys())
+    empty_classes: dict[str, Any] = dict.fromkeys(ROW_CLASSES, np.empty(0, dtype=np.int64))
     return Audit("unknown", reason, **empty_classes, was_read=False)
 
 
@@ -209,9 +200,8 @@ def count_lost_after_fault(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> i
     A server's processes are killed one by one, so the last of them may still acknowledge rows after the first signal.
     An instantaneous crash would not have allowed that.
     """
-    return int(
-        np.isin(lost, collect_distinct_keys(writes[(writes["outcome"] == "ok") & (writes["done_ns"] > fault_ns)])).sum()
-    )
+    late_writes = writes[(writes["outcome"] == "ok") & (writes["done_ns"] > fault_ns)]
+    return int(np.isin(lost, collect_distinct_keys(late_writes)).sum())
 
 
 def is_loss_allowed(audit: Audit, replication: Replication) -> bool:
@@ -229,11 +219,7 @@ def _expand_keys(writes: pd.DataFrame) -> Keys:
     """Expand each transaction's first key and row count into all of its keys."""
     first, rows = writes["key"].to_numpy(dtype=np.int64), writes["rows"].to_numpy(dtype=np.int64)
     if not len(first):
-        return _make_empty_keys()
+        return np.empty(0, dtype=np.int64)
     offsets = np.arange(int(rows.sum())) - np.repeat(np.cumsum(rows) - rows, rows)
     keys: Keys = np.repeat(first, rows) + offsets
     return keys
-
-
-def _make_empty_keys() -> Keys:
-    return np.empty(0, dtype=np.int64)

@@ -19,9 +19,8 @@ def find_problems(run: Run) -> list[str]:
     if run.state == "running":
         messages.append("the run is still in progress")
     elif run.state != "complete":
-        messages.append(
-            "; ".join([f"the run did not finish: {explain_incomplete(run)}", *_describe_interrupted_blocks(run)])
-        )
+        reason = f"the run did not finish: {explain_incomplete(run)}"
+        messages.append("; ".join([reason, *_describe_interrupted_blocks(run)]))
     missing = Counter(run.record.planned or {}) - Counter(block.cell for block in run.blocks if block.has_figures)
     if missing:
         messages.append(_describe_missing_blocks(run, missing))
@@ -63,13 +62,11 @@ def _is_finished(block: Block) -> bool:
 
 def _describe_interrupted_blocks(run: Run) -> list[str]:
     """Describe the blocks that were interrupted but still have results."""
-    interrupted = [
-        block for block in run.blocks if isinstance(block, LoadBlock) and block.has_figures and block.interrupted
-    ]
     return [
-        f"a block of {block.cell} was cut short after {format_measurement(block.measured_s)} "
-        "s, and its figures cover that time"
-        for block in interrupted
+        f"a block of {block.cell} was cut short after {format_measurement(block.measured_s)} s, "
+        "and its figures cover that time"
+        for block in run.blocks
+        if isinstance(block, LoadBlock) and block.has_figures and block.interrupted
     ]
 
 

@@ -69,14 +69,15 @@ def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotCon
     first_conflict = np.full(len(versions), -1, np.int64)
     for chain in split_into_chains(versions, node):
         columns = np.ascontiguousarray(versions[chain].T)
-        has_all, has_none = np.full(len(versions), len(chain)), np.zeros(len(versions), np.int64)
+        older_until, newer_from = np.full(len(versions), len(chain)), np.zeros(len(versions), np.int64)
         for column, snapshot_versions in zip(columns, versions.T, strict=True):
-            # `chain` lists snapshots from oldest to newest. Those before index has_all are no newer than the snapshot
-            # being checked, and those from has_none on are no older. Any in between conflict with it.
-            has_all = np.minimum(has_all, np.searchsorted(column, snapshot_versions, side="right"))
-            has_none = np.maximum(has_none, np.searchsorted(column, snapshot_versions, side="left"))
-        conflicting = np.flatnonzero((has_none > has_all) & (first_conflict < 0))
-        first_conflict[conflicting] = chain[has_all[conflicting]]
+            # `chain` lists snapshots from oldest to newest. For each snapshot S that is checked, the entries before
+            # `older_until` have nothing newer than S, and the entries from `newer_from` on have nothing older than S.
+            # An entry in between has both a newer and an older version, so it conflicts with S.
+            older_until = np.minimum(older_until, np.searchsorted(column, snapshot_versions, side="right"))
+            newer_from = np.maximum(newer_from, np.searchsorted(column, snapshot_versions, side="left"))
+        conflicting = np.flatnonzero((newer_from > older_until) & (first_conflict < 0))
+        first_conflict[conflicting] = chain[older_until[conflicting]]
     snapshots = np.flatnonzero(first_conflict >= 0)
     return SnapshotConflicts(snapshots, first_conflict[snapshots])
 
@@ -98,9 +99,9 @@ def split_into_chains(versions: Versions, node: Int64Array) -> Iterator[Int64Arr
 
 def recheck_block(run: Run, block: ConsistencyBlock) -> ConsistencyResult:
     """Repeat the consistency check of a recorded block. Raises RunUnreadable if its rows were not kept."""
-    primary_since = {block.primary: 0} | (
-        {block.promoted: block.promoted_ns} if block.promoted and block.promoted_ns else {}
-    )
+    primary_since = {block.primary: 0}
+    if block.promoted and block.promoted_ns:
+        primary_since[block.promoted] = block.promoted_ns
     return check_block_consistency(
         run,
         block.block,
@@ -247,10 +248,8 @@ def _summarize_anomaly(
     rows = {read, first}
     if anomaly == "reply-before-original":
         reply = ops.find_write(ops.key[first], ops.version[first])
-        rows |= {
-            *reply,
-            *(row for reply_row in reply for row in ops.find_write(ops.key[read], ops.reply_to[reply_row])),
-        }
+        original = ops.find_write(ops.key[read], ops.reply_to[reply[0]]) if reply else []
+        rows |= {*reply, *original}
     return summary.changed(witness=[operation.as_json() for operation in _build_example_operations(rows, ops, node)])
 
 

@@ -67,7 +67,8 @@ class CpuCounters:
         busy, idle, stolen = (self._compute_counter_increase(HOST, metric, *span) for metric in (BUSY, IDLE, STOLEN))
         cpu_by_process = {
             node: self._compute_counter_increase(node, PROCESS_CPU_SECONDS, *span) or 0.0
-            for node in self._list_measured_nodes()
+            for node, metric in self._monotonic
+            if metric == PROCESS_CPU_SECONDS
         }
         total = (busy or 0.0) + (idle or 0.0) + (stolen or 0.0)
         if total <= 0:
@@ -94,13 +95,9 @@ class CpuCounters:
         )
 
     def _compute_cpu_speed(self, from_ns: int, to_ns: int) -> float | None:
-        units, cpu_s = (
-            self._compute_counter_increase(HOST, metric, from_ns, to_ns) for metric in (SPEED_UNITS, SPEED_CPU)
-        )
+        units = self._compute_counter_increase(HOST, SPEED_UNITS, from_ns, to_ns)
+        cpu_s = self._compute_counter_increase(HOST, SPEED_CPU, from_ns, to_ns)
         return units / cpu_s if units and cpu_s else None
-
-    def _list_measured_nodes(self) -> list[str]:
-        return [node for node, metric in self._monotonic if metric == PROCESS_CPU_SECONDS]
 
     def _measure_covered_ns(self, node: str, metric: str, from_ns: int, to_ns: int) -> int:
         """Return how many ns of a span a counter covers; 0 if there is no such counter."""
@@ -147,12 +144,9 @@ def compute_average_usage(weighted_usages: Sequence[tuple[HostCpu, float]]) -> H
 
     by_node = [usage.servers for usage, _ in weighted_usages if usage.servers is not None]
     names = dict.fromkeys(name for usage in by_node for name in usage)
-    is_known = len(by_node) == len(weighted_usages)
-    servers = (
-        {name: compute_weighted_mean([usage.get(name, 0.0) for usage in by_node]) or 0.0 for name in names}
-        if is_known
-        else None
-    )
+    servers = None
+    if len(by_node) == len(weighted_usages):
+        servers = {name: compute_weighted_mean([usage.get(name, 0.0) for usage in by_node]) or 0.0 for name in names}
     parts: dict[str, Any] = {
         name: compute_weighted_mean([getattr(usage, name) for usage, _ in weighted_usages])
         for name in HostCpu.model_fields.keys() - {"cores", "servers"}
@@ -177,13 +171,8 @@ def find_disturbed_blocks(usages: Sequence[tuple[Block, HostCpu]]) -> dict[int, 
         groups.setdefault(key, []).append((block, usage))
     by_block: dict[int, bool | None] = {}
     for group in groups.values():
-        group_usage = (
-            group[0][1]
-            if len(group) == 1
-            else compute_average_usage([(usage, block.measured_s) for block, usage in group])
-        )
-        by_block |= {
-            block.block: group_usage.is_disturbed_and_saturated if block.is_wait_bound else group_usage.disturbed
-            for block, _ in group
-        }
+        weighted = [(usage, block.measured_s) for block, usage in group]
+        average = group[0][1] if len(group) == 1 else compute_average_usage(weighted)
+        for block, _ in group:
+            by_block[block.block] = average.is_disturbed_and_saturated if block.is_wait_bound else average.disturbed
     return by_block

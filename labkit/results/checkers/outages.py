@@ -137,18 +137,15 @@ def detect_split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int
     node may have committed before all those of the other, an ordinary failover explains the ledger, and no split brain
     is reported. Otherwise both nodes were primaries at once.
     """
-    spans_of_nodes = _split_at_pauses(writes, pause_ns)
-    overlaps = find_dual_primary_spans(
-        [PrimaryPeriod(n, int(s["done_ns"].min()), int(s["intent_ns"].max())) for n, s in spans_of_nodes]
-    )
+    spans = _split_at_pauses(writes, pause_ns)
+    periods = [PrimaryPeriod(node, int(span["done_ns"].min()), int(span["intent_ns"].max())) for node, span in spans]
+    overlaps = find_dual_primary_spans(periods)
     if not overlaps:
         return None
     ok = writes[writes["outcome"] == "ok"]
     # Select the transactions that were acknowledged within one of these spans, or were in flight when it ended.
     within = np.logical_or.reduce([(ok["intent_ns"] <= end) & (ok["done_ns"] >= begin) for begin, end in overlaps])
-    rows = {
-        str(node): collect_distinct_keys(node_writes) for node, node_writes in ok[within].groupby("node", observed=True)
-    }
+    rows = {str(node): collect_distinct_keys(group) for node, group in ok[within].groupby("node", observed=True)}
     return SplitBrain(
         from_ns=overlaps[0][0],
         to_ns=overlaps[-1][1],

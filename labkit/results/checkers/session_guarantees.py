@@ -74,17 +74,15 @@ class SessionOperations:
 
 def find_read_your_writes_violations(ops: SessionOperations) -> StaleReads:
     """Check read-your-writes: a read must return its session's last acknowledged write, or a newer version."""
-    due = TimedVersions(
-        ops.compute_session_register_ids(ops.writes), ops.end_ns[ops.writes], ops.version[ops.writes], ops.writes
-    )
+    writes = ops.writes
+    due = TimedVersions(ops.compute_session_register_ids(writes), ops.end_ns[writes], ops.version[writes], writes)
     return find_stale_reads(due, ops.get_versions_read(ops.reads))
 
 
 def find_non_monotonic_reads(ops: SessionOperations) -> StaleReads:
     """Check monotonic reads: a read must return nothing older than its session's earlier, completed reads."""
-    due = TimedVersions(
-        ops.compute_session_register_ids(ops.reads), ops.end_ns[ops.reads], ops.version[ops.reads], ops.reads
-    )
+    reads = ops.reads
+    due = TimedVersions(ops.compute_session_register_ids(reads), ops.end_ns[reads], ops.version[reads], reads)
     return find_stale_reads(due, ops.get_versions_read(ops.reads))
 
 
@@ -99,9 +97,8 @@ def find_causality_violations(ops: SessionOperations) -> StaleReads:
     versions_read = pd.MultiIndex.from_arrays([ops.key[ops.reads], ops.version[ops.reads]])
     original = original_by_reply.reindex(versions_read, fill_value=0).to_numpy(np.int64)
     replies, original = ops.reads[original > 0], original[original > 0]
-    due = TimedVersions(
-        ops.compute_session_register_ids(replies, ops.key[replies] - 1), ops.end_ns[replies], original, replies
-    )
+    original_registers = ops.compute_session_register_ids(replies, ops.key[replies] - 1)
+    due = TimedVersions(original_registers, ops.end_ns[replies], original, replies)
     return find_stale_reads(due, ops.get_versions_read(ops.reads))
 
 

@@ -232,10 +232,9 @@ class ReplicasRepointed(StepCompleted):
     mark = "replica follows"
 
     def describe(self) -> str:
-        followers = self.followers
-        return (
-            f"{', '.join(followers)} streams from the new primary" if followers else "the new primary has no replicas"
-        )
+        if not self.followers:
+            return "the new primary has no replicas"
+        return f"{', '.join(self.followers)} streams from the new primary"
 
     def label(self) -> str:
         return "other replicas stream from the new primary" if self.followers else ""
@@ -308,10 +307,8 @@ class UnreplicatedRowsFound(StepEvent):
     transactions: int
 
     def describe(self) -> str:
-        return (
-            f"only {self.node} has {format_quantity(self.rows, 'row')}, of "
-            f"{format_quantity(self.transactions, 'transaction')}"
-        )
+        rows, transactions = format_quantity(self.rows, "row"), format_quantity(self.transactions, "transaction")
+        return f"only {self.node} has {rows}, of {transactions}"
 
 
 class RewindFailed(StepEvent):
