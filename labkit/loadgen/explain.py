@@ -34,10 +34,8 @@ _MAX_CONTROL_MS = 200.0
 _CONCURRENT_SAMPLES, _CONCURRENT_SAMPLE_MS = 6, 250.0
 """How often and how long a server's CPU speed is measured. A sample must outlast a container's 100 ms quota period."""
 # TIMING is off: reading the clock for every row would cost more than the differences to be measured.
-_JSON_OPTIONS, _TEXT_OPTIONS = (
-    "ANALYZE, BUFFERS, TIMING OFF, VERBOSE, FORMAT JSON",
-    "ANALYZE, BUFFERS, TIMING OFF, COSTS OFF",
-)
+_JSON_OPTIONS = "ANALYZE, BUFFERS, TIMING OFF, VERBOSE, FORMAT JSON"
+_TEXT_OPTIONS = "ANALYZE, BUFFERS, TIMING OFF, COSTS OFF"
 _ALL_VISIBLE_SHARE = """
 SELECT coalesce(max(least(relallvisible::float8 / nullif(relpages, 0), 1)) FILTER (WHERE relpages > 0), 0)
 FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = $1 AND relname = $2"""
@@ -146,9 +144,8 @@ def time_concurrent_cpu_query(
 
         repeats, times = 1, [list[float]() for _ in nodes]
         for share in (0.2, 1.0):  # calibrate twice: the first run is too short for the sessions to overlap
-            repeats = math.ceil(
-                share * _CONCURRENT_SAMPLE_MS / max(measure_mean_ms(group, repeats) for group in groups)
-            )
+            slowest_ms = max(measure_mean_ms(group, repeats) for group in groups)
+            repeats = math.ceil(share * _CONCURRENT_SAMPLE_MS / slowest_ms)
         for sample in range(_CONCURRENT_SAMPLES):
             for group, node_times_ms in list(zip(groups, times, strict=True))[:: -1 if sample % 2 else 1]:
                 node_times_ms.append(measure_mean_ms(group, repeats))
@@ -232,9 +229,8 @@ class _ExplainSession:
         self._control_ms.append(control_ms)
 
     def time_control_query(self, repeats: int) -> float:
-        elapsed_ms: float = self._explain_json(BoundStatement(_CONTROL_QUERY.format(repeats)), _CONTROL_SETTINGS)[
-            "Execution Time"
-        ]
+        query = BoundStatement(_CONTROL_QUERY.format(repeats))
+        elapsed_ms: float = self._explain_json(query, _CONTROL_SETTINGS)["Execution Time"]
         return round(elapsed_ms / repeats, 4)
 
     def summarize(self) -> StatementTimings:
@@ -269,18 +265,16 @@ class _ExplainSession:
         except StatementLockTimeout as error:
             with self._read_only_transaction():
                 if self._is_replica and self._execute(BoundStatement(_LOCKED_BY_REPLAY)) == "t":
-                    raise ReplayConflict(
-                        "the statement waits for a lock while WAL replay holds one", node=self._node_name
-                    ) from error
+                    reason = "the statement waits for a lock while WAL replay holds one"
+                    raise ReplayConflict(reason, node=self._node_name) from error
             raise
 
     @contextlib.contextmanager
     def _read_only_transaction(self, *settings: str) -> Iterator[None]:
         """Run the block in a read-only transaction. The session stays usable after an SQL error or a conflict."""
         try:
-            self._connection.pgconn.send_query(
-                "; ".join([*self._begin_statements, *settings, "SELECT pg_is_in_recovery()"]).encode()
-            )
+            statements = [*self._begin_statements, *settings, "SELECT pg_is_in_recovery()"]
+            self._connection.pgconn.send_query("; ".join(statements).encode())
             # A replica is no longer in recovery if it was promoted, or if a pooler chose another server.
             if self._wait_for_result() != "t" and self._is_replica:
                 raise ClusterError("the node is no longer a replica", node=self._node_name)
@@ -320,8 +314,9 @@ class _ExplainSession:
         pgconn, results = self._connection.pgconn, list[pq.abc.PGresult]()
         while pgconn.flush():  # a long statement is sent in several writes
             sql.wait_for_response(self._connection, 0.01)
+        timeout_s = self._timeout_s + _TIMEOUT_GRACE_S
         try:
-            while sql.wait_for_response(self._connection, self._timeout_s + _TIMEOUT_GRACE_S):
+            while sql.wait_for_response(self._connection, timeout_s):
                 if (result := pgconn.get_result()) is None:
                     return [self._decode_result(received) for received in results][-1]
                 results.append(result)
@@ -329,24 +324,20 @@ class _ExplainSession:
             for result in results:  # the server may have sent the reason for closing the session
                 self._decode_result(result)
             raise
-        raise ClusterError(
-            f"no response to EXPLAIN within {self._timeout_s + _TIMEOUT_GRACE_S:g} s", node=self._node_name
-        )
+        raise ClusterError(f"no response to EXPLAIN within {timeout_s:g} s", node=self._node_name)
 
     def _decode_result(self, result: pq.abc.PGresult) -> str:
         if result.status in (pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK):
             return b"\n".join(result.get_value(row, 0) or b"" for row in range(result.ntuples)).decode(errors="replace")
         sqlstate = result.error_field(pq.DiagnosticField.SQLSTATE)
-        message = (result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message).decode(
-            errors="replace"
-        )
+        raw_message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message
+        message = raw_message.decode(errors="replace")
         if sqlstate == _SERIALIZATION_FAILURE and self._is_replica:  # on a replica, 40001 is always a recovery conflict
             raise ReplayConflict(message, node=self._node_name)
         if not sqlstate or sqlstate.startswith(_SERVER_FAILURES):
             raise ClusterError(message.strip(), node=self._node_name)
-        raise (StatementLockTimeout if sqlstate == _LOCK_NOT_AVAILABLE else BadInput)(
-            f"{self._node_name} rejects the statement: {message}"
-        )
+        error_class = StatementLockTimeout if sqlstate == _LOCK_NOT_AVAILABLE else BadInput
+        raise error_class(f"{self._node_name} rejects the statement: {message}")
 
 
 def _format_plan(execution: _PlanNode) -> tuple[str, ...]:

@@ -22,12 +22,13 @@ from labkit.clusters.table_ownership import check_replaceable, is_created_by_lab
 from labkit.errors import ClusterError, Declined
 from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, generate_copy_text
 from labkit.loadgen.workloads.append_rows import InsertWorkload
-from labkit.results import schema
-from labkit.results.schema import SeedingStats
+from labkit.results.schema import RecordedDataset, SeedingStats
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
     from labkit.clusters.node import Node
+
+_ProgressFactory = Callable[[str, float, str], Progress]
 
 CATCHUP_DEADLINE_S = 600.0
 _LOCK_TIMEOUT = "30s"
@@ -53,9 +54,7 @@ class _HasLocalDataDirectory(Protocol):
     data_directory: Path
 
 
-def seed(
-    cluster: Cluster, spec: DatasetSpec, progress: Callable[[str, float, str], Progress] = Progress
-) -> SeedingStats:
+def seed(cluster: Cluster, spec: DatasetSpec, progress: _ProgressFactory = Progress) -> SeedingStats:
     """Load exactly the rows of `spec` into the users table, and wait until every node is ready to be measured.
 
     The table is replaced in one transaction. The spec is recorded last, so the next call repeats a seeding that was
@@ -84,24 +83,19 @@ def seed(
 def find(node: Node) -> SeedingStats | None:
     """Describe the fully seeded users table on `node`; return None if there is none, or its fingerprint is outdated."""
     with node.session() as connection:
-        if match := re.match(
-            r"users (\d+), locale (\w+), seed (\d+),", fingerprint := _read_recorded_fingerprint(connection) or ""
-        ):
+        fingerprint = _read_recorded_fingerprint(connection) or ""
+        if match := re.match(r"users (\d+), locale (\w+), seed (\d+),", fingerprint):
             spec = DatasetSpec(int(match[1]), match[2], int(match[3]))
             if spec.fingerprint == fingerprint:
-                return SeedingStats(
-                    spec=schema.RecordedDataset(**asdict(spec)), already_there=True, **_read_relation_sizes(connection)
-                )
+                recorded_spec = RecordedDataset(**asdict(spec))
+                return SeedingStats(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
     return None
 
 
 def _seed_primary(
-    cluster: Cluster,
-    connection: psycopg.Connection[Any],
-    spec: DatasetSpec,
-    progress: Callable[[str, float, str], Progress],
+    cluster: Cluster, connection: psycopg.Connection[Any], spec: DatasetSpec, progress: _ProgressFactory
 ) -> SeedingStats:
-    recorded_spec = schema.RecordedDataset(**asdict(spec))
+    recorded_spec = RecordedDataset(**asdict(spec))
     # There is no need to wait for synchronous standbys: seeding waits for all replicas at the end.
     connection.execute("SET synchronous_commit = local")
     connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
@@ -212,9 +206,7 @@ def remove(cluster: Cluster) -> dict[str, bool]:
     return dropped
 
 
-def _copy_rows(
-    connection: psycopg.Connection[Any], spec: DatasetSpec, progress: Callable[[str, float, str], Progress]
-) -> None:
+def _copy_rows(connection: psycopg.Connection[Any], spec: DatasetSpec, progress: _ProgressFactory) -> None:
     # FREEZE (allowed in the transaction that created the table) makes the rows all-visible as they are written.
     # The first reads and VACUUM then need not write and WAL-log hint bits or the visibility map.
     statement = "COPY users FROM STDIN (FORMAT text, FREEZE true)"

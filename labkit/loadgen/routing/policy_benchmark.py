@@ -72,8 +72,7 @@ def _time_contended_picks(pick: NodePicker, threads: ThreadPoolExecutor) -> floa
     """Return the CPU time per pick in ns while all threads pick as fast as they can."""
     start = threading.Barrier(THREADS)
 
-    def pick_until_deadline(thread: int) -> tuple[int, int]:
-        del thread
+    def pick_until_deadline(_thread: int) -> tuple[int, int]:
         start.wait()
         batches, began, until = 0, thread_time_ns(), monotonic_ns() + _CONTENDED_NS
         while monotonic_ns() < until:

@@ -132,8 +132,7 @@ class _ReadPolicyRouters:
     def __init__(self, servers: ClusterView, after_write_s: float, wait_s: float, poll_s: float) -> None:
         self._servers, self._after_write_s, self._wait_s, self._poll_s = servers, after_write_s, wait_s, poll_s
 
-    async def pick_primary(self, session: SessionState) -> int:
-        del session
+    async def pick_primary(self, _session: SessionState) -> int:
         return self._servers.primary
 
     async def pick_round_robin(self, session: SessionState) -> int:

@@ -19,7 +19,6 @@ import socket
 import sys
 import threading
 from pathlib import Path
-from types import FrameType
 from typing import TextIO
 
 import uvicorn
@@ -59,7 +58,7 @@ def main() -> int:
         logging.getLogger(name).setLevel(logging.ERROR)
     # After shutting down, uvicorn re-raises the signal for the previously installed handler.
     for signal_number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(signal_number, _ignore_signal)
+        signal.signal(signal_number, lambda *_: None)
     try:
         spec = _load_spec(sys.argv[1]) if len(sys.argv) > 1 else ServiceSpec.from_json(sys.stdin.readline())
         with _create_listening_socket(spec) as listener, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -133,10 +132,6 @@ def _stop_with_parent(server: uvicorn.Server) -> None:
 
 def _print_status(status_out: TextIO, status: dict[str, object]) -> None:
     print(json.dumps(status), file=status_out, flush=True)
-
-
-def _ignore_signal(number: int, frame: FrameType | None) -> None:
-    del number, frame
 
 
 if __name__ == "__main__":

@@ -44,12 +44,10 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
     document = openapi.build_openapi_document()
     page = openapi.render_docs_page(document)
 
-    async def handle_health_check(request: Request) -> Response:
-        del request
+    async def handle_health_check(_request: Request) -> Response:
         return JSONResponse({"status": "alive"})
 
-    async def handle_readiness_check(request: Request) -> Response:
-        del request
+    async def handle_readiness_check(_request: Request) -> Response:
         states = {pool.name: pool.down_reason or pool.lag_reason or "ready" for pool in nodes.pools}
         if all(pool.down_reason for pool in nodes.pools):
             reasons = "; ".join(f"{name}: {reason}" for name, reason in states.items())
@@ -63,12 +61,10 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
             encoder, content_type = choose_encoder("")
         return Response(encoder(metrics.registry), headers={"Content-Type": content_type})
 
-    async def serve_openapi_document(request: Request) -> Response:
-        del request
+    async def serve_openapi_document(_request: Request) -> Response:
         return JSONResponse(document)
 
-    async def serve_docs_page(request: Request) -> Response:
-        del request
+    async def serve_docs_page(_request: Request) -> Response:
         return HTMLResponse(page)
 
     read_handlers = {
@@ -132,8 +128,7 @@ def _make_read_handler(nodes: NodePools, statement: str, endpoint: HttpEndpoint)
     return serve_single_row if endpoint.single_row else serve_row_list
 
 
-async def _raise_not_found(request: Request) -> Response:
-    del request
+async def _raise_not_found(_request: Request) -> Response:
     raise HTTPException(404)
 
 
@@ -146,9 +141,8 @@ def _build_error_response(request: Request, error: Exception) -> Response:
     """Map an exception to an HTTP error response."""
     match error:
         case ValidationError():
-            return _build_json_error(
-                400, "; ".join(f"{problem['loc'][-1]}: {problem['msg']}" for problem in error.errors())
-            )
+            problems = [f"{problem['loc'][-1]}: {problem['msg']}" for problem in error.errors()]
+            return _build_json_error(400, "; ".join(problems))
         case HTTPException():
             return _build_json_error(error.status_code, error.detail, error.headers)
         case NodeUnavailable():

@@ -85,13 +85,10 @@ class Metrics:
         waiting: Callable[[], int],
     ) -> None:
         """Register the callbacks that supply a pool's gauges at each scrape."""
-        for gauge, callback in (
-            (self._size, size),
-            (self._in_use, in_use),
-            (self._idle, idle),
-            (self._waiting, waiting),
-        ):
-            gauge.labels(node).set_function(callback)
+        self._size.labels(node).set_function(size)
+        self._in_use.labels(node).set_function(in_use)
+        self._idle.labels(node).set_function(idle)
+        self._waiting.labels(node).set_function(waiting)
 
     def _create_node_gauge(self, name: str, text: str) -> Gauge:
         return Gauge(name, text, ["node"], registry=self.registry)

@@ -115,9 +115,8 @@ class NodePools:
         lsns = {other: lsn for other, lsn in self._lsns.items() if not other.down_reason}
         highest, lagging_before = max(lsns.values(), default=0), [other for other in self.pools if other.lag_reason]
         for other, lsn in lsns.items():
-            other.lag_reason = (
-                f"{format_quantity(highest - lsn, 'byte')} behind" if highest - lsn > self._spec.max_lag_bytes else ""
-            )
+            lag = highest - lsn
+            other.lag_reason = f"{format_quantity(lag, 'byte')} behind" if lag > self._spec.max_lag_bytes else ""
         if lagging_before != [other for other in self.pools if other.lag_reason]:
             self._refresh_available_pools()
 

@@ -188,9 +188,8 @@ class AsyncpgNodePool:
                     for connection in self._in_use:
                         connection.terminate()  # the node hangs, so let these requests retry on another node
                 min_backoff_s, max_backoff_s = _BACKOFF_S
-                await asyncio.sleep(
-                    min(min_backoff_s * 2 ** min(failures, 10), max_backoff_s) * random.uniform(0.5, 1.0)
-                )
+                backoff_s = min(min_backoff_s * 2 ** min(failures, 10), max_backoff_s)
+                await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))
                 failures += 1
 
     async def close(self) -> None:
@@ -283,8 +282,7 @@ class AsyncpgNodePool:
         if was_up:
             self._on_change()
 
-    async def _count_opened_connection(self, connection: Any) -> None:
-        del connection
+    async def _count_opened_connection(self, _connection: Any) -> None:
         self._opened.inc()
 
 
@@ -296,6 +294,5 @@ def _is_open(connection: Any) -> bool:
         return False
 
 
-async def _skip_reset(connection: Any) -> None:
+async def _skip_reset(_connection: Any) -> None:
     """Skip asyncpg's reset query on release, because reads leave no session state."""
-    del connection

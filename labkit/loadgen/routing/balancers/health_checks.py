@@ -46,9 +46,8 @@ def _passes_health_check(poller: NodePoller, node: str, path: str) -> bool:
     if not poller.is_responding[node]:
         return False
     url, status = urllib.parse.urlsplit(path), poller.last_status[node]
-    if time.monotonic() - status.at_s > RESPONSE_TIMEOUT_S or url.path != (
-        "/replica" if status.is_replica else "/primary"
-    ):
+    role_path = "/replica" if status.is_replica else "/primary"
+    if time.monotonic() - status.at_s > RESPONSE_TIMEOUT_S or url.path != role_path:
         return False
     max_lag = urllib.parse.parse_qs(url.query).get("lag")
     return max_lag is None or poller.primary_lsn - status.lsn <= int(max_lag[0])

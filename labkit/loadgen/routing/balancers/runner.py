@@ -142,19 +142,9 @@ class RunningBalancer:
     def __init__(
         self, cluster: Cluster, directory: BalancerWorkdir, config: BalancerConfig, cleanup: Callable[[], None]
     ) -> None:
-        self._cluster, self._workdir, self._config, self._cleanup, self._spec = (
-            cluster,
-            directory,
-            config,
-            cleanup,
-            directory.balancer,
-        )
-        self.name, self.version, self.mode, self.log = (
-            directory.balancer.name,
-            config.version,
-            config.mode,
-            directory.log,
-        )
+        self._cluster, self._workdir, self._config, self._cleanup = cluster, directory, config, cleanup
+        self._spec = directory.balancer
+        self.name, self.version, self.mode, self.log = self._spec.name, config.version, config.mode, directory.log
         self.pids: Sequence[int] = [process.pid for agent in directory.agents if (process := agent.process())]
         self.folder = directory.folder
         self.prepares = not self.mode.endswith("-unprepared")
@@ -278,8 +268,7 @@ def _run_statements(conninfo: str, statements: Sequence[str]) -> list[list[dict[
 
     Uses `sql.connect_with_timeout`, because psycopg.connect does not accept abstract Unix sockets.
     """
-    with contextlib.closing(
-        sql.connect_with_timeout(make_conninfo(conninfo, require_auth=SCRAM), _CONNECT_TIMEOUT_S)
-    ) as connection:
+    conninfo = make_conninfo(conninfo, require_auth=SCRAM)
+    with contextlib.closing(sql.connect_with_timeout(conninfo, _CONNECT_TIMEOUT_S)) as connection:
         cursor = psycopg.ClientCursor(connection, row_factory=dict_row)
         return [cursor.execute(statement.encode()).fetchall() for statement in statements]

@@ -122,14 +122,12 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
 
 def _choose_workdir_path(cluster: Cluster, name: str, user: ServerAccount) -> Path:
     """Return the path of the working directory, next to the servers' directories if there are any."""
-    cluster_state = (
-        state.read_cluster_state(paths.clusters_folder(), cluster.name) if cluster.provider == EMBEDDED.name else None
-    )
+    is_embedded = cluster.provider == EMBEDDED.name
+    cluster_state = state.read_cluster_state(paths.clusters_folder(), cluster.name) if is_embedded else None
     if cluster_state is not None:
         return cluster_state.servers / name
-    return server_account.choose_server_folder(
-        PROVIDER_DECLARATIONS[cluster.provider].root() / f"{cluster.name}-balancers" / name, user
-    )
+    provider_root = PROVIDER_DECLARATIONS[cluster.provider].root()
+    return server_account.choose_server_folder(provider_root / f"{cluster.name}-balancers" / name, user)
 
 
 @contextlib.contextmanager

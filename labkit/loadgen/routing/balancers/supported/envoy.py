@@ -31,9 +31,8 @@ def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
             "clusters": [_build_cluster_config(endpoint, config) for endpoint in config.endpoints],
         },
     }
-    yield ProcessSpec(
-        ["-c", _CONFIG_FILE, "--disable-hot-restart"], {_CONFIG_FILE: json.dumps(configuration, indent=1)}
-    )
+    text = json.dumps(configuration, indent=1)
+    yield ProcessSpec(["-c", _CONFIG_FILE, "--disable-hot-restart"], {_CONFIG_FILE: text})
 
 
 def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:

@@ -21,10 +21,8 @@ def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
     head = _CONFIG_TEMPLATE.format(
         admin=ADMIN_SOCKET, max_total=2 * config.connections + 10, connections=config.connections
     )
-    yield ProcessSpec(
-        ["-db", "-f", _CONFIG_FILE],
-        {_CONFIG_FILE: head + "".join(_render_listen_section(endpoint, config) for endpoint in config.endpoints)},
-    )
+    sections = "".join(_render_listen_section(endpoint, config) for endpoint in config.endpoints)
+    yield ProcessSpec(["-db", "-f", _CONFIG_FILE], {_CONFIG_FILE: head + sections})
 
 
 def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:

@@ -40,9 +40,9 @@ def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
         delay=config.max_lag_bytes or 0,
         users=_PASSWORD_FILE,
     )
+    backends = "".join(_render_backend_settings(number, node) for number, node in enumerate(config.nodes))
     files = {
-        _CONFIG_FILE: text
-        + "".join(_render_backend_settings(number, node) for number, node in enumerate(config.nodes)),
+        _CONFIG_FILE: text + backends,
         _PASSWORD_FILE: "\n".join(f"{login['user']}:TEXT{login.get('password', '')}" for login in (app, admin)),
         _HBA_FILE: f"host all all {config.host}/32 scram-sha-256",
         _PCP_FILE: "",
