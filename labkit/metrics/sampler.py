@@ -15,7 +15,6 @@ import time
 from array import array
 from collections import deque
 from collections.abc import Mapping, Sequence
-from types import TracebackType
 from typing import Self
 
 import psutil
@@ -182,9 +181,7 @@ class Sampler:
         self._started.wait()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._ending = True
         self._wake_sampler_thread()
         self._thread.join()
@@ -304,9 +301,8 @@ class Sampler:
         awaited = [
             task for probe, (_, task) in self._in_flight.items() if waits_for_all or probe not in self._disk_probes
         ]
-        await asyncio.wait(
-            awaited, timeout=PROBE_TIMEOUT_S if waits_for_all else min(PROBE_TIMEOUT_S, 0.8 * self.interval_s)
-        )
+        timeout_s = PROBE_TIMEOUT_S if waits_for_all else min(PROBE_TIMEOUT_S, 0.8 * self.interval_s)
+        await asyncio.wait(awaited, timeout=timeout_s)
         for probe, (started_at, task) in list(self._in_flight.items()):
             if task.done():
                 del self._in_flight[probe]

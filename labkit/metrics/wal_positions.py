@@ -224,9 +224,8 @@ class _NodePoller:
 def _parse_row(asked_ns: int, t_ns: int, node: str, values: Sequence[bytes | None]) -> _WalPositionRow:
     in_recovery, timeline, *lsns, streams, names, level = values
     received, replayed, flushed, inserted = (int(lsn or -1) for lsn in lsns)
-    role, waits_for = (
-        ("replica", 0) if in_recovery == b"t" else ("primary", _count_sync_standbys(names or b"", level or b""))
-    )
+    role = "replica" if in_recovery == b"t" else "primary"
+    waits_for = _count_sync_standbys(names or b"", level or b"") if role == "primary" else 0
     timeline_id, streaming = int(timeline or b"-1", 16), int(streams == b"t")
     return _WalPositionRow(
         asked_ns, t_ns, node, role, timeline_id, received, replayed, flushed, inserted, streaming, waits_for
