@@ -36,7 +36,8 @@ HDR_LOWEST_NS, HDR_HIGHEST_NS, HDR_DIGITS = 1_000, 3_600_000_000_000, 3
 _UNIT_BITS = HDR_LOWEST_NS.bit_length() - 1
 _SUB_BUCKET_BITS = (2 * 10**HDR_DIGITS - 1).bit_length()
 _ENCODING_COOKIE, _COMPRESSION_COOKIE = 0x1C849313, 0x1C849314
-# The fields are cookie, payload length, index offset, significant digits, lowest and highest value, conversion ratio.
+# The header of an encoded HdrHistogram: cookie (a magic number), payload length, index offset, significant digits,
+# lowest and highest value, conversion ratio.
 _HEADER = struct.Struct(">IIIIQQd")
 
 _CONSISTENCY_FIELDS = (
@@ -87,12 +88,13 @@ def encode_hdr_histogram(latency_ns: npt.NDArray[np.int64]) -> tuple[str, int]:
     supported platforms; tests compare this function with it.
     """
     units = latency_ns.clip(HDR_LOWEST_NS, HDR_HIGHEST_NS) >> _UNIT_BITS
-    # Each bucket covers twice the range of the previous one, at half its resolution. frexp gives the bit length.
+    # Each HdrHistogram bucket covers twice the range of the previous one, at half its resolution. The exponent that
+    # frexp returns is a value's bit length, which determines its bucket.
     buckets = np.maximum(np.frexp(units)[1] - _SUB_BUCKET_BITS, 0)
     indexes, counts = np.unique((buckets << (_SUB_BUCKET_BITS - 1)) + (units >> buckets), return_counts=True)
     payload = bytearray()
     for empty, count in zip((np.diff(indexes, prepend=-1) - 1).tolist(), counts.tolist(), strict=True):
-        if empty:  # a run of empty counters is stored as its negated length
+        if empty:  # the format stores n consecutive empty counters as the single number −n
             payload += _encode_zigzag_varint(-empty)
         payload += _encode_zigzag_varint(count)
     header = _HEADER.pack(_ENCODING_COOKIE, len(payload), 0, HDR_DIGITS, HDR_LOWEST_NS, HDR_HIGHEST_NS, 1.0)
@@ -174,8 +176,10 @@ def _tabulate_consistency_blocks(run: Run) -> pd.DataFrame:
     """Return one row per completed block of a read-consistency run, with fields named as in run.json.
 
     - levels (str); think_s, delay_s (float).
-    - long_fork, long_fork_chances, and so on for each anomaly (int): occurrences and opportunities.
-    - first_reads, first_missed (int): the totals of `ReadsAfterWrite`; only if the run counted them.
+    - long_fork, long_fork_chances, and likewise for every other read anomaly (int): how often the anomaly occurred, and
+      how often it could have occurred.
+    - first_reads, first_missed (int): the reads that directly followed a session's own write, and those that missed
+      that write. Present only if the run counted them.
     - write_read_p50_ms, write_read_p99_ms (float): the latency of a write plus the read after it.
     """
     rows = []
@@ -268,7 +272,7 @@ def export_run(run: Run, name: str, path: Path | None = None) -> Path:
         files.write_atomically(path := run.derived / f"{name}{suffix}", text.getvalue(), durable=False)
         return path
     try:
-        path.write_text(text.getvalue(), encoding="utf-8")  # Write in place, because the path may be /dev/stdout.
+        path.write_text(text.getvalue(), encoding="utf-8")  # Not an atomic rename: the path may be /dev/stdout.
     except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
         raise BadInput(f"{path} cannot be written: {error.strerror}") from error
     return path

@@ -18,9 +18,9 @@ from labkit._internal.number_formatting import format_quantity as format_quantit
 
 NOT_VALID_PREFIX = "Not valid: "
 OMITTED_CSS_CLASS = "omitted"
-_MAX_CELL_LENGTH = 100  # characters
+_MAX_CELL_LENGTH = 100  # in characters; a TextTable column with a longer cell is shown as a list instead
 SMALL_FONT_PT, MIN_FONT_PX = 9.5, 9
-"""The smallest font size in a plot, and the size to which a report may shrink it on a narrow screen."""
+"""The smallest font in a plot (in points), and how small (in pixels) that font may get when a report scales it down."""
 
 
 class Table(pd.DataFrame):
@@ -40,7 +40,7 @@ class TextTable(Table):
     _classes = "words"
 
     def _repr_html_(self) -> str:
-        """Render the table. A column that holds paragraphs becomes a list below it."""
+        """Render the table as HTML. A column with very long cells is moved into a bulleted list below the table."""
         long_columns = [
             name for name, cells in self.items() if any(len(str(cell)) > _MAX_CELL_LENGTH for cell in cells)
         ]
@@ -111,7 +111,7 @@ def format_percent_interval(low: float, high: float) -> str:
 
 
 def capitalize_first(sentence: str) -> str:
-    """Capitalize the first letter of a sentence and leave the rest unchanged."""
+    """Capitalize the first letter. Unlike `str.capitalize`, leave the other letters unchanged."""
     return sentence[0].upper() + sentence[1:]
 
 

@@ -80,7 +80,8 @@ def describe_rows(server: ServerView, frame: Frame) -> RichText:
 def _is_catching_up(server: ServerView, frame: Frame) -> bool:
     """Return whether the server's missing rows are only delayed, so that replication will still deliver them.
 
-    This requires a working link to its upstream and no second primary. An upstream primary must not lack any row.
+    That is the case if its link to the upstream node works and there is no second primary. If the upstream node is a
+    primary, it must have all acknowledged rows itself.
     """
     link_ends = [node for node in frame.servers if node.name in (server.name, server.follows)]
     other_primaries = [

@@ -56,7 +56,7 @@ def build_animation_script() -> str:
 
 
 def _read_minified(file: Path) -> str:
-    """Read a file without its indentation and comment lines, because every report embeds it."""
+    """Read a JavaScript or CSS file and strip its indentation and comment lines, to keep every report small."""
     lines = (line.strip() for line in file.read_text(encoding="utf-8").splitlines())
     return "".join(f"{line}\n" for line in lines if line and not re.fullmatch(r"//.*|/\*.*\*/", line))
 
@@ -156,7 +156,10 @@ def _encode_value(value: object) -> object:
 
 
 def _diff(old: object, new: object) -> object:
-    """Return the differences by key or index if both values have the same shape; otherwise the new value."""
+    """Return only the changed entries of a dict or list, recursively: [1, 2] and [1, 3] give {"1": 3}.
+
+    For any other value, or a list whose length changed, return `new` itself.
+    """
     if isinstance(old, dict) and isinstance(new, dict):
         return {key: _diff(old[key], item) for key, item in new.items() if item != old[key]}
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):

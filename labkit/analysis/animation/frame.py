@@ -41,16 +41,16 @@ def to_plain_text(text: RichText) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ActionButton:
-    """A button on a server's card. A click calls `act(verb, server name)`."""
+    """A button on a server in the diagram. A click calls the page's JavaScript callback as `act(verb, server name)`."""
 
     verb: str
     words: str
     sign: Icon = ""
     note: str = ""
-    """A second line, such as the result of `format_loss()`. It may change in every frame."""
+    """A second line of text on the button, such as "26 orders lost". It may change in every frame."""
     tone: Tone = "plain"
     wide: bool = False
-    """Give the button its own line, for an action that resolves the current fault."""
+    """Whether the button gets a line of its own. This is used for an action that resolves the current fault."""
     urged: bool = False
     """Highlight the button, because the hint shown to the user suggests clicking it."""
     explanation: str = ""
@@ -66,7 +66,7 @@ class PotentialLoss:
     rows: int
     at_least: bool = False
     at_most: int | None = None
-    """The upper bound, if `rows` is a lower bound and an upper bound is known."""
+    """The most rows that could be lost, if known. It applies only with `at_least`, which makes `rows` a lower bound."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,11 +88,11 @@ class ServerView:
     has: int | None = None
     """The number of acknowledged rows on the server; None if unknown."""
     lacks: int | None = None
-    """The number of acknowledged rows missing on the server, drawn as dots on its link."""
+    """The number of acknowledged rows missing on the server. They are drawn as dots on its replication link."""
     alone: int = 0
     """The number of acknowledged rows that only this primary has, during a split brain."""
     price: PotentialLoss | None = None
-    """The rows lost by promoting this server, shown on the promote button or, without buttons, as a line of text."""
+    """The rows that promoting this server would lose. Shown on its promote button, or as text if it has no buttons."""
     offers: tuple[ActionButton, ...] = ()
     caption: str = ""
     """The text next to the server's name. The default is `captions.describe_role_and_state()`."""
@@ -135,7 +135,10 @@ class SelectorOption:
 
 @dataclass(frozen=True, slots=True)
 class OptionSelector:
-    """A label (`words`) followed by options (`notches`) to choose from. A click calls `act(name, option value)`."""
+    """A setting that the user can switch: its label (`words`), its options (`notches`), and the current `value`.
+
+    A click on an option calls the page's JavaScript callback as `act(name, option value)`.
+    """
 
     name: str
     words: str
@@ -172,7 +175,7 @@ class LostOrDivergedRows:
 
 @dataclass(frozen=True, slots=True)
 class EventMark:
-    """An event marked on the time slider. One frame has to list it; repeats in later frames are ignored."""
+    """An event marked on the time slider. It is enough to list it in one frame; duplicates are ignored."""
 
     time_s: float
     sign: Icon
@@ -191,7 +194,10 @@ class LeaderLease:
 
 @dataclass(frozen=True, slots=True)
 class ActionStatus:
-    """The action in progress, which disables all buttons, or the reason why the last action was refused or failed."""
+    """The status line of the user's last action: either it is in progress, or it was refused or has failed.
+
+    While an action is in progress, all buttons are disabled.
+    """
 
     words: str
     server: str | None = None
@@ -200,7 +206,7 @@ class ActionStatus:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One moment of the animation. Without servers, as during startup, only `story` and `hint` are shown."""
+    """One moment of the animation. Without servers, as during startup, only the texts `story` and `hint` are shown."""
 
     time_s: float
     """The time of the frame in seconds, which increases from frame to frame."""
@@ -211,7 +217,7 @@ class Frame:
     writers: WriterStats | None = None
     readers: ReaderStats | None = None
     at_risk: int | None = None
-    """The rows at risk, charted on the time slider. The default is the smallest potential loss of any server."""
+    """The rows that a failover would lose now, charted on the time slider. By default, the least `ServerView.price`."""
     switches: tuple[OptionSelector, ...] = ()
     quests: tuple[Quest, ...] = ()
     audit: tuple[LostOrDivergedRows, ...] = ()

@@ -1,4 +1,4 @@
-"""Bar charts: plain or stacked bars, and a duration split into phases."""
+"""Bar charts with plain or stacked bars, and a chart that splits one duration into phases."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Segment:
 
 @dataclass(frozen=True)
 class Bar:
-    """One bar, stacked if it has `parts`. Its label is `text` (by default the value), then `small` in a small font."""
+    """One bar, stacked if it has `parts`. Next to it is `text` (by default its value), and `small` in small print."""
 
     label: str
     value: float | None

@@ -26,7 +26,10 @@ _TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
 
 @dataclass(frozen=True)
 class ChangeChart(Chart):
-    """Relative changes on one scale. `sides` names the baseline and the candidate; `unit` is what a dot represents."""
+    """A chart of relative changes with confidence intervals, and a dot for the change in each `unit` (round or run).
+
+    `sides` holds the names of the baseline and the candidate.
+    """
 
     rows: Sequence[KeyFigure]
     sides: tuple[str, str]

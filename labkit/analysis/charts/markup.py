@@ -69,7 +69,7 @@ def render_legend(entries: Iterable[tuple[str, str]]) -> Markup:
 
 @cache
 def read_style_sheet() -> str:
-    """Return the style sheet for charts and Answers. Its rules apply only inside the CSS class `lk`."""
+    """Return the style sheet for charts and run summaries. Its rules apply only inside the CSS class `lk`."""
     return "".join(file.read_text(encoding="utf-8") for file in sorted(Path(__file__).parent.glob("*.css")))
 
 
@@ -92,7 +92,8 @@ class Chart(ABC):
 
     def outputs(self) -> list[CellOutput]:
         """Convert the chart to notebook cell outputs: images, plain tables and text."""
-        from labkit.analysis.charts.notebook_conversion import convert_chart  # This import loads matplotlib.
+        # Import on demand, because the module loads matplotlib, which is slow.
+        from labkit.analysis.charts.notebook_conversion import convert_chart
 
         return list(convert_chart(self))
 

@@ -13,8 +13,8 @@ class Metric:
     """The definition of one chartable metric.
 
     `name` labels the metric's tab. `columns` names columns of the `per_second` frame, or metrics of the `resources`
-    frame. Resource metrics are summed into one line per node, unless `lines` gives each its own line. An `optional`
-    metric is omitted if the run has no data on it.
+    frame. By default, resource metrics are summed into one line per node. If `lines` holds a name for each column,
+    every column is drawn as its own line. An `optional` metric is omitted if the run has no data on it.
     """
 
     name: str
@@ -25,9 +25,9 @@ class Metric:
     frame: Literal["per_second", "resources", "ecdf"] = "resources"
     nodes: Literal["servers", "host"] = "servers"
     lines: tuple[str, ...] = ()
-    divisor: float = 1.0  # converts the frame's values to `unit`
+    divisor: float = 1.0  # the DataFrame's values are divided by this to get `unit`
     optional: bool = False
-    postgres_hint: str = ""  # This text is appended to the hint if the requests are known to have gone to PostgreSQL.
+    postgres_hint: str = ""  # added to `hint`, except for imported runs, which may not have measured PostgreSQL
 
 
 def _define_latency_metric(name: str, title: str, prefix: str, hint: str) -> Metric:

@@ -133,7 +133,11 @@ def _list_load_blocks(run: Run) -> list[LoadBlock]:
 
 
 class _LoadTimeSeries:
-    """The time series of one run, or of baseline and candidate runs, read lazily and assigned to a grid of plots."""
+    """The data for a grid of plots over time, read on demand from one run or from baseline and candidate runs.
+
+    For one run, the grid has a row per workload and a column per arm. For a comparison, it has a row per workload and
+    arm, and the columns A and B.
+    """
 
     def __init__(self, a: Sequence[Run], b: Sequence[Run], arms: Collection[str]) -> None:
         self._a, self._b = a, b
@@ -181,7 +185,7 @@ class _LoadTimeSeries:
         return {str(why): list(dict.fromkeys(group["node"])) for why, group in rows.groupby("reason", sort=False)}
 
     def lines(self, metric: Metric) -> LinesByPlot:
-        """Return the x and y values of each line of a metric, by plot and by line name."""
+        """Return the lines of one metric as {(grid row, grid column): {line name: (x values, y values)}}."""
         lines: LinesByPlot = {}
         frame, x = self._to_long_format(metric), "latency_ms" if metric.frame == "ecdf" else "second"
         xs, ys = frame[x].to_numpy(float), frame["value"].to_numpy(float) / metric.divisor
@@ -197,7 +201,7 @@ class _LoadTimeSeries:
         line_by_column = dict(zip(metric.columns, metric.lines or itertools.repeat(""), strict=False))
         if metric.frame == "ecdf":
             frame = self._read_latency_distribution()
-            # Start at 0.2 %: a few very fast requests would stretch the axis and compress the rest of the curve.
+            # Omit the fastest 0.2 % of requests, which would stretch the log axis and compress the rest of the curve.
             return frame.assign(line="", value=100 * frame["share"])[frame["share"] >= 0.002]
         if metric.frame == "per_second":
             return pd.concat(
@@ -208,7 +212,7 @@ class _LoadTimeSeries:
             )
         rows = _select_metric_rows(self._resource_frame, metric)
         rows = rows.assign(line=rows["metric"].map(line_by_column) if metric.lines else rows["node"])
-        # All gauges of one sample share a timestamp, so grouping by time sums each sample.
+        # Add up the metric's columns, such as all connection states. Values from one sample share their timestamp.
         keys = ["workload", "arm", "run", "line", "second"]
         return rows.groupby(keys, sort=False)["value"].sum().reset_index() if len(line_by_column) > 1 else rows
 

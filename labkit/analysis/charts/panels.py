@@ -13,7 +13,7 @@ from labkit.analysis.charts.xy_plot import Plot, render_series_legend
 
 TABS_OPENING_TAG = '<form class="views choice"'
 """The start of a tabbed chart's HTML, by which a report recognises it."""
-_MAX_PER_ROW = 3  # Up to this many plots share one set of y ticks. More plots wrap, and each gets its own.
+_MAX_PER_ROW = 3  # Up to this many plots fit in one row and share a y axis. More wrap, each with its own y ticks.
 _CHECKED_RADIO, _UNCHECKED_RADIO = (Markup(f'<input type="radio" name="view"{state}>') for state in (" checked", ""))
 
 
@@ -89,9 +89,9 @@ def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) ->
 
 @dataclass(frozen=True)
 class ChartTabs(Chart):
-    """Named charts, shown as tabs if `choose` is true and otherwise all at once. Printing always shows all.
+    """Several named charts, with the footnotes `lines` below them.
 
-    `lines` are footnotes below the charts.
+    If `choose` is true, tabs show one chart at a time. Otherwise, and in print, all charts are shown.
     """
 
     title: str
@@ -106,7 +106,7 @@ class ChartTabs(Chart):
             for index, (name, chart) in enumerate(self.views.items())
         ]
         lines = [tag("p.nothing", line) for line in self.lines]
-        # A form keeps its radio buttons apart from those of other charts on the page.
+        # The tabs are radio buttons. Each chart has its own <form>, so that its tabs do not switch other charts.
         return tag("form.views.choice" if self.choose else "div.views", parts, lines, aria_label=self.title)
 
 

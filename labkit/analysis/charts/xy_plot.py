@@ -26,8 +26,8 @@ _LEADER_STYLE = "border:solid var(--grey);border-width:1px 0 0 1px;width:.3em;op
 class Series:
     """One data series. NaN breaks a line.
 
-    Columns are as wide as the smallest step of x, and later series cover earlier ones. `low` and `high` give each point
-    an error bar, and `labels` a label.
+    With the shape "columns", each point is a bar as wide as the smallest step between x values. Later series are drawn
+    over earlier ones. `low` and `high` give each point an error bar, and `labels` a label.
     """
 
     name: str
@@ -53,7 +53,10 @@ class Annotation:
 
 @dataclass(frozen=True)
 class Plot(Chart):
-    """A plot whose title names the y axis. `height` is in text lines. `dividers` are x values of faint lines."""
+    """An x-y plot. `title` also labels the y axis, and `height` is in lines of text.
+
+    A faint vertical line is drawn at each x value in `dividers`, such as between rounds.
+    """
 
     title: str
     series: Sequence[Series]
@@ -79,7 +82,10 @@ class Plot(Chart):
         return self.x.scale(xs, margin=0.04), self.y.scale(ys, margin=0.14 if self.marks else 0.06)
 
     def render_area(self, ticks: int = 6) -> Markup:
-        """Render the axes and shapes, with at most `ticks` x ticks. The report's script reads `data-x` and `data-y`."""
+        """Render the axes and the data, with at most `ticks` ticks on the x axis.
+
+        The attributes `data-x` and `data-y` describe the scales to the report's JavaScript.
+        """
         x, y = self.scales()
         y_tick_count = 6 if self.height >= _TALL_PLOT_LINES else 4
         dividers = "".join(f"M{_VIEWBOX * x.fraction(divider):.0f} 0V{_VIEWBOX}" for divider in self.dividers)

@@ -46,7 +46,7 @@ class NodeSample:
     t_ns: int
     role: str
     timeline: int | None
-    """For a replica that is not streaming, its last known timeline."""
+    """The node's timeline ID. For a replica that is not streaming, this is the last timeline that it was seen on."""
     received: int
     replayed: int
     flushed: int = -1
@@ -56,7 +56,7 @@ class NodeSample:
 
     @property
     def wal_end(self) -> int:
-        """The last LSN that the node would keep if promoted. For a primary, the LSN at which its timeline began."""
+        """The end of the WAL that a replica has received or replayed. After promotion, the LSN at promotion."""
         return max(self.received, self.replayed)
 
 
@@ -78,7 +78,7 @@ class MissingRows:
 
 @dataclass(frozen=True)
 class FaultEffect:
-    """The effect of a fault on its node. `words` describes it, with an optional {} for the node's name."""
+    """How a replay shows a fault. `words` is a sentence such as "{} is dead", where {} stands for the node's name."""
 
     words: str
     sign: Icon = "kill"
@@ -124,4 +124,4 @@ class FailoverRecord:
     steps: Sequence[tuple[int, str]] = ()
     """The start time and a one-sentence description of each step of the failover."""
     is_builtin_failover: bool = False
-    """True if the built-in failover was used, which keeps the old primary out of the cluster until `back_ns`."""
+    """True if labkit's own failover ran, not an HA manager's. The old primary then stays down until `back_ns`."""

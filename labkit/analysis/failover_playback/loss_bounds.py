@@ -38,10 +38,13 @@ _MIN_COMMIT_BYTES = 40
 
 
 class PrimaryTenure:
-    """A node's period as primary, from `from_ns` on. `until_ns` is the start of the same node's next tenure.
+    """A period in which one node was the primary, with the rows that it acknowledged in that period.
 
-    Commit LSNs are not recorded, but each sample of the primary bounds them. A row acknowledged before the sample was
-    requested precedes the sampled LSN, and a row sent after the sample's response follows it.
+    The period starts at `from_ns`. Rows count until `until_ns`, when the same node is promoted again.
+
+    The LSN of a commit is not recorded, but the samples of the primary's LSN bound it. A row that was acknowledged
+    before a sample's query was sent has a lower LSN than that sample. A row that was sent after the query returned has
+    a higher one.
     """
 
     def __init__(self, record: FailoverRecord, node: str, from_ns: int, until_ns: int, *, first: bool) -> None:
@@ -51,14 +54,15 @@ class PrimaryTenure:
         samples = [s for s in record.samples.get(node, ()) if s.role == "primary" and since_ns <= s.t_ns < until_ns]
         self.timelines = {sample.timeline for sample in samples}
         self.fork_lsns: tuple[int, int] | None = None
-        """The replayed and the received LSN at promotion. There is no commit between the two."""
+        """The node's (replayed, received) LSNs when it was promoted. The WAL between them holds no commit record."""
         if samples and not first and samples[0].replayed > 0:
             self.fork_lsns = samples[0].replayed, samples[0].wal_end
         commits_are_flushed = record.replication is not None and record.replication.level != "off"
         self._requested_ns = to_int_array([s.asked_ns for s in samples])
         self._responded_ns = to_int_array([s.t_ns for s in samples])
         self._sync_replica_counts = [sample.waits_for for sample in samples]
-        # After a crash the WAL resumes from an earlier LSN. Make both series monotonic, erring towards wider bounds.
+        # Binary search needs ascending LSNs, but after a crash the WAL resumes from an earlier LSN. Make both arrays
+        # ascending, each in the direction that widens the bounds.
         self._acknowledged_lsn = np.maximum.accumulate(
             to_int_array([s.flushed if commits_are_flushed else s.inserted for s in samples])
         )
@@ -78,7 +82,8 @@ class PrimaryTenure:
     def max_rows_after(self, lsn: int, at_ns: int) -> int:
         """Return an upper bound on the number of rows acknowledged by `at_ns` whose commit follows `lsn`.
 
-        Count every row that no sample proves to precede `lsn`, but at most as many as fit in the WAL after `lsn`.
+        Start with all acknowledged rows, and subtract those that a sample shows to be before `lsn`. Then cap the result
+        at the number of commits that fit into the WAL written since `lsn`.
         """
         rows = self.confirmed.count_until(at_ns)
         if samples_up_to_lsn := int(np.searchsorted(self._acknowledged_lsn, lsn, side="right")):
@@ -95,7 +100,7 @@ class PrimaryTenure:
         return min(self._sync_replica_counts[max(0, next_sample - 1) : next_sample + 1], default=0)
 
     def is_followed_by(self, sample: NodeSample) -> bool:
-        """Return whether the sampled node is on one of this primary's timelines. An unknown timeline matches."""
+        """Return whether a node's sample shows one of this primary's timelines; True if a timeline is unknown."""
         return sample.timeline is None or sample.timeline in self.timelines or not self.timelines
 
 
@@ -107,7 +112,7 @@ def find_primary_tenures(record: FailoverRecord) -> list[PrimaryTenure]:
     starts += [(int(rows.done_ns[0]), node) for node, rows in record.confirmed.items() if len(rows.done_ns)]
     if record.new and record.promoted_ns is not None:
         starts.append((record.promoted_ns, record.new))
-    if record.is_builtin_failover:  # the built-in failover records the exact time of the promotion
+    if record.is_builtin_failover:  # use only `promoted_ns`, which the built-in failover records exactly
         starts = starts[-1:]
     promotions = sorted(
         (at_ns, node) for at_ns, node in starts if at_ns > record.fault_ns and _was_promoted(record, node, at_ns)
@@ -126,7 +131,7 @@ def find_primary_tenures(record: FailoverRecord) -> list[PrimaryTenure]:
 
 
 def _was_promoted(record: FailoverRecord, node: str, at_ns: int) -> bool:
-    """Return whether the node was promoted. An old primary that resumes on its original timeline was not."""
+    """Return whether the node became primary by promotion, unlike an old primary that restarts on its own timeline."""
     if node != record.old:
         return True
     samples = [sample for sample in record.samples.get(node, ()) if sample.role == "primary"]
@@ -168,7 +173,7 @@ class LossEstimator:
 
     def __init__(self, record: FailoverRecord) -> None:
         self.record, self.tenures = record, find_primary_tenures(record)
-        # Rely on synchronous replication for the bounds only if the audit found no lost rows.
+        # Assume that synchronous replicas have every acknowledged row, unless the audit found lost rows.
         self.trusts_sync = (
             record.replication is not None and record.replication.guaranteed_replicas > 0 and not record.lost
         )
@@ -227,7 +232,7 @@ class LossEstimator:
         return {node: bounds for node, bounds in by_node.items() if bounds}
 
     def lost_rows(self, tenure: PrimaryTenure, at_ns: int) -> RowCountBounds | None:
-        """Bound the number of rows that other primaries acknowledged by `at_ns` and that this primary is missing."""
+        """Return bounds on the rows that other primaries acknowledged by `at_ns` and that `tenure.node` lacks."""
         previous = self.previous_tenure(tenure)
         if previous is None:
             return RowCountBounds(0, 0)
@@ -276,7 +281,7 @@ class LossEstimator:
         return observation is not None and observation.sample.role == "primary"
 
     def _bound_missing_rows(self, tenure: PrimaryTenure, max_lsn: int, min_lsn: int, at_ns: int) -> RowCountBounds:
-        """Bound the number of a primary's rows missing on a node whose WAL ends between `min_lsn` and `max_lsn`."""
+        """Return bounds on the rows of `tenure` that a node lacks if its WAL ends between `min_lsn` and `max_lsn`."""
         min_rows, max_rows = tenure.min_rows_after(max_lsn, at_ns), tenure.max_rows_after(min_lsn, at_ns)
         if tenure is self.tenures[0] and len(self.tenures) == 2:
             successor = self.tenures[1]
@@ -295,7 +300,8 @@ class LossEstimator:
     ) -> set[str]:
         """Return the replicas that must have every row because of synchronous replication.
 
-        An unresponsive replica may be the one that acknowledged the commits, so each reduces the guarantee by one.
+        If commits wait for k replicas, those are the k most advanced ones. An unresponsive replica may be among them,
+        so k is reduced by one for each unresponsive replica.
         """
         lsn_by_follower = {
             node: observation.sample.wal_end

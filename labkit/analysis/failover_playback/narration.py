@@ -40,9 +40,8 @@ def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_n
         lost = _describe_loss(None if record.lost is None else RowCountBounds(record.lost, record.lost))
         return (f"{record.old} is the only primary again. ", lost), (f"{tenure.node} was a primary for a while.",)
     if tenure is not views.losses.tenures[0]:
-        preposition = (
-            "after" if record.samples or record.claims or record.promoted_ns else "within"
-        )  # Say "within" if the promotion time is unknown: the new primary's first commit is only an upper bound.
+        # Without a recorded promotion time, the new primary's first commit gives only an upper bound: "within 2 s".
+        preposition = "after" if record.samples or record.claims or record.promoted_ns else "within"
         takeover = (
             f"{tenure.node} took over {preposition} "
             f"{format_duration((tenure.from_ns - _failure_time_ns(record)) / NS_PER_MS)}. "
@@ -82,7 +81,10 @@ def _narrate_before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichTex
 
 
 def _failure_time_ns(record: FailoverRecord) -> int:
-    """Return when the primary failed. If an operator caused the failure, use the primary's last acknowledged commit."""
+    """Return when the primary failed: normally the time at which the fault was injected.
+
+    If an operator stopped the primary at an unrecorded time, return the time of its last acknowledged commit.
+    """
     if record.harm.sign != "switch" or record.steps or record.old not in record.confirmed:
         return record.fault_ns
     other_first_commits_ns = [

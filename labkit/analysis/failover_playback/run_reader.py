@@ -92,7 +92,10 @@ def read_failover(run: Run, block: Block) -> FailoverRecord | None:
 def _read_audited_trial(
     run: Run, block: TrialBlock | ManagedFailoverBlock, spans: list[tuple[str, int, int, int]]
 ) -> FailoverRecord:
-    """Build the FailoverRecord of a trial with a data-loss audit. Without a write log, estimate rows from `spans`."""
+    """Build the FailoverRecord of a trial whose rows were audited after the failover.
+
+    If the run has no `writes` table, commit times are estimated from `spans`: (node, first time, last time, row count).
+    """
     writes = run.table("writes", block=block.block) if run.has("writes", block.block) else None
     confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
     # Without the write log, commit times are estimates, so WAL samples cannot bound the lost rows.
@@ -171,7 +174,8 @@ def _read_builtin_failover(run: Run, block: TrialBlock) -> FailoverRecord:
         if report.node in missed:
             since_ns = held_back_ns.get(report.node, at_ns)
             missed[report.node] = MissingRows(missed[report.node].rows, lsn if lsn > 0 else None, since_ns)
-        if report.answers and report.node in samples:  # a failover may be shorter than the sampling interval
+        # Add the WAL positions that the failover itself queried. It may have finished between two regular samples.
+        if report.answers and report.node in samples:
             surveyed = NodeSample(
                 at_ns, at_ns, "replica", report.timeline, report.received or -1, report.replayed or -1
             )
@@ -269,7 +273,7 @@ def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None
 def _group_acknowledged_rows(
     writes: pd.DataFrame, present_keys: np.ndarray | None = None
 ) -> dict[str, AcknowledgedRows]:
-    """Group a write log's acknowledged rows by node, omitting any whose key is in `present_keys`."""
+    """Group the acknowledged rows by node. If `present_keys` is given, keep only the lost rows, whose keys it lacks."""
     by_node = {}
     for node, group in writes[writes["outcome"] == "ok"].sort_values("done_ns").groupby("node", observed=True):
         rows = to_int_array(group["rows"])
@@ -303,8 +307,9 @@ def _read_samples(run: Run, block: int) -> dict[str, list[NodeSample]]:
         index=False, name=None
     ):
         samples = by_node.setdefault(node, [])
-        # If a sample has no timeline, keep the previous one, unless the replica is streaming: then this database user
-        # may be unable to see its timeline, which may have changed.
+        # A replica that is not streaming reports no timeline, so keep its previous one. If a streaming replica reports
+        # none, the database user may lack the privilege to see it. Its timeline is then unknown, as it may have
+        # changed.
         timeline = (
             reported_timeline if reported_timeline > 0 else samples[-1].timeline if samples and not streams else None
         )

@@ -83,7 +83,7 @@ def build_clip(record: FailoverRecord, label: str, description: str = "") -> Cli
 
 
 def choose_frame_times(views: ServerViewBuilder) -> list[int]:
-    """Choose the times of the frames. Use only events and sampling times, because the state between is uncertain."""
+    """Choose the time of each frame. Only the times of events and samples qualify: the state in between is unknown."""
     record, later_tenures = views.record, views.losses.tenures[1:]
     key_times = [record.fault_ns, *record.held_back_ns.values(), *(tenure.from_ns for tenure in later_tenures)]
     key_times += [int(tenure.confirmed.done_ns[0]) for tenure in later_tenures if len(tenure.confirmed.done_ns)]
@@ -99,7 +99,8 @@ def choose_frame_times(views: ServerViewBuilder) -> list[int]:
         min(key_times) - _MARGIN_NS,
         *(min(samples[0].asked_ns, record.from_ns + NS_PER_SECOND) for samples in record.samples.values()),
     )
-    first_ns = min(max(first_ns, record.from_ns + 2 * _STEP_NS), record.fault_ns)  # A write rate needs past rows.
+    # Start a little after the writers did, so that the first frame has earlier rows to compute a write rate from.
+    first_ns = min(max(first_ns, record.from_ns + 2 * _STEP_NS), record.fault_ns)
     last_ns = max(key_times + recovery_times) + _MARGIN_NS if later_tenures or recovery_times else record.to_ns
     last_ns = max(min(last_ns, max(record.to_ns, *recovery_times, first_ns)), *key_times)
     sample_times = [
@@ -134,7 +135,7 @@ def choose_frame_times(views: ServerViewBuilder) -> list[int]:
 def _compute_writer_stats(
     views: ServerViewBuilder, servers: Sequence[ServerView], before_ns: int, at_ns: int
 ) -> WriterStats:
-    """Compute the write rate since the previous frame, or over a longer window if writes are too few for that."""
+    """Return the writers' state. The write rate covers the time since the previous frame, or more if rows are few."""
     record, per_s, targets = views.record, 0.0, []
     for server in servers:
         rows = record.confirmed.get(server.name)
@@ -276,7 +277,7 @@ def _rank_lossless_trial(trial: AuditedBlock) -> tuple[int, bool, bool]:
 
 
 def _count_split_brain_rows(trial: AuditedBlock) -> int:
-    """Return the rows acknowledged by the less used primary of a split brain; 0 without a split brain."""
+    """Return the smaller of the two primaries' counts of acknowledged rows in a split brain; 0 if there was none."""
     split_brain = trial.split_brain if isinstance(trial, ManagedFailoverBlock) else None
     return min(split_brain.acknowledged.values(), default=0) if split_brain else 0
 

@@ -70,7 +70,8 @@ class ServerViewBuilder:
         if sample is not None:
             lsn = sample.flushed if is_primary and sample.flushed > 0 else sample.wal_end
             replayed = sample.replayed if not is_primary and sample.replayed > 0 else None
-            # Near a promotion, the sample may show the node in its other role.
+            # Around a promotion, the sample may still show the node's old role. Take the timeline only from a sample
+            # with the role that this frame shows.
             same_role = (
                 sample if is_primary == (sample.role == "primary") else self.losses.last_sample(node, record.fault_ns)
             )
@@ -98,7 +99,7 @@ class ServerViewBuilder:
         return node != tenure.node and last is not None and last.t_ns < tenure.from_ns
 
     def _claims_primary(self, node: str, at_ns: int) -> bool:
-        """Return whether a former primary still claims that role, for runs without WAL positions."""
+        """Return whether a former primary still reports itself as primary. Used if the node has no samples."""
         if not self.record.claims:
             return node == self.losses.tenure_at(at_ns).node
         claims = (claim for claim in self.record.claims if claim.node == node)
@@ -153,7 +154,7 @@ class ServerViewBuilder:
             and missed
             and 0 < bounds.least < sum(len(part.done_ns) for part in missed.rows.values())
         ):
-            # This row count is only an estimate, so show it as approximate and not as the loss of a promotion.
+            # The count rests on estimated commit times. Show it as "about N rows missing", without a `PotentialLoss`.
             return dataclasses.replace(view, holds=(failure_span(_format_approximate_rows(bounds.least)), " missing"))
         holds: RichText = ()
         if bounds.most and not bounds.least:

@@ -23,7 +23,8 @@ def blocks(run: Run) -> pd.DataFrame:
     - vus (float): the number of users; NaN for an open workload.
     - nodes (int): the number of nodes that served the load.
     - generator_cpu_percent (float): relative to one core.
-    - phase (str), holds (bool), reasons (str): the step of a max-throughput search, whether it passed, and why not.
+    - phase (str), holds (bool), reasons (str): in a max-throughput run, the phase of the search for the highest rate,
+      whether the block's rate was sustained, and if not, why.
     """
     rows = []
     for block in read_measured_blocks(run):

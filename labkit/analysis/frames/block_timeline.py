@@ -33,8 +33,9 @@ def tabulate_block_times(run: Run) -> pd.DataFrame:
     - round (int): for trials, the number of the trial within its arm.
     - from_ns, to_ns: the measured part, without the warm-up. fault_ns: NaN without a fault.
     - begins_s: the start of the measured part when the arm's blocks are joined end to end.
-    - `METRIC_COLUMNS` (float): NaN if run.json does not store them, as for a read load.
-    - vus (float): the users of a read load; in a sweep those of the step, otherwise the mean of the arm.
+    - `METRIC_COLUMNS` (float): throughput, latency and outage from run.json. NaN for a LoadBlock, whose values are
+      computed from its requests instead.
+    - vus (float): virtual users. In a concurrency sweep this is the block's own number, otherwise the mean of its arm.
     - offered_per_s (float): the offered request rate.
     """
     rows = [
@@ -69,7 +70,7 @@ def faults(run: Run) -> pd.DataFrame:
     workload, arm: str. second: float, when it began, on the time axis of `per_second`. what: str, such as `kill pg1`.
     """
     blocks = tabulate_block_times(run).reset_index()
-    # An operation during the warm-up, or in the very first moment, is placed at the start.
+    # An operation that began before the first measurement, such as during the warm-up, is shown at second 0.
     operations = [
         (max(event.at_ns, blocks["from_ns"].min()), event.what, None) for event in run.events_of(UserOperation)
     ]

@@ -130,13 +130,14 @@ def littles_law(run: Run) -> pd.DataFrame:
             continue
         seconds = sum(block.measured_s for block in blocks)
         responses = sum(block.ended for block in blocks)
-        # In a sweep, each number of users has its own mean time per request.
+        # The mean time per request depends on the number of users, so in a sweep compute it for each user count.
         total_s = sum(
             map(_total_user_time_s, group_by(blocks, lambda block: (block.facts.vus, block.facts.think_s)).values())
         )
         vus = _average_by_duration(blocks, lambda facts: facts.vus)
         deviation = (total_s / seconds / vus - 1) * 100
-        # Allow two standard errors (in percent), assuming that the standard deviation of the times equals their mean.
+        # With few responses, tolerate two standard errors of the mean time. That is 200 / √n percent, assuming that the
+        # standard deviation of the times equals their mean.
         limit = max(MAX_DEVIATION_PERCENT, 200 / np.sqrt(max(responses, 1)))
         rows.append(
             {"workload": workload, "arm": arm, "vus": vus, "answers_per_s": responses / seconds}
@@ -169,7 +170,7 @@ def piled_up(run: Run) -> pd.DataFrame:
             continue
         offered_per_s, seconds = sum(rates) / len(rates), sum(block.measured_s for block in blocks)
         ended = sum(block.ended for block in blocks)
-        # Check the rate first, because the latency check reads all requests again.
+        # Test the throughput first: that is cheap, whereas `_has_growing_latency` reads all requests again.
         if (
             not offered_load.kept_up_with_rate(ended, offered_per_s, seconds)
             and np.mean([_has_growing_latency(block) for block in blocks]) > 0.5
@@ -181,7 +182,7 @@ def piled_up(run: Run) -> pd.DataFrame:
 def _has_growing_latency(block: MeasuredBlock) -> bool:
     """Return whether successful requests took clearly longer in the last third of a block than in the first.
 
-    A request is assigned by its due time or, if the block was interrupted, by the time of its response.
+    A request belongs to the third in which it was due or, if the block was interrupted, in which its response arrived.
     """
     spans = block.iter_time_bins(block.measured_s / 3, 3, asked=not block.facts.interrupted)
     mean_ms = {third: float(rows.latency_ms[rows.ok].mean()) for third, rows in spans if rows.ok.any()}
@@ -198,7 +199,8 @@ def validity(run: Run) -> list[str]:
     for row in iter_rows(headline(run)):
         load_name = f"{row.workload}, {row.arm}"
         blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
-        # If a server hangs, all users send their request during the warm-up, so no error falls in the measured part.
+        # If a server hangs, every user is stuck in a request that began during the warm-up. The measured part then has
+        # no requests and no errors, so also check the errors of the whole block.
         if (
             not row.requests_per_s
             and row.requests == row.errors
@@ -231,7 +233,7 @@ def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
 
 
 def describe_first_error(blocks: Sequence[LoadBlock]) -> str:
-    """Return the first message of the most common error as a suffix, `; on pg2: …`; empty if none was recorded."""
+    """Return a suffix for a sentence, `; on pg2: …`, that quotes the most common error; empty if none was recorded."""
     states = sum((Counter(block.sqlstates) for block in blocks), Counter[str]())
     messages = (
         block.problems[state] for state, _ in states.most_common(1) for block in blocks if state in block.problems

@@ -25,7 +25,7 @@ def trials(run: Run) -> pd.DataFrame:
     """Return one row per trial of a durability-matrix run.
 
     - block, mode, level, fault, seed, verdict, rto_ms, rate_per_s, commit_p50_ms, commit_p99_ms: as in run.json.
-    - kept, lost, recovered, gone, wrong: the number of rows in each class of the audit.
+    - kept, lost, recovered, gone, wrong: row counts from the audit, which checks the written rows after the failover.
     - lost_late: lost rows that were acknowledged after labkit began to kill the primary; None if not recorded.
     - signalled_ms: the time that it took to signal all of the primary's processes; None if not recorded.
     - other_lost: the rows that would have been lost if the other replica had been promoted.

@@ -105,7 +105,10 @@ def disturbances(run: Run) -> list[str]:
 
 
 def summarize_cpu_interference(run: Run) -> tuple[int, int, HostCpu] | None:
-    """Return (disturbed blocks, all measured blocks, CPU usage of the disturbed ones); None if none is disturbed."""
+    """Return how often other programs took CPU from the run, or None if they never did.
+
+    The result is (number of disturbed blocks, number of measured blocks, mean CPU usage of the disturbed blocks).
+    """
     numbers, blocks = disturbed_blocks(run), _measured_blocks_with_usage(run)
     disturbed = [(usage, block.measured_s) for block, usage in blocks if usage and block.block in numbers]
     return (len(disturbed), len(blocks), compute_average_usage(disturbed)) if disturbed else None
@@ -148,7 +151,7 @@ def uneven_speed(run: Run) -> list[str]:
 
 
 def compute_slowest_relative_cpu_speed(run: Run) -> float:
-    """Return the lowest CPU speed of any round, relative to the fastest round with equal settings; 1 if unknown."""
+    """Return the CPU's speed in its slowest round ÷ its speed in the fastest with the same settings; 1 if unknown."""
     speeds: dict[str, list[float]] = {}
     for block, usage in _measured_blocks_with_usage(run):
         if usage is not None and usage.speed is not None:

@@ -28,7 +28,8 @@ def latency_breakdown_by_block(run: Run) -> pd.DataFrame:
     - requests (int), latency_ms (float): the number and mean latency of all requests in the measured part.
     - timed (int): the number of requests for which the service reported timings. A block without any has no row.
     - wait_ms … way_out_ms (float): the mean of each part, over the timed requests.
-    - added_up (float): the sum of the parts divided by latency_ms; only close to 1, as the timed requests are a sample.
+    - added_up (float): the sum of the parts ÷ latency_ms. It is close to 1, but not exactly 1, because the service
+      times only a sample of the requests.
     """
     rows = []
     for block in read_measured_blocks(run):

@@ -31,9 +31,9 @@ def interleaved(run: Run) -> pd.DataFrame:
 
 
 def get_paired_throughputs(run: Run, workload: str, arm: str, against: str) -> tuple[list[float], list[float]] | None:
-    """Return the requests/s in each interleaved batch for the arms `against` and `arm`.
+    """Return two lists of requests/s, for the arms `against` and `arm`, with one value per batch of time slices.
 
-    Return None if either arm was not interleaved, or had a wrong response or too many errors.
+    Return None unless both arms alternated in time slices, without a wrong response and with at most 1 % errors.
     """
     for result in run.record.interleaved:
         if result.workload == workload and {arm, against} <= result.arms.keys():

@@ -32,7 +32,7 @@ def trials(run: Run) -> pd.DataFrame:
     Settings and result:
     - block, seed (int); manager, preset, fault, mode, level, verdict, reason (str).
     - arm (str): the display name of the manager and preset.
-    - kept, lost, wrong: the number of rows in each class of the audit.
+    - kept, lost, wrong: row counts from the audit, which checks the written rows after the failover.
     - fatal (bool): the fault stopped the old primary from serving. able (bool): it could still acknowledge writes.
     - disturbed (bool): other programs took CPU from the trial.
     - timeout_s: the writers' transaction timeout. through (bool): writers used the user's pooler or proxy.
@@ -54,8 +54,9 @@ def trials(run: Run) -> pd.DataFrame:
     - restarted (bool): the old primary went down and was primary again before any other node. Both may be true.
     - divided (bool): split brain, two nodes acknowledged rows at the same time.
     - by_two, by_two_survived: rows acknowledged during the split brain, and those that survived (NaN: not read back).
-    - claimed_by_two: two nodes reported being primary at the same time. Like false_failover and by_itself, it is 1, 0,
-      or NaN for unknown.
+    - claimed_by_two: two nodes reported being primary at the same time.
+    - false_failover: another node became primary although the old one could still serve.
+    - by_itself: the old primary rejoined without labkit's help. These last three columns are 1, 0, or NaN for unknown.
 
     Raises RunUnreadable if the run has no finished trial.
     """
@@ -153,7 +154,7 @@ def _summarize_new_primary(block: ManagedFailoverBlock, *, fatal: bool) -> dict[
     failed_over = bool(new_primary_claims or block.false_failover) or block.new not in (None, block.old)
     restarted = fatal and bool(later_claims) and later_claims[0].node == block.old
     outage_start_ns, outage_end_ns = block.last_before_ns, block.first_after_ns
-    # A writer may commit on the new primary before the probing client does, so use the earlier of the two times.
+    # The primary became writable at its first commit. That commit may be a writer's or the probing client's.
     if failed_over:
         claims = new_primary_claims
         acknowledged_ns = [span.from_ns for span in block.acknowledged if span.node != block.old]

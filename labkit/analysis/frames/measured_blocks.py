@@ -46,12 +46,12 @@ _COLUMNS = (*_TIME_COLUMNS, "sqlstate")
 class RequestArrays:
     """The requests that were scheduled or completed in a block's measured part (after warm-up), as parallel arrays."""
 
-    done_s: Float32Array  # time of the response, since the end of the warm-up
+    done_s: Float32Array  # when the response arrived, in seconds since the end of the warm-up
     latency_ms: Float32Array
     wait_ms: Float32Array
     ok: BoolArray
-    due: BoolArray  # True if the request was due in the measured part.
-    completed: BoolArray  # True if the request completed in the measured part.
+    due: BoolArray  # whether the request's scheduled start is in the measured part
+    completed: BoolArray  # whether the request's response arrived in the measured part
 
     def successful_ms(self, column: LatencyKind) -> Float32Array:
         """Return a time in ms for each successful request: latency, connection wait, or latency minus that wait."""
@@ -72,7 +72,6 @@ class RequestArrays:
 
     @classmethod
     def concatenate(cls, rows: Iterable[RequestArrays]) -> RequestArrays:
-        """Concatenate several sets of requests."""
         columns = (vars(part).values() for part in rows)
         empty = (*(np.empty(0, np.float32) for _ in range(3)), *(np.empty(0, np.bool_) for _ in range(3)))
         return cls(*map(np.concatenate, zip(empty, *columns, strict=True)))
@@ -93,7 +92,10 @@ class OpsRowGroup:
 
 
 def _decode_categorical(column: pd.Series[Any]) -> tuple[npt.NDArray[np.object_], npt.NDArray[Any]]:
-    """Return the distinct values of a text column and each row's index into them; a null (index -1) selects ""."""
+    """Return the distinct values of a text column, and for each row the index of its value.
+
+    An empty string is appended to the values, so that a null, whose index is -1, reads as "".
+    """
     values = pd.Categorical(column.array)
     return np.array([*values.categories.tolist(), ""], object), values.codes
 
@@ -115,11 +117,11 @@ class _RequestChunk:
 
 @dataclass
 class MeasuredBlock:
-    """Totals of the requests that were due in a block's measured part, with access to the individual requests."""
+    """Counts and sums of the requests scheduled in a block's measured part, with access to the individual requests."""
 
     facts: LoadBlock
-    begins_s: float  # start of the measured part, if the arm's blocks are joined end to end
-    answers: float = 0.0  # successful responses; one that partly overlaps the measured part counts in proportion
+    begins_s: float  # the block's start on a time axis that joins the measured parts of its arm's blocks
+    answers: float = 0.0  # successful responses; a request partly outside the measured part counts as a fraction
     ended: float = 0.0  # like `answers`, but including error responses
     requests: int = 0
     errors: Counter[str] = field(default_factory=Counter)  # SQLSTATE -> number of failed requests
@@ -137,7 +139,6 @@ class MeasuredBlock:
 
     @property
     def successful_requests(self) -> int:
-        """The number of successful requests."""
         return self.requests - self.errors.total()
 
     def get_block_fields(self, *names: str) -> dict[str, Any]:
@@ -163,9 +164,11 @@ class MeasuredBlock:
     ) -> Iterator[tuple[int, RequestArrays]]:
         """Yield (bin number, requests) for time bins of `width_s` seconds, starting at the end of the warm-up.
 
-        A request is binned by the time of its response or, with `asked`, by its due time; requests that were due in the
-        warm-up are then omitted. Empty bins are skipped. If `count` is given, there are that many bins and the last one
-        also takes all later requests. Raises RunUnreadable.
+        By default a request belongs to the bin in which its response arrived. With `asked`, it belongs to the bin in
+        which it was scheduled, and requests scheduled during the warm-up are omitted.
+
+        Empty bins are skipped. If `count` is given, there are that many bins and the last one also takes all later
+        requests. Raises RunUnreadable.
         """
         last_span = np.inf if count is None else count - 1
         edges, buffered_rows = [0.0], 0
@@ -175,7 +178,8 @@ class MeasuredBlock:
                 edges, buffered_rows = [*edges, span], 0
             buffered_rows += chunk.count
         for first, end in itertools.pairwise([*edges, np.inf]):
-            # A chunk's time span is only float32-accurate, so include one more bin at each end, then filter.
+            # A chunk's first and last times have float32 rounding errors. So also read the chunks within one bin of
+            # this range, and select the exact requests below.
             overlapping_chunks = [
                 chunk
                 for chunk in self._pieces
@@ -184,7 +188,7 @@ class MeasuredBlock:
             parts = []
             for rows in map(self._read_chunk, overlapping_chunks):
                 times_s = rows.due_s if asked else rows.done_s
-                # In float32, a request that was due at the very start may get a slightly negative time.
+                # Clip at 0: float32 rounding can give the very first request a slightly negative time.
                 number = np.clip(np.floor(times_s / np.float32(width_s)), 0, last_span)
                 selected = (number >= first) & (number < end) & (rows.due if asked else rows.completed)
                 parts.append((number[selected], rows.select(selected)))
@@ -232,7 +236,11 @@ class MeasuredBlock:
             )
 
     def _add_responses(self, batch: OpsRowGroup) -> None:
-        """Add a row group's responses to the throughput, including requests that span the whole measured part."""
+        """Add this block's responses in one row group to `answers` and `ended`, from which throughput is computed.
+
+        A request that began before the measured part and ended after it counts too, although `_select_requests` omits
+        it.
+        """
         in_block = batch.block == self.facts.block
         weights = self.facts.throughput_weights(batch.start_ns[in_block], batch.latency_ns[in_block])
         self.answers += float(weights[batch.ok[in_block]].sum())
@@ -249,7 +257,7 @@ def _total_from_mean(count: int, mean: float | None) -> float:
 
 
 def _select_requests(batch: OpsRowGroup, load_block: LoadBlock) -> tuple[RequestArrays, BoolArray]:
-    """Return the measured requests of a block among those of a batch, and the mask that selects them."""
+    """Return one block's measured requests in a row group, and the mask over the row group that selects them."""
     start_ns, latency_ns = batch.start_ns, batch.latency_ns
     due, completed = load_block.due_mask(start_ns, latency_ns), load_block.completed_mask(start_ns, latency_ns)
     selected = (batch.block == load_block.block) & (due | completed)
@@ -265,7 +273,7 @@ def _select_requests(batch: OpsRowGroup, load_block: LoadBlock) -> tuple[Request
 
 
 def compute_block_offsets(blocks: Sequence[LoadBlock]) -> list[float]:
-    """Return each block's start in seconds, on a time axis that joins the measured parts of its workload and arm."""
+    """Return each block's start in seconds, if the measured parts of each workload and arm are joined end to end."""
     ends: dict[tuple[str, str], float] = {}
     offsets = []
     for block in blocks:
@@ -415,7 +423,7 @@ def pooled_percentiles(
     """
     unknown = {name: [float("nan")] * len(percents) for name, percents in percents_by_kind.items()}
     if summaries := list_generator_summaries(blocks):
-        only_summaries = len(summaries) == len(blocks)  # individual requests and summaries cannot be pooled
+        only_summaries = len(summaries) == len(blocks)  # a mix of summaries and raw latencies cannot be pooled
         return unknown | (
             {"latency": percentile_algorithms.percentiles_from_summaries(summaries, percents_by_kind["latency"])}
             if only_summaries

@@ -36,9 +36,9 @@ _CLUSTER_OPERATIONS = ("failover", "switchover")
 
 @dataclass(frozen=True)
 class NodeOutage:
-    """The downtime of a node: `down_s` out of `load_s` seconds of load.
+    """An outage in which a node was down for `down_s` of the `load_s` seconds during which it should have served.
 
-    Both are 0 if the node was down between blocks, while the arms alternated in short time slices.
+    Both are 0 if the outage was outside all blocks, in the phase in which the arms alternate in short time slices.
     """
 
     node: str

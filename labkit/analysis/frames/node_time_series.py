@@ -32,7 +32,7 @@ NODE_METRICS = {name: (name,) for name in _COPIED_METRICS} | {
 HOST_METRICS = {"load1": ("load1",), "runnable": ("runnable",), "host_cpu_percent": ("cpu_percent",)}
 _COLUMNS = ["workload", "arm", "second", "node", "role", *NODE_METRICS, *HOST_METRICS]
 _BIN_HALF_WIDTH = 0.6
-"""The distance from a bin's middle to its edge, in bin widths. It exceeds 0.5 to include samples on the edge."""
+"""A time bin averages the samples within this many bin widths of its middle. 0.5 could miss a sample on its edge."""
 _MAX_SAMPLE_DISTANCE = 1.5
 """A bin without a sample takes the nearest one, up to this many sampling intervals away."""
 
@@ -61,7 +61,7 @@ def by_node(run: Run) -> pd.DataFrame:
 
 
 def _to_load_block(block: Any) -> LoadBlock:
-    """Wrap the start and end of any block or trial in a minimal LoadBlock, the type that `resources_during` takes."""
+    """Convert a row of `tabulate_block_times` to a minimal LoadBlock, because `resources_during` takes LoadBlocks."""
     times = {"from_ns": block.from_ns, "warm_until_ns": block.from_ns, "to_ns": block.to_ns}
     return LoadBlock.model_construct(workload=block.workload, arm=block.arm, round=block.round, **times)
 
@@ -84,7 +84,7 @@ def _build_frame_per_node(
     reach_s = np.full(len(middles), _MAX_SAMPLE_DISTANCE * max(interval_s, width_s))
     series = dict(list(samples.sort_values("second").groupby(["node", "metric"])))
     for key in (key for key in series if key[1] == "lag_s"):
-        # `replay_lag` keeps its last value while a replica sends no feedback, so drop repeated non-zero values.
+        # pg_stat_replication repeats the last `replay_lag` while a replica sends no feedback. Drop such stale values.
         series[key] = series[key][series[key]["value"].diff().ne(0) | series[key]["value"].eq(0)]
 
     def sum_metrics_per_bin(node: str, metrics: Sequence[str], reach_s: Float64Array = reach_s) -> Float64Array:
@@ -95,7 +95,9 @@ def _build_frame_per_node(
         in_recovery = pd.Series(sum_metrics_per_bin(node.name, ["in_recovery"])).ffill().bfill()
         role = np.where(in_recovery.isna(), node.role or "down", np.where(in_recovery >= 0.5, "replica", "primary"))
         for trial in (block for block in run.blocks if isinstance(block, TrialBlock) and block.new == node.name):
-            role = np.where(times_ns >= trial.promoted_ns, "primary", role)  # earlier releases did not sample roles
+            # The node is primary from its promotion on. This matters for runs of earlier releases, which sampled no
+            # roles.
+            role = np.where(times_ns >= trial.promoted_ns, "primary", role)
         # The sampler notices an outage only at its next sample, so use the node's state at the end of each bin.
         down = _is_down(run, node.name, times_ns + 1e9 * _BIN_HALF_WIDTH * width_s)
         values = {

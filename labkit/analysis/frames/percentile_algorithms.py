@@ -20,10 +20,13 @@ Float32Array = npt.NDArray[np.float32]
 _LOW_BITS = 14
 _LOW_MASK = (1 << _LOW_BITS) - 1
 _BUCKET_OFFSET = int(np.float32(2.0**-21).view(np.uint32)) >> _LOW_BITS
-"""The offset of bucket numbers. Bucket 0 holds only 0, as the smallest latency (1 ns = 1e-6 ms) exceeds 2 ** -21."""
+"""This is subtracted from a value's upper bits to get its bucket number, so that 2 ** -21 falls into bucket 0.
+
+The smallest positive latency (1 ns = 1e-6 ms) is larger than that, so bucket 0 holds only the value 0.
+"""
 BUCKET_COUNT = (int(np.float32(2.0**31).view(np.uint32)) >> _LOW_BITS) - _BUCKET_OFFSET
 
-_MAX_PERCENT_GAP = 1.0  # Summaries can be pooled only if their percentiles are at most this far apart.
+_MAX_PERCENT_GAP = 1.0  # Summaries can be pooled only if they list a percentile at least every 1 % (p0, p1, p2, …).
 
 
 @dataclass(frozen=True)
@@ -35,12 +38,11 @@ class BucketCounts:
 
     @classmethod
     def from_values(cls, values: Float32Array) -> BucketCounts:
-        """Count values from 0 to 2 ** 31, which as a latency in ms is 24 days."""
+        """Build the histogram of `values`, which must be between 0 and 2 ** 31 (24 days, for a latency in ms)."""
         return cls._from_dense(np.bincount(_assign_buckets(values), minlength=BUCKET_COUNT))
 
     @classmethod
     def merge(cls, histograms: Iterable[BucketCounts]) -> BucketCounts:
-        """Add up several histograms."""
         return cls._from_dense(np.sum([histogram.to_dense() for histogram in histograms], axis=0))
 
     @classmethod
@@ -60,9 +62,10 @@ def _assign_buckets(values: Float32Array) -> npt.NDArray[np.intp]:
 
 
 class RankSelector:
-    """A selector for the values at given ranks (from 0, ascending), which needs the histogram of the first pass.
+    """The second pass of the two-pass selection: finds the values at given ranks, where rank 0 is the smallest value.
 
-    Pass every value to `add` once, in any order and in chunks of any size. Then call `values`.
+    `counts` is the histogram from the first pass. Pass every value to `add` once, in any order and in chunks of any
+    size. Then call `values`.
     """
 
     def __init__(self, counts: BucketCounts, ranks: npt.NDArray[np.int64]) -> None:
@@ -93,9 +96,9 @@ class RankSelector:
 def percentiles_from_summaries(reports: Sequence[GeneratorSummary], percents: Sequence[float]) -> list[float]:
     """Return pooled latency percentiles in ms from load generator summaries; NaN where they cannot be derived.
 
-    A single summary provides the percentiles that it lists. Several summaries can be pooled only if their percentiles
-    are at most 1 % apart. Each is then interpolated linearly to a cumulative distribution, and the weighted mean
-    of these distributions is inverted.
+    A single summary provides the percentiles that it lists. Several summaries can be pooled only if each lists a
+    percentile at least every 1 % (p0, p1, p2, …). Each is then interpolated linearly to a cumulative distribution, and
+    the weighted mean of these distributions is inverted.
     """
     summaries = [summary for summary in reports if summary.percentiles_ms]
     if not summaries:
@@ -111,7 +114,7 @@ def percentiles_from_summaries(reports: Sequence[GeneratorSummary], percents: Se
 
 
 def _extract_percentile_curve(summary: GeneratorSummary) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
-    """Return the listed percents and their latencies, both ascending."""
+    """Return a summary's percentiles as two ascending arrays, such as [50, 90, 99] and their latencies in ms."""
     points = np.array(sorted((float(percent), latency) for percent, latency in summary.percentiles_ms.items()))
     return points[:, 0], points[:, 1]
 

@@ -30,7 +30,7 @@ _SCRIPT_COLUMNS = ("block", "script", "start_ns", "latency_ns", "outcome")
 _SCRIPT_PERCENTILES = (50, 95, 99)
 
 _ScriptKey = tuple[str, str, str]
-"""Workload, arm, script."""
+"""The key that identifies one script's requests: (workload, arm, script)."""
 
 
 @cache_frame_per_run
@@ -236,7 +236,7 @@ def compute_latency_distribution(blocks: Sequence[MeasuredBlock], points: int = 
     count = sum(block.successful_requests for block in blocks)
     tail = 1 - np.logspace(-1, -6, points // 2)
     body = np.linspace(0, 0.9, points - len(tail) - len(_HEADLINE_QUANTILES) - 1, endpoint=False)
-    # Drop points between the two slowest requests: they would be pure interpolation.
+    # Omit percentiles so high that they fall between the two slowest requests: no measurement supports them.
     tail = tail[(1 - tail) * (count - 1) >= 1]
     share = np.unique(np.concatenate([body, tail, _HEADLINE_QUANTILES, [1.0]]))
     latency = pooled_percentiles(blocks, {"latency": (100 * share).tolist()})["latency"]
@@ -283,10 +283,11 @@ def scripts(run: Run) -> pd.DataFrame:
 
 
 def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Float32Array]]:
-    """Yield the requests of each script in chunks.
+    """Yield (key, requests, responses, latencies) for each script in each batch of the `scripts` table.
 
-    Each item holds the key, the number of requests that were due in the measured part, the successful responses that
-    count towards its throughput, and the latencies in ms of the successful requests among those due.
+    - requests: the number of requests that were due in the measured part.
+    - responses: the number of successful responses that count towards throughput.
+    - latencies: the latency in ms of each of those requests that succeeded.
     """
     blocks = {block.block: block for block in list_result_blocks(run)}
     for batch in run.batches("scripts", _SCRIPT_COLUMNS) if run.has("scripts") else ():

@@ -37,9 +37,10 @@ _RATES = {
 _CPU_LIMIT_METRICS = ("cpu_limit_cores", "throttled_percent")
 _SAMPLE_COLUMNS = ("t_ns", "node", "metric", "value")
 _MIN_SAMPLES_PER_BLOCK = 20  # Downsampling keeps at least this many samples of each block.
-_MAX_LATENESS = 0.25  # how long after a block's end a sample may still be used, as a fraction of its duration
+# A sample taken after a block's end may still be used, if it is late by at most this fraction of the block's duration.
+_MAX_LATENESS = 0.25
 _DOCKER_STATS_INTERVAL_S = 1.0
-_INTERVALS_FOR_A_RATE = 2.2  # A block that lasts this many sampling intervals has the two samples that a rate needs.
+_INTERVALS_FOR_A_RATE = 2.2  # the block length, in sampling intervals, that ensures the two samples that a rate needs
 _DISK_SPACE_METRICS = ["data_directory_bytes", "pg_wal_bytes"]
 _MAX_BUFFERED_BATCHES = 32  # row groups that are held in memory before they are downsampled
 _COLUMNS = ["workload", "arm", "round", "second", "node", "metric", "value"]
@@ -75,7 +76,8 @@ def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     block_index = np.searchsorted(from_ns, times, side="right") - 1
     samples = samples.assign(block_index=block_index)
     inside = (block_index >= 0) & (times < to_ns[block_index])
-    # On a busy machine a block's last sample may be taken just after its end. A short block needs it to compute a rate.
+    # On a busy machine, a block's last sample may be taken just after the block's end. Without that sample, a short
+    # block would have only one, and so no rate.
     late = (block_index >= 0) & ~inside & (times < (to_ns + (to_ns - warm_ns) * _MAX_LATENESS)[block_index])
     inside |= _select_late_samples(samples, inside & (times >= warm_ns[block_index]), late)
     metrics = _counters_to_rates(samples[inside]).sort_values("block_index", kind="stable")
@@ -144,7 +146,7 @@ def _counters_to_rates(samples: pd.DataFrame) -> pd.DataFrame:
     previous = counters.groupby(["block_index", "node", "metric"], sort=False)[["t_ns", "value"]].shift()
     seconds = (counters["t_ns"] - previous["t_ns"]) / 1e9
     change = counters["value"] - previous["value"]
-    # Cast to float: if no sample fell into a block, this is an empty text column, which cannot be multiplied.
+    # Without samples, `map` returns an empty text column, which cannot be multiplied. So cast it to float.
     factor = counters["metric"].map({name: factor for name, (_, factor) in _RATES.items()}).astype(float)
     rates = counters.assign(
         t_ns=(counters["t_ns"] + previous["t_ns"]) / 2,
@@ -194,7 +196,7 @@ def not_measured(run: Run) -> pd.DataFrame:
 
 @cache_per_run
 def _list_metrics_missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
-    """List the metrics that were sampled but have no value for some arm, because its blocks were too short."""
+    """List the sampled metrics that an arm lacks because its blocks were shorter than about two sampling intervals."""
     if run.record.sampler is None or not run.has("samples") or not any(isinstance(b, LoadBlock) for b in run.blocks):
         return []
     in_docker = run.record.provider == "docker"

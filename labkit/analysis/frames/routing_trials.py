@@ -21,7 +21,8 @@ def trials(run: Run) -> pd.DataFrame:
     - route (str); trial, block (int).
     - disturbed (bool): other programs saturated the CPU.
     - requests, errors, hanging (int); bad_s, longest_s (float): see `labkit.results.schema.FaultImpact`.
-    - misled (float): the fraction of requests that reached the wrong node; NaN if no node was wrong.
+    - misled (float): the fraction of requests that were routed to a node that should not have served them, such as a
+      lagging replica; NaN if the fault causes no such node.
     - even_s (float): the time until the load was balanced again; inf if it never was, NaN if no node was back for long
       enough to judge.
     """

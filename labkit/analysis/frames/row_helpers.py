@@ -26,7 +26,7 @@ def _make_row_namedtuple(columns: tuple[str, ...]) -> Any:
 
 
 def filter_rows(frame: pd.DataFrame, **values: str | float) -> pd.DataFrame:
-    """Return the rows whose columns have the given values."""
+    """Return the rows whose columns have the given values: `filter_rows(frame, arm="replicas", round=0)`."""
     selected = np.ones(len(frame), np.bool_)
     for column, value in values.items():
         selected &= (frame[column] == value).to_numpy()

@@ -139,7 +139,7 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
 
 
 def _draw_plot(chart: Plot, ax: Axes, line_chars: int) -> dict[str, Artist]:
-    """Draw the series and annotations on the scales of the chart's HTML. Return the legend."""
+    """Draw a Plot with the same axis limits as in its HTML form. Return the legend's handles by label."""
     _set_title(ax, chart.title, chart.hint, line_chars)
     x, y = chart.scales()
     ax.set(xscale="log" if x.log else "linear", yscale="log" if y.log else "linear", xlabel=chart.x.label)

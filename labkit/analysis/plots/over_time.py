@@ -28,7 +28,10 @@ from labkit.results.store import Run
 
 @dataclass(frozen=True)
 class _PlottedMetric:
-    """A metric and its DataFrame `columns`. Per-node columns are summed; any other column gets its own line."""
+    """A metric that `side_by_side` can plot, and the DataFrame columns that it comes from.
+
+    A per-node metric has one line per node, the sum of its columns. Any other metric has one line per column.
+    """
 
     label: str
     columns: tuple[str, ...]
@@ -170,7 +173,7 @@ class _PyplotManagedFigure(Sheet):
         from matplotlib import pyplot
 
         pyplot.close(self)
-        return {"text/plain": self.alt}, {}  # the inline backend adds the image
+        return {"text/plain": self.alt}, {}  # Jupyter's inline backend renders the image itself
 
 
 def _create_axes_grid(rows: int, columns: int) -> Any:
@@ -211,12 +214,12 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
 
 
 def _collect_metric_lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
-    """Return x, y and style of each line that has values, by its name."""
+    """Return line name -> (x values, y values, matplotlib style), omitting lines without data."""
     lines = {}
     if metric.columns[0] in NODE_METRICS:
         nodes = column.resources.groupby("node", sort=False)
         for index, (node, rows) in enumerate(nodes):
-            # The nodes' markers alternate along the lines, so that nodes with equal values all stay visible.
+            # Put each node's markers at different x values, so that nodes with equal values all stay visible.
             step = max(1, len(rows) // _MARKERS_PER_ROW)
             marks = {"marker": _MARKERS[index % len(_MARKERS)], "markevery": (index * step, nodes.ngroups * step)}
             style = node_style(str(node)) | marks | {"markersize": 5, "clip_on": False}
@@ -244,7 +247,7 @@ def _mark_faults(ax: Axes, faults: pd.DataFrame, *, with_labels: bool) -> None:
         ax.axvline(fault.second, color=_FAULT_COLOUR, linewidth=1, linestyle="--", gid="fault")
     if not with_labels or len(faults) > _MAX_LABELLED_FAULTS:
         return
-    # Labels that would overlap are joined.
+    # Faults that are close in time share one label, because separate labels would overlap.
     groups = (faults["second"].diff() > ax.get_xlim()[1] / 25).cumsum()
     for _, group in faults.groupby(groups):
         ax.annotate(

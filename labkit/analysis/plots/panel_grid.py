@@ -29,22 +29,23 @@ DrawFunction = Callable[[pd.DataFrame, Axes], Axes]
 
 _ROW_IN, _LINE_IN, _EMPTY_ROW_IN, _TOP_IN = 1.8, 0.16, 0.8, 0.5
 _TICK_OVERHANG_IN = 0.14  # how far the first and last tick labels overhang a panel
-_MAX_PER_LINE = 3  # four panels are split into two lines of two, to stay readable
-_TITLE_CHARS = 62  # the total width of the titles in one row of panels
+_MAX_PER_LINE = 3  # the most panels side by side; more are spread evenly over several rows
+_TITLE_CHARS = 62  # the number of title characters that fit across the figure
 
 
 @dataclass(frozen=True)
 class Panel:
-    """One kind of panel. `draw(frame, ax)` receives the rows of one workload and arm, and draws them into `ax`.
+    """The definition of one plot that `beside` repeats for each workload and arm, such as throughput or CPU usage.
 
-    `metrics` and `nodes` select its rows from the `resources` frame, and are empty for other frames. A panel without
-    rows shows the reason from the `not_measured` frame.
+    `draw(frame, ax)` draws the rows of one workload and arm into `ax`. For a resource metric, `metrics` and `nodes`
+    select the rows of the `resources` frame; otherwise they are empty. If there are no rows, the panel shows the reason
+    from the `not_measured` frame.
     """
 
     title: str
     draw: DrawFunction
     metrics: tuple[str, ...] = ()
-    nodes: str = ""  # "servers", "host" or "" for any
+    nodes: str = ""  # whose samples to draw: "servers", "host", or "" for both
 
     def rows(self, frame: pd.DataFrame) -> pd.DataFrame:
         """Select the rows of a frame that this panel draws."""
@@ -73,17 +74,17 @@ class Panel:
 def beside(
     frame: pd.DataFrame, panels: Panel | Sequence[Panel], missing: pd.DataFrame | None = None, *, columns: str = "arm"
 ) -> Sheet:
-    """Draw a row of plots per workload and panel, with one plot per arm (or value of `columns`) on a shared y axis.
+    """Draw each of `panels` for each workload, with the arms side by side on a shared y axis.
 
-    `frame` needs the columns workload and arm, and also run if `columns` is "run". `missing` is the result of
-    `frames.not_measured`.
+    `frame` needs the columns workload and arm. With `columns="run"`, runs are placed side by side instead of arms, and
+    `frame` also needs the column run. `missing` is the result of `frames.not_measured`.
     """
     panels = [panels] if isinstance(panels, Panel) else list(panels)
     names = sort_arms(frame[columns]) or ["nothing was measured"]
     keys = [key for key in ("workload", "arm") if key != columns]
     groups = list(dict.fromkeys(frame[keys].itertuples(index=False, name=None))) or [("",) * len(keys)]
     rows = [(group, panel) for group in groups for panel in panels]
-    # Keep a panel without data only once, not once per workload: it is shown as one line of text.
+    # A panel without any data becomes one line of text. Show that line once, not once per workload.
     rows = [r for i, r in enumerate(rows) if len(r[1].rows(frame)) or r[1] not in [panel for _, panel in rows[:i]]]
     titles = [wrap_arm_label(name, _TITLE_CHARS // _count_grid_columns(names)) for name in names]
     row_in = _count_grid_rows(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
@@ -117,7 +118,6 @@ def _has_data(panel: Panel, frame: pd.DataFrame) -> bool:
 
 
 def _count_grid_rows(names: Sequence[str]) -> int:
-    """Return the number of grid rows needed for these panels."""
     return math.ceil(len(names) / _MAX_PER_LINE)
 
 
@@ -163,7 +163,7 @@ def _add_legend(sheet: Sheet) -> None:
         for handle, label in zip(*ax.get_legend_handles_labels(), strict=True):
             first = handles.setdefault(label, handle)
             if isinstance(handle, Line2D) and first.get_color() != handle.get_color():
-                # The line style identifies the metric and the colour only the arm, so the legend uses black.
+                # This line has a different colour in each arm's panel. Show it in black, identified by its line style.
                 handles[label] = Line2D([], [], color="black", linestyle=handle.get_linestyle())
     if len(handles) > 1:
         sheet.legend(list(handles.values()), list(handles), loc="outside upper right", ncols=min(len(handles), 6))

@@ -28,7 +28,7 @@ _QUANTILES = {"p50_ms": ("p50", "-"), "p90_ms": ("p90", "--"), "p99_ms": ("p99",
 
 
 _MAX_MARKED_POINTS = 400
-"""A line with more points has no markers: they would run together, and make up most of a page's size."""
+"""A line with more points is drawn without markers, which would overlap and make the SVG much larger."""
 
 
 def _draw_line(frame: Any, ax: Axes, column: str, label: str | None = None, **style: Any) -> None:
@@ -49,7 +49,7 @@ def _finish_axes(frame: pd.DataFrame, ax: Axes, label: str) -> Axes:
         ax.axvline((end + begin) / 2, color="#c4c4c4", linewidth=0.7, zorder=0.5)
     ax.set_xlabel(_TIME_LABEL)
     ax.set_ylabel(label)
-    # Shared axes are drawn one by one, so the limits must include the data of those already drawn.
+    # The panels share their axes but are drawn one at a time, so the limits must cover the earlier panels' data too.
     ax.set_xlim(
         0, _find_largest_axis_limit(other.dataLim.x1 for other in ax.get_shared_x_axes().get_siblings(ax)) * 1.02
     )
@@ -65,7 +65,7 @@ def _find_largest_axis_limit(limits: Iterable[float]) -> float:
 
 
 def draw_throughput(frame: pd.DataFrame, ax: Axes) -> Axes:
-    """Draw the correct responses per second. `frame`: the `per_second` rows of one workload and arm."""
+    """Draw the successful responses per second. `frame`: the `per_second` rows of one workload and arm."""
     _draw_line(frame, ax, "requests_per_s", color=arm_colour(frame["arm"].iloc[0]))
     ax.yaxis.set_major_formatter(make_count_tick_formatter())
     return _finish_axes(frame, ax, "requests/s")
@@ -105,7 +105,7 @@ def draw_pool_connections(frame: pd.DataFrame, ax: Axes) -> Axes:
 def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw the cumulative distribution of latency. `frame`: the `ecdf` rows of one workload and arm."""
     colour = arm_colour(frame["arm"].iloc[0])
-    # Start at 0.2 %: a few very fast requests would stretch the axis and compress the rest of the curve.
+    # Omit the fastest 0.2 % of requests, which would stretch the log axis and compress the rest of the curve.
     frame = frame[frame["share"] >= 0.002]
     ax.plot(frame["latency_ms"], frame["share"], color=colour)
     marks = [float(frame.loc[np.isclose(frame["share"], q), "latency_ms"].iloc[0]) for q in (0.5, 0.99)]
@@ -133,7 +133,7 @@ def _make_grouped_line_drawer(
     """Return a function that draws a line per node or per metric. A node's line is the sum of its metrics."""
 
     def draw_panel(frame: pd.DataFrame, ax: Axes) -> Axes:
-        # All gauges of one sample share a timestamp, so grouping by time sums each sample.
+        # Add up each line's metrics, such as all connection states. Values from one sample share their timestamp.
         values = frame.groupby(["round", key, "second"], sort=False, as_index=False)["value"].sum()
         values["value"] /= scale
         for i, (name, line) in enumerate(sorted(values.groupby(key), key=lambda item: _legend_sort_key(str(item[0])))):
@@ -210,7 +210,8 @@ ORIGINAL = {
 }
 """The fourteen charts of the homework report that labkit reproduces, with its titles and in its order.
 
-The first five draw `per_second`. The others draw `resources`, including a service's `pool_wait_over_time`.
+Pass the `per_second` frame for the first five panels, and the `resources` frame for the others. The panel "Connection
+acquire time" also needs the rows of `pool_wait_over_time`.
 """
 LOAD = Panel(
     "load average of the host",

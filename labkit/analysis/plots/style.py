@@ -131,7 +131,7 @@ class Sheet(Figure):
         buffer, layout = io.StringIO(), self.get_layout_engine()
         with style_context():
             if layout is not None:
-                # Lay out directly: `savefig` would draw the figure an extra time to do so, which doubles the cost.
+                # Compute the layout here. Otherwise `savefig` would draw the figure twice, once only for the layout.
                 layout.execute(self)
                 self.set_layout_engine(None)
             self.savefig(buffer, format="svg", metadata={"Date": None, "Title": self.alt})

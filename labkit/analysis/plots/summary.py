@@ -58,7 +58,7 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
 
 
 def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
-    """Plot each arm's throughput, a row per workload, next to `reference`: the results that labkit reproduces."""
+    """Plot each arm's throughput, with a row per workload. The results of `frames.reference` are shown beside it."""
     workloads = list(dict.fromkeys(rounds["workload"]))
     sources = {"this run": rounds} | ({"original report": reference} if len(reference) else {})
     has_many_arms = rounds["arm"].nunique() > 2  # With more than two arms, the labels do not fit below the bars.

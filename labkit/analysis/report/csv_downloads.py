@@ -28,7 +28,6 @@ class Download:
 
     @property
     def data_url(self) -> str:
-        """The file as a data: URL."""
         return f"data:text/csv;charset=utf-8,{quote(self.text, safe=',:/')}"
 
 

@@ -14,11 +14,13 @@ from xml.etree import ElementTree
 
 from labkit.analysis.formatting import MIN_FONT_PX, SMALL_FONT_PT
 
-_LETTER_PX, _BOLD_PX, _PADDING_PX = 7.5, 8.5, 14  # These sizes match the tables in the style sheet.
-_SENTENCE_PX = 70  # minimum width of a sentence cell in a text table (class `words`)
-_SENTENCE_CHARS = 30  # longer text counts as a sentence; an estimate with its confidence interval is shorter
+# The width of a letter, of a bold letter, and of a cell's padding in the tables that page.css styles.
+_LETTER_PX, _BOLD_PX, _PADDING_PX = 7.5, 8.5, 14
+_SENTENCE_PX = 70  # the minimum width of a table cell whose text may wrap anywhere
+# A table cell with more characters may wrap. A number with its confidence interval is shorter, and so never wraps.
+_SENTENCE_CHARS = 30
 _MAX_WORD_CHARS = 20  # a longer word, such as a path, may break anywhere
-# matplotlib's only style rule would apply to the whole page, so remove it. page.css has a scoped copy.
+# matplotlib's <style> element would restyle the whole page once the SVG is inlined. page.css has a scoped replacement.
 _REMOVED_SVG_TAGS = ("metadata", "style")
 _SVG_REFERENCE = re.compile(r"""(href=["']|url\()#([^"')]+)""")
 
@@ -39,7 +41,7 @@ def _estimate_table_width(table: str) -> int:
             (kind, _plain_text(inner_html))
             for kind, inner_html in re.findall(r"<(t[hd])[^>]*>(.*?)</t[hd]>", row, re.DOTALL)
         ]
-        # Count columns from the right: a label that spans rows appears only in the first of them.
+        # Number the columns from the right, because a row below a label with `rowspan` lacks that label's cell.
         for column, (kind, text) in enumerate(reversed(cells)):
             width_px: float
             if is_text_table and kind == "td" and _is_sentence(text) and _longest_word_length(text) > _MAX_WORD_CHARS:
@@ -98,7 +100,8 @@ def _inline_svg(svg: str, alt: str, prefix: str) -> str:
     for element in root.iter():
         for child in [*element]:
             name = _strip_xml_namespace(child.tag)
-            if name in _REMOVED_SVG_TAGS or (name == "title" and element is root):  # aria-label replaces the root title
+            # The SVG's own <title> is removed too: the aria-label below takes its place.
+            if name in _REMOVED_SVG_TAGS or (name == "title" and element is root):
                 element.remove(child)
         attributes = {_strip_xml_namespace(name): value for name, value in element.attrib.items()}
         if (element_id := attributes.pop("id", None)) in referenced_ids:

@@ -29,10 +29,13 @@ def collect_k6_and_run_results(
 ) -> pd.DataFrame:
     """Return one workload's results: a row per k6 test, per arm of each run, and per arm of the reference report.
 
-    A `service` run contributes only its two main arms; its others vary the pool size or policy, or bypass the service.
+    Of a `service` run, only the arms primary-only and replicas are included. Its other arms vary the pool size or the
+    routing policy, or bypass the HTTP service.
 
-    Columns: `source` is the test's name, the run's id or `original`. `arm` is "" for a test. `counted` is `requests`,
-    or `iterations` for a test without HTTP. The others are those of `frames.headline`, NaN where unknown.
+    - source: the k6 test's name, the run's id, or `original` for the reference report.
+    - arm: "" for a k6 test.
+    - counted: `requests`, or `iterations` for a k6 test that makes no HTTP requests.
+    - The other columns are those of `frames.headline`, NaN where unknown.
     """
     rows: list[Any] = [
         {"source": name, "arm": "", "counted": "iterations" if isinstance(test, IterationSummary) else "requests"}
@@ -69,7 +72,7 @@ def find_newest_comparable_run(workload: str) -> Run | None:
     for root in (paths.runs_folder(), paths.sample_runs_folder()):
         for path in reversed(list(RunStore(root).paths())):
             if path.parent.name in _COMPARABLE_EXPERIMENTS:
-                with contextlib.suppress(RunUnreadable):  # `labkit runs` reports unreadable runs
+                with contextlib.suppress(RunUnreadable):  # skip a damaged run; `labkit runs` reports it
                     run = read_run(path)
                     if run.status == "complete" and any(b.workload == workload for b in run.blocks_of(LoadBlock)):
                         return run
@@ -77,7 +80,7 @@ def find_newest_comparable_run(workload: str) -> Run | None:
 
 
 def _compute_k6_test_metrics(test: GeneratorSummary) -> dict[str, Any]:
-    """Compute a k6 test's metrics by wrapping it in a LoadBlock whose other fields are placeholders."""
+    """Compute a k6 test's metrics with the same code as a run's. That code needs a LoadBlock, so build a dummy one."""
     load_block = LoadBlock(
         block=0,
         workload="",

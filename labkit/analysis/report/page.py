@@ -28,15 +28,16 @@ _HERE = Path(__file__).parent
 _CONCLUSION_HEADING = "What we learned"
 _OVER_TIME, _NOTES, _DATA = "All metrics over time", "Notes and warnings", "Raw data (CSV)"
 _METHOD_HEADINGS = (INTRODUCTION_HEADING, "The run", "What you need", "Parameters", "Where this was measured", "Terms")
-_RESERVED_IDS = ("made", "replay", "over-time", "details", "method")  # ids of the page's own parts
+_RESERVED_IDS = ("made", "replay", "over-time", "details", "method")  # HTML ids that no notebook section may take
 
 
 @dataclass(frozen=True)
 class FrontMatter:
-    """The content of a report that does not come from its notebook.
+    """The content of a report that does not come from its notebook, such as the summary and the main charts.
 
-    `facts` form the first line. `replay` and `over_time` are never collapsed. The chart from `every_metric` gets its
-    own section, unless the notebook already has one. `home` is the URL of an index page that links to this one.
+    `facts` are short phrases for the report's first line, such as the date. `replay` and the chart `over_time` are
+    shown expanded. `every_metric` builds a chart of all metrics, and is called only if the notebook has no such chart.
+    `home` is the URL of an index page of reports.
     """
 
     answer: Answer | None = None

@@ -1,4 +1,4 @@
-"""The protocols for an experiment's `findings` and `answer` modules, and the run summary that is built from them."""
+"""The protocols for an experiment's `findings` and `summary` modules, and the run summary that is built from them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from labkit.results.store import Run
 
 
 class Findings(Protocol):
-    """The results of one experiment. Each is a pure function of the run; a module with these functions qualifies."""
+    """The functions that an experiment's `findings` module provides. Each computes a result from the run alone."""
 
     def headline(self, run: Run, /) -> pd.DataFrame:
         """Return the main results as numbers."""
@@ -33,15 +33,15 @@ class Findings(Protocol):
 
 @runtime_checkable
 class FindingsWithDifferences(Protocol):
-    """Findings of experiments that compare arms."""
+    """The additional function in the `findings` module of an experiment that compares arms."""
 
     def differences(self, run: Run, /) -> pd.DataFrame:
-        """Return each arm's change from the first arm, with confidence intervals."""
+        """Return each arm's change from its baseline arm, with confidence intervals."""
         ...
 
 
 class SummaryModule(Protocol):
-    """The summary text and main chart of one experiment."""
+    """The functions that an experiment's `summary` module provides."""
 
     def summarize_run(self, run: Run, /) -> Answer:
         """Return the run's summary. `add_run_warnings` adds the problems and warnings common to all experiments."""
@@ -68,14 +68,15 @@ def was_disturbed(run: Run) -> bool | None:
 
 
 def add_run_warnings(run: Run, findings: Findings, answer: Answer) -> Answer:
-    """Add the run's outages, validity problems and warnings about the machine to its summary (`answer`)."""
+    """Return the run's summary (`answer`) with node outages, validity problems and CPU warnings added."""
     if down := node_outages.describe_down_nodes(run):
-        # Describe only injected outages here. The others are listed, with their duration, among the problems.
+        # The headline describes outages that were caused on purpose. Unplanned ones are listed as validity problems.
         conclusion = (
             " ".join(f"{outage}." for outage in node_outages.find_outages(run) if outage.is_injected) or f"{down}."
         )
         answer = answer.changed(says=conclusion, adds=answer.heading, short=f"{down}; {answer.short}")
-    has_timings = any(isinstance(row.value, float) for row in answer.rows)  # CPU noise does not affect counts
+    # Floats are times or rates, and ints are counts. Only the former depend on the machine's speed.
+    has_timings = any(isinstance(row.value, float) for row in answer.rows)
     updates = {
         "short": paired_changes.truncate_short_summary(answer.short),
         "problems": validity_problems(run, findings),

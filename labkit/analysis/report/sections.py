@@ -48,7 +48,7 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
 
     The last section is a glossary of the terms used.
     """
-    title, sections = "", [Section(INTRODUCTION_HEADING)]  # a repeated heading continues its earlier section
+    title, sections = "", [Section(INTRODUCTION_HEADING)]
     cells = [cell for cell in document["cells"] if not _OMITTED_TAGS.intersection(notebook_json.cell_tags(cell))]
     cells = _without_empty_tables(cells)
     texts, glossary = _rewrite_links(
@@ -57,6 +57,7 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
     markdown_texts, embed_svg = iter(texts), html_embedding.make_svg_embedder()
 
     def find_or_create_section(heading: str) -> Section:
+        """Return the section with this heading. A heading that occurs twice continues its first section."""
         return next((section for section in sections if section.heading == heading), None) or Section(heading)
 
     def add_markdown(text: str) -> None:
@@ -117,7 +118,7 @@ def _render_collapsed_code(name: str, source: str) -> Markup:
 
 
 def _render_output(output: Document, embed_svg: Callable[[str, str], str]) -> Markup:
-    """Render one cell output. Skip progress bars, stderr, and the run itself, whose summary is already at the top."""
+    """Render one cell output. Skip progress bars, stderr, and a displayed Run, whose summary is already at the top."""
     data = output.get("data", {})
     if output["output_type"] == "error":
         return tag("pre.error", _ANSI_COLOURS.sub("", "\n".join(output["traceback"])))
@@ -141,12 +142,12 @@ def _render_output(output: Document, embed_svg: Callable[[str, str], str]) -> Ma
 
 
 def _render_html(fragment: str) -> Markup:
-    if fragment.startswith(REPLAY_HTML_PREFIX):  # the page includes the script only once
+    if fragment.startswith(REPLAY_HTML_PREFIX):  # remove the replay's script: the page adds one copy for all replays
         return Markup(fragment.removesuffix(f"<script>{animation.build_animation_script()}</script>"))
     if (chart := strip_style_sheet(fragment)) != fragment:
         return Markup(chart)
     min_width = html_embedding.min_table_width(fragment)
-    # pandas indents its tables, and adds a style sheet to some.
+    # Remove the indentation and the style sheet that pandas puts into a table's HTML.
     table = re.sub(
         r">\n\s*<", "><", re.sub(r"(?s)<style scoped>.*?</style>", "", html_embedding.mark_sentence_cells(fragment))
     )

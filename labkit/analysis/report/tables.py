@@ -58,12 +58,12 @@ _OPEN_LOOP_FIGURES = {
 
 
 def figures(frame: pd.DataFrame, *names: str) -> dict[str, pd.Series[str]]:
-    """Format metric columns, such as `requests_per_s` and `p99_ms`. Return label -> column of text."""
+    """Format the named columns of `frame` as text. Return them by their headings, such as "p99, ms" for `p99_ms`."""
     return {(FIGURES | _OPEN_LOOP_FIGURES)[name]: frame[name].map(format_measurement) for name in names}
 
 
 def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.DataFrame:
-    """Build a table from `columns`, indexed by the workload, the arm and the `more` columns of `frame`."""
+    """Build a table of `columns` whose index comes from `frame`: its workload, its arm, and the columns in `more`."""
     names = [frame["workload"], frame["arm"].map(arm_label), *(frame[name] for name in more)]
     return pd.DataFrame(columns).set_index(names).rename_axis([None] * len(names))
 
@@ -71,10 +71,10 @@ def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.Da
 def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     """Tabulate every metric of every arm, and the differences between arms with their 95 % confidence intervals.
 
-    Rows are workload and metric. The first columns are the run's arms, each over all requests of its rounds. `typical
-    round` has the geometric means of the rounds, as in the summary. `paired difference` and `95 % interval` give the
-    change between these means, from `compare.arms`. With several comparisons, each has one column that holds all three.
-    The results of the report that labkit reproduces come last; they are single runs and have no confidence interval.
+    There is a row per workload and metric. The first columns are the run's arms, each computed from all its requests.
+    `typical round` shows the arms' geometric means over the rounds, as the summary does. `paired difference` and `95 %
+    interval` give the change between these means. If several pairs of arms are compared, each pair gets one column with
+    all three values. The last columns are the results of `frames.reference`, which have no confidence interval.
 
     An open-loop workload adds the offered rate, the dropped requests and the service time (latency without queueing).
     `arms` limits the table to these arms and the comparisons among them.
@@ -145,7 +145,8 @@ def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> st
         rates := get_paired_throughputs(run, comparison.workload, comparison.arm, comparison.against)
     ):
         return " → ".join(format_measurement(paired_changes.geometric_mean(values)) for values in rates)
-    if run.record.interleaved and comparison.n == 1:  # With one round, other columns show these values.
+    # The mean of a single round would only repeat the arms' own columns.
+    if run.record.interleaved and comparison.n == 1:
         return ""
     paired_values = paired_changes.pair_values_by_round(
         rounds[rounds["workload"] == comparison.workload], comparison.arm, comparison.against, comparison.metric
@@ -154,7 +155,7 @@ def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> st
 
 
 def _format_difference_cells(comparison: Any, typical: str, *, alone: bool) -> dict[str, str]:
-    """Return the cells of one comparison: three columns if it is the only one, else one column named after it."""
+    """Return header -> cell for one pair of arms: three cells if no other pair is compared, else one combined cell."""
     change = format_percent_one_decimal(comparison.relative)
     limits = format_percent_interval(comparison.relative_low, comparison.relative_high)
     if alone:
@@ -165,7 +166,7 @@ def _format_difference_cells(comparison: Any, typical: str, *, alone: bool) -> d
 
 
 def turns(run: Run) -> pd.DataFrame:
-    """Tabulate the throughput measured while the arms alternated in short time slices. Switching lowers these rates."""
+    """Tabulate throughput while the arms alternated in short time slices (turns). It is lower than in whole rounds."""
     rows = {
         (result.workload, arm_label(name)): {
             "nodes": ", ".join(arm.nodes),

@@ -76,7 +76,7 @@ def execute_notebook(notebook: dict[str, Any], parameters: Mapping[str, Any], ou
         if executor.failed is None:
             raise
         remedies = []
-        with contextlib.suppress(OSError, RunError):  # If writing fails too, report the cell's error.
+        with contextlib.suppress(OSError, RunError):  # a failure to save must not hide the cell's error
             notebook_json.write_notebook(notebook, output)
             remedies.append(make_text_remedy(f"see the executed notebook, {output}"))
         if isinstance(error, LabkitError):
@@ -120,9 +120,9 @@ def to_run_list(value: object) -> list[Run]:
 class CellExecutor:
     """Executes notebook cells in this process, in one shared namespace.
 
-    As in Jupyter, a cell's outputs are its stdout and its last value. `failed` is the error output of the cell that
-    raised, if any. A variable that refers to one of the `opened` runs is rebound to the caller's Run object. With
-    `as_images`, charts are output as images instead of HTML.
+    As in Jupyter, a cell's outputs are its stdout and its last value. If a cell raises, its error output is kept in
+    `failed`. If a cell opens a run that is among `opened`, its variable is rebound to that Run object, whose DataFrames
+    are already cached. With `as_images`, charts are output as images instead of HTML.
     """
 
     def __init__(
@@ -166,11 +166,13 @@ class CellExecutor:
 
     def _evaluate_source(self, source: str, name: str) -> object:
         self._variables["In"].append(source)
-        linecache.cache[name] = (len(source), None, source.splitlines(keepends=True), name)  # for tracebacks
+        # Register the source, so that tracebacks can show the cell's lines.
+        linecache.cache[name] = (len(source), None, source.splitlines(keepends=True), name)
         tree = ast.parse(source, name)
         last = tree.body.pop() if tree.body and isinstance(tree.body[-1], ast.Expr) else None
         exec(compile(tree, name, "exec", dont_inherit=True), self._variables)
-        # DataFrames are cached per Run object. Reuse the caller's, so that the requests are read only once.
+        # DataFrames are cached per Run object. If the cell opened a run that the caller already has, switch to the
+        # caller's object, so that the run's requests are not read a second time.
         for variable, value in self._variables.items():
             if opened_runs := [self._opened.get(run.path, run) for run in to_run_list(value)]:
                 self._variables[variable] = opened_runs[0] if isinstance(value, Run) else opened_runs
@@ -182,7 +184,7 @@ class CellExecutor:
 
 def _build_error_output(error: Exception) -> dict[str, Any]:
     while (entry := error.__traceback__) and entry.tb_frame.f_code.co_filename == __file__:
-        error.__traceback__ = entry.tb_next  # as in Jupyter, a traceback begins in the cell
+        error.__traceback__ = entry.tb_next  # skip this module's frames, so that the traceback begins in the cell
     short_traceback = error._render_traceback_() if isinstance(error, LabkitError) else None
     lines = short_traceback or "".join(traceback.format_exception(error)).splitlines()
     return {"output_type": "error", "ename": type(error).__name__, "evalue": str(error), "traceback": lines}

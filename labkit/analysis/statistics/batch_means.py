@@ -12,8 +12,9 @@ import numpy.typing as npt
 
 SEGMENTS = 6
 SLICES_PER_SEGMENT = 4
-_MAX_CORRELATION = 0.97  # at a correlation of 1, no interval would be wide enough
-_SAFETY_MARGIN = 0.5  # standard errors added to the correlation, because a few slices often underestimate it
+_MAX_CORRELATION = 0.97  # the cap on the estimated autocorrelation; at 1 the confidence interval would be infinite
+# Add this many standard errors to the estimated autocorrelation, which is often too low if there are few slices.
+_SAFETY_MARGIN = 0.5
 
 
 def compute_interval_widening_factor(slices: npt.ArrayLike, segments: int) -> float:
@@ -51,9 +52,9 @@ def _estimate_correlation(values: npt.NDArray[np.float64]) -> float:
 
 
 def _lag1_autocorrelation(values: npt.NDArray[np.float64]) -> float:
-    """Return the lag-1 autocorrelation plus a safety margin, corrected for the bias of short series.
+    """Estimate the lag-1 autocorrelation of a series, and add `_SAFETY_MARGIN` standard errors.
 
-    See M. G. Kendall, Biometrika 41 (1954).
+    The plain estimate is too low for a short series. The correction is from M. G. Kendall, Biometrika 41 (1954).
     """
     n, deviations = len(values), values - values.mean()
     observed = float(deviations[1:] @ deviations[:-1] / (deviations @ deviations)) if deviations.any() else 0.0

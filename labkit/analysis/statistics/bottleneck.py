@@ -3,24 +3,25 @@
 High utilisation alone never identifies a bottleneck. Instead, short rounds follow the measured rounds. Each changes one
 setting, or none as a control, in alternating order. The verdict is:
 
-- If a change raises throughput (its confidence interval is above zero), that resource was the limit.
-- If every interval ends below a gain of 10 % and the machine's CPU was saturated, that CPU was the limit.
-- If an interval includes both zero and 10 %, or if no change helps although CPU was left, the limit is unknown.
-- If the whole offered load was served, that load was the limit.
+- If a change raises throughput (its confidence interval is above zero), that resource was the bottleneck.
+- If every interval ends below a gain of 10 % and the machine's CPU was saturated, that CPU was the bottleneck.
+- If an interval includes both zero and 10 %, or if no change helps although CPU was left, the result is unknown.
+- If the whole offered load was served, throughput was limited only by that load.
 - If other programs took CPU from the machine, nothing can be concluded.
 
 An arm that differs from another only by having more connections is also an intervention, measured in the regular
 rounds. Its confidence interval is the one from the comparison of arms, so that both agree. If the arm has exactly twice
 as many connections, the short rounds with doubled connections are ignored, because the regular rounds are longer.
 
-The 10 % matches the tolerance for saturation: a machine with a tenth of its CPU idle counts as saturated, and that
-tenth could serve a ninth more requests.
+The threshold of 10 % matches the definition of saturation. A machine counts as saturated with up to 10 % of its CPU
+idle, and that idle CPU could add about 11 % of throughput.
 
-The intervals of all changes are simultaneous; see `intervals.ratios_to_baseline`. With three useless changes in four
-rounds, a limit is wrongly named in 2 % of runs (7 % with separate 95 % intervals). A true gain of 20 % is reported as
-useless in fewer than 1 of 1,000 runs, and in at most 3 of 1,000 with three rounds and uneven noise. The price is lower
-power. With a standard deviation of 3, 6 and 10 % between short rounds, a gain of 20 % is detected in 99, 88 and 41 % of
-runs, and the absence of a 10 % gain is confirmed in 81, 13 and 3 %. `tests/unit/test_bottleneck_odds.py` measures this.
+The intervals of all changes are simultaneous; see `intervals.ratios_to_baseline`. If three changes without any effect
+are tried in four rounds, a bottleneck is wrongly reported in 2 % of runs (7 % with separate 95 % intervals). A true
+gain of 20 % is reported as no gain in fewer than 1 of 1,000 runs, and in at most 3 of 1,000 with three rounds and
+uneven noise. The price is lower statistical power. With a standard deviation of 3, 6 and 10 % between short rounds, a
+gain of 20 % is detected in 99, 88 and 41 % of runs, and the absence of a 10 % gain is confirmed in 81, 13 and 3 %.
+`tests/unit/test_bottleneck_odds.py` measures this.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ _INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
     "one load generator more": ("client", "one more load generator"),
     "CPU limit doubled": ("servers", "twice the CPU limit"),
 }
-"""Changed setting -> (the bottleneck that a throughput gain would reveal, a description of the change)."""
+"""Changed setting -> (the bottleneck if the change raises throughput, a description of the change)."""
 LIMIT_DESCRIPTIONS = {
     "offered": "the offered load",
     "pool": "the number of connections",
@@ -130,7 +131,7 @@ def tabulate_larger_pool_effects(run: Run) -> pd.DataFrame:
     - The remaining columns are as in `interventions`, but come from the measured rounds: n is the number of paired
       rounds, and the interval is that of `compare.arms`.
 
-    The frame is empty for a sweep, whose rounds have one block per number of users.
+    The frame is empty for a concurrency sweep, because its rounds have several blocks per arm and cannot be paired.
     """
     blocks = list_result_blocks(run)
     one_block_per_round = len({(block.workload, block.arm, block.round) for block in blocks}) == len(blocks)
@@ -160,10 +161,12 @@ def _compute_throughput(*blocks: MeasuredBlock | None) -> float:
 
 @cache_frame_per_run
 def bottleneck(run: Run) -> pd.DataFrame:
-    """Return what limited the throughput of each workload and arm, with the evidence.
+    """Return the bottleneck of each workload and arm, with the evidence for it.
 
-    Columns (str): workload, arm, reason, and limit, which is offered, pool, users, client, servers, host or unknown.
-    The other columns give the utilisation of CPUs and connections, which by itself does not identify the limit.
+    - workload, arm, reason (str).
+    - limit (str): the bottleneck. It is offered (the offered load), pool (connections), users (contention), client (the
+      load generator), servers (their CPU limit), host (the machine's CPU) or unknown.
+    - The other columns give the utilisation of CPUs and connections, which by itself does not identify a bottleneck.
     """
     short_round_effects, pool_effects = interventions(run), tabulate_larger_pool_effects(run)
     short_blocks_by_arm = group_by(list_intervention_blocks(run), _workload_and_arm)
@@ -172,7 +175,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
     for (workload, arm), blocks in measured_blocks_by_arm.items():
         short_blocks = short_blocks_by_arm.get((workload, arm), [])
         larger_pools = list(iter_rows(filter_rows(pool_effects.dropna(subset=["low"]), workload=workload, arm=arm)))
-        evidence = {
+        blocks_by_period = {
             "while it was measured": _blocks_with_same_load(blocks, short_blocks),
             "while more connections were measured": [
                 b for row in larger_pools for b in measured_blocks_by_arm[workload, row.other]
@@ -182,7 +185,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
         changes = _collect_intervention_effects(
             list(iter_rows(filter_rows(short_round_effects, workload=workload, arm=arm))), larger_pools
         )
-        limit, reason = _identify_bottleneck(run, evidence, bool(short_blocks), changes)
+        limit, reason = _identify_bottleneck(run, blocks_by_period, bool(short_blocks), changes)
         rows.append({"workload": workload, "arm": arm, "limit": limit, "reason": reason})
     limits = pd.DataFrame(rows, columns=["workload", "arm", "limit", "reason"])
     return limits.merge(tabulate_utilisation_percent(run), how="left", on=["workload", "arm"])
@@ -193,7 +196,11 @@ def _workload_and_arm(block: LoadBlock) -> tuple[str, str]:
 
 
 def _blocks_with_same_load(measured: Sequence[LoadBlock], short: Sequence[LoadBlock]) -> list[LoadBlock]:
-    """Return the `measured` blocks with the same users and rate as a control block in `short`; all if none matches."""
+    """Return the `measured` blocks that had the same number of users and request rate as the bottleneck search.
+
+    `short` holds the search's blocks; only those without a changed setting are compared. If no block matches, return
+    all `measured` blocks.
+    """
     unchanged = [block for block in short if block.intervention == "nothing"]
     matching = [block for block in measured if any(_has_same_load(block, other) for other in unchanged)]
     return matching or list(measured)
@@ -241,7 +248,7 @@ class _InterventionEffect:
 def _collect_intervention_effects(short: Sequence[Any], larger_pools: Sequence[Any]) -> list[_InterventionEffect]:
     """List each tested change's effect on throughput, from the short extra rounds and from arms with more connections.
 
-    If an arm has twice the connections, skip the extra rounds that test the same change.
+    If another arm already ran with twice the connections, omit the short rounds that doubled them too.
     """
     changes = [
         _InterventionEffect("pool", _describe_connections(row), row.relative, row.low, row.high, row.n, "measured")
@@ -261,16 +268,16 @@ def _describe_connections(row: Any) -> str:
 
 def _identify_bottleneck(
     run: Run,
-    evidence: Mapping[str, Sequence[LoadBlock]],
+    blocks_by_period: Mapping[str, Sequence[LoadBlock]],
     has_short_rounds: bool,
     changes: Sequence[_InterventionEffect],
 ) -> tuple[str, str]:
-    """Return the resource that limited throughput, and the reason for that conclusion.
+    """Return the bottleneck of one workload and arm (a key of `LIMIT_DESCRIPTIONS`), and a sentence with the reason.
 
-    `evidence` maps a phrase such as `while it was measured` to the blocks of that period. The limit is identified for
-    the blocks of its first entry.
+    `blocks_by_period` holds all blocks that the conclusion depends on, with the arm's own measured blocks first. If
+    other programs took CPU during a period, its key ends the reason: "other programs used … while it was measured".
     """
-    measured = next(iter(evidence.values()))
+    measured = next(iter(blocks_by_period.values()))
     if down := node_outages.describe_down_nodes(run, [node for block in measured for node in block.nodes]):
         return UNKNOWN, down
     if offered_load.has_too_many_errors(measured):
@@ -278,7 +285,7 @@ def _identify_bottleneck(
     if reason := offered_load.explain_why_limited_by_offered_load(measured):
         return "offered", reason
     usage = pooled_cpu_usage(run, measured)
-    for period, blocks in evidence.items():
+    for period, blocks in blocks_by_period.items():
         period_usage = pooled_cpu_usage(run, blocks)
         if period_usage is not None and period_usage.disturbed:
             return (

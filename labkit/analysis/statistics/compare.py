@@ -39,7 +39,7 @@ from labkit.results.store import Run, open_run
 from labkit.results.store import runs as recorded
 
 MIN_SAMPLES_FOR_INTERVAL = intervals.MIN_ROUNDS  # the minimum number of rounds or runs for a confidence interval
-ARMS = (PRIMARY_ONLY, REPLICAS)  # the arms of the report that labkit reproduces, baseline first
+ARMS = (PRIMARY_ONLY, REPLICAS)  # the two arms of the reference report (see `frames.reference`), baseline first
 METRICS = ("requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms", "errors")
 COMPARISON_COLUMNS = [
     "baseline",
@@ -82,7 +82,7 @@ def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDi
         return [ServerDifference(property_name, *distinct_values)] if len(set(values)) > 1 else []
 
     def compare_nodes(property_name: str, value: Callable[[ServerConfiguration], str]) -> Iterator[ServerDifference]:
-        """Yield how one server property differs between runs. Name the nodes, unless all have the same difference."""
+        """Yield the differences in one server property. A difference that only some nodes have names those nodes."""
         nodes_by_difference: dict[ServerDifference, list[str]] = {}
         for node in nodes:
             for difference in compare_values(property_name, [value(record.configured[node]) for record in records]):
@@ -106,9 +106,10 @@ def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDi
             )
     servers = [record.configured[node] for record in records for node in nodes]
     defaults = {name: tuned.default for server in servers for name, tuned in server.settings.items()}
-    # Only servers that override a setting record its default, and defaults may differ between major versions.
+    # A server that does not override a setting has the default that another server recorded. Defaults may differ
+    # between major versions, so if those differ, show just the word "default".
     one_major = len({server.version.partition(".")[0] for server in servers}) == 1
-    for name in sorted(defaults.keys() - ({"ssl"} if tls else set())):  # report enabling TLS only once
+    for name in sorted(defaults.keys() - ({"ssl"} if tls else set())):  # a difference in TLS is already listed above
         result += compare_nodes(name, _make_setting_getter(name, defaults[name] if one_major else "default"))
     return result
 
@@ -145,7 +146,7 @@ def _compare_metrics(
     metrics: Sequence[str],
     ratio: Callable[[Any, Any], intervals.Interval],
 ) -> list[dict[str, Any]]:
-    """Compare `after` with `before`, one row per metric. Each element holds the blocks of one round or one run."""
+    """Return a row per metric that compares `after` with `before`. Both list the blocks of each round, or each run."""
     parts = [[compute_request_stats(unit) for unit in group] for group in (before, after)]
     pooled = [compute_request_stats([block for unit in group for block in unit]) for group in (before, after)]
     n = min(len(before), len(after))
@@ -154,7 +155,7 @@ def _compare_metrics(
         values = (np.array([unit[metric] for unit in part], np.float64) for part in parts)
         relative = [float(limit) - 1 for limit in ratio(*values)]
         if n < MIN_SAMPLES_FOR_INTERVAL:
-            relative[0] = np.nan  # a change without a confidence interval would mislead
+            relative[0] = np.nan  # do not report a relative change that has no confidence interval
         baseline, other = (float(group[metric]) for group in pooled)
         fields = [baseline, other, other - baseline, *(baseline * limit for limit in relative[1:]), *relative, n]
         rows.append({"metric": metric} | dict(zip(COMPARISON_COLUMNS, fields, strict=True)))
@@ -164,7 +165,7 @@ def _compare_metrics(
 def paired(
     before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock], metrics: Sequence[str] = METRICS
 ) -> list[dict[str, Any]]:
-    """Compare the blocks `after` with `before`, pairwise. Return one dict per metric, with the columns of `arms`."""
+    """Compare `after[i]` with `before[i]` as paired rounds. Return a dict per metric, with the columns of `arms`."""
     units_before, units_after = ([[block] for block in blocks] for blocks in (before, after))
     factor = max((block.facts.interval_widening_factor for block in (*before, *after)), default=1.0)
     return _compare_metrics(
@@ -236,8 +237,8 @@ def _pair_by_round(
 def sides(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
     """Open the baseline and candidate runs from comma-separated names, and check that they are comparable.
 
-    A label selects all runs that have it. As the baseline, `previous` is the newest run of the same experiment before
-    the candidates. Raises BadInput, RunNotFound or RunUnreadable.
+    A label selects all runs that have it. The baseline may be the word `previous`, which means the last run of the same
+    experiment before the candidates. Raises BadInput, RunNotFound or RunUnreadable.
     """
     a, b = open_baseline_and_candidate(runs_a, runs_b)
     comparable(a, b)
@@ -369,9 +370,9 @@ def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
 
 
 def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any]]:
-    """List the arms whose connection counts differ although the parameter `connections` is equal.
+    """List the arms that used different numbers of connections in A and B, despite an equal `connections` parameter.
 
-    This happens with older runs, which applied that parameter to each node.
+    This happens with runs of older releases, in which `connections` was the number per node instead of the total.
     """
     if len({run.parameters.get("connections") for run in (*a, *b)}) > 1:
         return []
@@ -392,7 +393,10 @@ def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any
 
 
 def mixed(a: RunGroup, b: RunGroup) -> list[str]:
-    """List the parameters that vary within the baseline or the candidate runs, which are then not repetitions."""
+    """List the parameters and server settings that differ among the baseline runs, or among the candidate runs.
+
+    The runs of one group should be repetitions of the same measurement, so any such difference deserves a warning.
+    """
     return [
         name
         for name in parameters(a, b)["parameter"]
@@ -406,10 +410,10 @@ def mixed(a: RunGroup, b: RunGroup) -> list[str]:
 
 @accept_single_runs
 def together(frame_of: Callable[[Run], pd.DataFrame], a: RunGroup, b: RunGroup) -> pd.DataFrame:
-    """Join the time series of the baseline runs end to end, and likewise the candidates. Column run is A or B.
+    """Concatenate `frame_of(run)` for all runs, and add a column `run` that is A (baseline) or B (candidate).
 
-    `frame_of` must return the columns workload, arm, round and second, as `per_second` and `resources` do. With only
-    one baseline and one candidate run, it may return any frame.
+    Within each group, a run's seconds and rounds continue where the previous run ended. For that, the frames need the
+    columns workload, arm, round and second, as in `per_second`. A group with only one run may have any columns.
     """
     frames = []
     for name, group in (("A", a), ("B", b)):
@@ -457,7 +461,8 @@ def comparable(a: RunGroup, b: RunGroup) -> None:
     problems = [
         problem for one, other in itertools.combinations(all_runs, 2) if (problem := explain_duplicate_run(one, other))
     ]
-    if problems and len(all_runs) > 2:  # comparing a single run with itself is harmless
+    # A run may be compared with itself. In a larger comparison, a duplicate would count as an independent repetition.
+    if problems and len(all_runs) > 2:
         raise BadInput(problems, subject="comparison")
     for other in all_runs[1:]:
         if other.experiment != all_runs[0].experiment:

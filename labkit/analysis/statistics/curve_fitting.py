@@ -12,9 +12,9 @@ import scipy  # submodules load lazily, which matters because few reports fit a 
 from labkit.analysis.statistics.intervals import CONFIDENCE, Vector
 
 MISFIT_TOLERANCE = 0.10
-"""The relative error that is always tolerated between a model and the measurements, as a model is an approximation."""
+"""A model is only an approximation, so it may always deviate from a measurement by this fraction."""
 MAX_MISFIT = 0.25
-"""The cap on the relative error that is tolerated for noisy rounds. A larger tolerance would hide a wrong model."""
+"""With noisy rounds a model may deviate more, but at most by this fraction. More would let a wrong model pass."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,7 +22,8 @@ class FitQuality:
     """The goodness of fit of a model.
 
     - `intervals`: parameter -> its 95 % confidence interval (low, high).
-    - `missed`: measured point (a number of users) -> the model's error relative to the geometric mean of the rounds.
+    - `missed`: x value (such as a number of users) -> the model's relative error there, against the geometric mean of
+      the rounds.
     - `scatter`: the largest relative error that noise between rounds can explain (95 %, simultaneous for all points);
       0 with only one round.
     """
@@ -38,7 +39,7 @@ class FitQuality:
 
     @property
     def allowed(self) -> float:
-        """The tolerated relative error: `scatter`, clamped between `MISFIT_TOLERANCE` and `MAX_MISFIT`."""
+        """The largest relative error at which the model still fits. It grows with the noise between rounds."""
         return max(MISFIT_TOLERANCE, min(self.scatter, MAX_MISFIT))
 
     @property
@@ -59,11 +60,12 @@ class FitQuality:
 def fit_curve(
     law: Callable[..., Vector], start: Mapping[str, tuple[float, float]], at: Sequence[float], measured: Sequence[float]
 ) -> tuple[list[float], FitQuality]:
-    """Fit `law(at, *parameters)` to `measured`; return the non-negative parameters and the goodness of fit.
+    """Fit the model `law(x, *parameters)` to the throughputs `measured` at the x values `at`, such as user counts.
 
-    The fit minimizes relative errors. `start` maps each parameter to its initial value and its scale, because
-    parameters differ by orders of magnitude. Points without a positive measurement are dropped: their relative error is
-    infinite, and a block without responses says nothing about the model.
+    Return the parameters, which are never negative, and the goodness of fit. The fit minimizes relative errors. `start`
+    maps each parameter's name to (initial value, typical magnitude); the optimizer needs the magnitudes because they
+    differ widely. Points without a positive throughput are dropped: their relative error is infinite, and a block
+    without responses says nothing about the model.
 
     Confidence intervals are Wald intervals (estimate ± t · standard error) truncated at 0, and infinite for a parameter
     that the data do not determine. Raises ValueError unless there are more distinct points than parameters.
@@ -96,7 +98,7 @@ def fit_curve(
 
 
 def _compute_fit_errors(n: Vector, measured: Vector, predicted: Vector) -> tuple[dict[float, float], float]:
-    """Return the model's relative error at each point, and the error that noise explains. Values are logarithms."""
+    """Return `FitQuality.missed` and `FitQuality.scatter`, from the logarithms of measured and predicted throughput."""
     levels = np.unique(n)
     means = {float(level): float(measured[n == level].mean()) for level in levels}
     relative_errors = {level: float(np.expm1(predicted[n == level].mean() - mean)) for level, mean in means.items()}

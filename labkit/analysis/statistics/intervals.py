@@ -21,17 +21,20 @@ from labkit._internal import deprecation
 
 CONFIDENCE = 0.95
 MIN_ROUNDS = 3
-"""The minimum number of rounds or runs. With fewer, the t interval is too wide and relies too much on normal noise."""
+"""A confidence interval needs this many rounds or runs. With fewer it is very wide, and valid only for normal noise."""
 
 _QUANTILE = (1 + CONFIDENCE) / 2
 _QUANTILE_FOR_MEAN = 0.98
-"""A mean uses the 96 % t interval, because a small sample may miss a skewed tail. Coverage is then 93 to 96 %."""
+"""The t quantile for the interval of a mean, which gives a nominal 96 % interval instead of 95 %.
+
+A small sample may miss the tail of a skewed distribution. With this quantile, actual coverage is 93 to 96 %.
+"""
 _MIN_HALF_WIDTH = 1e-9
 """On the log scale, an interval narrower than this is only rounding error."""
 
 Vector = npt.NDArray[np.float64]
 Interval = tuple[Vector, Vector, Vector]
-"""(estimate, low, high), each with one value per sample; scalars for a single sample."""
+"""An estimate and its confidence limits: (estimate, low, high). They are arrays if several samples were passed."""
 
 MIN_ROUNDS_TO_STOP = 6
 EARLY_STOP_WIDENING = 1.1  # Intervals are widened by this factor after early stopping; see `can_stop_early`.
@@ -84,12 +87,12 @@ def clustered_proportion_interval(events: Sequence[int], trials: Sequence[int]) 
 
 
 def count_trials_needed(share: float) -> int:
-    """Return how many trials without an event it takes for `proportion_interval` to end below `share`."""
+    """Return the number of event-free trials that puts the event probability's upper confidence limit below `share`."""
     return math.ceil(math.log(1 - _QUANTILE) / math.log1p(-share))
 
 
 def binomial_upper_quantile(trials: int, share: float = 1 - CONFIDENCE, surprise: float = 0.01) -> int:
-    """Return the count that a Binomial(`trials`, `share`) variable exceeds with probability at most `surprise`."""
+    """Return the upper quantile k of a count X ~ Binomial(`trials`, `share`), such that P(X > k) ≤ `surprise`."""
     cdf = scipy.special.bdtr(np.arange(trials + 1), trials, share)
     return int(np.searchsorted(cdf, 1 - surprise))
 
@@ -141,7 +144,8 @@ def ratios_to_baseline(values: npt.ArrayLike, *, at_once: bool = True) -> Interv
 
     `values` has the shape (…, rounds, conditions), with NaN for missing values, which must be at the same positions
     along the leading axes. The results have the shape (…, conditions − 1). The intervals have 95 % simultaneous
-    coverage. With `at_once=False` each has 95 % by itself, which is enough for a claim that requires all of them.
+    coverage. With `at_once=False` each has 95 % by itself, which is enough for a claim about all ratios, such as "none
+    exceeds 1.1".
 
     The model is log(value) = round effect + condition effect + noise of equal variance, fitted by least squares
     (randomised blocks: R. A. Fisher, "The Design of Experiments", 1935). The variance is pooled over all blocks, so
@@ -206,7 +210,7 @@ def unpaired_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
 
 
 def widen_interval(limits: Interval, factor: float) -> Interval:
-    """Widen a confidence interval by `factor` on the log scale, to allow for rounds that are not independent."""
+    """Multiply an interval's width on the log scale by `factor`, to allow for correlated rounds or early stopping."""
     estimate, low, high = limits
     if factor == 1:
         return limits
@@ -225,7 +229,7 @@ def early_stopping_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interva
 
 
 def can_stop_early(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -> npt.NDArray[np.bool_]:
-    """Return whether paired rounds may stop: the half-width of their confidence interval is at most `within`.
+    """Return whether enough rounds have run: the confidence interval of after ÷ before is within ± `within`.
 
     The rule uses only the interval's width, never its position, so it is not biased towards a gain. But it stops sooner
     when rounds happen to agree, which makes the t interval too narrow. Therefore it requires `MIN_ROUNDS_TO_STOP`
@@ -233,8 +237,8 @@ def can_stop_early(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -
     measures their coverage.
     """
     _, low, high = early_stopping_ratio(before, after)
-    # Check the width both in percentage points, as the summary shows it, and on the log scale.
-    # With percentage points alone, a run that shows a loss would stop sooner than one that shows no change.
+    # The interval must be narrow both in percentage points, as the summary shows it, and on the log scale. Ratios below
+    # 1 have narrower intervals in percentage points, so that test alone would stop sooner on a slowdown.
     half_width = np.maximum(high - low, np.log(high / low)) / 2
     return np.asarray((half_width <= within) & (np.shape(before)[-1] >= MIN_ROUNDS_TO_STOP))
 
@@ -249,7 +253,6 @@ def _mean_or_nan(sample: Vector) -> Vector:
 
 
 def _squared_standard_error(sample: Vector) -> Vector:
-    """Return the squared standard error of the mean along the last axis."""
     return np.asarray(sample.var(axis=-1, ddof=1) / sample.shape[-1])
 
 

@@ -1,11 +1,11 @@
 """Queueing models that predict the throughput and wait times of a connection pool.
 
-A station is described by its rates: the requests per second that it completes with 1, 2, … requests present. The last
-rate also applies to any larger number. Two stations with requests circulating between them are equivalent to one
-station whose rates are the pair's throughput: K. M. Chandy, U. Herzog, L. Woo, "Parametric analysis of queuing
-networks", IBM Journal of Research and Development 19 (1975). So every network here is built from pairs, and each pair
-is solved by convolution: J. P. Buzen, "Computational algorithms for closed queueing networks with exponential servers",
-Communications of the ACM 16 (1973).
+A station is a resource with a queue, such as a CPU or a pool. It is described by its rates: the requests per second
+that it completes with 1, 2, … requests present. The last rate also applies to any larger number. Two stations with
+requests circulating between them are equivalent to one station whose rates are the pair's throughput: K. M. Chandy, U.
+Herzog, L. Woo, "Parametric analysis of queuing networks", IBM Journal of Research and Development 19 (1975). So every
+network here is built from pairs, and each pair is solved by convolution: J. P. Buzen, "Computational algorithms for
+closed queueing networks with exponential servers", Communications of the ACM 16 (1973).
 
 The results equal those of exact mean value analysis (M. Reiser, S. S. Lavenberg, Journal of the ACM 27, 1980), which is
 numerically unstable for load-dependent stations. Here all terms are positive and stored as logarithms, so there is no
@@ -38,7 +38,7 @@ class SteadyState:
 
 
 def multi_server_rates(service_s: float, count: int, max_requests: int) -> Vector:
-    """Return the rates of `count` parallel servers with service time `service_s`, for 1 … `max_requests` requests."""
+    """Return the requests/s of `count` parallel servers with 1, 2, … `max_requests` requests present."""
     return np.minimum(np.arange(1, max_requests + 1), count) / service_s
 
 
@@ -66,7 +66,8 @@ def solve_closed_model(users: int, think_s: float, rates: Vector) -> SteadyState
     in_pool = np.arange(users + 1)
     rate = np.concatenate([[0.0], rates[np.minimum(in_pool[1:], len(rates)) - 1]])
     if think_s:
-        # With n requests in the pool, users − n are thinking, so requests arrive at (users − n) / think_s.
+        # With n requests in the pool, the other users are in their think time and send (users − n) / think_s per
+        # second.
         log_arrival_rates = np.log(users - in_pool[:-1]) - np.log(think_s)
         probabilities = scipy.special.softmax(np.concatenate([[0.0], np.cumsum(log_arrival_rates - np.log(rate[1:]))]))
     else:
@@ -86,7 +87,8 @@ def solve_open_model(arrivals_per_s: float, rates: Vector) -> SteadyState | None
     if load >= 1:
         return None
     steps = np.concatenate([[0.0], np.cumsum(np.log(arrivals_per_s / rates))])
-    # Sum the geometric tail: once all connections are in use, P(n + 1 requests) = `load` × P(n requests).
+    # The last entry stands for all states in which every connection is busy. Each further queued request multiplies the
+    # probability by `load`, so these states form a geometric series, whose sum has the factor 1 / (1 − `load`).
     steps[-1] -= np.log1p(-load)
     probabilities = scipy.special.softmax(steps)
     waiting = float(probabilities[-1]) * load / (1 - load)
@@ -97,11 +99,13 @@ def solve_open_model(arrivals_per_s: float, rates: Vector) -> SteadyState | None
 def min_added_service_s(before_per_s: float, after_per_s: float) -> float:
     """Return a lower bound on the extra service time per request that explains a drop in closed-loop throughput.
 
-    The bound does not depend on the number of users. 1/X grows by at most the service demand D added at a station, with
-    equality only for a single server that is always busy. With utilisation U, and Q(N) requests at the station for N
-    users, ∂(1/X)/∂D = (Q(N) − Q(N−1)) / U. By the arrival theorem Q(N) = U (1 + Q(N−1)), so this equals 1 − Q(N−1) (1 −
-    U) / U. With several servers or idle time, more must be added. For the theorem, see S. S. Lavenberg, M. Reiser,
-    Journal of Applied Probability 17 (1980).
+    If each request needs D more seconds at one station, 1 / throughput grows by at most D, for any number of users. It
+    grows by exactly D only at a single server that is always busy. With several servers or idle time, the same drop
+    therefore takes more added time.
+
+    Proof: let X be the throughput, U the station's utilisation, and Q(N) its mean number of requests with N users. Then
+    ∂(1/X)/∂D = (Q(N) − Q(N−1)) / U. The arrival theorem (S. S. Lavenberg, M. Reiser, Journal of Applied Probability 17,
+    1980) gives Q(N) = U (1 + Q(N−1)). So the derivative is 1 − Q(N−1) (1 − U) / U, which is at most 1.
     """
     return 1 / after_per_s - 1 / before_per_s
 
@@ -110,8 +114,9 @@ def min_added_service_s(before_per_s: float, after_per_s: float) -> float:
 class PoolModel(FitQuality):
     """A model of throughput as a function of the number of connections, fitted to a sweep of pool sizes.
 
-    A connection in use is either queueing for the one saturated resource (the service's event loop, or the last free
-    core), or in a delay without a queue (the network, or a server with spare capacity).
+    A request that holds a connection spends its time in two places. It queues at the bottleneck, such as the HTTP
+    service's event loop or the last free core. And it is delayed without queueing, as on the network or on a server
+    with spare capacity.
     """
 
     busy_s: float
@@ -119,7 +124,7 @@ class PoolModel(FitQuality):
     elsewhere_s: float
     """The time for which a request holds its connection outside the bottleneck, for example on the network."""
     crowding: float
-    """The fraction by which `busy_s` grows with each additional connection that queues at the bottleneck."""
+    """The slowdown from contention: each further request at the bottleneck lengthens `busy_s` by this fraction."""
 
     def rates(self, connections: int) -> Vector:
         """Return the requests per second with 1 … `connections` connections in use."""

@@ -48,9 +48,10 @@ class UslFit(FitQuality):
 
     @property
     def half(self) -> float:
-        """The number of users N at which per-user throughput is halved: 1 + σ(N−1) + κN(N−1) = 2."""
+        """The number of users at which each user gets half the throughput of a single user, according to the model."""
+        # Solve the quadratic 1 + σ(N−1) + κN(N−1) = 2 for N, in a form that is numerically stable for a small κ.
         b = self.sigma - self.kappa
-        root = b + math.sqrt(b * b + 4 * self.kappa * (1 + self.sigma))  # this form avoids cancellation for a small κ
+        root = b + math.sqrt(b * b + 4 * self.kappa * (1 + self.sigma))
         return 2 * (1 + self.sigma) / root if root > 0 else math.inf
 
 
@@ -107,10 +108,10 @@ def extrapolate_nodes(
     """Extrapolate from the peak throughput of `few` and of `many` nodes, given one value per round in the same order.
 
     Each round gives one curve. The result is their geometric mean, with a t interval on the log scale. Two points
-    cannot determine κ, so coherency cost is ignored and the result is an upper bound.
+    cannot determine the USL's coherency cost κ, so it is ignored and the result is an upper bound.
 
-    Return an explanation as a string if no such curve fits: σ must not be significantly below 0 or above 1, and every
-    round's curve must be positive up to `up_to` nodes. Raises ValueError unless 0 < few < many.
+    If no such curve fits, return the reason as a string: the serial fraction σ must not be significantly below 0 or
+    above 1, and every round's curve must be positive up to `up_to` nodes. Raises ValueError unless 0 < few < many.
     """
     if not 0 < few < many:
         raise ValueError(f"two different numbers of nodes are needed, not {few} and {many}")
@@ -120,14 +121,15 @@ def extrapolate_nodes(
     if np.isnan(lowest):
         return "a round had no successful response, or all rounds gave the same result: there is no interval"
     node_counts = np.arange(1, up_to + 1, dtype=np.float64)[:, None]
-    # From X(few) and X(many): λ n/X = 1 + σ(n−1) is a line in n.
-    u, v = few / np.asarray(few_rates, dtype=np.float64), many / np.asarray(many_rates, dtype=np.float64)
-    slope = (v - u) / (many - few)  # σ/λ
-    base = u - slope * (few - 1)  # 1/λ
+    # With throughput X(n) = λn / (1 + σ(n−1)) on n nodes, n / X(n) = 1/λ + (σ/λ)(n−1) is a straight line in n. The two
+    # measured node counts determine that line, separately for each round.
+    at_few, at_many = few / np.asarray(few_rates, dtype=np.float64), many / np.asarray(many_rates, dtype=np.float64)
+    slope = (at_many - at_few) / (many - few)
+    base = at_few - slope * (few - 1)
     per_throughput = base + slope * (node_counts - 1)
-    if lowest > many / few or (per_throughput <= 0).any():  # σ < 0
+    if lowest > many / few or (per_throughput <= 0).any():  # the serial fraction σ would be negative
         return f"throughput grew superlinearly from {few} to {many} nodes, which the USL cannot explain"
-    if highest < 1:  # σ > 1
+    if highest < 1:  # the serial fraction σ would exceed 1
         return f"throughput fell from {few} to {many} nodes, which contention alone cannot explain"
     estimate, low, high = intervals.geometric_mean(node_counts / per_throughput)
     return NodeExtrapolation(node_counts[:, 0], estimate, low, high, float(slope.mean() / base.mean()), (few, many))

@@ -72,14 +72,14 @@ def warn_about_noisy_machine(run: Run) -> list[Caveat]:
 
 
 def warn_about_too_few_rounds(rounds: int) -> Caveat:
-    """Return the warning that this number of rounds gives no confidence interval."""
+    """Return the warning that a run with only `rounds` rounds has no confidence interval."""
     return Caveat(
         phrase=paired_changes.explain_no_interval(rounds).removesuffix("."), tag=format_quantity(rounds, "round")
     )
 
 
 def warn_about_confounded_arms(run: Run) -> list[Caveat]:
-    """Warn about the first comparison whose arms differ in more than one factor."""
+    """Warn if two compared arms differ in more than one setting, so that the cause of a difference is unknown."""
     return [
         Caveat(
             phrase=f"The arms differ in {' and in '.join(diff.thing for diff in pair.differs)}: the cause is unknown",
@@ -134,7 +134,7 @@ def warn_about_busy_generator(run: Run) -> list[Caveat]:
 
 
 def warn_about_unflushed_commits(run: Run) -> list[Caveat]:
-    """Warn if labkit's servers ran on macOS with a `wal_sync_method` other than `fsync_writethrough`."""
+    """Warn that commits on macOS skip flushing the drive's cache, unless `wal_sync_method` is `fsync_writethrough`."""
     record = run.record
     if record.host is None or not record.host.os.startswith("Darwin") or record.provider == "attach":
         return []

@@ -28,11 +28,11 @@ Cause = Literal[
 ]
 NON_CAUSES: tuple[Cause, ...] = ("no difference", "cannot tell")
 _Evidence = dict[Cause, str]
-"""The evidence for each cause, the main cause first."""
+"""Cause of a timing difference -> a sentence with the evidence for it. The main cause comes first."""
 _DIFFERENT_FACTOR, _SIMILAR_FACTOR = 1.05, 1.15
-"""Two execution times differ if the confidence interval of their ratio is entirely beyond `_DIFFERENT_FACTOR`.
+"""Two execution times differ if the confidence interval of their ratio shows a difference of more than 5 %.
 
-Otherwise they count as equal if the interval is within `_SIMILAR_FACTOR`.
+Otherwise they count as equal if the interval rules out a difference of 15 %.
 """
 _BATCHES = MIN_EXPLAIN_EXECUTIONS
 _PAGE_TOLERANCE = 0.1
@@ -55,9 +55,10 @@ class Explanation(Chart):
         ratio: the replica's time ÷ the primary's, from the fastest of each of six batches of executions. `low` and
             `high` are its 95 % confidence interval, NaN for fewer than six executions per server.
         says: a sentence that compares the times.
-        because: the `cause` with its evidence, or why the cause is unknown.
+        because: sentences that explain `cause` and its evidence, or why the cause is unknown.
         also: further causes that the evidence supports.
-        is_held_up: whether mean times show that the replica gets less CPU, even if `ratio` (from minimums) does not.
+        is_held_up: whether the replica is short of CPU, judging by mean times. `ratio` may not show that, because it
+            compares the fastest executions.
     """
 
     measured: StatementExplained
@@ -175,7 +176,8 @@ def _estimate_time_ratio(
     ratio, low, high = map(float, intervals.paired_ratio(per_batch(before), per_batch(after)))
     if len(before) < _BATCHES:
         return ratio, math.nan, math.nan
-    return (ratio, ratio, ratio) if math.isnan(low) else (ratio, low, high)  # NaN: all batches had the same ratio
+    # `low` is NaN if all batches had the same ratio. Treat that ratio as exact.
+    return (ratio, ratio, ratio) if math.isnan(low) else (ratio, low, high)
 
 
 def _are_times_different(low: float, high: float) -> bool:
@@ -210,7 +212,7 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
         evidence["less CPU"] = f"{slow.node} gets less CPU: {control}."
     if "colder cache" in evidence:
         return evidence
-    # Estimate the slowdown that remains after normalising for CPU speed.
+    # Find out how much of the slowdown is left once the servers' different CPU speeds are factored out.
     remaining_ratio, remaining_low, _ = _estimate_time_ratio(
         _normalise_by_control_time(fast), _normalise_by_control_time(slow), list
     )
@@ -218,8 +220,8 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
     if not remaining_low > (_DIFFERENT_FACTOR if evidence else 1):
         return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. It may get less CPU."}
     extra_ms = _estimate_typical_ms(slow.took_ms) * (1 - 1 / remaining_ratio)
-    # Visibility checks on the replica cost less per row than the CPU calibration query, which generates and counts
-    # rows. If the replica's extra time per row exceeds that query's, visibility checks cannot be the cause.
+    # The control query reads no table: it only generates and counts rows. Checking a row's visibility costs less than
+    # that. So visibility checks cannot explain an extra time per row above the control query's time per row.
     if slow is primary or extra_ms > primary.all_visible_rows * _estimate_typical_ms(replica.control_ms) / CONTROL_ROWS:
         why = "" if slow is primary else ", and no sequential scan reads enough all-visible pages to explain it"
         hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)
@@ -238,7 +240,7 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
 
 
 def _normalise_by_control_time(timings: StatementTimings) -> tuple[float, ...]:
-    """Normalise for CPU speed: divide each batch's fastest time by that of a query that reads no table."""
+    """Factor out CPU speed: divide each batch's fastest time by that of the control query, which reads no table."""
     return tuple(
         took / control
         for took, control in zip(
@@ -271,7 +273,7 @@ def _describe_plan_difference(primary: StatementTimings, replica: StatementTimin
 
 
 def _describe_cold_start(primary: StatementTimings, replica: StatementTimings) -> str:
-    """Describe a colder cache on the replica, if any. Use the first execution, because it warms the cache."""
+    """Describe how many more pages the replica read from outside shared_buffers on its first execution, if many."""
     extra_pages = replica.first_read - replica.read - (primary.first_read - primary.read)
     if extra_pages <= max(_PAGE_TOLERANCE * (replica.hit + replica.read), 10):
         return ""

@@ -109,8 +109,8 @@ def format_row_interval(row: KeyFigure) -> str:
 def explain_machine_drift(rows: Sequence[KeyFigure]) -> list[str]:
     """Return a note if a summary row's relative change disagrees with the two throughputs printed next to it.
 
-    This happens with interleaved arms. The change is then measured in short time slices, but the rates come from whole
-    rounds, between which the machine's speed drifts.
+    This can happen if the arms alternated in short time slices. The change is then measured in those slices, but the
+    throughputs come from whole rounds, between which the machine's speed drifts.
     """
     names = dict.fromkeys(
         row.label.partition(",")[0]

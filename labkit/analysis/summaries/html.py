@@ -62,7 +62,7 @@ def build_summary_output(answer: Answer) -> CellOutput:
 
 
 def build_follow_ups_output(answer: Answer, below: str) -> CellOutput:
-    """Return the summary's follow-up questions and their answers, for display below a notebook's chart."""
+    """Return the cell output with a summary's follow-up questions and their answers, followed by the text `below`."""
     items = [
         tag(
             "li",

@@ -20,24 +20,25 @@ _LARGE_CHANGE = 0.1
 
 @dataclass(frozen=True)
 class OfferedLoadRows:
-    """The rows of a comparison whose throughput reflects the rate at which clients sent, not the server's speed."""
+    """The throughput rows of a comparison that reflect how fast the clients sent, not how fast the server was."""
 
-    undeciding: tuple[KeyFigure, ...] = ()
-    other_loads: tuple[KeyFigure, ...] = ()  # the subset in which the clients clearly sent at different rates
+    undeciding: tuple[KeyFigure, ...] = ()  # all such rows; the comparison's conclusion ignores them
+    other_loads: tuple[KeyFigure, ...] = ()  # those rows in which A's and B's clients clearly sent at different rates
 
 
 def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedBlock]) -> OfferedLoadRows:
-    """Find the throughput rows that reflect the offered load. `rows` compare requests/s, mean latency and p99.
+    """Find the throughput changes between two imported runs that are caused by the clients, not by the server.
 
-    By Little's law, the throughput of closed-loop clients can rise only by the factor by which mean latency falls. A
-    larger change must come from a fixed rate, a different traffic share or more clients.
+    `rows` compare requests/s, mean latency and p99. By Little's law, the throughput of closed-loop clients can rise
+    only by the factor by which mean latency falls. A larger change must come from a fixed request rate, a different mix
+    of requests, or more clients.
 
-    Very small changes are also attributed to the load. A round lasts until its last request ends, so a change in tail
-    latency alone shifts the computed rate slightly.
+    Very small changes are returned too, because they may be an artefact. A round lasts until its last request ends, so
+    a change in tail latency alone shifts the computed throughput slightly.
     """
     rates, means, p99_rows = ([r for r in rows if r.measure == name] for name in ("requests/s", "mean, ms", "p99, ms"))
-    # Bound the throughput ratio that the latency changes can explain. Use the latencies of all workloads, because a
-    # slow workload delays the others if they share clients.
+    # Compute the lowest and highest throughput ratio B ÷ A that the changes in mean latency can explain. Use the
+    # latencies of all workloads, because a slow workload delays the others if they share clients.
     min_ratio = min([1.0, *(1 / (1 + row.high) for row in means if row.high is not None)])
     max_ratio = max([1.0, *(1 / (1 + row.low) for row in means if row.low is not None and row.low > -1)])
     unexplained = [row for row in rates if 1 + (row.low or 0) > max_ratio or 1 + (row.high or 0) < min_ratio]

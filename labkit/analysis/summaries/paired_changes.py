@@ -104,7 +104,7 @@ def format_rate(row: KeyFigure) -> str:
 
 
 def select_rows_to_plot(rows: Sequence[KeyFigure]) -> Sequence[KeyFigure]:
-    """Return the rows to plot. If any row comes from interleaved arms, omit the rows without a confidence interval."""
+    """Return the rows for a change chart. If the arms alternated in time slices, omit rows without an interval."""
     return [row for row in rows if row.low is not None] if any(row.interleaved for row in rows) else rows
 
 
@@ -113,7 +113,7 @@ def pair_values_by_round(
 ) -> tuple[pd.Series[float], pd.Series[float]]:
     """Return the metric of the arms `against` and `arm` in the rounds that both completed.
 
-    `blocks` holds the rows of `frames.rounds` for one workload.
+    The two Series are indexed by round. `blocks` holds the rows of `frames.rounds` for one workload.
     """
     before, after = (blocks[blocks["arm"] == name].groupby("round")[metric].first() for name in (against, arm))
     common_rounds = before.index.intersection(after.index)
@@ -122,7 +122,7 @@ def pair_values_by_round(
 
 @dataclass(frozen=True)
 class GainVerdict:
-    """Whether a metric improved between two arms, as a headline (`says`), a detail (`adds`) and a short form."""
+    """The conclusion on whether a metric improved: a headline (`says`), a second sentence (`adds`) and a short form."""
 
     shown: Literal["gain", "some gain", "no gain", "some loss", "loss", "nothing"]
     says: str
@@ -170,9 +170,10 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
 def describe_no_effect(
     effect: str, rows: Sequence[KeyFigure], max_effect: float, where: str, of: str = ""
 ) -> tuple[str, str, str]:
-    """Return a summary's headline, detail sentence and short form when no row shows a significant change.
+    """Word a summary in which no change is significant. Return its headline, second sentence and short form.
 
-    `effect` is a noun such as "gain". `max_effect` is the largest effect within any of the confidence intervals.
+    For example: "No significant gain.", "Any gain on this machine is under 4 %.", "no significant gain (−2 … +4 %)".
+    Here `effect` is "gain", `where` is "on this machine", and `max_effect`, the highest confidence limit, is 0.04.
     """
     limits = formatting.format_change_interval(
         min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows)

@@ -20,7 +20,7 @@ _MIN_CELL_WIDTH = 12  # A table cell is never truncated to fewer characters.
 
 Style = Callable[[str], str]
 Column = tuple[list[str], str]
-"""A table column: its header followed by its cells, and its alignment character."""
+"""A table column as ([header, cell, cell, …], alignment), where the alignment is "<" or ">"."""
 
 
 def list_all_sentences(answer: Answer) -> Sentences:
@@ -121,7 +121,7 @@ def render_table(
     truncated, unless `keep_full_cells` is true.
     """
     label, measure, remark = (["", *(getattr(row, name) for row in rows)] for name in ("label", "measure", "remark"))
-    # Add a header to the label column only if that does not widen it.
+    # The header of the first column says how the values were measured. It is omitted if it would widen the column.
     if (
         rows
         and all(row.rounds and not row.interleaved for row in rows)
@@ -185,13 +185,13 @@ def _draw_intervals(rows: Sequence[KeyFigure], length: int) -> list[str]:
 
 def _draw_interval(span: tuple[float, float, float], zero: int, step: float, length: int) -> str:
     positions = [zero + round(share / step) for share in span]
-    # An interval that excludes zero must not touch the zero line.
+    # Rounding to character positions must not make an interval that excludes zero touch the zero line.
     if span[0] > 0:
         positions = [max(position, zero + 1) for position in positions]
     if span[2] < 0:
         positions = [min(position, zero - 1) for position in positions]
     low, middle, high = positions
-    if span[0] < 0 < span[2]:  # an interval that includes zero must cross the line
+    if span[0] < 0 < span[2]:  # an interval that includes zero must extend to both sides of the zero line
         low, high = min(low, zero - 1), max(high, zero + 1)
     cells = ["─" if low <= position <= high else " " for position in range(length)]
     cells[zero] = "┼" if low <= zero <= high else "│"

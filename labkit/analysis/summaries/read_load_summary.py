@@ -104,7 +104,7 @@ def explain_early_stopping(run: Run) -> list[str]:
 
 
 def explain_skipped_interleaving(run: Run) -> list[str]:
-    """Explain why a workload's arms were compared in whole rounds, not in the short time slices that were requested."""
+    """Return a note for each workload whose arms were meant to alternate in short time slices, but could not."""
     workloads = {block.workload for block in list_result_blocks(run)}
     skipped = (result for result in run.record.interleaved if result.skipped and result.workload in workloads)
     return [f"{result.workload} was compared in rounds, not in turns: {result.skipped}." for result in skipped]

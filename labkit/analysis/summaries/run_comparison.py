@@ -27,7 +27,7 @@ from labkit.results.store import Run
 
 _MAX_LISTED = 3
 _LOAD_PARAMETERS = ("vus", "rate", "users", "connections", "workloads", "workload", "think_s", "hit_ratio", "replicas")
-"""Differences in these parameters are listed first: they affect the results more than duration or rounds do."""
+"""A comparison lists differences in these parameters first, because they affect the results the most."""
 
 
 class _MetricWording(NamedTuple):
@@ -120,9 +120,10 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
 
 
 def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: RunGroup, b: RunGroup) -> Answer:
-    """Replace a comparison's inconclusive heading if one of the user's thresholds is violated, or all are met.
+    """Replace the heading "Inconclusive" of a comparison by a verdict such as "B breaks p99 < +10 %", if there is one.
 
-    If the verdict relies on an assumed noise between runs, the new heading states that assumption.
+    There is one if any of the user's thresholds is broken, or all hold. With too few runs to measure the noise between
+    runs, the verdict assumes a noise level, and the heading says so.
     """
     broken = [row for row in decisions.rows if row.verdict == "broken"]
     all_held = decisions.passed and all(row.verdict == "held" for row in decisions.rows)
@@ -159,7 +160,7 @@ def _has_fixed_rate(run: Run) -> bool:
 
 
 def _find_offered_load_rows(a: RunGroup, b: RunGroup) -> offered_rates.OfferedLoadRows:
-    """Find throughput rows that only reflect the offered load, which imported runs do not record."""
+    """For imported runs, find the throughput changes that the clients caused; see `offered_rates`."""
     if not (blocks := [block for run in (*a, *b) for block in run.blocks if isinstance(block, ImportedBlock)]):
         return offered_rates.OfferedLoadRows()
     rows = [row for metric in ("requests_per_s", "mean_ms", "p99_ms") for row in _build_metric_rows(a, b, metric)]
@@ -174,7 +175,7 @@ def _collect_user_notes(a: RunGroup, b: RunGroup) -> list[str]:
 
 
 def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]:
-    """Build the rows of one metric. They show geometric means of the runs, whose ratio equals the reported change."""
+    """Build a metric's summary rows. Each shows the geometric means of A and B, whose ratio is the reported change."""
     values_by_group = [
         [
             {
@@ -287,7 +288,7 @@ def _warn_about_confounders(a: RunGroup, b: RunGroup) -> list[Caveat]:
 def _list_differing_parameters(a: RunGroup, b: RunGroup) -> list[str]:
     rows = [row for row in iter_rows(compare.parameters(a, b)) if row.parameter != "seed"]
     priorities = {name: priority for priority, name in enumerate(_LOAD_PARAMETERS)}
-    # Sort a parameter last if a run from an older labkit release did not record it: its values may really be equal.
+    # A parameter that an older labkit release did not record is listed last, because it may not really differ.
     rows.sort(
         key=lambda row: (row.A is None or row.B is None, priorities.get(row.parameter.split()[0], len(priorities)))
     )

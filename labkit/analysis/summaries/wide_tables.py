@@ -1,4 +1,4 @@
-"""DataFrames as text for a terminal. A table that is too wide is split into blocks that repeat the index."""
+"""DataFrames as text for a terminal. A table that is too wide is split into sub-tables that repeat the index."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH
 _GAP = "  "
 _MIN_WRAP_WIDTH = 24  # cells are never wrapped narrower than this, however wide the index is
 _DEPENDENT_PREFIXES = ("95 %", "of ", "paired ")
-"""A column whose header starts with one of these is meaningless without the previous column."""
+"""A column whose header starts like this, such as "95 % interval", is kept next to the column before it."""
 
 
 class _TextColumn(NamedTuple):
@@ -58,7 +58,7 @@ def _sum_column_widths(columns: Sequence[_TextColumn]) -> int:
 
 
 def _split_into_blocks(columns: Sequence[_TextColumn], available_width: int) -> list[list[_TextColumn]]:
-    """Split the columns into blocks that fit `available_width`, keeping related columns together where possible."""
+    """Split the columns into sub-tables that fit `available_width`, keeping related columns together if possible."""
     groups: list[list[_TextColumn]] = []
     for column in columns:
         if (
@@ -83,7 +83,7 @@ def _are_headers_related(head: str, before: str) -> bool:
 
 
 def _format_block(index_columns: Sequence[_TextColumn], block: Sequence[_TextColumn], title: str) -> str:
-    """Format one block without its empty rows. Repeated index labels are omitted, as pandas does."""
+    """Format one sub-table without its empty rows. Repeated index labels are omitted, as pandas does."""
     columns = [*index_columns, *block]
     lines = [title] * bool(title) + _format_row(columns, [column.head for column in columns], head=True)
     previous_labels: list[str] = []
@@ -102,7 +102,7 @@ def _format_row(columns: Sequence[_TextColumn], cells: Sequence[str], *, head: b
     wrapped = [
         textwrap.wrap(cell, column.width, break_on_hyphens=False) for column, cell in zip(columns, cells, strict=True)
     ]
-    if head:  # align headers to the bottom, next to the values
+    if head:  # align wrapped headers to their last line, directly above the values
         wrapped = [[""] * (max(map(len, wrapped)) - len(parts)) + parts for parts in wrapped]
     return [
         _GAP.join(f"{part:{column.align}{column.width}}" for column, part in zip(columns, parts, strict=True)).rstrip()

@@ -1,7 +1,7 @@
-"""Estimates with the 95 % confidence intervals that decide thresholds.
+"""Estimates of metrics with 95 % confidence intervals, from which the verdict on a threshold is decided.
 
-The functions are pure and take one value per round. If the rounds give no interval, the result spans all possible
-values of the metric. `python -m benchmarks.verdicts` measures their coverage.
+The functions are pure and take one value per round. If no interval can be computed, they return the metric's whole
+range, such as 0 to infinity. `python -m benchmarks.verdicts` measures the intervals' coverage.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from labkit.analysis.statistics.intervals import CONFIDENCE, MIN_ROUNDS
 MIN_RUN_NOISE = 0.1
 """The minimum relative standard deviation between runs that is assumed when there are too few runs to estimate it."""
 _TAIL_STRETCH = 1.6
-"""The factor that stretches the upper limit of a high percentile on the log scale; chosen by simulation.
+"""For p90 and above, the distance from an estimate to its upper confidence limit is multiplied by this factor.
 
-A high percentile is dominated by the slowest rounds, which a small sample usually misses.
+A high percentile is dominated by the slowest rounds, which a small sample usually misses. The factor applies on the log
+scale, and was chosen by simulation.
 """
 _TAIL_PROBABILITY = (1 - CONFIDENCE) / 2
 
@@ -29,7 +30,7 @@ Values = Sequence[float]
 
 
 class Estimate(NamedTuple):
-    """A value with its confidence interval. If a limit is missing, `why` gives the reason."""
+    """A value with its confidence interval. If the interval is unbounded, `why` gives the reason."""
 
     value: float
     low: float
@@ -51,9 +52,10 @@ def _make_unbounded_estimate(value: float, unit: str = "rounds", low: float = 0.
 
 
 def estimate_mean(value: float, rounds: Values, unit: str = "rounds") -> Estimate:
-    """Return `value`, a metric over all rounds together, with the confidence interval of the per-round mean.
+    """Return an Estimate of `value`, which was computed from all requests, with an interval from the per-round values.
 
-    If `value` differs from that mean, the limit on the side of `value` is multiplied by `value` ÷ mean.
+    The interval is that of the mean of `rounds`. If `value` is above that mean, the upper limit is raised in
+    proportion; if it is below, the lower limit is lowered.
     """
     known = [result for result in rounds if math.isfinite(result)]
     if len(known) < MIN_ROUNDS:
@@ -67,8 +69,8 @@ def estimate_mean(value: float, rounds: Values, unit: str = "rounds") -> Estimat
 def estimate_throughput(responses: Values, seconds: Values) -> Estimate:
     """Estimate responses per second.
 
-    At a constant offered rate all rounds have the same count, which gives no t interval. The interval is then ± one
-    response per round.
+    At a constant offered rate, all rounds may have the same count, and zero variance gives no t interval. The interval
+    is then ± one response per round.
     """
     value = sum(responses) / sum(seconds)
     estimate = estimate_mean(value, [count / time for count, time in zip(responses, seconds, strict=True)])
@@ -86,13 +88,14 @@ def estimate_percentile(
 ) -> Estimate:
     """Estimate a latency percentile.
 
-    `rounds` holds each round's percentile, and `counts` its number of requests. `pooled_percentiles` covers all rounds.
-    `count_slower`, if available, returns for each round how many requests exceeded a given latency.
+    `rounds` holds each round's percentile, and `counts` each round's number of requests. The function
+    `pooled_percentiles` computes percentiles over the requests of all rounds. `count_slower`, if available, returns for
+    each round how many requests exceeded a given latency.
 
-    The result spans two intervals. The first comes from the rounds' percentiles, and is too narrow if a single round
-    produces the tail. The second is derived from the interval of the proportion of slower requests: R. S. Woodruff,
-    "Confidence intervals for medians and other position measures", Journal of the American Statistical Association 47
-    (1952).
+    The result is the union of two confidence intervals. The first comes from the rounds' percentiles, and is too narrow
+    if a single round contains most slow requests. The second estimates the fraction of requests slower than the
+    percentile, and converts that fraction's confidence limits to latencies: R. S. Woodruff, "Confidence intervals for
+    medians and other position measures", Journal of the American Statistical Association 47 (1952).
     """
     (value,) = pooled_percentiles([percent])
     if sum(count > 0 for count in counts) < MIN_ROUNDS or math.isnan(value):

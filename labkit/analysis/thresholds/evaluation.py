@@ -26,7 +26,7 @@ from labkit.results.store import Run
 T = TypeVar("T")
 RunGroup = Sequence[Run]
 Measurement = tuple[str, Estimate, str]
-"""The input for one threshold verdict: a title for what was measured, the metric's estimate, and a remark."""
+"""What a threshold is checked against: (title such as "get-user, replicas", estimate of the metric, remark)."""
 
 
 def decide_verdict(threshold: Threshold, estimate: Estimate) -> ThresholdVerdict:
@@ -133,7 +133,7 @@ def _match_targets(
 
 
 def _match_arms(runs: RunGroup, candidates: Sequence[ThresholdTarget]) -> dict[ThresholdTarget, ThresholdTarget]:
-    """Within a single run, pair each workload on an arm with the same workload on that arm's baseline arm."""
+    """Map each target to its baseline within the same run, such as (get-user, replicas) to (get-user, primary-only)."""
     if len(runs) > 1 or targets.has_failover_trials(runs[0].experiment):
         return {}
     against = {pair.arm: pair.against for pair in reversed(compare.comparisons(runs[0]))}
@@ -186,7 +186,7 @@ def _widen_if_data_missing(threshold: Threshold, estimate: Estimate, blocks_by_r
 
 
 def _choose_observation_units(blocks_by_run: Sequence[Blocks]) -> Sequence[Blocks]:
-    """Return the units of observation: whole runs if there are enough of them, otherwise their rounds."""
+    """Group blocks into independent observations: one per run if there are at least three runs, else one per round."""
     return (
         blocks_by_run
         if len(blocks_by_run) >= MIN_ROUNDS
@@ -226,8 +226,8 @@ def _build_result(
     if verdict == "held" and not is_valid and threshold.metric not in ("lost", "losing"):
         verdict, why = "cannot tell", "the run is not valid"
     elif verdict != "cannot tell" and threshold.of == "change" and against:
-        # Other programs' CPU use only slows runs down. It casts doubt on a verdict against the candidate if it hit the
-        # candidate runs, and on a verdict in the candidate's favour if it hit the baseline runs.
+        # CPU use by other programs can only slow a run down. So a bad result for the candidate is unreliable if the
+        # candidate runs were disturbed, and a good result is unreliable if the baseline runs were.
         is_worse = (estimate.value < threshold.limit) == (threshold.metric == "requests/s")
         if any(map(frames.disturbed_blocks, runs if is_worse else against)):
             verdict, why = "cannot tell", "other programs slowed baseline or candidate, and may be the cause"
@@ -235,7 +235,7 @@ def _build_result(
 
 
 def _find_waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]:
-    """Return the run's error-rate problems that are waived because the user's thresholds allow that many errors."""
+    """Return the run's validity problems that are waived, because the user's thresholds allow those error rates."""
     limits = [limit for limit in thresholds if limit.metric == "errors" and limit.comparison.startswith("<")]
     if not limits or not targets.repeats_one_load_per_round(run.experiment):
         return set()
@@ -250,9 +250,9 @@ def _find_waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]
 
 
 def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: RunGroup) -> list[str]:
-    """Return a note on how often a threshold that held could still be violated.
+    """Return a note that a threshold may have held only because a rare event, such as a stall, did not occur.
 
-    The note gives the upper confidence bound on the rate of an event that occurred in none of the rounds or trials.
+    The note gives the 95 % upper bound on the fraction of rounds or trials with such an event.
     """
     held = [row.threshold for row in rows if row.verdict == "held" and row.threshold.of != "change"]
     if targets.has_failover_trials(runs[0].experiment):

@@ -91,7 +91,10 @@ def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estim
 
 
 def _widen_for_segments(estimate: Estimate, factor: float, zero: float = 0.0) -> Estimate:
-    """Widen a confidence interval that comes from autocorrelated time segments. `zero` is the metric's lower bound."""
+    """Widen an interval by `factor`, because its rounds are segments of one recording and so are autocorrelated.
+
+    `zero` is the lowest value that the metric can have: 0, or −1 for a relative change.
+    """
     if factor == 1 or not estimate.value > zero:
         return estimate
     value = estimate.value - zero
@@ -185,7 +188,8 @@ def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: S
 def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
     """Return the threshold's metric for each round.
 
-    If the rounds are time segments of one recording, the values are spread out to allow for their autocorrelation.
+    Segments of one recording are autocorrelated and so vary less than real rounds. To compensate, their values are
+    moved further away from their mean.
     """
     values = [compute_pooled_metric(threshold, item) for item in group_blocks_by_round(run).values()]
     factor = run[0].facts.interval_widening_factor
@@ -204,7 +208,7 @@ def outage_durations_ms(trials: Sequence[AuditedBlock]) -> list[float]:
 
 
 def estimate_trial_metric(threshold: Threshold, trials: Sequence[AuditedBlock]) -> Estimate:
-    """Estimate the threshold's metric over trials. A trial with an unknown result may have had any value."""
+    """Estimate the threshold's metric over failover trials. Trials with an unknown result widen the interval."""
     values = (
         outage_durations_ms(trials)
         if threshold.metric in ("outage", "mean outage")

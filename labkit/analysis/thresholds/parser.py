@@ -46,7 +46,7 @@ class Threshold:
     """A parsed threshold. `limit` is in ms, requests per second, rows or requests, or is a fraction from 0 to 1."""
 
     text: str
-    names: tuple[str, ...]  # lower-case names that select the targets; empty selects all
+    names: tuple[str, ...]  # the lower-case workloads, arms or faults before the colon; empty applies to all
     metric: Metric
     percent: float  # For a percentile metric, this is its rank, such as 99.
     comparison: str
@@ -58,7 +58,7 @@ class Threshold:
 
     @property
     def is_exact(self) -> bool:
-        """Whether the metric is an exact count or maximum in this run, and so has no confidence interval."""
+        """Whether the threshold is on a count or a maximum, which is checked without a confidence interval."""
         return self.of == "value" and self.metric in ("max", "errors", "lost", "losing", "outage")
 
 
@@ -136,7 +136,7 @@ def _parse_limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tu
             raise BadInput(f"a change needs its sign: +{number:g} % or -{number:g} %")
         if number > 100:
             raise BadInput("a share is 100 % at most")
-        return number / 100, "share" if number else "value"  # 0 % is treated as an exact count of 0
+        return number / 100, "share" if number else "value"  # `errors = 0 %` means the same as `errors = 0`
     if metric in ("errors", "lost", "losing"):
         if unit not in ("", {"errors": "requests", "lost": "rows", "losing": "trials"}[metric]) or number % 1:
             raise BadInput("specify a whole number" + (", or a share in %" * (metric != "lost")))
@@ -145,7 +145,7 @@ def _parse_limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tu
         if unit not in ("", "/s", "k"):
             raise BadInput(f"requests/s takes a plain number, not {unit!r}")
         return number * (1000 if unit == "k" else 1), "value"
-    # As in k6, a latency without a unit is in ms. An outage needs a unit, because seconds are just as common.
+    # As in k6, a latency without a unit is in ms. An outage must have a unit, because a bare number could mean seconds.
     if not unit and (in_ms or metric not in TRIAL_METRICS):
         return number, "value"
     if unit not in _MS_PER_UNIT:

@@ -81,7 +81,7 @@ class ThresholdReport:
     allowed: tuple[str, ...] = ()  # high error rates that do not invalidate the run, because a threshold allows them
 
     def applied_to(self, answer: Answer) -> Answer:
-        """Return the run's summary, with any error rate that the user's thresholds allow downgraded to a warning."""
+        """Return the run's summary, with error rates that a threshold allows shown as warnings, not as problems."""
         allowed = [Caveat(phrase=f"Allowed by your threshold: {why}", tag="errors") for why in self.allowed]
         problems = tuple(why for why in answer.problems if why not in self.allowed)
         return answer.changed(problems=problems, doubts=(*allowed, *answer.doubts))
@@ -99,7 +99,7 @@ class ThresholdReport:
 
     @property
     def heading(self) -> str:
-        """A headline such as `Failed: 1 broken, 3 held.` An inconclusive verdict prevents `Passed`."""
+        """A headline such as `Failed: 1 broken, 3 held.` It starts with `Passed` only if every threshold held."""
         counts = Counter(row.verdict for row in self.rows)
         outcome = "Failed" if not self.passed else "Not decided" if counts["cannot tell"] else "Passed"
         parts = ["not valid"] * bool(self.problems) + [
@@ -181,7 +181,6 @@ class ThresholdReport:
 
 
 def _sanitize_for_xml(text: str) -> str:
-    """Replace characters that XML does not allow."""
     return _INVALID_IN_XML.sub("\ufffd", escape_controls(text))
 
 

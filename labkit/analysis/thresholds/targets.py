@@ -18,9 +18,9 @@ NO_COUNTERPART_MESSAGE = "measured in only the baseline or the candidate, so the
 
 @dataclass(frozen=True)
 class ThresholdTarget:
-    """A load or a kind of trial that a threshold can apply to.
+    """The measurement that a threshold is checked on: one workload on one arm, or failover trials with equal settings.
 
-    For a load, `names` holds the workload, the arm and, in a sweep, the number of users.
+    `names` holds the workload, the arm and, in a sweep, the number of users. For trials it holds their settings.
     """
 
     names: tuple[str, ...]
@@ -34,12 +34,12 @@ class ThresholdTarget:
         return ThresholdTarget((self.names[0], arm, *self.names[2:]))
 
     def is_selected_by(self, threshold: Threshold) -> bool:
-        """Return whether this target has all the threshold's names, either as recorded or as shown in tables."""
+        """Return whether this target has every name in the threshold's prefix, as in `replicas: p99 < 5 ms`."""
         aliases = [*self.names, *map(arm_label, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
         return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
 
     def title(self, all_targets: Sequence[ThresholdTarget]) -> str:
-        """Join the names that distinguish this target from the others, or all its names if it is the only one."""
+        """Return a title such as `replicas`: the names that not all targets share, or else all of its names."""
         distinguishing = [name for name in self.names if not all(name in other.names for other in all_targets)]
         return ", ".join(map(arm_label, distinguishing or self.names))
 
@@ -66,8 +66,8 @@ def list_unmatched_threshold_errors(
 ) -> list[str]:
     """Return an error message for each threshold that matches no workload, arm or kind of trial.
 
-    `compared` lists the targets that have a baseline. Pass None for `targets` or `compared` if they are not known
-    yet.
+    `compared` lists the targets that have a baseline, which a threshold on a change needs. Pass None for `targets` or
+    `compared` if they are not known yet.
     """
 
     def lacks_baseline(threshold: Threshold) -> bool:
