@@ -18,7 +18,7 @@ class SupportsBaseBackup(Protocol):
     def has_program(self, program: str) -> bool: ...
 
     def check_base_backup(self, primary: Connection) -> None:
-        """Raise ClusterError if this node cannot hold a base backup of `primary`, with or without pg_basebackup."""
+        """Raise ClusterError if no base backup of `primary` can be restored here, as when it has tablespaces."""
         ...
 
     def take_base_backup(self, primary: Connection, settings: Mapping[str, str]) -> None:

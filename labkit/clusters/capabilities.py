@@ -46,9 +46,10 @@ class ResourceUsage:
 
 @dataclass(frozen=True)
 class SignalTiming:
-    """Monotonic timestamps from just before the first and just after the last signal to a node's processes.
+    """When a node's processes were signalled, on the monotonic clock.
 
-    `last_ns` is None if it is unknown, because the kernel signalled the processes together.
+    `first_ns` is taken just before the first signal, and `last_ns` just after the last one. `last_ns` is None for a
+    container, because labkit cannot observe the signals that Docker sends.
     """
 
     first_ns: int
@@ -129,7 +130,7 @@ class CpuLimitable(Protocol):
         ...
 
     def cpu_limit(self) -> float | None:
-        """Return the CPUs to which the node is limited; None if it may use all of the machine's."""
+        """Return the number of CPUs to which the node is limited; None if it has no limit."""
         ...
 
 
@@ -138,14 +139,14 @@ class SupportsUsageMetrics(Protocol):
     """A node whose resource usage can be measured."""
 
     not_measured: Mapping[str, str]
-    """The reason why this provider cannot measure a metric, by metric name."""
+    """Maps each field of ResourceUsage that cannot be measured on this node to the reason."""
 
     def usage(self) -> ResourceUsage:
         """Return the node's resource usage since its start. Raises ClusterError if the node is not running."""
         ...
 
     def disk_usage(self) -> Mapping[str, int]:
-        """Return `data_directory_bytes` and `pg_wal_bytes`, as allocated on disk; pg_wal counts in both."""
+        """Return the allocated disk space: `data_directory_bytes`, which includes pg_wal, and `pg_wal_bytes`."""
         ...
 
 
@@ -154,7 +155,7 @@ class SupportsOnDemandUsageMetrics(Protocol):
     """A node whose `usage` may be up to 1 s old, but which can also take a fresh reading on request."""
 
     def usage_now(self) -> ResourceUsage:
-        """Take a new reading if the provider allows it, which is slower than `usage`. Raises ClusterError."""
+        """Measure the usage right now, if the provider can. This is slower than `usage`. Raises ClusterError."""
         ...
 
 

@@ -93,7 +93,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
 
     def check_owned(self, verb: str) -> None:
-        """Raise ClusterError if labkit may not change these servers' roles. `verb` names the refused action."""
+        """Raise ClusterError if the servers are attached. `verb` is the refused action, such as "failed over"."""
 
     def __repr__(self) -> str:
         return f"Cluster({self.name!r}, {self.provider!r}, {self.nodes!r})"
@@ -115,7 +115,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         return Cluster(self.name, self.provider, others, binaries=self.binaries, version=self.version)
 
     def source_for(self, name: str) -> Node:
-        """Return the primary to take a base backup from for node `name`.
+        """Return the primary whose base backup would rebuild the node `name`.
 
         Raises ClusterError if no other node is a primary.
         """
@@ -268,7 +268,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
     def detached_replicas(self) -> dict[str, ClusterError]:
         """Find the nodes that do not follow the primary, or would not once started, such as an old primary.
 
-        Return node name -> an unraised error with the reason and a remedy. Empty unless there is exactly one primary.
+        Return a dict that maps each such node's name to a ClusterError with the reason and a remedy. The dict is empty
+        unless the cluster has exactly one primary.
         """
         roles = self.roles()
         if list(roles.values()).count("primary") != 1:
@@ -370,7 +371,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         }
 
     def check_connected(self, node: Node, consequence: str) -> None:
-        """Raise ClusterError if `node` is partitioned. `consequence` completes the error message."""
+        """Raise ClusterError if `node` is partitioned, with the message "the node is partitioned, so CONSEQUENCE"."""
         if node.name in self.partitioned():
             remedy = make_text_remedy(f"`cluster.heal({node.name!r})` ends the partition")
             raise ClusterError(f"the node is partitioned, so {consequence}", node=node.name, remedy=remedy)
@@ -382,7 +383,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         return self.network
 
     # --- which node is primary --------------------------------------------------------------------------------------
-    # ha.failover is imported inside the methods, because it imports this class.
+    # The methods below import ha.failover themselves, because that package imports this module.
 
     def failover(
         self,
@@ -463,5 +464,5 @@ class Cluster(deprecation.LegacyAttributeSupport):
             yield
 
     def _operation_context(self) -> contextlib.AbstractContextManager[None]:
-        """Return the context in which operations run; subclasses set up their environment there."""
+        """Return a context manager that wraps every operation, such as a failover. A hook for subclasses."""
         return contextlib.nullcontext()

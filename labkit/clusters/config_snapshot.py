@@ -25,7 +25,8 @@ _SETTINGS_QUERY = """
     WHERE source NOT IN ('default', 'override', 'session') AND context <> 'internal' AND name <> 'port'
       AND (vartype <> 'string' OR name = ANY(%s)) AND setting IS DISTINCT FROM boot_val
 """
-# pg_get_indexdef is avoided: it waits for a lock on the table, and reveals the values in an index's predicate.
+# This query describes each index without pg_get_indexdef(), which would wait for a lock on the table and reveal the
+# values in a partial index's WHERE clause.
 _INDEXES_QUERY = """
     SELECT n.nspname || '.' || c.relname, t.relname || ' (' || (
         SELECT string_agg(coalesce(a.attname, 'expression') || CASE WHEN k.place > i.indnkeyatts THEN ' included'
@@ -62,7 +63,7 @@ def read_configurations(nodes: Iterable[Node]) -> dict[str, ServerConfiguration]
 def _read_configuration(connection: sql.Connection) -> ServerConfiguration:
     query = "SELECT current_setting('server_version'), pg_is_in_recovery()"
     ((version, is_replica),) = connection.execute(query).fetchall()
-    # Escape control characters in index names: a run whose record contains one could not be opened again.
+    # Escape control characters in index names, because labkit refuses to open a run.json that contains them.
     indexes = (
         None
         if is_replica
@@ -83,7 +84,10 @@ def _read_configuration(connection: sql.Connection) -> ServerConfiguration:
 
 
 def _format_setting(value: str, unit: str | None) -> str:
-    """Format a pg_settings value as SHOW would: 16384 with unit 8kB is 128MB. SHOW cannot display default values."""
+    """Format a pg_settings value as SHOW would: 16384 with unit 8kB is 128MB.
+
+    SHOW itself cannot be used, because it does not display a setting's default (boot_val).
+    """
     multiplier, base_unit = re.findall(r"(\d*)(.*)", unit or "")[0]
     sizes = next((units for units in _UNITS if base_unit in units), None)
     if sizes is None or not value.isdecimal() or not int(value):

@@ -21,7 +21,7 @@ Connection = psycopg.Connection[Any]
 @dataclass
 class _ConnectionCache:
     idle: dict[object, Connection] = field(default_factory=dict)
-    """The idle connection of each node."""
+    """Maps each node to its cached connection, while no session is using that connection."""
     ports: dict[Connection, int] = field(default_factory=dict)
     """The server port of every connection that may be reused, whether idle or in use."""
 
@@ -71,9 +71,10 @@ def borrow_connection(
 
 
 def invalidate_connections(connection: Connection) -> None:
-    """Stop reusing the connections to this connection's server, which is about to reload its configuration.
+    """Stop reusing all cached connections to the server that `connection` belongs to.
 
-    A new connection sees the new settings at once, whereas an open one gets them a moment later.
+    Call this before a configuration reload: a new connection sees the new settings at once, whereas an open one gets
+    them a moment later.
     """
     if (cache := _active_cache.get()) is not None:
         cache.ports = {other: port for other, port in cache.ports.items() if port != connection.info.port}

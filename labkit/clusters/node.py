@@ -73,7 +73,7 @@ class Node:
         """A function that returns the address of the fault-injecting TCP relay in front of this node, if any."""
         self._socket = {self._peer: (socket, port)} if socket else {}
         self.passfile = passfile
-        """The server's file with the replication user's password; None if primary_conninfo must contain it."""
+        """The path of the server's passfile for replication. If None, the password goes into primary_conninfo."""
         self._passwords = passwords
         self._options = dict(connection_options or {})
         self.application_name: str | None = name
@@ -93,11 +93,11 @@ class Node:
 
     @property
     def upstream(self) -> tuple[str, int]:
-        """The host and port for replicas, pg_basebackup and pg_rewind: `peer`, or the Unix socket's folder.
+        """The host and port that replicas, pg_basebackup and pg_rewind use to connect to this node.
 
-        The socket is safer before PostgreSQL 16, whose libpq sends its password to any process that listens on the port
-        and requests it. No other user can listen in the socket's folder. If an HA manager has replaced `peer` by a
-        relay, the relay is used.
+        This is normally `peer`. Before PostgreSQL 16 the host is the folder of the server's Unix socket, where no other
+        user can listen: an older libpq sends its password to any process that takes the TCP port and asks for it. If
+        `peer` is a TCP relay, as under an HA manager, the relay is used in every version.
         """
         return self._socket.get(self.peer, self.peer)
 
@@ -150,7 +150,7 @@ class Node:
             self.control.stop("fast")
 
     def start(self, deadline_s: float = 60.0) -> None:
-        """Start the server in the role that its data directory has, and wait up to `deadline_s`: `node.start()`.
+        """Start the server in its previous role, and wait up to `deadline_s` until it is ready: `node.start()`.
 
         For an old primary after a failover, use `cluster.rejoin(node)` instead. Raises ClusterError.
         """
@@ -172,7 +172,7 @@ class Node:
             self.control.resume()
 
     def is_frozen(self) -> bool:
-        """Return whether the server is frozen."""
+        """Return whether the server's processes are suspended, as after `freeze`."""
         return isinstance(self.control, Killable) and self.control.is_paused()
 
     def limit_cpu(self, cpus: float | None) -> None:
@@ -193,10 +193,10 @@ class Node:
             self.control.limit(cpus)
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """Return `conninfo`, hardened for labkit's own connections.
+        """Return the connection string for labkit's own connections: that of `conninfo`, with two safeguards.
 
-        It requires SCRAM, so that a process which has taken a dead server's port gets no password. It also overrides
-        this process's PG* variables, except that the `app` user, which runs the load, honours PGOPTIONS.
+        The string requires SCRAM, so that a process which has taken a dead server's port gets no password. It also
+        overrides the PG* environment variables. The exception is PGOPTIONS for the user `app`, which runs load tests.
         """
         conninfo, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.get_libpq_defaults()
         if user == "app":
@@ -296,7 +296,10 @@ class Node:
             warnings.warn(f"{problem}; pass restart=True", stacklevel=2)
 
     def _restart_with_settings(self, settings: Mapping[str, str | None]) -> None:
-        """Restart the server with new settings, or with the old ones if that fails, and wait for its replicas."""
+        """Restart the server with new settings, and wait for its replicas to reconnect.
+
+        If the server does not start, restore the old settings, start it again, and raise ClusterError.
+        """
         assert isinstance(self.control, SupportsOfflineFileAccess)
         with self.session() as connection:
             old_auto_conf, replicas = (
@@ -432,10 +435,10 @@ def is_node_replay_paused(node: Node) -> bool:
 
 
 def explain_why_not_following_primary(node: Node, others: Iterable[Node]) -> str | None:
-    """Return why `node` does not follow the primary, or would not once started; None if no problem is found.
+    """Return why `node` is not configured to replicate from the primary; None if no problem is found.
 
-    `others` are the nodes that are not the primary. A running node is queried; for a stopped one, its files are read.
-    Being unreachable does not count as a reason.
+    An example is "it is stopped, and would start as a second primary". `others` are all nodes except the primary. A
+    running node is queried; for a stopped one, its files are read. An unreachable node gives None.
     """
     conninfo = None
     phrase = "runs, but follows" if (running := node.control.running()) else "is stopped, and would follow"
@@ -463,7 +466,7 @@ def find_upstream(primary_conninfo: str, nodes: Iterable[Node]) -> Node | None:
 
 
 def find_streaming_failures(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
-    """Return, by name, the reason for each replica that can never stream from `primary`. Raises ClusterError."""
+    """Map the name of each replica that can never stream from `primary` to the reason. Raises ClusterError."""
     reasons = {}
     with primary.session() as source:
         for node in replicas:
@@ -477,7 +480,7 @@ def find_streaming_failures(primary: Node, replicas: Iterable[Node]) -> dict[str
 def query_role_or_none(node: Node) -> Role | None:
     """Return the role that the server reports; None if it accepts no connection within two seconds."""
     try:
-        with node.session(connect_timeout=2) as connection:  # a hung server uses up the whole timeout
+        with node.session(connect_timeout=2) as connection:  # short, because a hung server never responds
             return sql.read_role(connection)
     except ClusterError:
         return None

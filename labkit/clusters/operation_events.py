@@ -31,7 +31,10 @@ def listen_for_operations(nodes: Iterable[Node], listener: OperationListener) ->
 
 @contextlib.contextmanager
 def announce_operation(node: Node, operation: str) -> Iterator[None]:
-    """Notify the listeners of the with-block's operation if it succeeds. Nested operations are not announced."""
+    """Report `operation`, such as `kill pg1`, to the listeners once the with-block has succeeded.
+
+    An operation that is part of another one, such as the promotion within a failover, is not reported.
+    """
     started_ns, token = time.monotonic_ns(), _is_nested.set(True)
     try:
         yield

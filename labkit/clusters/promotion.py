@@ -14,11 +14,12 @@ from labkit.clusters import replay_blockers, sql
 from labkit.clusters.waiting import NodeWithLog, wait_until
 from labkit.errors import ClusterError, WaitTimeout
 
-# At the end of recovery the server deletes standby.signal, and crashes if it cannot. This script tests that permission
-# by renaming a new file over the old one, which needs exactly the same permission as deleting it. The file never
+# This script checks that the server may delete standby.signal. The server does so at the end of recovery, and crashes
+# if it cannot. (An unwritable data directory is less serious: pg_promote fails, and the server remains a replica.)
+# The script renames a new file over the old one, which needs the same permission as a deletion. That way the file never
 # disappears, so a server that crashes during the check still restarts as a replica.
-# An unwritable data directory is harmless by comparison: pg_promote reports it, and the server remains a replica.
-# Every command except mv is a shell builtin, because each program that starts adds a millisecond to the outage.
+# The script runs during a failover, where each program that it starts adds a millisecond to the outage. So it uses
+# shell builtins wherever it can.
 _STANDBY_SIGNAL_CHECK = """
 read -r _
 test -e standby.signal || exit 41
@@ -38,7 +39,7 @@ _EXIT_CODE_PROBLEMS = {
 }
 _DISK_FULL = re.compile(r"(?:FATAL|PANIC):  (.*: (?:No space left on device|Disk quota exceeded))")
 _SLOW_PROMOTION_S = 1.0
-"""If a promotion takes longer than this, labkit looks for recovery conflicts that block it."""
+"""When a promotion has taken this many seconds, labkit checks whether a recovery conflict is blocking it."""
 _REPLAY_PAUSED = "its WAL replay is paused; SELECT pg_wal_replay_resume() resumes replay"
 
 
@@ -66,9 +67,9 @@ def _standby_signal_problems(connection: sql.Connection) -> list[str]:
 def skip_used_timeline_ids(connection: sql.Connection, newest: int) -> None:
     """Make this replica choose a timeline ID above `newest` when promoted, even if it missed the latest timelines.
 
-    PostgreSQL takes the next ID for which it has no history file. Two timelines with the same ID cannot be
-    distinguished: pg_rewind would find nothing to do, and one server would follow the other while keeping its own
-    diverged rows.
+    PostgreSQL takes the next ID for which it has no history file, so this creates empty history files up to `newest`.
+    Otherwise two timelines could get the same ID. pg_rewind would then find nothing to do, and one server would follow
+    the other while keeping its own diverged rows.
     """
     for timeline in range(sql.read_newest_timeline(connection) + 1, newest + 1):
         history = f"pg_wal/{timeline:08X}.history"
@@ -82,7 +83,7 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
     last lines, or WaitTimeout, after which the promotion may still complete.
     """
     try:
-        # Ignore "recovery is not in progress": an earlier request has completed since the caller checked.
+        # Ignore the error "recovery is not in progress": it means that an earlier pg_promote has just completed.
         with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
             # pg_promote cannot resume replay that paused because a setting, such as max_connections, is too low.
             if sql.is_replay_paused(connection):

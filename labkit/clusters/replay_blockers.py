@@ -25,8 +25,9 @@ _REQUIRED_SETTINGS = {
     "max_prepared_xacts": "max_prepared_transactions",
     "max_locks_per_xact": "max_locks_per_transaction",
 }
-# Only a lock conflict shows the blocking session, in pg_locks; pg_blocking_pids ignores the startup process. For a
-# snapshot, buffer pin or tablespace conflict, every session that holds a snapshot is listed.
+# Lists the sessions that WAL replay is waiting for. For a lock conflict they are found in pg_locks, because
+# pg_blocking_pids() ignores the startup process. For a snapshot, buffer pin or tablespace conflict PostgreSQL does not
+# name the session, so the query lists every session that holds a snapshot.
 _BLOCKING_SESSIONS_QUERY = """
 SELECT reader.pid, reader.usename::text, reader.application_name, reader.state
 FROM pg_stat_activity AS startup, pg_stat_activity AS reader
@@ -64,11 +65,11 @@ def find_settings_lower_than_pg_control(control: NodeControl, connection: sql.Co
 def find_settings_too_low_for_pending_wal(
     control: NodeControl, connection: sql.Connection, min_lsn: int = 0, primary: NodeControl | None = None
 ) -> dict[str, int]:
-    """Return the replica's settings that are too low for its unreplayed WAL, and so would stall a promotion.
+    """Return the settings that would pause the replica's remaining replay, each with its required value.
 
-    Scan the replica's own WAL for parameter changes, at least up to `min_lsn`. The primary's values are less reliable:
-    a change there may never have reached the replica, or may since have been reverted. Only if the WAL cannot be read,
-    use the pg_control of `primary`.
+    Such a pause would stall a promotion. The required values come from the PARAMETER_CHANGE records in the replica's
+    unreplayed WAL, which is scanned at least up to `min_lsn`. The pg_control of `primary` is used only if that WAL
+    cannot be read: a change on the primary may never have reached the replica, or may since have been reverted.
     """
     position = sql.read_wal_position(connection)
     start, end = position.replayed or 0, max(min_lsn, position.received or 0)
@@ -100,9 +101,10 @@ def _find_settings_below_required(needed: Mapping[str, int], connection: sql.Con
 
 
 def describe_replay_pause(required: Mapping[str, int], *, yet: bool = True) -> str:
-    """Return a clause that explains why replay is paused, or with `yet=False`, why it will pause later.
+    """Return a phrase such as "its WAL replay is paused until it has max_connections = 200, as its primary had".
 
-    `required` maps each setting that is too low on the replica to the value that it needs.
+    `required` maps each setting that is too low on the replica to the value that it needs. With `yet=False`, the phrase
+    says "would pause".
     """
     needed = " and ".join(f"{name} = {value}" for name, value in required.items())
     clause = "its WAL replay is paused" if yet else "its WAL replay would pause"

@@ -3,10 +3,10 @@
 These lock and marker files are stored next to a provider's clusters, for each NAME:
 
     .NAME.experiment.lock   held by the experiment that uses the servers, or by a command that stops or deletes them
-    .NAME.run               names the run that must stop the servers; its guard process does so if the run is killed
-    .NAME.guard.lock        held by the guard process during that teardown
-    .NAME.unfinished        names the latest run until it ends successfully; meanwhile the servers may be in any state
-    .NAME.own               exists if only runs have created and used the cluster, so labkit may recreate it
+    .NAME.run               holds the ID of the experiment run that is responsible for stopping the servers
+    .NAME.guard.lock        held by the guard, a helper process that stops the servers if that run is killed
+    .NAME.unfinished        holds the latest run's ID until that run succeeds; meanwhile the servers may be in any state
+    .NAME.own               exists if only experiments have created and used the cluster, so labkit may recreate it
 
 A temporary cluster is named after its run. That name is never reused, so these files are deleted with the cluster.
 """
@@ -33,8 +33,9 @@ TEMPORARY_PREFIX = "tmp-of-"
 _MIN_LOCK_WAIT_S = 0.2
 """The minimum wait for a lock. It is not zero, because a process that merely tests the lock holds it for a moment."""
 _GUARD_TIMEOUT_S = 300.0
-# The process that cleans up after a killed run waits in a shell, to save memory. It ignores SIGTERM, which batch
-# systems send to a whole job.
+# The guard process waits for a line from the run. If its input closes instead, the run has died, and the guard executes
+# the teardown command. The guard is a shell script, to save memory. It ignores SIGTERM, because batch systems send
+# that signal to all processes of a job.
 _GUARD_SCRIPT = "trap '' HUP INT TERM; read -r _ || exec \"$@\""
 
 
@@ -42,10 +43,10 @@ _GUARD_SCRIPT = "trap '' HUP INT TERM; read -r _ || exec \"$@\""
 def reserve_cluster(
     provider: ProviderName, cluster: str, alternative: str = "end it", wait_s: float = 0.0
 ) -> Iterator[None]:
-    """Keep all experiments off a cluster during the with-block. Attached servers are not reserved.
+    """Lock a cluster for the with-block, so that no other experiment can use it. Attached servers are not locked.
 
-    Raises ClusterError if an experiment still uses the cluster after `wait_s`; the error suggests waiting, or
-    `alternative`. Raises BadInput for an invalid name.
+    Raises ClusterError if an experiment still uses the cluster after `wait_s`. The error advises the user to wait, and
+    offers the text `alternative` as a second remedy. Raises BadInput for an invalid name.
     """
     if not PROVIDER_DECLARATIONS[provider].owns_servers:
         yield
@@ -79,10 +80,10 @@ def read_wait_timeout_s() -> float:
 
 @contextlib.contextmanager
 def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, purge: bool = True) -> Iterator[None]:
-    """Make sure that `clusters` are stopped, and deleted unless `purge` is false, if `run` dies in the with-block.
+    """Start a guard process that stops `clusters` if this process is killed during the with-block.
 
-    Normally the run takes them down itself. If its process dies, a guard process does so once the pipe between the two
-    closes. A marker file lets later commands clean up if the guard was killed too.
+    `run` is the ID of the current run. With `purge`, the guard also deletes the clusters. It notices the kill because
+    its pipe from this process closes. If the guard is killed too, a marker file lets later commands clean up.
     """
     if not PROVIDER_DECLARATIONS[provider].owns_servers:
         yield
@@ -110,13 +111,13 @@ def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, 
 
 
 def find_killed_run_of_cluster(provider: ProviderName, cluster: str) -> str:
-    """Return the run that was killed before it could take the cluster down; empty if there is none."""
+    """Return the ID of the run that was killed before it could take the cluster down; empty if there is none."""
     run = read_marker(provider, cluster, "run")
     return "" if run and files.is_locked(_lock_or_marker_path(provider, cluster, "experiment.lock")) else run
 
 
 def cancel_teardown(provider: ProviderName, cluster: str) -> None:
-    """Cancel the teardown of a cluster that a killed run left behind, because it is being reused or is gone."""
+    """Cancel the pending teardown of a killed run's cluster. Call this when the cluster is reused or deleted."""
     if find_killed_run_of_cluster(provider, cluster):
         with _hold_guard_lock(provider, cluster):
             remove_markers(provider, cluster, "run")
@@ -164,7 +165,7 @@ def take_down_abandoned_clusters(provider: ProviderName) -> None:
 
 
 def _lock_or_marker_path(provider: ProviderName, cluster: str, suffix: str) -> Path:
-    # An invalid name could point outside the folder.
+    # Validate the name, because one such as "a/../../b" would lead outside the provider's folder.
     if problems := provider_metadata.find_cluster_name_problems(cluster):
         raise BadInput(problems, subject="cluster name")
     return PROVIDER_DECLARATIONS[provider].root() / f".{cluster}.{suffix}"

@@ -19,15 +19,18 @@ class ResourceLimits:
     """The resources that this process may use. None means no limit."""
 
     cores: float | None
-    """Set only if the limit is below the machine's CPU count."""
+    """The CPU limit; None unless it is below the machine's CPU count."""
     memory_bytes: int
-    """The machine's total memory if there is no lower limit."""
+    """The memory limit, or the machine's total memory if that is lower."""
     tasks: int | None
     """The maximum number of processes and threads."""
 
 
 def read_current_limits() -> ResourceLimits:
-    """Return the strictest limit of each kind, including JupyterHub's CPU_LIMIT and MEM_LIMIT even if unenforced."""
+    """Return the lowest limits on CPU, memory and tasks among this process's cgroups.
+
+    JupyterHub's variables CPU_LIMIT and MEM_LIMIT count as limits too, even where nothing enforces them.
+    """
     quotas = [_read_number(folder / "cpu.max", as_ratio=True) for folder in _iter_cgroup_folders("cpu")]
     quotas += [
         (_read_number(folder / "cpu.cfs_quota_us") or 0) / (_read_number(folder / "cpu.cfs_period_us") or 1)

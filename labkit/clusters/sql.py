@@ -2,8 +2,8 @@
 
 Each query function takes an open connection. LSNs are integers.
 
-labkit's own connections are isolated from the PG* environment variables. libpq takes every keyword that a connection
-string omits from these variables, which are meant for the user's own programs.
+libpq fills in every keyword that a connection string omits from the PG* environment variables. Those are meant for the
+user's own programs, so this module also has helpers that keep them from affecting labkit's connections.
 """
 
 from __future__ import annotations
@@ -34,11 +34,14 @@ Connection = psycopg.Connection[Any]
 
 SERVICE_VARIABLE = "PGSERVICE"
 _UNREPORTED_DEFAULTS = {"sslcertmode": "allow", "min_protocol_version": "3.0", "max_protocol_version": "3.0"}
-"""Defaults of the keywords for which libpq reports no default and rejects an empty value."""
+"""libpq's built-in defaults that PQconndefaults() does not report. These keywords cannot be reset with ""."""
 
 
 def get_libpq_defaults() -> dict[str, str]:
-    """Return libpq's built-in default for each keyword that is set by a PG* variable or by the PGSERVICE entry."""
+    """Return connection keywords that undo the PG* variables and the PGSERVICE entry, by restoring libpq's defaults.
+
+    With PGSSLMODE=require, for example, the result is `{"sslmode": "prefer"}`.
+    """
     if not any(name.startswith("PG") for name in list(os.environ)):
         return {}
     changed = {
@@ -51,9 +54,10 @@ def get_libpq_defaults() -> dict[str, str]:
 
 @contextlib.contextmanager
 def hide_pgservice() -> Iterator[None]:
-    """Hide PGSERVICE from libpq: no keyword overrides it, and an undefined service makes every connection fail.
+    """Unset PGSERVICE for libpq during the with-block.
 
-    The variable is hidden from other threads too, so use this only around a call that does not block.
+    No connection keyword overrides this variable, and if it names an undefined service, every connection fails. It is
+    unset for other threads too, so use this only around a call that does not block.
     """
     os.unsetenv(SERVICE_VARIABLE)
     try:
@@ -92,7 +96,7 @@ class WalPosition:
 
 
 def _fetch_row(connection: Connection, query: str, parameters: object = None) -> tuple[Any, ...]:
-    # With parameters=None, psycopg treats a % in the query literally.
+    # `parameters` defaults to None, not (), so that psycopg does not take a % in the query for a placeholder.
     row = connection.execute(query, parameters).fetchone()  # type: ignore[call-overload]
     assert row is not None
     return tuple(row)
@@ -157,9 +161,9 @@ def configure(connection: Connection, changes: Mapping[str, str | None]) -> None
     for name, value in changes.items():
         items = [] if value is None else [value]
         if value is not None and _QUOTED_LIST.fullmatch(name):
-            # Split a list-valued setting, or ALTER SYSTEM would quote it as one item. Reset an empty library list:
-            # '' would name a library "", which is never found.
+            # Pass each item of a list separately, or ALTER SYSTEM would quote the whole list as one item.
             items = [item.strip() for item in next(csv.reader([value], skipinitialspace=True))]
+            # For an empty list of libraries use RESET, because the server would take '' for the name of a library.
             items = items or ([] if name.lower().endswith("_libraries") else [""])
         assignment = SQL("ALTER SYSTEM SET {} = {}") if items else SQL("ALTER SYSTEM RESET {}")
         statement = assignment.format(Identifier(name), SQL(", ").join(map(Quoted, items)))
@@ -171,7 +175,10 @@ def configure(connection: Connection, changes: Mapping[str, str | None]) -> None
 
 
 _QUOTED_LIST = re.compile(r"\w+_libraries|search_path|temp_tablespaces|unix_socket_directories", re.IGNORECASE)
-"""The settings that have the flag GUC_LIST_QUOTE. No view shows that flag, so pg_dump hard-codes them too."""
+"""The list-valued settings whose items PostgreSQL quotes (GUC_LIST_QUOTE).
+
+No view shows that flag, so the names are hard-coded here, as they are in pg_dump.
+"""
 
 
 def reload(connection: Connection) -> None:
@@ -190,7 +197,8 @@ def list_pending_restart_settings(connection: Connection, names: Iterable[str]) 
     """Return the settings among `names` that have changed in the configuration files, but need a restart."""
     if not needs_restart(connection, names := [name.lower() for name in names]):
         return []
-    connection.execute("SELECT FROM pg_file_settings")  # this updates pending_restart sooner than a reload does
+    # Reading pg_file_settings updates this session's pending_restart at once, whereas a reload takes a moment.
+    connection.execute("SELECT FROM pg_file_settings")
     query = "SELECT name FROM pg_settings WHERE pending_restart AND name = ANY(%s)"
     return [name for (name,) in connection.execute(query, (names,))]
 
@@ -275,7 +283,6 @@ def create_slot(connection: Connection, name: str) -> None:
 
 
 def list_physical_slots(connection: Connection) -> list[str]:
-    """Return the names of the physical replication slots."""
     query = "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' ORDER BY slot_name"
     return [str(row[0]) for row in connection.execute(query)]
 
@@ -293,12 +300,15 @@ def drop_slot(connection: Connection, name: str) -> None:
 
 
 def begin_promotion(connection: Connection) -> None:
-    """Call pg_promote without waiting. The server ends a replay pause and replays all received WAL first."""
+    """Call pg_promote without waiting. The server first replays all received WAL, even if replay was paused."""
     connection.execute("SELECT pg_promote(false)")
 
 
 def make_resume_replay_remedy(effect: str, node: str = "") -> Remedy:
-    """Return the remedy that calls pg_wal_replay_resume() on `node`, by default on the node that the error names."""
+    """Return a Remedy that tells the user to run pg_wal_replay_resume() on `node`.
+
+    Without `node`, the remedy refers to the node of the error that it is attached to.
+    """
     node_argument = {"node": node} if node else {}
     return Remedy("sql", effect, statement="SELECT pg_wal_replay_resume()", **node_argument)
 
@@ -324,7 +334,7 @@ def has_wal_receiver(connection: Connection) -> bool:
 def read_newest_timeline(connection: Connection) -> int:
     """Return the newest timeline for which this server has WAL.
 
-    pg_control has the timeline of the last restartpoint, which may be older.
+    This reads the file names in pg_wal. pg_control has only the timeline of the last restartpoint, which may be older.
     """
     query = "SELECT max(left(name, 8)) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'"
     return int(_fetch_row(connection, query)[0], 16)
@@ -400,7 +410,7 @@ def query_with_timeout(connection: Connection, query: bytes, timeout_s: float) -
     """
     pgconn, value, deadline = connection.pgconn, None, time.monotonic() + timeout_s
     pgconn.send_query(query)
-    # The end of the response needs the timeout too: a server may die after sending the row.
+    # Apply the timeout until the whole response has arrived: a server may hang or die after sending the row.
     while wait_for_response(connection, deadline - time.monotonic()):
         result = pgconn.get_result()
         if result is None and value is not None:

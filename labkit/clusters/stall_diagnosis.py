@@ -13,7 +13,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 
 GRACE_PERIOD_S = 2.0
-"""A healthy replica connects, or catches up, within this time."""
+"""How long a replica gets to connect or catch up before it is diagnosed. A healthy replica needs less."""
 _REPLICA_STATUS_QUERY = """
 SELECT pg_is_wal_replay_paused(),
        EXISTS (SELECT FROM pg_stat_wal_receiver WHERE coalesce(status = 'streaming', true)), -- NULL if unprivileged
@@ -45,7 +45,7 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
 
 
 def _wait_for_replay(connection: sql.Connection, target: int, deadline_s: float) -> bool:
-    """Return whether a replica replays up to LSN `target` within the deadline."""
+    """Wait up to `deadline_s` for a replica to replay up to LSN `target`. Return whether it did."""
     with contextlib.suppress(WaitTimeout):
         return wait_until(lambda: _read_replay_lsn(connection) >= target, deadline_s, "replay")
     return False
@@ -54,10 +54,10 @@ def _wait_for_replay(connection: sql.Connection, target: int, deadline_s: float)
 def explain_replica_lag(
     connection: sql.Connection, target: int, deadline_s: float, max_age_s: float | None = None
 ) -> str:
-    """Return why a replica will not reach LSN `target` by the deadline; empty if no reason is found.
+    """Return why a replica will not reach LSN `target` within `deadline_s`, such as "its WAL replay is paused".
 
-    The replica first gets up to GRACE_PERIOD_S to catch up.
-    With `max_age_s`, a last replayed transaction that is older than that many seconds also counts as a reason.
+    Return "" if the replica catches up within GRACE_PERIOD_S, or if no reason is found. With `max_age_s`, also report a
+    replica whose last replayed transaction is older than that many seconds.
     """
     lsn_before = _read_replay_lsn(connection)
     if _wait_for_replay(connection, target, min(GRACE_PERIOD_S, deadline_s)):

@@ -26,7 +26,7 @@ class StreamingCheck:
         self._needs_removed_wal = False
 
     def is_streaming(self) -> bool:
-        """Return whether the replica streams, and has been sent all WAL that the upstream had when the check began."""
+        """Return whether the replica streams, and has been sent all the WAL that existed when this object was made."""
         is_connected = sql.read_upstream_address(self._replica) in self._peer
         return (
             is_connected
@@ -39,7 +39,9 @@ class StreamingCheck:
 
     def explain_failure(self, source: str) -> str:
         """Return why the replica can never stream from the upstream named `source`; empty if no reason is known."""
-        position = sql.read_wal_position(self._replica)  # read before the timeline, which may change meanwhile
+        # Read the LSN before the timeline. If the replica switched timelines in between, the opposite order would pair
+        # a new LSN with the old timeline, which looks like divergence.
+        position = sql.read_wal_position(self._replica)
         if divergence := describe_divergence(position.replayed or 0, self._find_common_wal_end(), source):
             return divergence
         if position.furthest != self._last_lsn:
@@ -50,7 +52,11 @@ class StreamingCheck:
         return ""
 
     def explain_failure_after_recheck(self, source: str) -> str:
-        """Return why the replica can never stream. If it seems to need removed WAL, let it replay and check again."""
+        """Like `explain_failure`, for a caller that does not poll.
+
+        If the replica's position is older than the upstream's oldest WAL, wait _STALLED_S and check again: the replica
+        may still have local WAL to replay.
+        """
         problem = self.explain_failure(source)
         if not problem and self._needs_removed_wal:
             time.sleep(_STALLED_S)
@@ -59,7 +65,7 @@ class StreamingCheck:
 
 
 def describe_missing_wal(lsn: int, source: str) -> str:
-    """Describe a replica that needs WAL from `lsn` on, which `source` has already removed."""
+    """Return the error text for a replica that needs WAL from `lsn` on, which the node `source` has removed."""
     return f"it needs WAL from {format_lsn(lsn)} on, which {source} no longer has"
 
 

@@ -29,9 +29,11 @@ def apply_sync_setting(
 
     Each node lists the others in synchronous_standby_names; on a replica the setting has no effect until promotion.
     Three things are verified on the primary: the setting, pg_stat_replication.sync_state of every reachable replica,
-    and a log line for each replica that became synchronous. Earlier commits are then on k replicas too. Replicas in
-    `cut` are partitioned from the primary: they are configured too, but are listed last, and neither counted nor waited
-    for.
+    and a log line for each replica that became synchronous. The function also waits until earlier commits have reached
+    the k replicas that `wanted` requires.
+
+    `cut` names the replicas that are partitioned from the primary. They are configured too, but come last in
+    synchronous_standby_names, and are neither counted nor waited for.
 
     Return the sync_state of each reachable replica. Raises BadInput if fewer than k are reachable, and ClusterError.
     Raises WaitTimeout, after restoring the previous settings, if the primary does not enforce the new ones in time.
@@ -51,8 +53,9 @@ def apply_sync_setting(
     with primary.session() as connection, restore_sync_settings_on_timeout(running) as previous:
         states_before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
         flushed_lsn = sql.read_wal_position(connection).flushed or 0
-        # A failover reads a replica's setting to learn how many replicas have every acknowledged commit, so that
-        # setting must never be stricter than the primary's. Lower it on replicas first, and raise it on them last.
+        # When the primary is dead, a failover reads synchronous_standby_names on the replicas to learn how many of them
+        # have each acknowledged commit. A replica's value must therefore never require more replicas than the
+        # primary's. So lower the number on the replicas before the primary, and raise it on them after the primary.
         weaker = min(wanted, previous[primary.name], key=lambda setting: setting.guaranteed_replicas)
         for node in replicas:
             if previous[node.name].guaranteed_replicas > weaker.guaranteed_replicas:
@@ -78,8 +81,9 @@ def apply_sync_setting(
             for n, state in expected.items()
             if state in _SYNCHRONOUS_STATES and states_before.get(n) not in _SYNCHRONOUS_STATES
         }
-        # The log line appears with the replica's next status report, within wal_receiver_status_interval. A replica
-        # that is synchronous at two consecutive reports is not logged again, so an earlier line counts too.
+        # The primary logs "is now a synchronous standby" at the replica's next status report, which comes within
+        # wal_receiver_status_interval. It logs nothing if the replica was also synchronous at its previous report, so
+        # an older log line is accepted too.
         wait_until(
             lambda: newly_synchronous <= set(read_logged_sync_standbys(primary)),
             max(0.0, deadline - time.monotonic()),
@@ -110,10 +114,11 @@ def _warn_if_statements_keep_old_level(primary: Node, connection: sql.Connection
 
 
 def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str]:
-    """Set synchronous replication on every reachable primary, even with too few replicas; return the nodes set.
+    """Apply `wanted` to every reachable primary, even with too few replicas. Return the names of the changed nodes.
 
-    A replica's setting is only ever lowered here. A failover relies on that setting to rule out data loss, and this
-    function does not verify that the primary enforces it. Raises BadInput, ClusterError.
+    A replica is changed only if that does not raise its number of synchronous replicas. A failover relies on that
+    number to rule out data loss, and this function does not verify that the primary enforces it. Raises BadInput,
+    ClusterError.
     """
     wanted.check(len(nodes) - 1)
     roles, configured = {node: query_role_or_none(node) for node in nodes}, set()
@@ -131,9 +136,9 @@ def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: Replicatio
 
 
 def wait_until_enforced(primary: Node, connection: sql.Connection, setting: Replication, deadline_s: float) -> None:
-    """Wait until the primary enforces `setting`, and its earlier commits have reached that many replicas too.
+    """Wait until new commits wait for the k replicas that `setting` requires, and older commits are on k replicas too.
 
-    A failover trusts the setting as a guarantee that every acknowledged commit is on k replicas. Raises WaitTimeout.
+    A failover relies on the setting to mean that every acknowledged commit is on k replicas. Raises WaitTimeout.
     """
     if not setting.guaranteed_replicas:
         return
@@ -157,7 +162,7 @@ def wait_until_enforced(primary: Node, connection: sql.Connection, setting: Repl
 
 
 def _is_sync_candidate(row: Mapping[str, object]) -> bool:
-    """Return whether a pg_stat_replication row is of a synchronous candidate that has reported a flush LSN."""
+    """Return whether the replica in a pg_stat_replication row is in synchronous_standby_names and has a flush LSN."""
     return bool(row["sync_priority"] and row["flush_lsn"])
 
 

@@ -2,10 +2,10 @@
 
 labkit marks each table that it creates with a comment, and never drops a table that it did not create.
 
-Jobs on attached servers may run on different machines, so a job reserves a table on the servers, with an advisory lock.
-The lock's two keys are hashes of the table's name and of the content that the job needs in it.
-Advisory locks are not replicated, but they survive a promotion, so the job takes the lock on every server that may
-become the primary.
+A job, such as an experiment, reserves a table with an advisory lock. A lock file would not do, because jobs on the same
+attached servers may run on different machines. The lock's two keys are hashes of the table's name and of a description
+of the rows that the job needs. Advisory locks are not replicated, but they survive a promotion, so the job takes the
+lock on every server that may become the primary.
 """
 
 from __future__ import annotations
@@ -73,7 +73,10 @@ def is_created_by_labkit(connection: Connection, table: str) -> bool | None:
 
 
 def check_replaceable(connection: Connection, table: str) -> None:
-    """Raise Declined if `table` exists and was not created by labkit or by a `setup` script on labkit's servers."""
+    """Raise Declined if `table` exists and is the user's own, so that labkit must not replace it.
+
+    labkit may replace the tables that it created, and those that a workload's `setup` script created on its servers.
+    """
     if is_created_by_labkit(connection, table) is False and not _is_created_by_setup(connection, table):
         remedies = [
             make_text_remedy("rename it"),
@@ -99,8 +102,9 @@ def check_not_reserved(connection: Connection, table: str, content: str = "") ->
 
 @contextlib.contextmanager
 def reserve_table(nodes: Sequence[Node], table: str, content: str = "") -> Iterator[None]:
-    """Reserve `table` with an advisory lock on each node. Jobs that need the same `content` in it may share it.
+    """Reserve `table` for the with-block, with an advisory lock on each node.
 
+    `content` describes the rows that the caller needs. Jobs that pass the same non-empty `content` may share the table.
     Uses one connection per node. Raises Declined if another job has reserved the table, and ClusterError.
     """
     keys = {"table": table, "content": content or secrets.token_hex(8)}
@@ -122,7 +126,7 @@ def reserve_table(nodes: Sequence[Node], table: str, content: str = "") -> Itera
     finally:
         released.set()
         for holder in holders:
-            holder.join(_JOIN_TIMEOUT_S)  # the thread that holds the lock may hang on its server
+            holder.join(_JOIN_TIMEOUT_S)  # with a timeout, because the thread may be waiting for a hung server
 
 
 def _hold_lock(node: Node, connection: Connection, keys: dict[str, str], released: threading.Event) -> None:
@@ -133,5 +137,6 @@ def _hold_lock(node: Node, connection: Connection, keys: dict[str, str], release
                 connection = node.connect()
             connection.execute(_LOCK, keys)
     with contextlib.suppress(psycopg.Error):
-        connection.execute("SELECT pg_advisory_unlock_all()")  # close() returns before the server releases locks
+        # Unlock explicitly, because close() returns before the server has released the session's locks.
+        connection.execute("SELECT pg_advisory_unlock_all()")
     connection.close()

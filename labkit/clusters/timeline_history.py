@@ -20,7 +20,7 @@ FileReader = Callable[[str, int, int], bytes]
 
 _MAX_HISTORY_BYTES = 1_000_000
 _SEGMENT_HEADER = struct.Struct("=8xQ16xI4x")  # XLogLongPageHeaderData: start LSN and segment size
-_RECORD_HEADER = struct.Struct("=16xBB2xI")  # XLogRecord: kind, resource manager, checksum
+_RECORD_HEADER = struct.Struct("=16xBB2xI")  # the fields xl_info, xl_rmid and xl_crc of struct XLogRecord
 _END_OF_RECOVERY = (0x90, 0)
 
 
@@ -36,14 +36,14 @@ class TimelineFork:
     checksum: int | None
 
     def may_be_same_promotion(self, other: TimelineFork) -> bool:
-        """Return whether both forks can be the result of the same promotion."""
+        """Return whether both forks have the same parent and LSN, and the same checksum if both have one."""
         checksums_match = self.checksum is None or other.checksum in (None, self.checksum)
         return (self.parent, self.at) == (other.parent, other.at) and checksums_match
 
 
 @dataclass(frozen=True)
 class TimelineHistory:
-    """A server's newest timeline, and the fork point of that timeline and of each ancestor, by timeline ID."""
+    """A server's newest `timeline` ID. `forks` maps that ID and each ancestor's to the point where it began."""
 
     timeline: int
     forks: dict[int, TimelineFork]
@@ -58,13 +58,13 @@ class TimelineHistory:
             return True
         if not pairs:
             return False
-        ours, theirs = pairs[-1]  # servers that share a timeline also share its ancestors
+        ours, theirs = pairs[-1]  # compare only the newest common ID: if it matches, so do its ancestors
         return None if ours.checksum is None or theirs.checksum is None else ours.checksum != theirs.checksum
 
     def common_wal_end(self, other: TimelineHistory) -> int | None:
-        """Return the LSN up to which the other server has the same WAL as this one.
+        """Return the LSN at which this server left the timeline that `other` is on. Their WAL is equal up to there.
 
-        Return None if both are on the same timeline, and 0 if this server was never on the other's timeline.
+        Return None if both are on the same timeline, and 0 if this server was never on the timeline of `other`.
         """
         if self.conflicts_with(other):
             return 0

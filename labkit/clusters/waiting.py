@@ -32,8 +32,9 @@ def wait_until(
 ) -> T:
     """Poll until `condition` returns a true value, and return that value.
 
-    The interval grows to a tenth of the time waited so far, because a poll often opens new connections to every node.
-    An interval shorter than the default does not grow, because such a caller measures when the wait ends.
+    The pause between polls starts at `interval_s` and grows to a tenth of the time waited so far, because a poll often
+    opens new connections to every node. An `interval_s` below the default stays constant, for callers that must time
+    the end of the wait precisely.
 
     Raises WaitTimeout after `deadline_s`, with what was awaited, the node, the time waited and the tail of the node's
     log.

@@ -21,9 +21,10 @@ def find_last_record_end(insert_lsn: int) -> int:
     If the last record fills its page, the insert LSN points past the next page's header. Replay does not reach that LSN
     until more WAL is written, so return the start of the page instead.
 
-    An offset of LONG_HEADER_BYTES is ambiguous: it may also be a short header plus the last 16 bytes of a record. The
-    start of the page is a safe result then too. No record is as short as 16 bytes, so that record began on the previous
-    page, and the replay LSN passes the page boundary only once the whole record is replayed.
+    An insert LSN 40 bytes into a page is ambiguous: those bytes are either a long page header, or a short one (24
+    bytes) plus the last 16 bytes of a record. The start of the page is a safe result in the second case too. No record
+    is as short as 16 bytes, so that record began on the previous page, and the replay LSN passes the page boundary only
+    once the whole record is replayed.
     """
     offset = insert_lsn % PAGE_BYTES
     return insert_lsn - offset if offset in (SHORT_HEADER_BYTES, LONG_HEADER_BYTES) else insert_lsn
@@ -38,9 +39,9 @@ def run_waldump(
 ) -> str:
     """Return pg_waldump's output for the WAL between two LSNs. Raises ClusterError.
 
-    The first and last segment are passed explicitly. Otherwise pg_waldump reads the segment size from an arbitrary file
-    in pg_wal, and a new, unwritten segment has none. Without --end, it would wait 5 s for a segment that does not exist
-    yet.
+    The first and last segment file are named explicitly. Otherwise pg_waldump would read the segment size from the
+    header of an arbitrary file in pg_wal, which may be preallocated and still empty. --end keeps pg_waldump from
+    waiting 5 s for a segment that does not exist yet.
     """
     start, end = limits
     parts = [divmod(lsn // segment_bytes, 2**32 // segment_bytes) for lsn in (start, end - 1)]

@@ -16,10 +16,10 @@ class ClusterSpec:
     """The specification of a cluster to bring up.
 
     Attributes:
-        base_port: 0 takes any free ports on 127.0.0.1; otherwise node i listens on base_port + i.
+        base_port: the port of pg1 on 127.0.0.1; the other nodes get the following ports. 0 picks free ports.
         settings: PostgreSQL settings of an experiment, applied to every node on top of configs/postgresql/.
         makes_tables: whether labkit will create tables, which attached servers must permit.
-        seeds: whether labkit will seed the users table, which needs further privileges.
+        seeds: whether labkit will fill the table `users`, which also needs the privilege to run CHECKPOINT.
     """
 
     name: str = "lab"

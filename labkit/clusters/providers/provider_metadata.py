@@ -1,7 +1,7 @@
 """Each provider's capabilities and the rules for cluster names, for validating parameters without loading a provider.
 
-This module imports neither psycopg nor docker. The providers take their declarations from here, and a test checks their
-node controls against them.
+This module imports neither psycopg nor docker. A test checks that each provider really implements the capabilities that
+are declared here.
 """
 
 from __future__ import annotations
@@ -34,10 +34,11 @@ class ProviderDeclaration:
     """A provider's name, folder and capabilities.
 
     Attributes:
-        root: returns the folder of its clusters. Each provider has its own, because cluster names may coincide.
-        powers: its capabilities. These are the protocols that its node controls implement, plus SupportsServerControl
-            and SupportsReplicaRebuild where they apply.
-        without: the reason why it lacks the other capabilities.
+        root: a function that returns the folder of the provider's clusters. Each provider has its own folder, because
+            two providers may have clusters of the same name.
+        powers: the provider's capabilities: the protocols of capabilities.py that its nodes' `control` implements, plus
+            SupportsServerControl and SupportsReplicaRebuild where they apply.
+        without: why the provider lacks the other capabilities, for error messages.
     """
 
     name: ProviderName

@@ -34,7 +34,7 @@ PER_NODE_SETTINGS = (
 """Settings that labkit passes on each node's command line; an experiment cannot set them."""
 
 CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
-"""Local traffic needs no encryption, and negotiating it costs two round trips per connection."""
+"""libpq options that turn encryption off. Local traffic needs none, and negotiating it costs two round trips."""
 DISK_FULL_REMEDIES = (
     make_text_remedy("free some disk space"),
     make_env_variable_remedy("LABKIT_DATA", "a folder on a larger disk"),
@@ -65,7 +65,8 @@ def find_settings_problems(settings: Mapping[str, str]) -> list[str]:
     return problems
 
 
-# Changing one of these settings needs a new cluster: a replica pauses replay if its value is lower than the primary's.
+# labkit does not change these settings in an existing cluster, because a replica pauses WAL replay while its own value
+# is lower than the primary's.
 SETTINGS_FIXED_AT_CREATION = (
     "max_connections",
     "max_worker_processes",
@@ -112,10 +113,10 @@ def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
 
 
 def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collection[str] = ()) -> None:
-    """Start all nodes that can be started and wait for them, and only then report the first one that failed.
+    """Start all nodes and wait until they are ready. If some fail, start the rest anyway, then raise the first error.
 
-    Nodes in `without_data` are not tried. The remedy for a failed node depends on the others: a rejoin if a primary is
-    running, or else a failover to a replica. Raises ClusterError, WaitTimeout.
+    Nodes in `without_data` have lost their data directory, and count as failed. The error suggests `labkit rejoin` if a
+    primary is running, or else `labkit failover` if a replica is. Raises ClusterError, WaitTimeout.
     """
     problems = {name: ClusterError("its data is gone or damaged", node=name) for name in without_data}
     steps: Sequence[Callable[[Node], None]] = (
@@ -143,13 +144,16 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
 
 
 def _repoint_to_sockets(cluster: Cluster) -> None:
-    """Switch primary_conninfo to a Unix socket if `Node.upstream` is one. Older labkit releases always wrote TCP."""
+    """Change each primary_conninfo from TCP to the upstream's Unix socket, where `Node.upstream` is a socket.
+
+    This upgrades clusters of older labkit releases, which always replicated over TCP.
+    """
     for node in cluster.nodes:
         if node.upstream != node.peer:
             with node.session() as connection:
                 conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
                 source = find_upstream(conninfo, cluster.nodes)
-                # A primary_conninfo without labkit's passfile was set by an HA manager, so leave it unchanged.
+                # Change only a primary_conninfo that names labkit's passfile: any other was set by an HA manager.
                 if source and source.upstream[0] not in conninfo and str(node.passfile) in conninfo:
                     sql.configure(connection, {"primary_conninfo": node.source(source)})
 
@@ -164,7 +168,7 @@ def check_settings_can_be_changed(cluster: Cluster, differing: Collection[str]) 
 
 
 def reload_and_find_pending_restart(nodes: Sequence[Node], differing: Collection[str]) -> list[Node]:
-    """Reload running servers, and return those that need a restart to apply the `differing` settings."""
+    """Reload the configuration of `nodes`. Return the nodes that need a restart to apply the settings `differing`."""
     pending = []
     for node in nodes:
         with node.session() as connection:

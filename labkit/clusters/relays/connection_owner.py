@@ -18,7 +18,9 @@ ConnectionEnds = tuple[Address, Address]
 
 _PROC_NET_TCP = Path("/proc/net/tcp")
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
-_UID_OFFSET = 16 + 4 + 48 + 12  # after the headers, the socket id and three counters; the inode follows
+# The offset of the uid in a sock_diag response, after the netlink header, four status bytes, the socket id and three
+# counters. The inode follows the uid.
+_UID_OFFSET = 16 + 4 + 48 + 12
 
 
 def find_client_nodes(folder: Path, connections: Collection[ConnectionEnds]) -> dict[ConnectionEnds, str]:
@@ -79,7 +81,10 @@ def query_sock_diag(local: Address, remote: Address = ("0.0.0.0", 0)) -> tuple[i
 
 
 def _read_inode_from_proc(local: Address, remote: Address) -> int:
-    """Return a socket's inode from /proc/net/tcp, for kernels without sock_diag; 12 ms with thousands of sockets."""
+    """Return a socket's inode from /proc/net/tcp; 0 if it is not listed.
+
+    This is the fallback for kernels without sock_diag(7). It takes 12 ms on a machine with thousands of sockets.
+    """
     table = _PROC_NET_TCP.read_text(encoding="ascii")
     offset = table.find(f" {_format_proc_address(local)} {_format_proc_address(remote)} ")
     # The columns after the two addresses are: state, queues, timer, retransmissions, user, timeout, inode.

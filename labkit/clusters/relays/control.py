@@ -43,7 +43,7 @@ _NODE_HOST, _DCS_HOST = "127.0.2.{}", "127.0.3.{}"
 
 
 class Relays:
-    """The relays of one cluster. A change is in effect, in both directions, when the call returns."""
+    """The TCP relays of one cluster. A method that adds or removes a fault returns once the change is in effect."""
 
     def __init__(self, folder: Path, routes: Sequence[RelayRoute]) -> None:
         self.folder, self._routes = folder, routes
@@ -58,7 +58,7 @@ class Relays:
         return self._address("rest", node)
 
     def dcs_address(self, node: str, number: int = 0) -> tuple[str, int]:
-        """Return the host and port at which a node's agent reaches a DCS member. They are the same for all nodes."""
+        """Return the address at which a node's HA agent reaches DCS member `number`. All nodes get the same address."""
         self.peer_address(node)
         return self._address("store", NO_NODE, number)
 
@@ -107,7 +107,6 @@ class Relays:
         self._apply_rules(replace(rules, cut=tuple(name for name in rules.cut if name != node)))
 
     def partitioned(self) -> set[str]:
-        """Return the names of the partitioned nodes."""
         return set(self._read_current_rules().cut)
 
     def delete_files(self) -> None:
@@ -136,7 +135,10 @@ class Relays:
         self.wait_until_rules_applied(number, _APPLY_TIMEOUT_S)
 
     def wait_until_rules_applied(self, number: int, deadline_s: float) -> None:
-        """Wait until version `number` or later of the fault rules is in effect. Raises ClusterError, WaitTimeout."""
+        """Wait until the relay process has applied the TrafficRules with sequence number `number`, or later ones.
+
+        Raises ClusterError, WaitTimeout.
+        """
 
         def are_rules_applied() -> bool:
             try:
@@ -158,12 +160,12 @@ def start_relays(
 ) -> Relays:
     """Start relays for these ports on 127.0.0.1, whether or not anything listens on them yet; idempotent.
 
-    `servers` and `rests` map each node to the port of its server and of its agent's REST API. `stores` are the ports of
-    the DCS members. `primary` is a port on 127.0.0.1 that forwards clients to the current primary.
+    `servers` maps each node to its PostgreSQL port, and `rests` to the port of its HA agent's REST API. `stores` are
+    the ports of the DCS members. If `primary` is given, a relay on that port forwards clients to the current primary.
 
-    On systems with several loopback addresses, such as Linux, each relay uses its target's port on a separate address
-    per node. Running relays with the same targets are reused, and faults left by a killed run are removed. Raises
-    ClusterError, WaitTimeout.
+    Where the system has several loopback addresses, as Linux does, a relay keeps its target's port number and uses one
+    address per node: 127.0.2.1:20001 forwards to 127.0.0.1:20001. Running relays with the same targets are reused, and
+    faults left by a killed run are removed. Raises ClusterError, WaitTimeout.
     """
     endpoints: list[tuple[str, RouteKind, str, int]] = [
         *((node, "server", _NODE_HOST.format(n), port) for n, (node, port) in enumerate(servers.items(), 1)),

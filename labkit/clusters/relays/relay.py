@@ -44,7 +44,7 @@ from labkit._internal import files
 from labkit.clusters.relays import connection_owner, port_owner
 
 ROUTES_FILE, RULES_FILE, APPLIED_RULES_FILE = "links.doors.json", "links.rules.json", "links.obeyed"
-"""The files that hold the routes, the traffic rules, and the sequence number of the rules in effect."""
+"""The files that hold the RelayRoutes, the TrafficRules, and the sequence number of the rules that are in effect."""
 NO_NODE = ""
 """The placeholder node name for an address that belongs to no node, such as a DCS member's."""
 RouteKind = Literal["server", "rest", "store", "primary"]
@@ -64,7 +64,7 @@ _FAST_KEEPALIVE = ((socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, 5))
 
 
 def can_blackhole_sockets() -> bool:
-    """Return whether this process may blackhole sockets."""
+    """Return whether this process may attach the socket filter that drops all incoming packets."""
     with socket.socket() as probe:
         return enable_blackhole(probe)
 
@@ -77,7 +77,8 @@ def enable_blackhole(connection: socket.socket) -> bool:
         connection.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, _DROP_ALL_FILTER)
     except PermissionError:
         return False
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)  # the replies to keepalives would be dropped too
+    # Turn keepalives off: the filter would drop their replies, and the kernel would then close the connection.
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)
     return True
 
 
@@ -94,7 +95,10 @@ def disable_blackhole(connection: socket.socket) -> None:
 
 @dataclass(frozen=True)
 class RelayRoute:
-    """An address that the relay listens on, and its target. A route of kind `primary` leads to the current primary."""
+    """An address that the relay listens on (`listen`), and the address that it forwards to (`target`).
+
+    `owner` is the node at the target. A route of kind `primary` forwards to whichever node is the primary at the time.
+    """
 
     owner: str
     kind: RouteKind
@@ -216,7 +220,7 @@ class ForwardingStream:
         while self._pending:
             due, data = self._pending[0]
             if (early_s := due - time.monotonic()) > 0:
-                # uvloop rounds to milliseconds, so a delay below 0.5 ms would cause a busy loop.
+                # Wait at least 1 ms: uvloop rounds a timer below 0.5 ms to zero, which would cause a busy loop.
                 self._timer = self._loop.call_later(max(early_s, 0.001), self._write)
                 break
             try:
@@ -257,7 +261,10 @@ class RelayedConnection:
         self.ends: connection_owner.ConnectionEnds = client_address, route.listen
         self.known = False
         self.between: frozenset[str] = frozenset()
-        """The nodes at the connection's two ends; empty if network faults do not apply, as within one node."""
+        """The names of the two nodes that this connection links.
+
+        The set is empty if no fault may affect the connection: its client is outside the cluster, or on the same node.
+        """
         self._on_close = closed
         self._connecting: asyncio.Task[None] | None = None
         self._connected = self._closed = self._blackholed = False
@@ -268,14 +275,17 @@ class RelayedConnection:
         )
 
     def apply_rules(self, rules: TrafficRules) -> None:
-        """Apply new network faults. While any is in effect, forward nothing until the client's node is known."""
+        """Block, delay or resume this connection according to `rules`.
+
+        If the rules contain any fault, the connection is held back until its client has been identified.
+        """
         self._rules = rules
         passes = self.between.isdisjoint(rules.cut) if self.known else not rules
         if passes and self._connecting is None:
             self._connecting = asyncio.create_task(self._connect())
         self._set_blackhole(self.known and not passes)
         if not self._connected:
-            return  # still connecting: freezing the streams again would remove sock_connect's writer callback
+            return  # the streams are still frozen; freeze() would remove the callback that sock_connect waits for
         for stream in self._streams:
             if self._closed:  # resuming one direction may have found the connection broken and closed it
                 return
@@ -312,7 +322,7 @@ class RelayedConnection:
 
     def _on_end(self, broken: bool) -> None:
         if broken and (delay_s := self._streams[0].delay_s):
-            # Apply the simulated delay to the TCP reset too, so that it arrives after the data sent before it.
+            # Delay the TCP reset too, or it would overtake the data that is still buffered.
             for stream in self._streams:
                 stream.stop_reading()
             asyncio.get_running_loop().call_later(delay_s + 0.005, self.close)
@@ -405,7 +415,7 @@ class RelayServer:
                         connection.apply_rules(self._rules)
 
     def _drop_connections(self) -> None:
-        """Reset the share of connections that the rules specify, now and every second."""
+        """Reset connections at random, with the probabilities in `TrafficRules.lost`. Repeat this every second."""
         if self._drop_timer is not None:
             self._drop_timer.cancel()
         if self._rules.lost:
@@ -421,13 +431,13 @@ class RelayServer:
 
 
 def _find_primary(folder: Path, nodes: Iterable[str]) -> str | None:
-    """Return the running node without a standby.signal; of several, the one with the newest timeline.
+    """Return the running node that has no standby.signal. If there are several, return the one on the newest timeline.
 
     Returns None between the fencing of a primary and the next promotion. Only files are read, so a hung server causes
     no delay.
     """
     data_dirs = {node: folder / node / "data" for node in nodes}
-    # During pg_rewind or a base backup a node has no standby.signal, but it has no pid file either.
+    # Require postmaster.pid, because a node also lacks standby.signal during pg_rewind or a base backup.
     started = [node for node, data in data_dirs.items() if (data / "postmaster.pid").exists()]
     primaries = [node for node in started if not (data_dirs[node] / "standby.signal").exists()]
     return max(primaries, key=lambda node: _find_newest_history_file(data_dirs[node]), default=None)

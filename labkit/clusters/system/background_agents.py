@@ -1,8 +1,11 @@
 """Background programs that run next to embedded servers: an HA manager's agents, its DCS, and relays.
 
-Each agent has a record file in its working folder, so that another process can find and stop it, even after labkit was
-killed. A PostgreSQL server that an agent started does not count as part of the agent: it is stopped through its own
-postmaster.pid. If the agent is itself a server, as pg_auto_failover's monitor is, its backends do count.
+This module calls each of them an agent. An agent's pid and command line are stored in a record file in its working
+folder, so that another process can find and stop it, even after labkit was killed.
+
+Killing or pausing an agent includes its child processes, except a PostgreSQL server that it started: that server is
+stopped through its own postmaster.pid. If the agent is itself a server, as pg_auto_failover's monitor is, its backends
+are included.
 
 labkit may be killed before it records a pid, and a killed agent may leave children. Such processes are found by the
 environment variable LABKIT_AGENT, which names their agent's record file.
@@ -60,7 +63,7 @@ class BackgroundAgent:
         record: dict[str, Any] = {
             "command": list(command),
             "account": asdict(account),
-            "environment": dict(environment or {}),  # this may contain a password
+            "environment": dict(environment or {}),  # may contain a password, hence the file mode 0600
         }
         files.write_atomically(self.record_file, json.dumps(record), mode=0o600)
         variables = {**(environment or {}), _OWNER_VARIABLE: str(self.record_file)}
@@ -113,15 +116,18 @@ class BackgroundAgent:
         processes.signal_all(members, signal.SIGKILL)
         processes.wait_for_exit(members, deadline_s, self.name)
         if members:
-            shared_memory.release_server_segments(self.folder / "data")  # pg_auto_failover's monitor is a server itself
+            shared_memory.release_server_segments(self.folder / "data")  # for pg_auto_failover's monitor, a server
             shared_memory.release_pg_autoctl_semaphore(self.folder, members[0].pid)
             shared_memory.remove_ipc_private_segments({member.pid for member in members})
 
     def stop(self, deadline_s: float = 60.0, stop_signal: signal.Signals = signal.SIGTERM) -> None:
-        """Ask the agent to exit, and kill it after `deadline_s`. The agent decides what happens to its server."""
+        """Send `stop_signal` to the agent, and kill it if it still runs after `deadline_s`.
+
+        Whether its PostgreSQL server stops too is up to the agent.
+        """
         members = self.process_tree()
         processes.signal_all(members[:1], stop_signal)
-        processes.signal_all(members, signal.SIGCONT)  # a paused process handles the signal only once it continues
+        processes.signal_all(members, signal.SIGCONT)  # a paused process would not handle the stop signal
         with contextlib.suppress(ClusterError):
             processes.wait_for_exit(members, deadline_s, self.name)
             return
@@ -168,7 +174,7 @@ def kill_all_agents(folder: Path) -> None:
 
 
 def _find_orphans(agents: Sequence[BackgroundAgent]) -> list[psutil.Process]:
-    """Return processes, except PostgreSQL servers, that were started by dead or unrecorded agents."""
+    """Return the leftover processes of killed `agents`, found by LABKIT_AGENT. PostgreSQL servers are omitted."""
     records, orphans = {str(agent.record_file) for agent in agents}, []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):

@@ -53,7 +53,8 @@ class _ResumeOnExit:
 class _ProcessTree:
     """A postmaster and its children. The methods raise OSError once the postmaster has ended.
 
-    The postmaster itself is never stopped here. If it is stopped, the server was frozen on purpose and stays frozen.
+    This program sends SIGSTOP only to the children. A stopped postmaster therefore means that someone froze the server
+    on purpose, as `Node.freeze` does. The children are then not resumed.
     """
 
     def __init__(self, pid: int) -> None:
@@ -71,9 +72,9 @@ class _ProcessTree:
             raise ProcessLookupError(self._pid)
         used_s = (int(fields[13]) + int(fields[14])) / _TICKS_PER_S  # cutime and cstime of proc(5)
         for pid in (self._pid, *self._update_children()):
-            with contextlib.suppress(OSError):  # a backend that has just ended is in cutime at the next reading
-                used_s += time.clock_gettime(~pid << 3 | 2)  # the id that clock_getcpuclockid(3) returns
-        # Never let the total CPU time fall: it dips while a backend is reaped, and the rebound is not new CPU use.
+            with contextlib.suppress(OSError):  # it has just exited; the postmaster's cutime will include its time
+                used_s += time.clock_gettime(~pid << 3 | 2)  # the process's CPU clock: clock_getcpuclockid(3)
+        # Keep the maximum. The sum dips while a backend is being reaped, and its recovery must not count as CPU use.
         self._cpu_s = max(self._cpu_s, used_s)
         return self._cpu_s
 
@@ -85,11 +86,11 @@ class _ProcessTree:
             return
         self._update_children()
         self._signal_children(signal.SIGCONT)
-        if self._is_frozen():  # someone stopped the postmaster just before the SIGCONT
+        if self._is_frozen():  # the server was frozen just now, so undo the SIGCONT
             self.stop()
 
     def release(self) -> None:
-        """Cancel the SIGCONT that backends get when this program exits, if the server was frozen on purpose."""
+        """Keep a deliberately frozen server frozen: cancel the SIGCONT that backends get when this program exits."""
         with contextlib.suppress(OSError):
             if self._is_frozen():
                 for guard in self._children.values():
@@ -116,7 +117,7 @@ class _ProcessTree:
 
 
 def _read_pids(descriptor: int) -> set[int]:
-    """Read a whole list of children; the kernel returns at most a page at a time."""
+    """Read all pids from an open /proc/PID/task/TID/children. The kernel returns at most one page per read."""
     text = b""
     while chunk := os.pread(descriptor, 4096, len(text)):
         text += chunk
@@ -130,14 +131,14 @@ def _wait_for_stop_request(seconds: float) -> bool:
 
 def _enforce_quota(server: _ProcessTree, cpus: float, throttled_time_fd: int) -> None:
     budget_s, cores = cpus * PERIOD_S, os.cpu_count() or 1
-    allowed_s = server.cpu_s()  # the reading of `cpu_s` at which the budget is used up
+    allowed_s = server.cpu_s()  # the backends are stopped when their total CPU time reaches this value
     print("ready", flush=True)
     stopped, throttled_s = False, 0.0
     while True:
         # Align the periods of all servers, so that a round-robin client does not find them throttled one after another.
         period_end = (time.monotonic() // PERIOD_S + 1) * PERIOD_S
         used_s = server.cpu_s()
-        allowed_s = min(allowed_s, used_s) + budget_s  # an unused budget expires
+        allowed_s = min(allowed_s, used_s) + budget_s  # unused budget is not carried over, but an overrun is
         if stopped and allowed_s > used_s:
             server.resume()
             stopped = False

@@ -77,7 +77,8 @@ def find_free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Seq
     chosen: list[int] = []
     allowed = read_port_range()
     candidates = [port for port in random.sample(allowed, len(allowed)) if port not in taken]
-    # Fall back to ports with connections in TIME_WAIT; otherwise a minute of trials would exhaust a small range.
+    # Prefer unused ports, but accept ones that still have connections in TIME_WAIT. That state lasts a minute, in which
+    # repeated experiments could exhaust a small range.
     for reuse in (False, True):
         free = (port for port in candidates if port not in chosen and _is_port_free(port, reuse=reuse))
         chosen += itertools.islice(free, count - len(chosen))

@@ -41,7 +41,10 @@ COPY_COMMAND = ("cp", "-R", "-p", "-P", "--")
 _LAUNCHED: dict[int, subprocess.Popen[bytes]] = {}
 """Servers that are children of this Python process, to be reaped when they exit."""
 _PAUSE_BEFORE_SIGNAL_S = 0.005
-"""The pause before a server is killed or frozen, so that it recovers from the CPU load of preparing the signals."""
+"""A pause just before a server is killed or frozen.
+
+Preparing the signals takes CPU time away from the server. The pause lets the server return to its normal pace first.
+"""
 
 
 def launch_detached(
@@ -49,7 +52,7 @@ def launch_detached(
 ) -> int:
     """Start a program that outlives this process, with its output appended to `log`, and return its pid.
 
-    `extra` adds variables to `build_server_environment()`.
+    The program's environment is `build_server_environment()` plus the variables in `extra`.
     """
     with log.open("ab") as output:
         process = subprocess.Popen(
@@ -143,11 +146,12 @@ def signal_all(processes: Sequence[psutil.Process], number: signal.Signals) -> N
 def signal_tree(process: psutil.Process, number: signal.Signals) -> tuple[list[psutil.Process], SignalTiming]:
     """Signal a postmaster and all its children simultaneously; return the processes and the signals' timing.
 
-    The postmaster gets SIGSTOP first, so that it forks no more children. The children keep working until the signal.
+    The postmaster gets SIGSTOP first, so that it forks no more children. Its children keep working until all processes
+    get the signal `number`.
     """
     signal_all([process], signal.SIGSTOP)
     deadline = time.monotonic() + 1.0
-    while not _is_stopped(process) and time.monotonic() < deadline:  # it may be in the middle of a fork
+    while not _is_stopped(process) and time.monotonic() < deadline:  # let a fork in progress finish first
         time.sleep(0.0005)
     members = list_process_tree(process)
     return members, signal_simultaneously(members, number)
@@ -205,7 +209,10 @@ def kill_processes_in_folder(folder: Path, deadline_s: float = 10.0) -> bool:
 
 
 def _freeze_children_of_initdb(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
-    """Freeze and return initdb's children, including the shells that `find_processes_in_folder` misses."""
+    """Send SIGSTOP to every initdb among `processes` and to its descendants, and return the descendants.
+
+    They include shells, which `find_processes_in_folder` does not list.
+    """
     children = []
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -215,14 +222,14 @@ def _freeze_children_of_initdb(processes: Sequence[psutil.Process]) -> list[psut
 
 
 def wait_for_exit(processes: Sequence[psutil.Process], deadline_s: float, what: str) -> None:
-    """Wait until all `processes` have exited. Raises WaitTimeout."""
+    """Wait until all `processes` have exited. Raises WaitTimeout, whose message refers to them as `what`."""
     began = time.monotonic()
     for awaited in processes:
         while not _has_exited(awaited):
             if (waited_s := time.monotonic() - began) > deadline_s:
                 left = [process.pid for process in processes if not _has_exited(process)]
                 raise WaitTimeout(f"timed out after {deadline_s:g} s waiting for {what} to exit; still running: {left}")
-            # Poll fast at first: this wait is part of a measured outage.
+            # Poll fast at first, because during a failover this wait adds to the outage that is being measured.
             time.sleep(0.001 if waited_s < 0.05 else 0.005)
 
 
@@ -257,10 +264,10 @@ def _find_live_process(pid: int) -> psutil.Process | None:
 def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Signals) -> SignalTiming:
     """Send SIGKILL or SIGSTOP to all `processes` as simultaneously as privileges allow, and return when it happened.
 
-    A real crash is instantaneous. Between the first signal and the last, some processes keep working, which would
-    distort the result: backends without a WAL sender acknowledge rows that no replica receives.
+    A real crash is instantaneous, whereas some processes keep working between the first signal and the last. That would
+    distort the measured data loss: once the WAL senders are dead, backends acknowledge rows that no replica receives.
 
-    Signalling one process at a time is too slow, because each process that wakes up preempts the sender. PostgreSQL's
+    Signalling one process at a time is too slow, because each process that wakes up preempts labkit. PostgreSQL's
     processes share no process group, and a cgroup would need privileges. So on Linux, `_prepare_signal_trigger` sends
     all signals in one unprivileged system call.
     """
@@ -269,7 +276,7 @@ def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Si
         time.sleep(_PAUSE_BEFORE_SIGNAL_S)
         first_ns = time.monotonic_ns()
         send()
-        _signal_sequentially(pids, number)  # fallback: `send` fails silently, and works only on Linux
+        _signal_sequentially(pids, number)  # in case `send` did nothing, as on systems other than Linux
         return SignalTiming(first_ns, time.monotonic_ns())
 
 
@@ -277,8 +284,9 @@ def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Si
 def _prepare_signal_trigger(pids: Sequence[int], number: signal.Signals) -> Iterator[Callable[[], object]]:
     """Yield a function that signals all `pids` in one system call; it does nothing where that is unsupported.
 
-    One pipe is opened once per process, and each descriptor signals its process when the pipe becomes readable: see
-    O_ASYNC, F_SETOWN and F_SETSIG in fcntl(2). The kernel signals the processes in reverse order of registration.
+    The read end of a single pipe is opened once for each pid. Each descriptor is set up to signal its process when the
+    pipe becomes readable (O_ASYNC, F_SETOWN and F_SETSIG in fcntl(2)), so one write to the pipe signals them all. The
+    kernel signals the processes in reverse order of registration.
     """
     with contextlib.ExitStack() as opened:
         try:
@@ -302,7 +310,7 @@ def _prepare_signal_trigger(pids: Sequence[int], number: signal.Signals) -> Iter
 def _signal_sequentially(pids: Sequence[int], number: signal.Signals) -> None:
     remaining = iter(pids)
     while True:
-        # Loop in C: Python switches threads and collects garbage only between its own bytecode instructions.
+        # deque(map(…)) runs the loop in C, where neither a thread switch nor garbage collection can interrupt it.
         with contextlib.suppress(ProcessLookupError):  # this process has exited; continue with the rest
             deque(map(os.kill, remaining, repeat(number)), maxlen=0)
             return

@@ -14,7 +14,7 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 def read_proc_file(path: str) -> bytes:
     """Read a small /proc file with a single read(2), which gives a consistent snapshot. Raises OSError.
 
-    The longest such file is a busy server's list of children.
+    At most 64 KiB are read, which is enough for the longest file that labkit needs: a busy server's list of children.
     """
     descriptor = os.open(path, os.O_RDONLY)
     try:
@@ -25,7 +25,7 @@ def read_proc_file(path: str) -> bytes:
 
 def read_stat(pid: int) -> tuple[str, list[bytes]]:
     """Return a process's command name and the later fields of /proc/PID/stat, from field 3 on. Raises OSError."""
-    # The command name may hold spaces and brackets.
+    # Split at the last ")", because the command name may itself contain spaces and parentheses.
     before, _, after = read_proc_file(f"/proc/{pid}/stat").rpartition(b")")
     return before.partition(b"(")[2].decode(errors="replace"), after.split()
 
@@ -48,8 +48,8 @@ def sum_own_cpu_ticks(fields: list[bytes]) -> int:
 def read_exact_cpu_s(pid: int) -> float:
     """Return the CPU seconds of a single-threaded process, from schedstat if the kernel has it. Raises OSError.
 
-    Whole ticks undercount each process by 10 ms on average, user and system together, which adds up to a second for a
-    hundred new processes.
+    The fallback, /proc/PID/stat, rounds user and system time down to whole clock ticks. That loses 10 ms per process on
+    average, or a second for a hundred new processes.
     """
     try:
         return int(read_proc_file(f"/proc/{pid}/schedstat").split()[0]) / 1e9

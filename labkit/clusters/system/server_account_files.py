@@ -11,7 +11,7 @@ from labkit.clusters.system.server_account import ServerAccount
 
 def make_folder(folder: Path, account: ServerAccount) -> None:
     """Create a node's folder, owned by `account` and private to it."""
-    # Any user may traverse the parent folder, so that the servers' account can; only its owner may list it.
+    # Mode 0711 lets the servers' account pass through the parent folder, while only the owner can list it.
     if not folder.parent.exists():
         folder.parent.mkdir(parents=True)
         folder.parent.chmod(0o711)

@@ -26,7 +26,7 @@ _IPC_RMID, _IPC_STAT, _IPC_PRIVATE = 0, 2, 0
 _SHM_RDONLY = 0o10000
 _SHMID_DS = {"linux": "=I76xI4xQ", "darwin": "=20xI12xIH"}
 """The offsets of the key, shm_cpid and shm_nattch in struct shmid_ds (sys/shm.h), on 64-bit systems."""
-_HEADER = struct.Struct("@iiNNI")  # PGShmemHeader (pg_shmem.h), as far as the handle of the control segment
+_HEADER = struct.Struct("@iiNNI")  # struct PGShmemHeader (pg_shmem.h), up to its field dsm_control
 _CONTROL = struct.Struct("@III0N")  # dsm_control_header (dsm.c): magic, items in use, capacity
 _ITEM = struct.Struct("@IINNP?0N")  # dsm_control_item: handle, references, …
 _HEADER_MAGIC, _CONTROL_MAGIC = 679834894, 0x9A503D32
@@ -42,19 +42,19 @@ class _SysVSegment(NamedTuple):
 
 
 def release_server_segments(data: Path) -> None:
-    """Free the shared memory of the dead server of a data directory.
+    """Free the shared memory that a dead server left behind. `data` is its data directory.
 
-    Ids and pids are reused. So the segment must have the key, the id and the creator that postmaster.pid records, and
-    no process may be attached to it.
+    The kernel reuses segment ids and pids. A segment is therefore removed only if its key, its id and its creator's pid
+    all match postmaster.pid, and no process is attached to it.
     """
     if (segment := _find_recorded_segment(data)) and not segment.attached:
         _remove_segment(segment.id)
 
 
 def is_segment_in_use(data: Path) -> bool:
-    """Return whether a process is attached to the segment in postmaster.pid, as PostgreSQL checks before it starts.
+    """Return whether any process is still attached to the shared memory segment that postmaster.pid names.
 
-    Return True on a system whose segments cannot be inspected.
+    PostgreSQL makes the same check before it starts. Return True on a system whose segments cannot be inspected.
     """
     segment = _find_recorded_segment(data)
     return bool(segment and segment.attached) or sys.platform not in _SHMID_DS
@@ -74,7 +74,7 @@ def release_after_kill(pids: Collection[int]) -> Iterator[None]:
 
 
 def remove_ipc_private_segments(pids: Collection[int]) -> None:
-    """Remove the IPC_PRIVATE segments that these killed processes created, such as Pgpool-II's 130 MB."""
+    """Remove the IPC_PRIVATE shared memory that the killed processes `pids` created. Pgpool-II leaves 130 MB of it."""
     for segment in _list_segments():
         if segment.key == _IPC_PRIVATE and segment.creator in pids and not segment.attached:
             _LIBC.shmctl(segment.id, _IPC_RMID, None)
@@ -89,7 +89,7 @@ def _find_recorded_segment(data: Path) -> _SysVSegment | None:
     except (OSError, ValueError, IndexError):  # the server shut down cleanly, or died before it had a segment
         return None
     segment = _stat_segment(segment_id)
-    # PostgreSQL sign-extends the 32-bit key.
+    # Compare only the low 32 bits of the key: postmaster.pid has it sign-extended to 64 bits.
     return segment if segment and (segment.key, segment.creator) == (key % 2**32, pid) else None
 
 
@@ -126,8 +126,8 @@ def _remove_segment(segment_id: int) -> None:
 def _list_dynamic_segment_handles(segment_id: int) -> list[int]:
     """List the handles of a dead server's dynamic shared memory (DSM), starting from its System V segment.
 
-    That segment names the DSM control segment, which lists the others. Return an empty list unless these two are laid
-    out as in PostgreSQL 14 to 19.
+    The System V segment's header points to the DSM control segment, which lists all other DSM segments. Return an empty
+    list if either has a different layout than in PostgreSQL 14 to 19.
     """
     if (address := _LIBC.shmat(segment_id, None, _SHM_RDONLY)) == -1:
         return []

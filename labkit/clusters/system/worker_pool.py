@@ -24,7 +24,7 @@ R = TypeVar("R")
 
 
 class _SpawnWithoutMain(popen_spawn_posix.Popen):
-    """A launcher like multiprocessing's `spawn`, which has no option to skip importing __main__. This one skips it."""
+    """Starts a worker as multiprocessing's `spawn` method does, but without importing __main__ in the worker."""
 
     _fds: list[int]
 
@@ -39,7 +39,7 @@ class _SpawnWithoutMain(popen_spawn_posix.Popen):
             reduction.dump(process, payload)
         finally:
             context.set_spawning_popen(None)
-        # Parent and worker detect each other's exit when a pipe closes, so each keeps its ends open until it exits.
+        # Both pipes stay open for the worker's lifetime: each process detects the other's exit by a pipe closing.
         self.sentinel, alive = os.pipe()
         reading, writing = os.pipe()
         self.finalizer = util.Finalize(self, _close_descriptors, (self.sentinel, writing))
@@ -81,7 +81,10 @@ class WorkerPool(ProcessPoolExecutor):
 
 
 class _PickledByValue:
-    """A wrapper that unpickles as its content, including classes and functions that cannot be imported."""
+    """Pickles `content` with cloudpickle, which can also serialize the classes and functions of the user's script.
+
+    Unpickling returns `content` itself, not this wrapper.
+    """
 
     def __init__(self, content: object) -> None:
         self._content = content
@@ -95,7 +98,7 @@ def _run_task(task: Callable[[], object]) -> Any:
         return _PickledByValue(task())
     except Exception as error:
         error_class = type(error)
-        # The pool pickles an exception by class name, so the class must be in __main__.
+        # The pool pickles an exception's class by name, so add a class of the user's script to this worker's __main__.
         if error_class.__module__ == "__main__":
             setattr(sys.modules["__main__"], error_class.__name__, error_class)
         raise

@@ -79,14 +79,17 @@ def read_connection_strings(environment: Mapping[str, str], *, pools: bool = Fal
 
 
 def derive_replicas_parameter(environment: Mapping[str, str]) -> dict[str, int]:
-    """Return `{"replicas": N}` for the attached servers, or {} if LABKIT_ATTACH is invalid."""
+    """Return the number of replicas in LABKIT_ATTACH as a parameter: `{"replicas": 2}`; {} if it is invalid."""
     with contextlib.suppress(BadInput):
         return {"replicas": len(read_connection_strings(environment)) - 1}
     return {}
 
 
 def _expand_entry(name: str, dsn: object) -> list[tuple[str, object]]:
-    """Expand one entry into (name, connection string) pairs, one per server. Return an invalid entry unchanged."""
+    """Expand an entry of LABKIT_ATTACH into one (name, connection string) pair per server that it names.
+
+    An invalid entry is returned unchanged, for the caller to report.
+    """
     if not isinstance(dsn, str) or find_syntax_problem(dsn):
         return [(name, dsn)]
     if dsn.startswith(_PATRONI_SCHEMES):
@@ -98,7 +101,7 @@ def _expand_entry(name: str, dsn: object) -> list[tuple[str, object]]:
     hosts, ports = str(keywords.get("host") or "").split(","), str(keywords.get("port") or "").split(",")
     if len(hosts) == 1 or len(ports) not in (1, len(hosts)):
         return [(name, dsn)]
-    # Drop the host selection keywords: labkit connects to each server to find out its role.
+    # Drop the keywords that choose among hosts, such as target_session_attrs: labkit connects to every host.
     common = {keyword: value for keyword, value in keywords.items() if keyword not in _MULTI_HOST_KEYWORDS}
     addresses = zip(hosts, ports if len(ports) > 1 else ports * len(hosts), strict=True)
     return [
@@ -155,8 +158,8 @@ def _read_yaml(path: Path) -> list[Any] | dict[Any, Any]:
 def find_syntax_problem(dsn: object) -> str:
     """Return why libpq would reject or misparse a connection string; empty if it is well-formed.
 
-    A misparsed string turns part of the password into a host or database, which messages display. libpq's own error
-    messages quote the password, so they are not passed on.
+    If libpq misparses a string, part of the password may end up in the host or database name, which error messages
+    display. libpq's own syntax errors quote the password, so they are not passed on.
     """
     if not isinstance(dsn, str):
         return f"a connection string must be text, not a {type(dsn).__name__}"

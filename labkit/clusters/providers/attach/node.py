@@ -20,7 +20,7 @@ _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_coun
 
 
 class AttachedNode(Node):
-    """An attached server. labkit always logs in with its one connection string, not as labkit's own users."""
+    """An attached server. It has none of labkit's roles, so every connection uses the login from LABKIT_ATTACH."""
 
     is_isolation_lowered = False
     _honours_pgservice = True
@@ -37,7 +37,10 @@ class AttachedNode(Node):
         )
 
     def conninfo(self, user: User = "admin", **options: str | int) -> str:  # noqa: ARG002
-        """Return the connection string, with `options` as extra libpq keywords. `user` and a dbname are ignored."""
+        """Return the server's connection string, with `options` as extra libpq keywords.
+
+        The login and the database always come from LABKIT_ATTACH, so `user` and the option `dbname` are ignored.
+        """
         keywords: dict[str, str | int] = {"application_name": "labkit", "connect_timeout": 5}
         keywords |= {name: value for name, value in options.items() if name != "dbname"}
         if "options" in keywords:
@@ -46,9 +49,10 @@ class AttachedNode(Node):
         return make_conninfo(self._dsn, **keywords)
 
     def lower_isolation_level(self, connection: sql.Connection) -> None:
-        """Switch this and later connections to repeatable read on a replica whose default is serializable.
+        """Use repeatable read if this node is a replica whose default_transaction_isolation is serializable.
 
-        A hot standby rejects every query at the serializable level.
+        A hot standby rejects every query at the serializable level. The change applies to `connection` and to all later
+        connections to this node.
         """
         if connection.info.parameter_status("in_hot_standby") != "on":
             return
@@ -61,7 +65,7 @@ class AttachedNode(Node):
         return f"{conninfo_to_dict(self._dsn).get('options') or os.environ.get('PGOPTIONS', '')} {options}".strip()
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """Return `conninfo` unchanged, because the server's owner decides how clients authenticate."""
+        """Return the same as `conninfo`. SCRAM is not required, because the server's owner chooses the method."""
         return self.conninfo(user, **options)
 
     def connect(self, user: User = "admin", **kwargs: Any) -> psycopg.Connection[Any]:
@@ -123,6 +127,6 @@ class _AttachedControl:
 
 
 def refuse_operation(subject: str, verb: str) -> NoReturn:
-    """Raise a ClusterError: the attached server or cluster `subject` cannot be `verb` (such as "stopped")."""
+    """Raise a ClusterError such as "pg1 is attached, …: it cannot be stopped", for `subject` pg1 and `verb` stopped."""
     reason = f"{subject} is attached, not owned by labkit: it cannot be {verb} from here"
     raise ClusterError(reason, remedy=make_text_remedy("ask its owner"))

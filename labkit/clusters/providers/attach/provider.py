@@ -1,4 +1,4 @@
-"""The provider for attached servers, which labkit queries, loads and samples over SQL, but never starts or changes.
+"""The provider for attached servers, which labkit load-tests and monitors over SQL, but never starts or reconfigures.
 
 $LABKIT_ATTACH lists them: either space-separated URIs, or the path of a YAML file with a list of connection strings or
 a mapping from node names to them. The database user needs the role pg_monitor to see lag and connection states. For
@@ -123,7 +123,7 @@ class AttachProvider:
         refuse_operation(name, "deleted" if purge else "stopped")
 
     def _inspect_servers(self, name: str) -> tuple[AttachedCluster, dict[str, _ServerFacts]]:
-        """Connect to the attached servers; return the cluster, and the facts of each server that could be queried."""
+        """Connect to the attached servers. Return the cluster, and the _ServerFacts of each server that responded."""
         nodes = [AttachedNode(node, dsn) for node, dsn in read_connection_strings(os.environ).items()]
         tags = {f"labkit-{secrets.token_hex(8)}": node for node in nodes}
         facts: dict[str, _ServerFacts] = {}
@@ -174,9 +174,10 @@ class AttachProvider:
 def _find_duplicate_nodes(
     tags: Mapping[str, AttachedNode], connections: Sequence[psycopg.Connection[Any]]
 ) -> list[list[AttachedNode]]:
-    """Return groups of nodes that are really one server: their connections appear in the same pg_stat_activity.
+    """Return the groups of nodes that are really one server, reached under different addresses.
 
-    `tags` maps the application_name of each open connection to its node.
+    `connections` holds one connection per node, each with a unique application_name, which `tags` maps to its node.
+    Nodes are one server if their connections appear in the same pg_stat_activity.
     """
     groups: dict[tuple[str, ...], None] = {}
     for connection in connections:
@@ -247,7 +248,7 @@ def _find_privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec)
 
 
 def _find_lag_problems(cluster: Cluster) -> list[str]:
-    """Return a problem for each replica that lags too far for new tables to reach it in time."""
+    """Return an error message for each replica that would not replay a new table within _MAX_LAG_S seconds."""
     target, problems = cluster.primary().lsn().flushed or 0, []
     for node in cluster.replicas():
         with node.session() as connection:
@@ -279,7 +280,10 @@ class AttachedCluster(Cluster):
         return {}
 
     def lag(self) -> list[ReplicaLag]:
-        """Return each replica's lag. If the primary cannot identify a replica, take the state from its WAL receiver."""
+        """Return each replica's lag.
+
+        If no row of pg_stat_replication can be matched to a replica, its state comes from its own pg_stat_wal_receiver.
+        """
         return [
             replace(lag, state=_read_wal_receiver_status(self.node(lag.name))) if lag.state == "disconnected" else lag
             for lag in super().lag()

@@ -64,7 +64,7 @@ class ContainerServer:
         return container is not None and container.status in ("running", "paused")
 
     def start(self) -> None:
-        """Start or unpause the container, in the role that its data directory has. Raises ClusterError."""
+        """Start or unpause the container. The server keeps its previous role. Raises ClusterError."""
         container = self.container()
         with engine.translate_errors(self.name):
             if container.status == "paused":
@@ -162,7 +162,7 @@ class ContainerServer:
         self._engine.connect(self.container(), self.network, [self.name, "nodes"])
 
     def limit(self, cpus: float | None) -> None:
-        """Limit the node to `cpus` CPUs; None allows all of the engine's. Raises ClusterError."""
+        """Limit the node to `cpus` CPUs; None allows all CPUs of the Docker host. Raises ClusterError."""
         available = self._engine.capacity().cpus
         if cpus is not None and not MIN_CPUS <= cpus <= available:
             raise ClusterError(
@@ -205,7 +205,7 @@ class ContainerServer:
 
     def disk_usage(self) -> Mapping[str, int]:
         """Return the bytes allocated on disk, from `du` in the container. Raises ClusterError if it is not running."""
-        # Files that the server removes while they are being counted make du complain and exit with 1.
+        # Ignore du's errors: it exits with 1 if the server removes a file while du is running.
         script = (
             f"for folder in {DATA_DIRECTORY} {DATA_DIRECTORY}/pg_wal; do du -s "
             "--block-size=1 $folder 2>/dev/null || true; done"
@@ -223,17 +223,14 @@ class ContainerServer:
         return DATA_DIRECTORY
 
     def put(self, name: str, text: str, *, append: bool = False) -> None:
-        """Write a file of the data directory, as the server's user. Raises ClusterError."""
         container = self.container()
         existing_text = (engine.read_text(container, f"{DATA_DIRECTORY}/{name}") or "") if append else ""
         engine.write_file(container, DATA_DIRECTORY, name, existing_text + text, owner=_POSTGRES_UID)
 
     def remove_file(self, name: str) -> None:
-        """Delete a file of the data directory, if it exists. Raises ClusterError."""
         engine.execute_in_sidecar(self.container(), ["rm", "-f", f"{DATA_DIRECTORY}/{name}"])
 
     def list_files(self, folder: str) -> list[str]:
-        """List a folder of the data directory. Raises ClusterError."""
         container, path = self.container(), f"{DATA_DIRECTORY}/{folder}"
         listing = self._fetch_with_cache(
             container, path, lambda: engine.execute_in_sidecar(container, ["ls", path]).encode()
@@ -241,9 +238,8 @@ class ContainerServer:
         return listing.decode().split()
 
     def read_file(self, name: str, offset: int, length: int) -> bytes:
-        """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
         container, path, end = self.container(), f"{DATA_DIRECTORY}/{name}", offset + length
-        # Fetch the whole file: even for a WAL segment, that is faster than starting a container to read only the range.
+        # Download the whole file, even a WAL segment. Reading only a part needs a helper container, which is slower.
         return self._fetch_with_cache(
             container, path, lambda: (engine.read_bytes(container, path) or b"")[offset:end], offset, end
         )
@@ -251,9 +247,9 @@ class ContainerServer:
     def _fetch_with_cache(self, container: Container, path: str, fetch: Callable[[], bytes], *span: int) -> bytes:
         """Call `fetch`, or return its cached result if `path` is unchanged. A failover rereads the same files often.
 
-        The cache compares the path's size and modification time, which are read before the fetch. A second change in
-        the same kernel clock tick may leave both as they are. That is harmless: the tick ends before the engine starts
-        the fetch, so the fetched data includes the change.
+        A path counts as unchanged if it has the same size and modification time as just before the last fetch. This
+        test can miss a second write within the same tick of the kernel's clock. The cache is correct even then: the
+        tick is over before Docker starts the fetch, so the fetched data includes that write.
         """
         key, fingerprint = (path, span), engine.read_stat_signature(container, path)
         if fingerprint is None:
@@ -273,7 +269,7 @@ class ContainerServer:
 
     def read_setting(self, name: str) -> str:
         """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
-        # The entrypoint node.sh stores the configuration in the data directory.
+        # -D is enough, because the container's entrypoint, node.sh, puts postgresql.conf into the data directory.
         return self.program("postgres", "-D", DATA_DIRECTORY, "-C", name).strip()
 
     def copy_to(self, folder: Path) -> None:
@@ -283,7 +279,7 @@ class ContainerServer:
         """
         with files.create_folder_atomically(folder, f"a copy of {self.name}") as target:
             engine.copy_from_container(self.container(), f"{DATA_DIRECTORY}/.", target)
-            (target / "postmaster.pid").unlink(missing_ok=True)  # this file would block a server's start in the copy
+            (target / "postmaster.pid").unlink(missing_ok=True)  # it would keep a server from starting on the copy
 
     def clear(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""

@@ -39,15 +39,19 @@ USE_EMBEDDED_REMEDY = make_text_remedy("use the provider embedded, which needs n
 """The remedy for every error that is caused by a missing or unusable Docker."""
 
 CLUSTER_LABEL = "labkit"
-"""The label whose value is the name of the cluster."""
+"""The Docker label of a cluster's containers and volumes. Its value is the name of the cluster."""
 SIDECAR_LABEL = "labkit.program"
-"""The label of sidecar containers, which run one program on a node's files. Its value is the cluster's name."""
+"""The Docker label of sidecars: short-lived containers that run one program, such as pg_rewind, on a node's files.
+
+The label's value is the name of the cluster.
+"""
 SERVICE_LABEL = "com.docker.compose.service"
 MIN_API_VERSION = (1, 41)
 MIN_ENGINE_VERSION = "20.10"
-_STATS_ON_DEMAND_API = (1, 44)  # Docker 25; older engines respond only with their next reading, once a second
+_STATS_ON_DEMAND_API = (1, 44)  # Docker 25; older engines make a stats request wait for their next 1 s sample
 TIMEOUT_S = 60
-_NO_NETWORK: Mapping[str, object] = {"network_mode": "none", "network_disabled": True}  # network_disabled is faster
+# A container starts faster with network_disabled than with network_mode alone.
+_NO_NETWORK: Mapping[str, object] = {"network_mode": "none", "network_disabled": True}
 
 
 class Engine:
@@ -80,7 +84,7 @@ class Engine:
     def find(self, cluster: str, node: str) -> Container | None:
         """Inspect a node's container; None if it has none. The ID is cached, because listing is slow."""
         if container_id := self._container_ids.get((cluster, node)):
-            # The container may have been recreated with a new ID.
+            # On NotFound, list the containers again: this one may have been recreated with a new ID.
             with translate_errors(), contextlib.suppress(NotFound):
                 return self._client.containers.get(container_id)
         return self.containers(cluster).get(node)
@@ -105,7 +109,6 @@ class Engine:
         return sorted({str(label_set[CLUSTER_LABEL]) for label_set in labels})
 
     def volumes(self, cluster: str) -> list[str]:
-        """Return the names of a cluster's volumes."""
         with translate_errors():
             volumes = self._client.volumes.list(filters={"label": f"{CLUSTER_LABEL}={cluster}"})
         return sorted(str(volume.name) for volume in volumes)
@@ -161,7 +164,8 @@ class Engine:
 
     def limit_cpus(self, container: Container, cpus: float) -> None:
         """Limit a container to `cpus` CPUs. Raises ClusterError."""
-        # The SDK's update() supports only quota and period, which the engine rejects once Compose has set NanoCpus.
+        # Call the HTTP API directly. The SDK's update() can set only CpuQuota and CpuPeriod, which the engine rejects
+        # once Compose has set NanoCpus.
         api = self._client.api
         with translate_errors():
             response = api.post(
@@ -233,7 +237,8 @@ def execute_as_root(container: Container, folder: str, script: str) -> None:
     options: dict[str, Any] = {"cap_add": ["SYS_ADMIN", "SYS_PTRACE", "LINUX_IMMUTABLE"], **_NO_NETWORK}
     options["security_opt"] = ["apparmor=unconfined"]
     if container.status == "running":
-        # `docker exec` would not work: the engine blocks system calls such as mount there, whatever its privileges.
+        # Enter the container from a sidecar. Under `docker exec`, even a privileged one, Docker blocks system calls
+        # such as mount.
         command = ["nsenter", "--target", "1", "--mount", *command]
         options["pid_mode"] = f"container:{container.id}"
     _run_sidecar(container, command, user="root", **options)
@@ -305,7 +310,7 @@ def copy_from_container(container: Container, path: str, folder: Path) -> None:
         chunks, _ = container.get_archive(path)
         tar.writelines(chunks)
         tar.seek(0)
-        # tarfile is avoided: its extraction filters and warnings differ between Python versions.
+        # Use tar instead of the module tarfile, whose extraction filters and warnings differ between Python versions.
         result = subprocess.run(["tar", "-xf", "-", "-C", str(folder)], stdin=tar, capture_output=True, check=False)
     if result.returncode:
         message = result.stderr.decode("utf-8", "replace").strip().splitlines()[-1]
@@ -388,7 +393,8 @@ def _find_endpoint() -> _EngineEndpoint:
     if context is not None and context.Host:
         tls = context.TLSConfig
         return _EngineEndpoint(str(context.Host), f"context {name}", tls if isinstance(tls, TLSConfig) else False)
-    # The SDK finds contexts only beside a config.json, which `docker context create` does not write.
+    # Read the context's file directly. The SDK finds no context unless Docker's config.json exists, and
+    # `docker context create` does not write that file.
     folder = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker")
     meta_file = folder / "contexts" / "meta" / hashlib.sha256(name.encode()).hexdigest() / "meta.json"
     if not meta_file.exists():

@@ -135,7 +135,7 @@ class ComposeProvider:
         try:
             startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
         except ClusterError:
-            # Restore the old settings. The new ones may have caused the failed start: stopped nodes did not check them.
+            # Restore the old settings. The new ones may be the cause, because they are validated only on running nodes.
             for name, text in settings_before.items():
                 _get_container_server(cluster.node(name)).write_settings(text)
             raise
@@ -205,8 +205,8 @@ def _read_published_port(container: Container) -> int | None:
 def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, str]:
     """Write the experiment's settings to every node, and stop the servers that need a restart to apply them.
 
-    Return the previous text of each node whose settings changed. Raises ClusterError if a running server rejects the
-    settings; the old ones then stay in effect.
+    Return the previous experiment.conf of each node whose settings changed. Raises ClusterError if a running server
+    rejects the settings; the old ones then stay in effect.
     """
     text = conf_files.render_settings(settings)
     previous_texts = {node.name: _get_container_server(node).read_experiment_settings() for node in cluster.nodes}

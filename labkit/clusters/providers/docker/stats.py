@@ -37,7 +37,7 @@ def parse_usage(reading: StatsReading, cpu_limit: float | None = None, read_at_n
         cached_bytes=_sum_counters(memory, f"{total}inactive_file", f"{total}active_file"),
         read_bytes=sum_block_io_bytes(reading, "read"),
         written_bytes=sum_block_io_bytes(reading, "write"),
-        # An isolated node has no network interface, and its earlier counters disappeared with the interface.
+        # A partitioned container has no network interface, and so no traffic counters.
         received_bytes=sum(network["rx_bytes"] for network in networks) if networks else None,
         sent_bytes=sum(network["tx_bytes"] for network in networks) if networks else None,
         throttled_s=cpu.get("throttling_data", {}).get("throttled_time", 0) / 1e9,
@@ -77,7 +77,7 @@ class StatsStream:
         return self.get_newest_reading_with_time()[0]
 
     def get_newest_reading_with_time(self) -> tuple[StatsReading, int]:
-        """Return the newest reading and its monotonic arrival time; the engine sends each reading without delay."""
+        """Return the newest reading and its monotonic arrival time, which is practically when it was taken."""
         now = time.monotonic()
         with self._lock:
             self._requested_at = now

@@ -33,7 +33,7 @@ class ClusterTemplate:
         self._folder = state.get_cluster_folder(paths.clusters_folder(), name)
 
     def copy(self, clusters: Path, name: str, replicas: int | None = None) -> None:
-        """Clone the template into the folder `clusters`, on new ports and optionally with fewer `replicas`."""
+        """Create the cluster `name` in the folder `clusters` as a clone, on new ports. It may have fewer `replicas`."""
         node_count = 1 + (self.replicas if replicas is None else replicas)
         kept, left_out = self._recorded.nodes[:node_count], self._recorded.nodes[node_count:]
         cluster_folder = state.get_cluster_folder(clusters, name)
@@ -61,7 +61,7 @@ class ClusterTemplate:
 
 
 class TemplateCloner:
-    """A factory that clones clusters from a template cluster. `spare` names the template, which is created lazily."""
+    """Starts clusters as clones of a template. The template is a cluster named `spare`, created on first use."""
 
     def __init__(self, spare: str) -> None:
         self.spare = spare

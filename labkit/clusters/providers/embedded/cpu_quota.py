@@ -53,7 +53,7 @@ class CpuQuota:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             pass_fds=[self._throttled_time_fd],
-            start_new_session=True,  # otherwise Ctrl-Z could suspend the throttle and leave the server frozen
+            start_new_session=True,  # otherwise Ctrl-Z could suspend cpu_throttle while the backends are stopped
         )
         assert throttle.stdout is not None
         try:
@@ -68,8 +68,9 @@ class CpuQuota:
         """Stop the throttle process, and return once the server is no longer throttled."""
         if (throttle := self._throttle) is not None:
             self._throttle = None
-            with contextlib.suppress(BrokenPipeError):  # the throttle has already exited with its server
-                throttle.communicate(b"\n")  # a newline tells it to exit; a forked child could prevent EOF
+            # Any input makes the process exit. Closing the pipe is not enough: a fork of labkit may hold it open.
+            with contextlib.suppress(BrokenPipeError):  # the process has already exited, because its server did
+                throttle.communicate(b"\n")
 
 
 _QUOTAS: dict[Path, CpuQuota] = {}
@@ -94,6 +95,5 @@ def apply_quota(data: Path, postmaster: int | None, cpus: float) -> None:
 
 
 def remove_quota(data: Path) -> None:
-    """Remove a server's quota, if it has one."""
     if (quota := _QUOTAS.pop(data, None)) is not None:
         quota.release()

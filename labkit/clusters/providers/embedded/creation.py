@@ -32,8 +32,11 @@ from labkit.errors import ClusterError
 
 DEADLINE_S = 1800.0
 INITIALIZATION_SETTINGS = {"fsync": "off", "shared_buffers": "16MB", "wal_keep_size": "0", "wal_recycle": "off"}
-"""Settings for a new primary's setup only. They postpone fsync, and leave no spare WAL segments to copy to replicas."""
-_FSYNC_THREADS = 8  # a file system completes concurrent fsyncs with a single flush
+"""The settings of a new primary while labkit creates its roles and database.
+
+They postpone fsync, and keep pg_wal small, because the data directory is then copied to every replica.
+"""
+_FSYNC_THREADS = 8  # fsync in parallel, because a file system serves concurrent calls with one disk flush
 
 
 def write_passfile(node: NodeState, account: ServerAccount, user: str, password: str) -> None:
@@ -191,9 +194,10 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
         sql.create_roles(connection, DATABASE, passwords)
     with primary.session() as connection:
         sql.grant_default_privileges(connection)
-        connection.execute("SELECT pg_switch_wal()")  # otherwise new replicas would stream this segment again
+        # Start a new WAL segment. Replicas stream the current segment from its start, and already have this one.
+        connection.execute("SELECT pg_switch_wal()")
     primary.control.stop("fast")
-    get_embedded_server(primary).state.log.unlink()  # keep this setup shutdown out of the cluster's log
+    get_embedded_server(primary).state.log.unlink()  # users should not find this shutdown in a new cluster's log
 
 
 def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account: ServerAccount) -> None:
@@ -235,8 +239,8 @@ def start_new_cluster(cluster: Cluster, deadline_s: float) -> None:
 def fsync_in_background(nodes: Sequence[NodeState]) -> Iterator[None]:
     """Fsync the nodes' current files in the background during the with-block. Raises ClusterError at its end.
 
-    PostgreSQL syncs only the files that it changes. The kernel would otherwise write the rest during the first
-    measurement.
+    The files were created without fsync, and PostgreSQL syncs only those that it changes. The kernel would otherwise
+    write the rest to disk later, during the first measurement.
     """
     paths = [path for node in nodes for path in (*node.data.rglob("*"), node.data, node.folder, node.folder.parent)]
     pool = ThreadPoolExecutor(_FSYNC_THREADS, "labkit-sync")

@@ -20,7 +20,8 @@ from labkit.errors import ClusterError
 
 _EMPTY_FOLDERS = ("pg_wal", "pg_replslot", "pg_dynshmem", "pg_notify", "pg_serial", "pg_snapshots", "pg_subtrans")
 _EXCLUDED_FILES = ("postmaster.pid", "postmaster.opts", "backup_label", "backup_manifest", "pgsql_tmp")
-# An in-place tablespace can be copied, but the replica starts only if allow_in_place_tablespaces is on.
+# Lists the tablespaces that prevent a backup: all that are outside the data directory. Those inside it (in-place
+# tablespaces) are listed only if allow_in_place_tablespaces is off, because the replica would then not start.
 _TABLESPACES_QUERY = """
 SELECT spcname FROM pg_tablespace, pg_tablespace_location(oid) AS folder
 WHERE folder ^@ '/' OR (folder <> '' AND current_setting('allow_in_place_tablespaces', true) <> 'on') ORDER BY 1"""
@@ -36,11 +37,11 @@ def check_no_tablespaces(primary: sql.Connection, node: str) -> None:
 def take_base_backup(
     primary: sql.Connection, target: Path, account: ServerAccount, settings: Mapping[str, str]
 ) -> None:
-    """Copy the primary into `target` as a replica with these settings. A slot must retain the WAL meanwhile.
+    """Copy the primary's data directory to `target`, and configure the copy as a replica with `settings`.
 
-    Call `check_no_tablespaces` first. The copy is renamed to `target` once it is complete. It is not fsynced, because
-    the server does that before recovery. Backup mode ends at the latest when the connection closes. Raises
-    ClusterError, OSError.
+    The caller must first call `check_no_tablespaces`, and create a replication slot that retains the WAL. The copy is
+    renamed to `target` once it is complete. It is not fsynced, because the server does that before recovery. After an
+    error, backup mode ends when the connection closes. Raises ClusterError, OSError.
     """
     source = Path(sql.read_settings(primary, ["data_directory"])["data_directory"])
     staging = target.with_suffix(".new")
@@ -49,7 +50,7 @@ def take_base_backup(
         primary.execute("SELECT pg_backup_start('labkit', true)")
         _copy_folder(source, staging)
         ((label, last_segment),) = primary.execute("SELECT labelfile, pg_walfile_name(lsn) FROM pg_backup_stop(false)")
-        first_segment = label.partition("(file ")[2][:24]  # START WAL LOCATION: 0/02000028 (file 0000…02)
+        first_segment = label.partition("(file ")[2][:24]  # from the line "START WAL LOCATION: … (file SEGMENT)"
         for file in (source / "pg_wal").iterdir():
             if file.suffix == ".history" or (
                 wal.is_segment_file_name(file.name) and first_segment <= file.name <= last_segment
@@ -72,7 +73,7 @@ def _copy_folder(source: Path, target: Path) -> None:
     for entry in list(os.scandir(source)):
         if entry.name in _EXCLUDED_FILES:
             continue
-        with contextlib.suppress(FileNotFoundError):  # the server has deleted it, and WAL replay would too
+        with contextlib.suppress(FileNotFoundError):  # deleted meanwhile; WAL replay would delete the copy too
             if entry.is_dir(follow_symlinks=False):
                 _copy_folder(Path(entry.path), target / entry.name)
             elif entry.is_file(follow_symlinks=False):

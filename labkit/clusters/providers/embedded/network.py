@@ -20,14 +20,14 @@ from labkit.clusters.system import conf_files
 from labkit.errors import ClusterError
 
 _MARKER = "links.on_demand"
-"""Marker file that exists while a `primary_conninfo` may point at an on-demand relay.
+"""A file that marks the cluster's relays as started by OnDemandRelays, so a `primary_conninfo` may point at them.
 
-Managed and temporary clusters start their own relays, and have no marker.
+A cluster with an HA manager, or an experiment's temporary cluster, starts relays of its own and has no such file.
 """
 
 
 class OnDemandRelays:
-    """A Network for embedded servers that starts its relays on first use. `folder` is the cluster's folder."""
+    """The Network of an embedded cluster in `folder`. It starts TCP relays at the first delay or partition."""
 
     def __init__(self, folder: Path, nodes: Sequence[Node]) -> None:
         self._folder, self._nodes = folder, nodes
@@ -78,7 +78,10 @@ class OnDemandRelays:
         return relays
 
     def _update_primary_conninfo(self, old_addresses: Mapping[str, Collection[tuple[str, int]]]) -> dict[Node, Node]:
-        """Rewrite each `primary_conninfo` that names one of `old_addresses`; return replica -> upstream node."""
+        """Point each replica at its upstream's current address, if it still uses one of that node's `old_addresses`.
+
+        Return a dict that maps each changed replica to its upstream node.
+        """
         node_by_address = {(host, str(port)): node for node in self._nodes for host, port in old_addresses[node.name]}
         upstreams = {}
         for node in (node for node in self._nodes if get_embedded_server(node).state.has_data):

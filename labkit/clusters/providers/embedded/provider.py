@@ -123,8 +123,8 @@ class EmbeddedProvider:
             with primary.session() as connection:
                 get_embedded_server(target).check_base_backup(connection)
             get_embedded_server(target).stop("immediate")
-            # Delete the node's data, but keep its entry in cluster.json. If the rebuild is interrupted, the node may
-            # already be streaming, and may later hold the only copy of a commit.
+            # Delete the node's data, but leave the node marked as ready in cluster.json, or the next `up` would delete
+            # it. After an interrupted rebuild it may already be streaming, and may hold the only copy of a commit.
             get_embedded_server(target).clear()
             pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target_state])
             self._add_replicas(recorded, pair, [target_state], postgres, account)
@@ -260,8 +260,8 @@ class EmbeddedProvider:
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = postgres.folder, postgres.version
         OnDemandRelays(recorded.servers, self._build_cluster(recorded, recorded.nodes).nodes).remove()
-        # Reassign ports before checking roles, because an old primary needs a port to rejoin. Skip this under an HA
-        # manager, which has the ports in its DCS.
+        # Replace taken ports before `check_one_primary` can raise, because an old primary needs a free port to rejoin.
+        # Under an HA manager the ports cannot change, because they are stored in its DCS.
         if not (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists():
             self.reassign_taken_ports(recorded, spec)
         settings_changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
@@ -312,7 +312,7 @@ class EmbeddedProvider:
         return cluster
 
     def reassign_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
-        """Give a free port to each stopped node whose port is taken. Raises ClusterError if `spec` fixes the ports."""
+        """Give a free port to each stopped node whose port is taken. Raises ClusterError if `spec` has a base port."""
         servers = [get_embedded_server(node) for node in self._build_cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:
@@ -398,7 +398,7 @@ class EmbeddedProvider:
         servers = [EmbeddedServer(node, recorded.binaries, account, recorded.settings) for node in recorded.nodes]
         for server in servers:
             with contextlib.suppress(ClusterError):  # the server is not running
-                server.resume()  # a primary waits for a paused replica until wal_sender_timeout
+                server.resume()  # a frozen replica would delay the primary's shutdown by wal_sender_timeout
         for server in sorted(servers, key=lambda server: not server.starts_as_primary):
             try:
                 server.stop(mode)
@@ -411,7 +411,7 @@ class EmbeddedProvider:
         shutil.rmtree(state.get_cluster_folder(paths.clusters_folder(), recorded.name), ignore_errors=True)
 
     def _remove_unrecorded_cluster(self, name: str) -> None:
-        """Remove a cluster whose cluster.json is missing or unreadable, from the default location of its files."""
+        """Remove a cluster whose cluster.json is missing or unreadable. Look for its files in the default folder."""
         folder = state.get_cluster_folder(paths.clusters_folder(), name)
         if folder.exists():
             server_account_files.kill_processes_and_delete_folder(

@@ -37,7 +37,7 @@ _SHARED_SEGMENT_PATTERN = re.compile(rb"^(\S+) rw-s .* /dev/zero \(deleted\)$", 
 """A postmaster's main shared memory segment, as it appears in /proc/PID/maps."""
 _PSS_SHMEM = re.compile(rb"^Pss_Shmem: +(\d+) kB$", re.MULTILINE)
 _SCAN_PAUSE_FACTOR = 100
-"""After summing the shared memory of all server processes, wait this many times as long before doing it again."""
+"""Summing Pss_Shmem over all backends is slow. The pause between two such scans is this multiple of a scan's time."""
 
 
 class UsageMeter:
@@ -81,10 +81,11 @@ class UsageMeter:
         )
 
     def _measure_shared_memory(self, pid: int) -> int:
-        """Return the resident bytes of the server's shared memory, whichever process has touched them.
+        """Return how many bytes of the server's shared memory are resident in RAM.
 
         Root can read this number directly from /proc/PID/map_files. Other users must add up each process's proportional
-        share (Pss_Shmem). That takes half a millisecond per process, so it is done rarely, and the maximum is kept.
+        share (Pss_Shmem). That takes half a millisecond per process, so it is done rarely, and the largest sum so far
+        is returned.
         """
         try:
             segments = _SHARED_SEGMENT_PATTERN.findall(procfs.read_proc_file(f"/proc/{pid}/maps"))
@@ -132,13 +133,13 @@ def _read_counters(pid: int, *, with_children: bool = False) -> tuple[float, int
     else:
         cpu_s = procfs.read_exact_cpu_s(pid)
     memory = procfs.read_proc_file(f"/proc/{pid}/statm").split()
-    # The file has name-value pairs: rchar, wchar, syscr, syscw, read_bytes, write_bytes, cancelled_write_bytes.
+    # /proc/PID/io has name-value pairs: rchar, wchar, syscr, syscw, read_bytes, write_bytes, cancelled_write_bytes.
     io = procfs.read_proc_file(f"/proc/{pid}/io").split()
     return cpu_s, int(memory[1]) - int(memory[2]), int(io[9]), int(io[11])
 
 
 def _read_counters_or_none(pid: int) -> tuple[float, int, int, int] | None:
-    """Return a process's counters, or None if it has exited; its postmaster's counters then include them."""
+    """Call `_read_counters`; return None if the process has exited, in which case the postmaster inherits its usage."""
     try:
         return _read_counters(pid)
     except OSError:

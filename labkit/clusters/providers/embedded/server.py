@@ -32,8 +32,8 @@ STOP_DEADLINE_S = 60.0
 _BACKUP_LABEL = "backup_label"
 """A file that exists only in a data directory copied from another server, by a base backup or pg_rewind.
 
-After pg_rewind, the directory has no standby.signal until the rejoin's next step. A server started in between would
-become a second primary on the same timeline, so `start` creates standby.signal whenever this file exists.
+pg_rewind leaves no standby.signal; labkit creates it afterwards. A server that is started in between would become a
+second primary on the same timeline, so `start` creates standby.signal whenever backup_label exists.
 """
 _EXTRA_HBA_FILE = "more_hba.conf"
 _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
@@ -48,7 +48,7 @@ class EmbeddedServer:
 
     not_measured: Mapping[str, str] = resource_usage.UNMEASURED_METRIC_REASONS
     can_move = True
-    """Whether `up` may give the server another port. It may not if an HA manager has the port in its DCS."""
+    """Whether `labkit up` may move the server to another port. False if an HA manager has stored the port."""
 
     def __init__(self, state: NodeState, binaries: Path, account: ServerAccount, settings: Mapping[str, str]) -> None:
         self.state, self.binaries, self.account, self.settings = state, binaries, account, settings
@@ -60,7 +60,7 @@ class EmbeddedServer:
 
     @property
     def starts_as_primary(self) -> bool:
-        """Whether the server would start as a primary, judging by its files. Query a running server instead."""
+        """Whether the server's files would make it start as a primary. For a running server, use `Node.role`."""
         return not any((self.state.data / name).exists() for name in ("standby.signal", _BACKUP_LABEL))
 
     @property
@@ -72,7 +72,8 @@ class EmbeddedServer:
     @property
     def _socket_file(self) -> Path | None:
         file = self.state.folder / f".s.PGSQL.{self.state.port}"
-        # A socket path may have 103 bytes on macOS and 107 on Linux. libpq treats a comma as a separator of hosts.
+        # Use no socket if its path is too long (103 bytes on macOS, 107 on Linux), or has a comma or a quote: libpq
+        # treats a comma as a separator of hosts.
         return file if len(bytes(file)) <= 103 and not set(str(file)) & set(',"') else None
 
     def pid(self) -> int | None:
@@ -84,7 +85,7 @@ class EmbeddedServer:
         return self.pid() is not None
 
     def start(self) -> None:
-        """Start the server process, in the role that its data directory has. `Node.wait_ready` waits for readiness.
+        """Start the server in its previous role, without waiting until it accepts connections (`Node.wait_ready`).
 
         A running server is left alone, and a paused one is resumed. Raises ClusterError if the port is taken or the
         settings are rejected.
@@ -129,7 +130,7 @@ class EmbeddedServer:
         experiment = self.state.folder / "experiment.conf"
         experiment.write_text(conf_files.render_settings(self.settings), encoding="utf-8")
         self._restrict_to_server_account(experiment)
-        # With -C the server reads and checks its whole configuration, prints one value and ends.
+        # Validate with `postgres -C`, which reads the whole configuration, prints one value and exits.
         result = processes.run_as_server_account(
             [*self._command(), "-C", "max_connections"], self.account, self.state.folder
         )
@@ -176,7 +177,7 @@ class EmbeddedServer:
             return
         members = processes.list_process_tree(process)
         processes.signal_all([process], _SIGNALS[mode])
-        # A paused process handles the signal only once it continues.
+        # Resume the processes in case they are frozen, or they would not handle the shutdown signal.
         processes.signal_all(members, signal.SIGCONT)
         processes.wait_for_exit([process], STOP_DEADLINE_S, f"{self.state.name} (stop mode {mode})")
 
@@ -198,7 +199,7 @@ class EmbeddedServer:
     def kill_orphaned_backends(self) -> bool:
         """Kill backends that outlived their postmaster; return whether there were any. Raises WaitTimeout."""
         data = self.state.data
-        shared_memory.release_server_segments(data)  # the backends may have exited by themselves
+        shared_memory.release_server_segments(data)  # frees the memory if all backends have already exited
         return not self.running() and shared_memory.is_segment_in_use(data) and processes.kill_processes_in_folder(data)
 
     def pause(self) -> SignalTiming:
@@ -216,7 +217,6 @@ class EmbeddedServer:
         processes.signal_all(processes.list_process_tree(self._require_postmaster())[::-1], signal.SIGCONT)
 
     def describe(self) -> Mapping[str, str | int | None]:
-        """Return the server's pid, data directory and log file."""
         return {"pid": self.pid(), "data_directory": str(self.state.data), "log": str(self.state.log)}
 
     def log_tail(self, lines: int = 20) -> str:
@@ -262,7 +262,6 @@ class EmbeddedServer:
         return str(self.state.data)
 
     def put(self, name: str, text: str, *, append: bool = False) -> None:
-        """Write a file of the data directory, as the server's user. Raises ClusterError."""
         path = self.state.data / name
         try:
             with path.open("a" if append else "w", encoding="utf-8") as file:
@@ -272,7 +271,6 @@ class EmbeddedServer:
             raise ClusterError(f"{path} cannot be written ({error.strerror})", node=self.state.name) from error
 
     def remove_file(self, name: str) -> None:
-        """Delete a file of the data directory, if it exists. Raises ClusterError."""
         path = self.state.data / name
         try:
             path.unlink(missing_ok=True)
@@ -280,14 +278,12 @@ class EmbeddedServer:
             raise ClusterError(f"{path} cannot be deleted ({error.strerror})", node=self.state.name) from error
 
     def list_files(self, folder: str) -> list[str]:
-        """List a folder of the data directory. Raises ClusterError."""
         try:
             return [path.name for path in (self.state.data / folder).iterdir()]
         except OSError as error:
             raise ClusterError(f"{self.state.data / folder}: {error.strerror}", node=self.state.name) from error
 
     def read_file(self, name: str, offset: int, length: int) -> bytes:
-        """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
         try:
             with (self.state.data / name).open("rb") as file:
                 file.seek(offset)
@@ -330,8 +326,8 @@ class EmbeddedServer:
 
     def read_setting(self, name: str) -> str:
         """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
-        # postgresql.conf is outside the data directory, so without the data `postgres -C` would still print a value,
-        # but one that ignores ALTER SYSTEM.
+        # Check for the data directory first. Without it, `postgres -C` would still print the value in postgresql.conf,
+        # which is stored elsewhere, and would miss any change by ALTER SYSTEM.
         if "PG_VERSION" not in self.list_files("."):
             raise ClusterError("its data is gone", node=self.state.name)
         return self.program("postgres", *self._build_config_arguments(), "-C", name).strip()
@@ -348,7 +344,7 @@ class EmbeddedServer:
             if result.returncode:
                 reason = f"its data cannot be copied: {result.stderr.strip().splitlines()[-1]}"
                 raise ClusterError(reason, node=self.state.name)
-            (target / "postmaster.pid").unlink(missing_ok=True)  # this file would block a server's start in the copy
+            (target / "postmaster.pid").unlink(missing_ok=True)  # it would keep a server from starting on the copy
 
     def clear(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""
@@ -358,7 +354,7 @@ class EmbeddedServer:
                 node=self.state.name,
                 remedy=make_text_remedy("stop it before its data is deleted"),
             )
-        # A killed labkit process may have left programs running there.
+        # A killed labkit process may have left a program, such as pg_basebackup, running in the node's folder.
         processes.kill_processes_in_folder(self.state.folder)
         if self.state.data.exists():
             shutil.rmtree(self.state.data)
@@ -391,7 +387,7 @@ class EmbeddedServer:
         if pid_file.exists():
             processes.kill_processes_in_folder(self.state.data)
             pid_file.unlink(missing_ok=True)
-        # The socket's lock file names a pid that may have been reused.
+        # Remove the socket and its lock file. If the pid in that file has been reused, PostgreSQL refuses to start.
         for socket_file in self.state.folder.glob(".s.PGSQL.*"):
             socket_file.unlink()
 

@@ -64,7 +64,7 @@ class ClusterState:
 
     @property
     def uses_fsync(self) -> bool:
-        """Whether the servers run with fsync on. If they do not, the programs that create them can skip it too."""
+        """Whether the servers run with fsync on. If not, labkit also skips fsync when it creates their files."""
         return self.settings.get("fsync") != "off"
 
 
@@ -114,7 +114,10 @@ def read_passwords(clusters: Path, name: str) -> dict[str, str]:
 
 
 def make_passwords(clusters: Path, name: str, roles: list[str], known: Mapping[str, str] = {}) -> dict[str, str]:
-    """Generate passwords for the `roles` not in `known`, and store all in a file that only this user can read."""
+    """Generate a password for each of `roles` that has none in `known`. Return the known and the new passwords.
+
+    They are stored in passwords.json, which only the current user can read.
+    """
     passwords = {**known, **{role: secrets.token_urlsafe(24) for role in roles if role not in known}}
     if passwords != known:
         files.write_atomically(
