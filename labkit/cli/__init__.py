@@ -62,7 +62,7 @@ class _RootGroup(click.Group):
 
     def invoke(self, ctx: click.Context) -> Any:
         if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.startswith("cp"):
-            sys.stdout.reconfigure(encoding="utf-8")  # Windows pipes use a code page without the Unicode minus
+            sys.stdout.reconfigure(encoding="utf-8")  # a Windows pipe's code page cannot encode the minus sign
         try:
             with interrupts.raise_on_sigterm(then_end=False):
                 return super().invoke(ctx)

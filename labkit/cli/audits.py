@@ -81,7 +81,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
                     click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_integer(count):>12}")
                 for name in audit.DEFECT_CLASSES:
                     _print_key_ranges(name, getattr(result, name))
-        # Skip the count of in-flight writes if the run is unreadable: the audit has already printed that error.
+        # Count the transactions that never got a result. If the run is unreadable, that error was printed above.
         with contextlib.suppress(RunUnreadable):
             in_flight = audit.count_in_flight(run)
         if in_flight:
@@ -153,7 +153,7 @@ def _audit_trial(run: Run, number: int | None = None) -> audit.Audit:
 
 
 def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | None]) -> str:
-    """Describe a verdict. Lost rows come first, because they matter most to the reader."""
+    """Return the result of an audit as text. Lost rows, if any, come first: "3 acknowledged rows are lost, …"."""
     if verdict != "false" or not (lost := counts.get("lost")):
         return f"audit {VERDICT_DESCRIPTIONS[verdict]}, {reason}"
     others = [f"{counts[name]:,} {name}" for name in audit.DEFECT_CLASSES if name != "lost" and counts.get(name)]
@@ -161,7 +161,7 @@ def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | 
 
 
 def _format_combination_suffix(run: Run, trial: TrialBlock | ManagedFailoverBlock | None) -> str:
-    """Return the trial's settings as a suffix for its title; "" if the experiment does not vary its settings."""
+    """Return a space and the trial's settings, to print after "trial 3"; "" if all trials have the same settings."""
     if run.experiment not in ("durability-matrix", "managed-failover") or trial is None:
         return ""
     return f" {trial.cell}"

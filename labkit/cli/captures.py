@@ -74,7 +74,7 @@ def capture_command(
         ending = [*_format_next_steps(workload, output, workload_builder.LEFT_OUT_FILE, WEIGHTS_FILE)]
     result = dataclasses.asdict(workload) | {"folder": None if dry_run else str(output)}
     for script in result["scripts"]:
-        # The script's text contains user data, which must stay in the private folder.
+        # Keep each script's SQL out of the JSON output, because it contains values from the user's tables or logs.
         del script["text"]
     print_result(as_json, result, *_format_capture_summary(workload), "", *ending)
 

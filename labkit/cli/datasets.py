@@ -41,8 +41,8 @@ def seed_dataset_command(users: int, locale: str, name: str, provider_name: str,
 def remove_dataset_command(name: str, provider_name: str, as_json: bool) -> None:
     """Drop the tables that seeding created.
 
-    Use this to clean up servers that you attached. labkit marks its tables with a comment, and never drops a table
-    without that mark.
+    Use this to clean up servers that you attached. labkit marks its tables with a comment, and never drops a table that
+    it did not create.
     """
     from labkit.loadgen import dataset
 

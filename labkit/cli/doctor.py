@@ -31,7 +31,10 @@ from labkit.loadgen.routing.balancers.supported import BALANCERS
 MIN_OPEN_FILES = 4096
 """Recommended file descriptor limit: a few hundred connections to each of several nodes, plus headroom."""
 MIN_DISK_BYTES = 8 * GIB
-"""Recommended free disk space: 3 GB for a million users on three nodes with WAL, the rest for runs and retained WAL."""
+"""Recommended free disk space.
+
+A million rows in `users` take 3 GB on three nodes, including WAL. The rest is for recorded runs and retained WAL.
+"""
 MIN_MEMORY_BYTES = 2 * GIB
 """Recommended free memory: three times 256 MB of shared_buffers, a few hundred backends, and labkit itself."""
 

@@ -45,8 +45,8 @@ _cluster_option = click.option(
 def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -> None:
     """Begin EXERCISE, or list all exercises and your progress.
 
-    An exercise gives you a task on three new servers, or asks you to run an experiment. If a solved exercise has left
-    a cluster of the same name, that cluster is deleted; no other cluster is touched.
+    An exercise gives you a task on three new servers, or asks you to run an experiment. The new servers replace those
+    of an earlier, solved exercise with the same --name. No other cluster is touched.
     """
     if chosen is None:
         if hint:
@@ -70,8 +70,8 @@ def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -
     else:
         from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
 
-        # Suggest the exercise's lesson notebook. The last lesson only compares runs, so for its exercises suggest the
-        # experiment's notebook instead.
+        # Suggest a notebook that makes the required run. That is normally the exercise's lesson, but the last lesson
+        # only compares existing runs, so its exercises point to the experiment's own notebook.
         notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == outline.LESSONS[-1] else task.lesson
         arguments = "".join(f" -p {parameter}" for parameter in task.parameters)
         click.echo(f"\nMake a run:   labkit run {task.experiment}{arguments}, or its notebook, {notebook}")
@@ -172,7 +172,7 @@ def _check_submission(task: registry.AnyExercise, submission: Submission) -> tup
     from labkit.results.store import RunStore, open_run  # imported late: pyarrow takes 0.1 s to load
 
     try:
-        # A sample that comes with labkit is not the student's work, so it is checked only if --run names it.
+        # Without --run, check only the student's own runs, not the sample runs that come with labkit.
         if run_name:
             run = open_run(run_name, task.experiment)
             points = task.check(run, answer)

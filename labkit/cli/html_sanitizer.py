@@ -25,7 +25,8 @@ _GLOBAL_ATTRIBUTES = [
     "text-anchor",
 ]
 _CSS_PROPERTIES = {*ALLOWED_CSS_PROPERTIES, "left", "bottom", "flex-grow", "max-width", "opacity", "--lines"}
-# Cosmetic only: bleach removes these tags anyway, but would keep their content as text.
+# These elements are removed with their content. bleach would strip only the tags, and show the CSS or script as text.
+# Security does not depend on this pattern.
 _NON_TEXT_ELEMENTS = re.compile(r"<(style|script|title)\b.*?(</\1\s*>|\Z)", re.DOTALL | re.IGNORECASE)
 
 

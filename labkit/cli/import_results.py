@@ -76,12 +76,12 @@ def import_command(
     labkit import k6 old=1.csv new=2.csv              k6 run --out csv=FILE or json=FILE
     labkit import jmeter results.jtl                  CSV or XML
 
-    Each file is a round, and files that overlap in time form one round. SIDE names a comparison group; the first
-    group is the baseline. A group with fewer than three rounds is split into time slices, and its confidence intervals
-    are wider.
+    Each file is a round (one repetition of the test); files that overlap in time form one round. SIDE names a group to
+    compare; the first group is the baseline. A group with fewer than three rounds is split into time slices, and its
+    confidence intervals are wider.
 
     A k6 summary (--summary-export) has no individual requests, so no run is created. It is shown beside labkit's runs
-    and the reference report that labkit reproduces.
+    and the reference report, the homework report that labkit reproduces.
     """
     if tool == "k6" and not any(map(_is_k6_log, files)):
         _reject_inapplicable_options(
@@ -97,7 +97,7 @@ def import_command(
     try:
         expectations.validate([run])
     except BadInput:
-        run_writer.discard_run(run)  # otherwise a retry with the same label would count these requests twice
+        run_writer.discard_run(run)  # or a corrected command would add a duplicate run under the same label
         raise
     for remark in dict.fromkeys(remark for block in findings.list_imported_blocks(run) for remark in block.remarks):
         click.echo(remark, err=True)
@@ -109,7 +109,8 @@ def import_command(
 def _is_k6_log(argument: str) -> bool:
     """Return whether a k6 argument names a request log rather than a summary.
 
-    A pipe can be read only once, so it is not inspected: it counts as a summary unless it is given as SIDE=FILE.
+    A regular file is recognized by its first bytes. A pipe can be read only once, so it is assumed to be a summary
+    unless the argument names a comparison group, as in `before=FILE`.
     """
     group, name = log_import.split_variant_name_and_files(argument)
     file = paths.resolve_in_project(Path(name))

@@ -63,7 +63,8 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     options.append("--MappingKernelManager.kernel_manager_class=labkit.cli.kernels.PrivateKernel")
     options.append(f"--LabApp.default_url=/lab/tree/{paths.USER_NOTEBOOKS}/{_FIRST_LAB}")
     options.append("--HTMLExporter.filters=clean_html=labkit.cli.html_sanitizer.clean_html")
-    # If its output is not a terminal, Jupyter would start login shells, whose PATH lacks `labkit`.
+    # Name the shell for JupyterLab's terminals. If Jupyter's output is redirected, its default is a login shell, which
+    # resets PATH and then cannot find `labkit`.
     options.append(f"--ServerApp.terminado_settings={{'shell_command': [{os.environ.get('SHELL', 'sh')!r}]}}")
     if os.geteuid() == 0:
         # Jupyter needs this flag to run as root. The PostgreSQL servers still run as an unprivileged user.
@@ -91,7 +92,7 @@ def _copy_missing_files(originals: Iterable[Path], target: Path) -> int:
     missing = [path for path in originals if path.is_file() and not (target / path.name).exists()]
     for original in missing:
         content = original.read_bytes()
-        if original.suffix == ".md":  # make the docs link to the user's notebooks: the originals are not copied
+        if original.suffix == ".md":  # point the docs' links at the user's copies of the notebooks
             content = content.replace(b"](../notebooks/", f"](../{paths.USER_NOTEBOOKS}/".encode())
         files.write_atomically(target / original.name, content, mode=0o600, durable=False)
     return len(missing)

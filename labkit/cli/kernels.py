@@ -9,7 +9,8 @@ from typing import Any
 
 from jupyter_server.services.kernels.kernelmanager import ServerKernelManager
 
-_MAX_FOLDER_BYTES = 60  # the path of a socket has at most 103 bytes on macOS and 107 on Linux
+# The longest temporary folder that leaves room for a socket's path, which is limited to 103 bytes (107 on Linux).
+_MAX_FOLDER_BYTES = 60
 
 
 class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
@@ -34,5 +35,5 @@ class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
         command: list[str] = super().format_kernel_cmd(extra_arguments)
         if "ipykernel_launcher" not in command:
             return command
-        command.append("--HistoryManager.hist_file=:memory:")  # other users can read IPython's history file
+        command.append("--HistoryManager.hist_file=:memory:")  # no history file: other users could read it
         return [*command, "--ext", "labkit._internal.tracebacks"] if command[0] == sys.executable else command

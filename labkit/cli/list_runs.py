@@ -26,7 +26,7 @@ from labkit.cli.options import as_json_option, make_older_than_option, print_res
 from labkit.clusters import private_folders
 from labkit.results import cleanup, layout, run_names
 
-_SHORT_EXPERIMENT_WIDTH = 17  # experiment names are truncated to this if the table is too wide
+_SHORT_EXPERIMENT_WIDTH = 17  # experiment names are cut to this width if the table is too wide
 _MAX_NAME_WIDTH = 22  # a longer run name overflows its column, so that it can still be copied
 RunListRow = dict[str, Any]
 """A run's entry in the list, as JSON values. Always includes `state`."""
@@ -35,9 +35,9 @@ RunListRow = dict[str, Any]
 class _RunListCache:
     """Cache of the rows of finished runs. Without it, listing the sample runs alone takes seconds.
 
-    A context manager that loads and saves cache/answers.json in the data folder; the file may be deleted at any time.
-    `read(form, path)` computes a row for the text table or for JSON. It is called again when a file of the run or
-    labkit's source has changed. Nothing is written into a run's directory.
+    As a context manager, it loads and saves cache/answers.json in the data folder; the file may be deleted at any time.
+    A row is computed again when a file of the run or labkit's source code has changed. Nothing is written into a run's
+    directory.
     """
 
     def __init__(self, read: Callable[[str, Path], RunListRow]) -> None:
@@ -54,12 +54,12 @@ class _RunListCache:
         return self
 
     def get(self, form: str, path: Path) -> RunListRow:
-        """Return a run's row for the text table or for JSON (`form`), from the cache if it is up to date."""
+        """Return the row of the run in `path`, from the cache if possible. `form` is "json", or "words" for text."""
         key, fingerprint = (form, str(path)), f"{self._source_hash} {_compute_folder_fingerprint(path)}"
         if key in self._rows and self._rows[key][0] == fingerprint:
             return self._rows[key][1]
         row = self._read(form, path)
-        # Cache only finished runs: the state of any other run can change without a change to its files.
+        # Cache only finished runs. A running one can be killed, which changes its state but none of its files.
         if row["state"] in ("complete", "failed"):
             self._rows[key], self._changed = (fingerprint, row), True
         return row
@@ -68,7 +68,7 @@ class _RunListCache:
         if not self._changed:
             return
         entries = [(form, path, *cached) for (form, path), cached in self._rows.items() if Path(path).is_dir()]
-        with contextlib.suppress(OSError):  # a read-only data folder only makes the listing slower
+        with contextlib.suppress(OSError):  # the cache is optional, and the data folder may be read-only
             private_folders.create_private_folder(self._file.parent)
             (self._file.parent / ".gitignore").write_text("*\n", encoding="utf-8")
             files.write_atomically(self._file, json.dumps(entries), durable=False)

@@ -17,7 +17,7 @@ _MODULE_NAME = "rfc3987_syntax"
 def defer_grammar_import() -> None:
     """Import jsonschema with a temporary stub for rfc3987_syntax, which loads the real module on first use.
 
-    Only for labkit's own commands: in another program, a different thread could import the stub in the meantime.
+    Call this only from labkit's own commands. In a user's program, another thread could import the stub by accident.
     """
     if _MODULE_NAME in sys.modules or not (find_spec(_MODULE_NAME) and find_spec("jsonschema")):
         return

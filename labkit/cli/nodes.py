@@ -48,7 +48,7 @@ def rebuild_replicas_command(node: str | None, name: str, provider_name: str) ->
         primary = cluster.source_for(node) if node else cluster.primary()
         for replica_name in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
             target = cluster.node(replica_name)
-            # Check that a rebuild is possible before the node is stopped.
+            # Check first, so that a node that cannot be rebuilt keeps running.
             rejoining.check_can_rebuild(target, primary)
             if (discarded := rejoining.count_discarded_commits(cluster, target, primary)) != 0:
                 confirm_discarding_commits(target, primary, discarded)

@@ -29,7 +29,10 @@ class ReadOnlyOriginalsManager(AsyncLargeFileManager):  # type: ignore[misc]
         return saved
 
     async def get(self, path: str, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Return a file or folder listing. Notebooks' names from older releases are hidden, but can still be opened."""
+        """Return a file or a folder listing.
+
+        The listing of notebooks/ hides the file names that older releases used. Those files can still be opened.
+        """
         model: dict[str, Any] = await super().get(path, *args, **kwargs)
         if (
             model["type"] == "directory"

@@ -48,7 +48,7 @@ def report_command(
 ) -> None:
     """Print the summary of a recorded RUN and write its report again.
 
-    RUN is a run's label, its id or a part of it, as `labkit runs` shows it, its directory, or `latest`.
+    RUN is a run's label, its id or part of its id (as in `labkit runs`), its directory, or `latest`.
 
     The exit code is 1 if the run is not valid, was interrupted, is still running, or has a damaged file. The report
     then begins with these problems. A violated threshold also exits with 1. A run without a finished block has no
@@ -74,7 +74,7 @@ def report_command(
 
 
 def _require_measurements(recorded: Run) -> Run:
-    """Return the run. Raises RunUnreadable if it has no finished block."""
+    """Return `recorded` unchanged. Raises RunUnreadable if the run finished no measurement."""
     if error := completeness.make_no_results_error(recorded):
         raise error
     return recorded

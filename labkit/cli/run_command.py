@@ -1,4 +1,4 @@
-"""`labkit run`: run an experiment. Slow imports are inside the functions, so that the first line appears at once."""
+"""`labkit run`: run an experiment. Slow imports are inside the functions, so that output starts without delay."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def run_experiment_command(
         click.echo(f"{interrupts.describe_interrupt(error)}; {hint}", err=True)
         click.get_current_context().exit(interrupts.interrupt_exit_code(error))
     summary_output.print_run_result(recorded, page, as_json=as_json, full=full, verdicts=verdicts)
-    # Raise an error if other programs disturbed the run and the parameter `fail_if` asks for that.
+    # Raise RunError if the parameter `fail_if` rejects this run as invalid, or as disturbed by other programs' CPU use.
     catalogue.verdicts(recorded, parameters.fail_if)
 
 
@@ -135,7 +135,7 @@ def _run_experiment(parameters: Parameters) -> Run:
 
 
 def _describe_duration(experiment: Experiment, parameters: Parameters) -> str:
-    """Describe what the experiment is about to do and how long it takes, or else how long it takes by default."""
+    """Return the message that is printed before a run: what happens next, and roughly how long it will take."""
     values = parameters.as_dict()
     if values.get("run_id"):
         return "Rendering the report of a recorded run; nothing is measured."
@@ -176,7 +176,8 @@ def _validate_arguments(
         values |= read_yaml(paths.resolve_in_project(file)) if file else {}
     with _collect_input_problems(problems):
         parse_assignments(pairs)
-    values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)  # still validate each NAME=VALUE
+    # Keep the well-formed pairs even if others are malformed, so that their values are validated too.
+    values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)
     with _collect_input_problems(problems):
         experiment = catalogue.get_experiment(name)
         parameters = experiment.parameters.build(quick_preset.apply_preset(experiment.parameters, values))

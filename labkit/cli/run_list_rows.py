@@ -82,7 +82,10 @@ def _read_stored_summary(run: Run) -> Summary | None:
 
 
 def _load_or_compute_answer(run: Run) -> Answer | None:
-    """Return the run's stored summary, or else compute one from all recorded requests. Raises LabkitError."""
+    """Return the run's conclusions from its stored summary, or else compute them. Raises LabkitError.
+
+    Return None if the run measured nothing.
+    """
     if (stored := _read_stored_summary(run)) is not None and stored.answer is not None:
         return stored.answer
     # Imported late, because it loads pandas.

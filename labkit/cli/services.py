@@ -98,7 +98,10 @@ def service_command(
 
 
 def _prepare_example_requests(cluster: Cluster, node: Node) -> tuple[str, str]:
-    """Return a user's id and a query string that finds the user. Seeds a missing table. Raises ClusterError."""
+    """Return a user ID and a search query for the example `curl` commands. Raises ClusterError.
+
+    If the table `users` does not exist, it is seeded first.
+    """
     with node.session() as connection:
         table_exists = connection.execute("SELECT to_regclass('users') IS NOT NULL").fetchone()
     if table_exists != (True,):

@@ -23,8 +23,8 @@ def site_command(runs: tuple[str, ...], output: Path, own: str) -> None:
     RUN is a run, as for `labkit report`, or a folder of runs. For a class, give a folder that holds one folder per
     machine. The samples that come with labkit are always included, because the lessons show them.
     """
-    # Imported late: Sphinx and nbconvert take seconds to load.
     nbformat_import_speedup.defer_grammar_import()
+    # Imported late: Sphinx and nbconvert take seconds to load.
     from labkit.course.site.build import build_site
 
     collected = collect_runs(runs)

@@ -52,7 +52,10 @@ def print_run_result(
 
 
 def print_summary(answer: Answer, footer: Mapping[str, str], verdicts: ThresholdReport | None = None) -> None:
-    """Print the short summary and its footer. Paths are never truncated: a long one shortens the summary instead."""
+    """Print the short summary and its footer in MAX_SUMMARY_LINES lines.
+
+    If a long path in the footer wraps, the summary gets fewer lines; the path is never truncated.
+    """
     footer_lines = _format_footer(footer)
     room = MAX_SUMMARY_LINES - sum(math.ceil(len(line) / TERMINAL_WIDTH) for line in footer_lines)
     summary = plain_text.render_summary(answer, most=room - 1, bold=_make_bold)
@@ -66,7 +69,6 @@ def print_summary(answer: Answer, footer: Mapping[str, str], verdicts: Threshold
 def print_full_summary(
     answer: Answer, tables: Iterable[pd.DataFrame], footer: Mapping[str, str], verdicts: ThresholdReport | None = None
 ) -> None:
-    """Print the full summary, its tables and the footer."""
     parts = [wide_tables.fit_to_width(table) for table in tables if not table.empty]
     if verdicts is not None:
         parts.append(str(verdicts))

@@ -39,7 +39,7 @@ class ThresholdOptions:
         return run_selection.open_exact_run(name) if self.thresholds else store.open_run(name)
 
     def validate(self, runs: Sequence[Run], against: Sequence[Run] = ()) -> None:
-        """Raise BadInput listing every invalid option and every threshold that does not apply to the runs."""
+        """Raise BadInput listing every invalid option, and every --expect threshold that does not apply to `runs`."""
         from labkit.experiments import threshold_checks
 
         inapplicable = (
