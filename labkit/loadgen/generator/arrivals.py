@@ -80,7 +80,7 @@ class RampSchedule:
         return v0 + (v1 - v0) * (t - t0) / (t1 - t0)
 
     def mean(self, begin: float, end: float) -> float:
-        """Return the mean value from `begin` to `end`. A constant schedule gives its value without rounding error."""
+        """Return the mean value from `begin` to `end`. The result is exact if the schedule is constant."""
         area = 0.0
         for t0, t1, _, _ in self.segments():
             a, b = max(t0, begin), min(t1, end)
@@ -100,7 +100,8 @@ class RampSchedule:
 class ClosedLoop:
     """A closed-loop load: each of `users` virtual users sends a request, awaits the response and sleeps `think_s`.
 
-    Throughput x mean iteration time = users (Little's law). `stages` change the number of users.
+    By Little's law, the throughput is the number of users divided by the mean duration of that cycle. `stages` change
+    the number of users over time.
     """
 
     users: int
@@ -111,7 +112,7 @@ class ClosedLoop:
         return RampSchedule(self.users, self.stages)
 
     def split(self, n: int) -> list[ClosedLoop]:
-        """Split the users into n groups, whose sizes add up to the total at the start and at the end of every stage."""
+        """Divide the users evenly among n loads. The target user count of each stage is divided in the same way."""
         return [
             ClosedLoop(
                 compute_even_share(self.users, i, n),
@@ -126,9 +127,10 @@ class ClosedLoop:
 class OpenLoop:
     """An open-loop load: requests arrive at `rate` per second, whether or not earlier ones have completed.
 
-    Latency is measured from the scheduled arrival, so a server stall shows in full. An arrival that would exceed
-    `max_in_flight` outstanding requests is dropped and counted. `stages` change the rate. `phase` shifts constant
-    arrivals earlier by that fraction of one interval.
+    Latency is measured from the scheduled arrival, so it includes any time spent queueing behind a stalled server. An
+    arrival that would exceed `max_in_flight` outstanding requests is dropped and counted. `stages` change the rate over
+    time. With constant arrivals, `phase` makes every request earlier by that fraction of the interval between two
+    requests, so that parallel generators do not send at the same moments.
     """
 
     rate: float
@@ -141,7 +143,7 @@ class OpenLoop:
         return RampSchedule(self.rate, self.stages)
 
     def split(self, n: int) -> list[OpenLoop]:
-        """Split into n loads that add up to this one: constant arrivals are interleaved, Poisson ones superposed."""
+        """Split into n loads, each with 1/n of the rate. With constant arrivals, the loads take turns to send."""
         return [
             OpenLoop(
                 self.rate / n,
@@ -186,5 +188,8 @@ Arrivals = ClosedLoop | OpenLoop
 
 
 def _solve_time_for_area(area: float, v0: float, slope: float) -> float:
-    """Solve v0 t + slope t²/2 = `area` for t, in a form that is numerically stable for a small slope."""
+    """Return the time in which `area` arrivals accumulate, if the rate starts at `v0` and rises by `slope` per second.
+
+    This solves v0 t + slope t²/2 = area for t, in a form that is numerically stable for a small slope.
+    """
     return float(2 * area / (v0 + max(v0 * v0 + 2 * slope * area, 0.0) ** 0.5))

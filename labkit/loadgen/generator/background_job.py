@@ -14,15 +14,15 @@ from labkit.errors import ClusterError, LoadError
 from labkit.loadgen.generator import target_selection
 from labkit.loadgen.generator.generator_pool import GeneratorPool, S, T
 
-# How long an aborted trial waits for its load to stop. Jupyter waits only slightly longer for its kernel to exit.
+# How long `abandon` waits for a load to stop. It is short, because Jupyter kills a kernel that is slow to exit.
 _ABANDON_TIMEOUT_S = 1.0
 
 
 class BackgroundJob(Generic[T]):
     """A load that runs in a worker process. It starts at once, and stops on leaving the with-block.
 
-    `drain_timeout_s` is how long `stop` waits for the last responses. `route` is the file that names the target node,
-    if the load has one.
+    `drain_timeout_s` is how long `stop` waits for the last responses. If the load can be rerouted, `route` is the file
+    from which the worker reads the name of the node to send requests to.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class BackgroundJob(Generic[T]):
         """The result of the load, set by `stop`."""
 
     def route_to(self, node: Node) -> None:
-        """Route the load to another node. The generator notices within 10 ms."""
+        """Send further requests to `node`. The load generator notices the change within 10 ms."""
         assert self.route is not None
         target_selection.write_route_file(self.route, node.name)
 
@@ -69,13 +69,13 @@ class BackgroundJob(Generic[T]):
         return self.result
 
     def abandon(self) -> None:
-        """Stop the load of an aborted trial. No outcome is recorded for commits that still wait for a replica."""
+        """Stop the load quickly after an error or Ctrl-C. Commits that still wait for a replica get no outcome."""
         if self.result is not None:
             return
         self.stop_file.touch()
         if not wait([self.future], _ABANDON_TIMEOUT_S).done:
             self._generators.kill()
-        # An error from stopping the load must not mask the error that aborted the trial.
+        # An error from stopping the load must not mask the error that the caller is already handling.
         with contextlib.suppress(LoadError, ClusterError):
             self.stop()
 

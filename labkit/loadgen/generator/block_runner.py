@@ -1,4 +1,7 @@
-"""Running and recording blocks. A block is one timed load on one arm; its result is stored in run.json."""
+"""Runs blocks and stores their results in run.json.
+
+A block is one timed period of load on one arm. An arm is one of the configurations that an experiment compares.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ S = TypeVar("S", bound=TargetProvider, covariant=True)
 
 @runtime_checkable
 class RoutingStrategy(Protocol):
-    """A set of nodes that also decides how a load's requests are routed to them. The default is round-robin."""
+    """A set of nodes with its own rule for routing requests. Targets without such a rule are used round-robin."""
 
     def apply_routing(self, load: LoadSpec) -> LoadSpec:
         """Return a copy of the load spec that uses this routing."""
@@ -105,19 +108,19 @@ class BlockRunner:
     widened_by: float = field(default=1.0, kw_only=True)
     """The factor by which confidence intervals are widened, because the run may stop as soon as a result is clear.
 
-    The factor is stored with each block, so that an interrupted run also has it.
+    The factor is stored with each block, so that it is also available if the run is interrupted.
     """
     stop_file: Path | None = field(default=None, kw_only=True)
     """A block ends early when this file appears. By default, each block gets its own stop file."""
 
     def on_block_start(self, from_ns: int, to_ns: int) -> None:
-        """Do nothing; subclasses override this hook. The arguments bound the measurement window, in monotonic ns."""
+        """Called when the load starts, with its measurement window in monotonic ns. Subclasses override this hook."""
 
     def run_block(self, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
         """Run one block and record it in the run, even if it is interrupted.
 
-        For an HTTP service, the table `timings` gets a latency breakdown of the verified responses. For a mix of
-        scripts, the table `scripts` gets the script of each request. Raises LoadError, LoadInterrupted.
+        With an HTTP service, the run's table `timings` also gets a latency breakdown for a sample of the responses.
+        With several scripts, the table `scripts` records which one each request ran. Raises LoadError, LoadInterrupted.
         """
         planned.before()
         run, cell, load, serving, block_number = (
@@ -174,7 +177,8 @@ class BlockRunner:
             if live:
                 live.end_block(files)
         self.bar.update(progress_before_s + length_s)
-        # Move the client's log of its writes into the run's tables. After Ctrl-C, labkit reads the log file instead.
+        # Move the client's log of write transactions into the run's tables. Ctrl-C skips this step, and labkit then
+        # reads the log file directly.
         if spec.ledger is not None:
             client_write_log.move_ledger_to_table(spec.ledger, run, block_number)
         block = build_block_record(run, spec, cell, shards, **extra)

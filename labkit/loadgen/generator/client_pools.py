@@ -28,17 +28,16 @@ if TYPE_CHECKING:
     from labkit.loadgen.generator.transports import Transport
 
 _RETRY_DELAY_NS = (100_000_000, 900_000_000)
-"""Minimum and maximum of the random delay before a client that found no node tries again.
+"""The minimum and maximum of the random delay before a client that found no node tries again.
 
-With ten clients, some client retries about every 50 ms. That is rare enough for the login attempts not to saturate the
-replicas.
+With ten clients, this gives one attempt about every 50 ms, which is too few logins to saturate the replicas.
 """
 
 _WARMUP_EXECUTIONS = 8
 """A connection is warm after this many executions. PostgreSQL replans a prepared statement in the first six."""
 
 _SESSION_ATTRS_BY_PASS = {"read-write": ("read-write",), "prefer-standby": ("standby", "any"), "primary": ("primary",)}
-"""The target_session_attrs of each pass over the hosts. Like libpq, make a second pass if no standby is found."""
+"""The target_session_attrs to use in each pass over the hosts. As in libpq, prefer-standby takes two passes."""
 
 
 def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller) -> list[NodeConnectionPool]:
@@ -74,9 +73,10 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
 
 
 class MultiHostSelector(HostSelector):
-    """Tries all hosts, at random or `in_order`, until one accepts the connection with the required role.
+    """Tries the hosts, at random or `in_order`, until one matches the connection's target_session_attrs.
 
-    `passes` holds the connection strings for each pass over the hosts. The second pass runs only if the first fails.
+    `passes` has one list of connection strings for each pass over the hosts. With prefer-standby, for example, the
+    first pass accepts only standbys. If it finds none, a second pass accepts any server.
     """
 
     def __init__(self, passes: Sequence[Sequence[str]], lifetime_s: float, *, in_order: bool = False) -> None:
@@ -119,11 +119,11 @@ class _FifoIdleList(list[ConnectionSlot]):
 
 
 class _RotatingIdleList(list[ConnectionSlot]):
-    """A list of idle connections that rotates through `active` of them, and uses the rest only if those are busy.
+    """A list of idle connections that hands out `active` of them round-robin, and the rest only if those are busy.
 
-    Rotation keeps results comparable with pgbench, which rotates through all connections; reusing one backend would be
-    faster. Each block opens new connections, so `active` is limited to the number that the warm-up can exercise.
-    Otherwise the backends' initial query planning would be measured too.
+    pgbench also uses its connections round-robin, so the results are comparable; reusing one backend would be faster.
+    `active` is the number of connections that the warm-up has enough requests for. Any further connection would still
+    be cold during the measurement, which would then include its backend's initial query planning.
     """
 
     def __init__(self, active: int) -> None:
@@ -140,7 +140,7 @@ class ClientPool(NodeConnectionPool):
     def __init__(self, clients: ClientSpec, slots: Sequence[ConnectionSlot], poller: Poller) -> None:
         super().__init__(0, clients.name, slots, poller)
         self.idle = _FifoIdleList()
-        # Clients that search for the primary may all connect at once. Other clients connect a few at a time.
+        # With session="read-write" and no load balancer, all clients may connect at once; otherwise a few at a time.
         self._max_parallel_connects = (
             len(slots) if clients.session == "read-write" and not clients.through else slots[0].max_parallel_connects
         )

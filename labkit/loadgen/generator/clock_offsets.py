@@ -38,7 +38,7 @@ def read_host_id() -> str:
 
 
 def read_clock(nonce: int) -> tuple[str, int]:
-    """Return this machine's `read_host_id` and monotonic time. `nonce` keeps an executor from caching the result."""
+    """Return this machine's host ID and monotonic time. `nonce` keeps an executor from caching the result."""
     del nonce
     time.sleep(_PROBE_SLEEP_S)  # Keep this worker busy, so that each probe goes to a different worker.
     return read_host_id(), time.monotonic_ns()

@@ -83,7 +83,7 @@ class ConnectionSlot(ABC):
     busy: Callable[[], int]
     get: Callable[[], Any]
     send: Callable[[Any], int]
-    """Send a request. Return 1 if part of it remains for `flush` to send."""
+    """Send a request. Return 0 if all of it was sent, or 1 if `flush` must be called to send the rest."""
     flush: Callable[[], int]
     parameters: Sequence[Any]
 
@@ -136,7 +136,7 @@ class ConnectionSlot(ABC):
 
     @abstractmethod
     def diagnose(self, result: Any, now: int) -> RequestFailure | None:
-        """Check in full a response that looks wrong, read at `now`. Return the failure, or None if it is correct."""
+        """Examine a response that failed the quick check. Return the failure, or None if it is correct after all."""
 
     @abstractmethod
     def finish(self) -> None:
@@ -178,7 +178,7 @@ class NodeConnectionPool:
 
     @property
     def in_flight(self) -> int:
-        """The number of queued and running requests. A refusing node reports sys.maxsize, so that policies avoid it."""
+        """The number of queued and running requests, or sys.maxsize if `is_refusing`, so that routing avoids it."""
         return sys.maxsize if self.is_refusing else len(self.waiting) + self.live - len(self.idle)
 
     @property

@@ -89,7 +89,7 @@ class LoadEngine:
         rng = np.random.default_rng(spec.seed)
         self._parameters, self._check = self._transport.requests(rng), self._transport.checker()
         self._timeout_ns = int(spec.timeout_s * 1e9)
-        self._timers: list[int] = []  # This heap holds the times at which sleeping users send their next request.
+        self._timers: list[int] = []  # a heap of the times at which sleeping users send their next request
         self._refusing_pools: list[NodeConnectionPool] = []
         self._refusals_without_backoff, self._last_sent_count = _MAX_REFUSALS_WITHOUT_BACKOFF, 0
         self._outstanding = 0
@@ -195,8 +195,8 @@ class LoadEngine:
         recorder, check, pick, send, ledger = self._recorder, self._check, self._pick, self._send_request, self._ledger
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
         epoch = self._spec.epoch_ns
-        # With no think time and a constant user count, a virtual user's next request is sent directly from this loop.
-        # Other users go through _schedule_next_user_request.
+        # With no think time and a constant user count, this loop sends a user's next request directly. Otherwise it
+        # calls _schedule_next_user_request.
         plain = not drain and isinstance(self._spec.arrivals, ClosedLoop) and not self._spec.arrivals.think_s
         plain = plain and not self._spec.arrivals.stages
         if plain and any(slot.bypasses_libpq for slot in by_fd.values()):
@@ -207,7 +207,7 @@ class LoadEngine:
         tick = now + _TICK_NS
         while now < until and not (drain and not self._outstanding) and (stopped or not self._stopped):
             next_event_ns = min(until, self._next_arrival_ns or until, self._timers[0] if self._timers else until)
-            # An ordinary wait may take 1 ms too long. Use a precise one if that could delay the next due event.
+            # An ordinary wait may overshoot by 1 ms, so wait precisely if a timer or an arrival is due soon.
             exact = next_event_ns < tick + WAIT_GRANULARITY_NS
             for fd, mask in wait(max((next_event_ns if exact else tick) - now, 0) / 1e9, exact):
                 slot = by_fd.get(fd)
@@ -310,7 +310,7 @@ class LoadEngine:
             self._send_queued_requests(pool, now)
 
     def _schedule_next_user_request(self, now: int, pause_ns: int = 0) -> None:
-        """Schedule a user's next request, for the next loop iteration at the earliest, or retire a surplus user."""
+        """Schedule a closed-loop user's next request, or remove the user if the load has more users than scheduled."""
         arrivals = self._spec.arrivals
         if isinstance(arrivals, OpenLoop) or now >= self._to or self._stopped:
             return
@@ -370,10 +370,11 @@ class LoadEngine:
             self._record_failure(start, now - start, now, pool.index, records.CANNOT_CONNECT)
 
     def _compute_refusal_backoff_ns(self) -> int:
-        """Return a user's backoff in ns after a refused request, so that instant failures cannot spin the loop.
+        """Return how long a user pauses, in ns, after its request failed because the node refuses connections.
 
-        For each request that reached a node, a few refused requests are exempt from backoff, so that users of healthy
-        nodes are not slowed down. Otherwise the backoff is one millisecond per user, clamped to `_REFUSAL_BACKOFF_NS`.
+        Such requests fail instantly, so without a pause they would spin the loop. But users must not be slowed down
+        while other nodes are healthy, so each request that reaches a node exempts a few refused requests from the
+        pause. Otherwise the pause is one millisecond per user, clamped to `_REFUSAL_BACKOFF_NS`.
         """
         sent = self._recorder.count - self._sqlstates[records.CANNOT_CONNECT]
         new_exemptions, self._last_sent_count = 2 * len(self._pools) * (sent - self._last_sent_count), sent
@@ -387,7 +388,7 @@ class LoadEngine:
         return min(max(self._users * 1_000_000, shortest), longest)
 
     def _handle_suspect_response(self, slot: ConnectionSlot, result: Any, now: int) -> bool:
-        """Check in full a response that looks wrong. Record the failure, or return False if the response is correct."""
+        """Examine a response that failed the quick check. Record a failure and return True unless it is correct."""
         failure = slot.diagnose(result, now)
         if failure is None:
             return False
@@ -416,7 +417,7 @@ class LoadEngine:
         )
 
     def _record_failure(self, start: int, wait: int, now: int, node: int, sqlstate: str, *details: int) -> None:
-        """Record a failed request. `details` is (rows, outcome, script), or empty if it was never sent."""
+        """Record a failed request. `details` is (row count, outcome, script number), or empty for an unsent request."""
         rows, outcome, script = details or (0, records.FAIL, 0)
         self._sqlstates[sqlstate] += 1
         if sqlstate == records.DEADLINE_EXCEEDED:

@@ -1,8 +1,8 @@
 """The engine's fast path for closed-loop loads of short reads: read a response, record it, send the next request.
 
-This module is a fully inlined copy of the engine's loop. Sending a request wakes a backend, which evicts the Python
-interpreter from the CPU caches. Therefore all available responses are read first, and then the next requests are sent
-with no Python function call in between. Any other event is left to the engine.
+This module is a copy of the engine's loop with every call inlined. Sending a request wakes a backend, which evicts the
+Python interpreter from the CPU caches. The fast path therefore reads all available responses first, and then sends the
+next requests with no Python function call in between. Errors, long results and all other events are left to the engine.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class FastPath:
     dispatch: Callable[[NodeConnectionPool, int], None]
 
     def wrap_wait(self, wait: Callable[[float, bool], Events]) -> Callable[..., Events]:
-        """Wrap a poller's `wait` so that it handles simple responses itself and returns only the other events."""
+        """Wrap a poller's `wait` so that it handles short, successful responses, and returns only the other events."""
         find, pools, pick, requests, recorder = self.by_fd.get, self.pools, self.pick, self.requests, self.recorder
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
         read, write, clock, epoch, response = (

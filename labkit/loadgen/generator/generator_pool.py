@@ -45,11 +45,12 @@ _REMOTE_START_DELAY_NS = 800_000_000  # A load on remote workers starts this muc
 _DELAY_PER_CONNECTION_NS = 4_000_000
 
 _MAX_SPARES = 2
-"""The number of idle generators kept: one for a background load and one for a foreground load."""
+"""How many idle load generator processes are kept: one for a background load and one for a foreground load."""
 _spares: list[tuple[GeneratorPool, dict[str, str]]] = []
-"""Idle generators, kept between load tests because starting one takes about a second. They exit with this process.
+"""Idle load generator processes, kept for reuse because starting one takes a second. They exit with this process.
 
-Each generator is stored with its environment variables, because libpq reads settings such as PGOPTIONS from them.
+Each is stored with the environment that it was started in. It is reused only if the environment is unchanged, because
+libpq reads settings such as PGOPTIONS from there.
 """
 os.register_at_fork(after_in_child=_spares.clear)
 
@@ -74,16 +75,17 @@ class LoadInterrupted(KeyboardInterrupt):
 
 
 class GeneratorPool:
-    """A pool of workers, each of which runs one shard of a load. It is a context manager.
+    """A pool of worker processes, each of which runs one shard (an equal share) of a load. It is a context manager.
 
-    By default, `processes` workers are started on this machine. With an `executor`, that many shards go to its workers
-    instead: their records come back as bytes, their timestamps are converted to this machine's clock, and the executor
-    is left open. `run` replaces labkit's engine with an external generator such as k6, which runs the whole load in one
-    local process. With `wait=False`, the constructor returns while the workers start; call `wait_ready` later.
+    By default, `processes` workers are started on this machine. If an `executor` is given, its workers run that many
+    shards instead. Their records then come back as bytes, their timestamps are converted to this machine's clock, and
+    `close` leaves the executor open. Pass `run` to replace labkit's engine with an external generator such as k6, which
+    runs the whole load in one local process. With `wait=False`, the constructor returns while the workers are still
+    starting; call `wait_ready` later.
 
-    Only this process handles Ctrl-C and SIGTERM, even if the whole process group gets them. It stops the workers
-    through the specs' stop file and keeps their measurements. Remote workers cannot see that file, so their results are
-    kept only if they finish within ten seconds.
+    Only this process handles Ctrl-C and SIGTERM, even if the whole process group gets them. It stops the workers by
+    creating the load's stop file, and keeps their measurements. Remote workers cannot see that file, so their results
+    are kept only if they finish within ten seconds.
     """
 
     def __init__(
@@ -191,7 +193,7 @@ class GeneratorPool:
                     and not self._start_ns.value
                     and concurrent.futures.wait(futures, timeout=0.005).not_done
                 ):
-                    pass  # the generators are opening their connections
+                    pass  # wait until all workers have connected and set the start time
                 if start_ns := max(self._start_ns.value, specs[0].start_ns):
                     on_start(start_ns)
             while concurrent.futures.wait(futures, timeout=0.25).not_done:
@@ -401,7 +403,7 @@ def _set_start_time() -> None:
 
 
 def _wait_at_barrier() -> int:
-    """Wait for all workers and return the common start time. This also keeps one worker from taking two tasks."""
+    """Wait for all workers and return the common start time. Blocking here also gives each worker exactly one task."""
     if _barrier is None or _start_ns is None:
         time.sleep(0.05)  # Remote workers have no barrier, so stay busy to make the next task go to another worker.
         return 0

@@ -34,7 +34,7 @@ from labkit.loadgen.workloads.base import HttpRequest, HttpResponse, HttpWorkloa
 from labkit.results.parquet import PartWriter
 
 _RECV_BYTES = 1 << 16
-# A connection that has been idle this long is checked before it is reused. The check costs almost nothing.
+# Before reusing a connection that has been idle this long, do a cheap check that the server has not closed it.
 _IDLE_CHECK_NS = 1_000_000_000
 _TUPLES_OK, _FATAL_ERROR = int(pq.ExecStatus.TUPLES_OK), int(pq.ExecStatus.FATAL_ERROR)
 _SAMPLE_CYCLE_LENGTH = 1 << 16
@@ -103,7 +103,7 @@ class TimingRecorder:
         self._rows, self._epoch_ns = RowBuffer(self._writer, block, dict.fromkeys(_TIMING_COLUMNS, "i8")), epoch_ns
 
     def record(self, headers: dict[bytes, bytes], start: int, sent: int, now: int) -> None:
-        """Record a request that was issued at `start`, was sent at `sent` and got its response at `now`."""
+        """Record one request. It was issued at `start`, sent at `sent` and completed at `now`, all in monotonic ns."""
         timestamps = headers.get(b"x-monotonic-ns", b"").split()
         if len(timestamps) != 2 or not all(timestamp.isdigit() for timestamp in timestamps):
             return
@@ -191,7 +191,7 @@ class HttpConnection(ConnectionSlot):
         try:
             self._socket.getpeername()
         except OSError:
-            return OUT  # the event was for an earlier socket with the same descriptor
+            return OUT  # not connected yet: the event was for an earlier socket with the same descriptor
         return 0
 
     def fileno(self) -> int:
@@ -229,7 +229,7 @@ class HttpConnection(ConnectionSlot):
         except OSError:
             if self._last_used_ns > self.since_ns:
                 raise RequestNotSent from None
-            raise  # a failure on a new connection is a real error, not an expired keep-alive
+            raise  # this is the connection's first request, so the cause cannot be an expired keep-alive
         self._last_used_ns = now
         if sent < len(data):
             self._unsent = data[sent:]

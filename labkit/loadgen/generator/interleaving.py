@@ -28,7 +28,7 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import ArmTimeSlices, InterleavedResult
 
 BATCHES = 10
-"""An arm's time slices are summed into this many batches, which are nearly independent, unlike adjacent slices."""
+"""Each arm's time slices are summed into this many batches. Adjacent slices are correlated, but batches hardly are."""
 MIN_TIME_SLICE_S, MAX_TIME_SLICE_S = 0.02, 0.2
 _REQUESTS_PER_TURN = 8
 """A time slice lasts at least this many mean service times, so that ramp-up and drain are a small part of it."""
@@ -38,9 +38,10 @@ _WARMUP_SLICES = 4
 
 @dataclass(frozen=True)
 class InterleavedSpec:
-    """One closed-loop load without think time per arm. Each arm runs for `duration_s`; no requests are stored.
+    """The closed-loop loads to compare, one per arm (configuration). They have no think time and store no requests.
 
-    `node_cpus` is the nodes' CPU quota during the comparison, if they have one.
+    Each arm runs for `duration_s` in total. `node_cpus` is the nodes' CPU quota during the comparison, if they have
+    one.
     """
 
     workload: str
@@ -52,7 +53,7 @@ class InterleavedSpec:
 
 
 class _PausableEngine(LoadEngine):
-    """A closed-loop load that takes turns with other loads. A queued request stays assigned to its node meanwhile."""
+    """A closed-loop load that can be paused while other loads run. Queued requests keep their node during a pause."""
 
     def __init__(self, spec: LoadSpec, should_stop: Callable[[], bool]) -> None:
         super().__init__(spec, records.RequestRecorder(None, spec.block, [target.name for target in spec.targets]))
@@ -70,9 +71,10 @@ class _PausableEngine(LoadEngine):
         next(self._parameters)  # a workload prepares its data on first use
 
     def warm_up(self) -> float:
-        """Warm up the connections, and return the mean service time in seconds, by Little's law.
+        """Warm up the connections, and return the mean time in seconds that a connection needs for one request.
 
-        The estimate uses the fastest part of the warm-up, because the connections are still cold at first.
+        By Little's law, this time is the number of busy connections divided by the throughput. The estimate uses the
+        fastest part of the warm-up, because the connections are still cold at first.
         """
         length_s, busy_connections = (
             max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_SLICES,
@@ -162,8 +164,8 @@ def run_interleaved_loads(spec: InterleavedSpec) -> InterleavedResult:
         if slice_s > min(MAX_TIME_SLICE_S, spec.duration_s / BATCHES):
             return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
         if spec.node_cpus is not None:
-            # A server that was idle still has its full CPU quota, so an unmeasured lead-in uses that quota up first.
-            # The time slice lasts a whole number of quota periods, so it gets the same CPU time whenever it starts.
+            # A server that was idle still has its full CPU quota, so the load first runs unmeasured to use it up.
+            # A time slice lasts a whole number of quota periods, so that it gets the same CPU time whenever it starts.
             slice_s, lead_in_s = math.ceil(slice_s / PERIOD_S) * PERIOD_S, PERIOD_S
         slices: dict[str, list[tuple[int, float]]] = {arm: [] for arm in engines}
         rng, until = random.Random(spec.seed), time.monotonic() + spec.duration_s * len(engines)

@@ -1,7 +1,8 @@
 """k6 as an alternative load generator: runs the scripts in configs/k6 with the k6 executable on PATH.
 
-k6 keeps no per-request records, so a block stores k6's summary in its field `reported`, and has no rows in the table
-`ops`. Requests sent after the warm-up are counted, and k6 waits for the last responses.
+k6 reports only a summary, and no individual requests. labkit stores that summary in the block's field `reported`, and
+leaves the table of requests (`ops`) empty. The summary counts the requests that were sent after the warm-up; k6 waits
+for their responses before it exits.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from labkit.results import k6_summary as summaries
 from labkit.results.schema import UNEXPLAINED, LoadStats
 
 _TEMP_PREFIX = "labkit-k6-"
-# labkit's k6 scripts log this when the load starts, after k6 has spent seconds initialising its users.
+# labkit's k6 scripts log this text when the load starts. Before that, k6 spends seconds initialising its users.
 _START_MARKER = b"the users begin to ask"
 _STARTUP_TIMEOUT_S = 60.0
 _SHUTDOWN_TIMEOUT_S = 15.0  # k6 needs this long to summarise many requests

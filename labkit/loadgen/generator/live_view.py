@@ -28,7 +28,7 @@ _WINDOW_S = 120
 _REFRESH_S = 1.0
 _MIN_BLOCK_S = 2.0
 _BAR_COUNT_RANGE = (24, 72)
-"""The number of bars that the chart always leaves room for, and the maximum number that it shows."""
+"""The bar chart is laid out for at least 24 bars, and shows at most the latest 72."""
 _TIME_TICKS_S = (1, 2, 5, 10, 20, 30, 60)
 
 
@@ -235,7 +235,7 @@ class _AxisScale:
 
     @classmethod
     def linear(cls, values: Sequence[float]) -> _AxisScale:
-        """Build an axis from zero to the next value in the series 1, 2, 5, 10, … that covers all values."""
+        """Build a linear axis that starts at zero, and ends at the maximum rounded up to one of 1, 2, 5, 10, 20, …."""
         top = _find_enclosing_ticks([max(values, default=1.0) or 1.0])[-1]
         return cls((0, top / 2, top), log=False)
 
@@ -252,7 +252,7 @@ class _AxisScale:
 
 
 def _find_enclosing_ticks(values: Sequence[float]) -> list[float]:
-    """Return the part of the series 1, 2, 5, 10, … that encloses the values. It has at least two entries."""
+    """Return the ticks from the series 1, 2, 5, 10, … that enclose the values: [3, 12] gives [2, 5, 10, 20]."""
     decades = range(math.floor(math.log10(min(values))) - 1, math.floor(math.log10(max(values))) + 2)
     steps = [float(f"{digit}e{decade}") for decade in decades for digit in (1, 2, 5)]
     below = max(step for step in steps if step < min(values))
@@ -268,7 +268,7 @@ def _render_panel(
     colours: Mapping[str, str],
     span: tuple[int, int],
 ) -> str:
-    """Render one panel with a line for each block. Seconds without a response are skipped."""
+    """Render one panel of the chart, with a line for each block. Seconds without a response are skipped."""
     base = top + _HEIGHT
     text = f'<text x="{_LEFT}" y="{top - 6}" fill="{_GREY}">{title}</text>'
     for tick in scale.ticks:

@@ -33,7 +33,7 @@ from labkit.loadgen.workloads.base import ExpectedKeysFunction, Parameters, Work
 STATEMENT_NAME = b"labkit"
 BINARY_FORMAT = 1
 _MAX_CONNECTIONS_PER_HOST = 2
-"""A pool entry may have two connections per host: the current one, and an abandoned one whose query is cancelled."""
+"""A connection is not reopened to a host while this many of its abandoned queries are still running there."""
 
 
 class PostgresTransport:
@@ -78,7 +78,7 @@ class HostSelector:
         self._conninfo = conninfo
 
     def list_candidate_hosts(self) -> list[tuple[int | None, str]]:
-        """Return (node index, conninfo) for the hosts to try, last first. An index of None means the current node."""
+        """Return the hosts to try as (node index, conninfo), in reverse order. An index of None leaves `node` as is."""
         return [(None, self._conninfo)]
 
     def compute_expiry_ns(self) -> int:
@@ -232,7 +232,7 @@ class PostgresConnection(ConnectionSlot):
 
         self.send = send_encoded if self._pre_encoded else send
 
-    # ----------------------------------------------------------------------------------------------------------
+    # -- using and closing the open connection ----------------------------------------------------------------
 
     @property
     def bypasses_libpq(self) -> bool:
@@ -308,7 +308,7 @@ class PostgresConnection(ConnectionSlot):
         if severity == b"WARNING":
             self.warning = notice.error_message.decode(errors="replace").strip()
         elif severity == b"FATAL":
-            # The server sends FATAL before it closes an idle connection, for example on idle_session_timeout.
+            # The server is about to close this idle connection, as on idle_session_timeout, so send nothing more.
             self.until_ns = 0
 
 

@@ -23,7 +23,7 @@ from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.workloads.base import Workload
 
 UNKNOWN_SERVER = Target("unknown", "", 0)
-"""The server recorded for a write that got no response, or one from an unknown server. It is a load's last target."""
+"""A placeholder target for writes whose server could not be identified. It must be last in a load's targets."""
 START_TIME_SQL = "timestamptz_send(pg_postmaster_start_time())"
 # Enable warnings for the transaction: only a WARNING shows that the commit's wait for a replica was cancelled.
 _RETURNING = f" RETURNING {START_TIME_SQL}, set_config('client_min_messages', 'warning', true)"
@@ -33,7 +33,10 @@ _LOOKUP_TIMEOUT_S = 3.0
 
 
 class ServerIdentifier:
-    """Identifies the server behind a proxy by pg_postmaster_start_time(). On a new value, it queries every server."""
+    """Finds out which server behind a proxy has responded, from the pg_postmaster_start_time() in the response.
+
+    When it sees an unknown start time, it connects to every server directly and reads their start times.
+    """
 
     def __init__(self, targets: Sequence[Target]) -> None:
         self._targets = targets[:-1]
@@ -48,7 +51,7 @@ class ServerIdentifier:
         return self._index_by_start_time.get(start_time, self.unknown)
 
     def identify(self, start_time: bytes, callback: Callable[[int], None]) -> None:
-        """Call `callback` with the index of the server with this start time: now if cached, else from a thread."""
+        """Pass the index of the server with this start time to `callback`, at once if cached, or else from a thread."""
         with self._lock:
             if start_time in self._index_by_start_time:
                 callback(self._index_by_start_time[start_time])
@@ -74,7 +77,7 @@ class ServerIdentifier:
             barrier = threading.Barrier(len(self._targets) + 1)
             for index in range(len(self._targets)):
                 threading.Thread(target=self._query_start_time, args=[index, barrier], daemon=True).start()
-            with contextlib.suppress(threading.BrokenBarrierError):  # a server is unresponsive
+            with contextlib.suppress(threading.BrokenBarrierError):  # the barrier times out if a server is unresponsive
                 barrier.wait(_LOOKUP_TIMEOUT_S)
             with self._lock:
                 for start_time in pending:

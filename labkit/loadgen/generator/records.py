@@ -37,7 +37,7 @@ CLIENT_ERROR_MESSAGES = {
 
 OK, FAIL, UNKNOWN = range(len(OUTCOMES))
 SUCCESS_CODE = 0
-"""The value of a record's `ended` field for a successful request. Other values encode a SQLSTATE and an outcome."""
+"""The value of a record's `ended` field for a successful request. Other values each stand for a (SQLSTATE, outcome)."""
 
 _FORMAT = struct.Struct("<qqqihBB")
 REQUEST_RECORD_DTYPE = np.dtype(
@@ -60,8 +60,8 @@ _STRUCT_CODES = {1: "B", 4: "i", 8: "q"}
 class RequestRecorder:
     """A buffer of per-request records, which is written to a Parquet file whenever it is full.
 
-    The hot path packs directly into `buffer` at `offset` (see `add` for the fields) and calls `flush` when `offset`
-    reaches `limit`, so that a request allocates nothing.
+    To avoid an allocation per request, the event loop does not call `add` for a successful request. It packs the same
+    fields directly into `buffer` at `offset`, and calls `flush` when `offset` reaches `limit`.
     """
 
     size = _FORMAT.size
@@ -76,9 +76,9 @@ class RequestRecorder:
         keep_fresh: bool = False,
         scripts: tuple[PartWriter, Sequence[str]] | None = None,
     ) -> None:
-        """Create the buffer. Without a `writer`, the records are discarded.
+        """Create the buffer. Without a `writer`, the records are discarded. `keep_fresh` enables `take_new_records`.
 
-        `scripts` holds the writer of the table `scripts` and the names of the load's scripts.
+        If `scripts` is given as (writer, script names), that writer gets a copy of each record with its script's name.
         """
         self.buffer = bytearray(_CAPACITY * self.size)
         self.limit = len(self.buffer)
@@ -93,7 +93,7 @@ class RequestRecorder:
         self.rows = 0
         self.window = (0, 0)  # The start and end of the measurement window, on the same clock as start_ns.
         self.measured = 0  # the number of requests that completed in the measurement window
-        # The total time that connections were busy in the measurement window. A request may count in part.
+        # The total time that connections were busy. Of each request, only the part inside the window is counted.
         self.busy_ns = 0
 
     @property
@@ -120,7 +120,7 @@ class RequestRecorder:
             self.flush()
 
     def take_new_records(self) -> np.ndarray[Any, Any]:
-        """Return a structured array with copies of the records added since the last call. Requires `keep_fresh`."""
+        """Return copies of the records added since the last call. The recorder must have `keep_fresh` set."""
         end = self.offset // self.size
         parts = [*self._unseen, self._view[self._taken_rows : end].copy()]
         self._unseen, self._taken_rows = [], end

@@ -29,7 +29,8 @@ from labkit.loadgen.workloads.script.workload import ScriptWorkload
 _SYNC: Final = int(pq.ExecStatus.PIPELINE_SYNC)
 TUPLES_OK: Final = int(pq.ExecStatus.TUPLES_OK)
 _FATAL_ERROR: Final = int(pq.ExecStatus.FATAL_ERROR)
-# The engine calls `busy` and `get` for every response, so these are C-level callables that cost almost nothing.
+# Stand-ins for libpq's `busy` and `get` that return a constant. The engine calls them for every response, and these
+# C-level callables are cheaper than Python functions.
 _BUSY: Final = itertools.repeat(1).__next__
 _DONE: Final = itertools.repeat(0).__next__
 _NO_MORE_RESULTS: Final = itertools.repeat(None).__next__
@@ -163,7 +164,7 @@ class ScriptConnection(PostgresConnection):
         self.busy = _BUSY
         self._run_steps()
         if self.result is not None:
-            self.sleep(0)  # The script ended without sending anything, so a timer must wake the event loop.
+            self.sleep(0)  # The script ended without sending anything, so no response will wake the event loop.
         return 0
 
     def _consume_results(self) -> None:

@@ -53,16 +53,14 @@ class ScriptClient(Protocol):
         """Start, sync or end a pipeline. Return whether the script must wait for the results."""
         ...
 
-    def end_script(self) -> None:
-        """Finish the script."""
-        ...
+    def end_script(self) -> None: ...
 
 
 class ScriptStep(Protocol):
     """One compiled command of a script."""
 
     def execute(self, client: ScriptClient) -> int:
-        """Execute the step. Return the next step's index, or its complement (~index) if the script must wait first."""
+        """Execute the step, and return the next step's index. If the script must wait first, return ~index (< 0)."""
         ...
 
 
@@ -141,7 +139,7 @@ class StatementStep:
         self._next_step = next_step if in_pipeline else ~next_step
         self._expects, self._into, self._one_row = statement.expects, statement.into, statement.one_row
         self.is_plain = not statement.expects and statement.into is None
-        """Whether any result other than an error counts as correct."""
+        """Whether the result needs no check, because the statement has no `-- expect`, \\gset or \\aset."""
         self._columns: dict[str, int] = {}
         self.prepared = PreparedStatement(name, None, self.result_format)
 
@@ -255,7 +253,7 @@ class _PipelineStep:
 
 
 class _EndScriptStep:
-    """The last step of a script. It runs a second time after an open transaction has been rolled back."""
+    """The last step of a script. If a transaction is still open, it is rolled back and this step runs again."""
 
     __slots__ = ("_number",)
 

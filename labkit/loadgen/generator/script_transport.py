@@ -32,7 +32,6 @@ def list_setup_statements(workload: ScriptWorkload) -> list[SetupStatement]:
 
 
 def compile_scripts(workload: ScriptWorkload, rng: Random) -> list[CompiledScript]:
-    """Compile the scripts of a workload into steps."""
     constants = workload.constant_variables
     return [CompiledScript(script, number, rng, constants) for number, script in enumerate(workload.scripts)]
 
@@ -71,8 +70,9 @@ class ScriptTransport:
     def requests(self, rng: np.random.Generator) -> Iterator[tuple[Any, ...]]:
         """Return an endless iterator of requests.
 
-        Single-statement scripts whose values are sampled in advance can go to any connection. Otherwise a request is
-        an empty placeholder and the connection chooses the script, because replicas must not get scripts that write.
+        If the scripts' values are sampled in advance, each request holds its encoded statement and can go to any
+        connection. Otherwise a request is an empty tuple, and the connection that receives it chooses the script. That
+        way a connection to a replica never runs a script that writes.
         """
         if self._presampled:
             return encode_in_batches(self._presampled.requests(rng), single_statement_scripts.encode_requests)
@@ -84,7 +84,7 @@ class ScriptTransport:
         return itertools.repeat(())
 
     def checker(self) -> Callable[[Any, Any], bool]:
-        """Return the function that checks a single-statement script's result. Longer scripts check their own."""
+        """Return the function that checks a single-statement script's result. Other scripts are checked as they run."""
         if self._connection_class is ScriptConnection:
             return lambda _result, _request: True
         return lambda result, request: request[0].is_plain or not request[0].check_result(result, {})

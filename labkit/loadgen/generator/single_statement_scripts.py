@@ -1,7 +1,7 @@
-"""A fast path for lookups: scripts that only choose values and run one statement, as most read scripts do.
+"""A fast path for scripts that only set variables and run one statement. This module calls such a script a lookup.
 
-The engine reads a lookup's response directly, so it costs little more than a built-in workload's request. If every
-value is a random integer from a fixed range, the values are sampled in batches.
+Most read scripts are lookups. The engine reads a lookup's response directly, so it costs little more than a built-in
+workload's request. If every variable is a random integer from a fixed range, the values are sampled in batches.
 """
 
 from __future__ import annotations
@@ -100,7 +100,10 @@ def encode_requests(batch: list[LookupRequest]) -> list[EncodedRequest]:
 
 @dataclass(frozen=True)
 class PresampledLookups:
-    """Single-statement scripts whose values can be sampled in advance. `limits` has each variable's inclusive range."""
+    """Single-statement scripts whose values can be sampled in advance.
+
+    `limits` has the inclusive range of each script's variables, such as `[{"aid": (1, 100000)}]`.
+    """
 
     workload: ScriptWorkload
     limits: Sequence[Mapping[str, tuple[int, int]]]
@@ -120,7 +123,7 @@ class PresampledLookups:
         step = StatementStep(
             statement, make_statement_name(number, step_index), 0, in_pipeline=False, script=script.name
         )
-        # Send through libpq if the workload writes, or if a column must be checked in every row, where libpq is faster.
+        # Do not bypass libpq if the workload writes, or if it checks a column in every row, which libpq does faster.
         if self.workload.writes or not all(isinstance(expectation, ExpectedRows) for expectation in statement.expects):
             step.prepared.libpq_countdown = sys.maxsize
         while not statement.variables:
@@ -137,7 +140,8 @@ class PresampledLookups:
 def presample_lookups(workload: ScriptWorkload) -> PresampledLookups | None:
     """Return the workload in a form whose parameter values are sampled in advance, or None if that is impossible.
 
-    Each script must be one statement with uniformly random integers, and no node may be set aside for the writes.
+    Each script must be one statement whose variables are uniformly random integers. Also, every script must be allowed
+    on every node, so the workload must not have a `writer`.
     """
     if workload.writer:
         return None

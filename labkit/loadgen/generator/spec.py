@@ -60,13 +60,13 @@ class LoadSpec:
         stop_file: the load ends early when this file appears.
         live_file: the file for per-second statistics, see `labkit.loadgen.generator.live_stats`.
         ledger: the write log, a file that records each write transaction before it is sent, and then its outcome.
-        ledger_transactions: the ledger restarts after this many transactions, or never if None.
+        ledger_transactions: the write log is rotated after this many transactions, or never if None.
         checked_share: for HTTP, the fraction of responses whose JSON is parsed and verified. The others get only a
             quick check of status and body.
         beside: the Parquet file for an additional table, if any: `timings` (the latency breakdown) for HTTP, or
             `scripts` (the script of each request) for a mix of scripts.
         policy: the routing policy that picks each request's target.
-        route: a file that lists the targets to use, and may change during the load. Without it, all targets are used.
+        route: a file that lists the targets to use. Rewrite it to reroute the running load. If None, all are used.
         clients: clients that choose their own nodes. If set, the targets have no connections of their own.
     """
 
@@ -93,11 +93,11 @@ class LoadSpec:
 
     @property
     def fails_fast(self) -> bool:
-        """Whether a request for a node that refuses connections fails at once.
+        """Whether a request fails at once, instead of waiting, if its node refuses connections.
 
-        Two kinds of load do not fail fast, because they have no fixed node: `clients` search for a node, and writers
-        with a `route` wait to be rerouted to the new primary. Their requests wait for the next attempt to connect, so
-        they resume as soon as a node accepts them.
+        This is false if requests are not tied to one node: `clients` search for a node themselves, and writers with a
+        `route` file are rerouted to the new primary. Their requests wait for the next attempt to connect, so the load
+        resumes as soon as a node accepts it.
         """
         return self.clients is None and not (self.route and self.workload.writes)
 
@@ -131,8 +131,8 @@ class LoadSpec:
     def _build_shard_targets(self, i: int, n: int) -> tuple[Target, ...]:
         """Return the targets with the connection counts for the i-th of n shards.
 
-        Connections are given to the shards round-robin, target after target. The shards' counts therefore differ by at
-        most one, both per target and in total.
+        All connections are dealt out to the shards like cards, continuing from one target to the next. Any two shards
+        therefore differ by at most one connection, both per target and in total.
         """
         ends = itertools.accumulate(target.connections for target in self.targets)
         return tuple(

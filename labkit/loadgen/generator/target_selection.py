@@ -46,14 +46,15 @@ class RouteFile:
 
 
 def write_route_file(path: Path, *names: str) -> None:
-    """Route the load to the named nodes. The generator notices within 10 ms."""
+    """Tell a running load to send its requests to the named nodes. It notices the change within 10 ms."""
     files.write_atomically(path, "\n".join(names) + "\n", durable=False)
 
 
 def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnectionPool]], NodePicker]:
-    """Return a function that applies the load's routing policy to a list of pools, seeded for reproducibility.
+    """Return a function that takes connection pools and builds a picker, which chooses the pool for each request.
 
-    Scripts that write go to the writer node, and the policy routes all other scripts.
+    The picker follows the load's routing policy, and is seeded for reproducibility. If the workload has a `writer`
+    node, the picker sends the share of requests that write to that node, and applies the policy to the rest.
     """
     rng, load = random.Random(spec.seed), spec.workload
     if not isinstance(load, ScriptWorkload) or not load.writer:
@@ -69,7 +70,7 @@ def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnectionPoo
 
 
 def add_latency_tracking(pack: Callable[..., None], pools: Sequence[NodeConnectionPool]) -> Callable[..., None]:
-    """Wrap a recorder's `pack_into` to update each node's average latency, for the latency-weighted policy."""
+    """Wrap a recorder's `pack_into`, so that recording a request also updates its node's average latency."""
 
     def pack_record_and_track_latency(
         buffer: bytearray, at: int, start: int, wait: int, latency: int, rows: int, ended: int, node: int, script: int

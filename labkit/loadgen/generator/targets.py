@@ -30,8 +30,5 @@ def uses_http(targets: Sequence[Target]) -> bool:
 
 
 def compute_even_share(total: int, i: int, n: int) -> int:
-    """Return the i-th of n nearly equal integer shares of `total`. The first shares get the remainder.
-
-    The result counts the numbers below `total` that equal i modulo n, so the shares add up to `total`.
-    """
+    """Divide `total` into n nearly equal integers and return the i-th. For example, 10 in 3 shares is 4, 3 and 3."""
     return (total + n - 1 - i) // n

@@ -69,7 +69,7 @@ class EndlessLoad:
 
 @dataclass(frozen=True)
 class ConcurrentLoads:
-    """Loads that run at the same time. The file `begun` is created when they start, and `stop_file` ends them."""
+    """Loads that run at the same time. The file `begun` is created when they start. Create `stop_file` to end them."""
 
     specs: Sequence[LoadSpec]
     begun: Path

@@ -24,7 +24,10 @@ class Transport(typing.Protocol):
     """A way to send a load's requests: as a prepared statement, as scripts or over HTTP."""
 
     def slots(self, target: Target, hosts: HostSelector | None = None) -> Sequence[ConnectionSlot]:
-        """Create the unopened connections to one target, or to the nodes that `hosts` selects. Raises BadInput."""
+        """Create the connection objects for a target, without connecting. Raises BadInput.
+
+        If `hosts` is given, it chooses the server each time that a connection is opened.
+        """
         ...
 
     def poller(self) -> Poller:
@@ -42,7 +45,7 @@ class Transport(typing.Protocol):
         ...
 
     def close(self) -> None:
-        """Flush anything that the transport has recorded."""
+        """Write out any records that the transport still buffers, such as HTTP timings."""
         ...
 
 

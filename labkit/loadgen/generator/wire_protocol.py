@@ -1,8 +1,8 @@
-"""Short reads that bypass libpq: the request is written to libpq's socket, and a simple response is read from it.
+"""Short reads that bypass libpq: this module writes the request to libpq's socket, and parses the response itself.
 
-A simple response arrives in one piece and holds only a few rows. libpq handles everything else: errors, notices,
-fragmented responses, lost connections and abandoned requests. `DirectSocket.hand_back_to_libpq` first brings libpq up
-to date, so this module needs to parse no other protocol messages.
+It parses only *simple* responses, which arrive in one piece and hold only a few rows. For anything else (errors,
+notices, fragmented responses, lost connections and abandoned requests), `DirectSocket.hand_back_to_libpq` replays the
+exchange so far into libpq, which then takes over. This module therefore needs to parse no other protocol messages.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ _unpack_length: Final = struct.Struct(">i").unpack_from
 
 
 class PreparedStatement(dict[Any, bytes]):
-    """A statement that is prepared on every connection, with a cache of its message templates.
+    """A statement that is prepared on every connection, with a cache of the protocol messages that execute it.
 
-    The dictionary maps the lengths of the parameter values to the bytes that libpq would send, with `%b` for each
-    value.
+    The cache is the dictionary itself. A key is the lengths of the parameter values, such as (4, 16). Its value is the
+    Bind, Describe, Execute and Sync messages that libpq would send, with `%b` in place of each parameter value.
     """
 
     __slots__ = ("formats", "libpq_countdown", "name", "result_format", "row_prefixes")
@@ -65,10 +65,10 @@ class PreparedStatement(dict[Any, bytes]):
         self.libpq_countdown = 0
         """How many of the next requests must go through libpq."""
         self.row_prefixes: dict[int, bytes] = {}
-        """The leading bytes of verified single-row responses, by response length. Matching ones need no parsing."""
+        """The first bytes of correct single-row responses, by response length. Later matches are not parsed again."""
 
     def encode_messages(self, requests: Sequence[Any]) -> list[bytes]:
-        """Encode requests, each given as its parameter values or None. A request that is too long becomes b""."""
+        """Return the protocol messages for each request, given as its parameter values. They are b"" if too long."""
         if {*map(len, filter(None, requests))} == {1} and all(requests):
             return [(template := self[len(value)]) and template % value for (value,) in requests]
         return [
@@ -94,10 +94,10 @@ class PreparedStatement(dict[Any, bytes]):
 
 
 EncodedRequest = tuple[Any, Sequence[bytes] | None, int, PreparedStatement, bytes, bytes]
-"""A request encoded in advance: (argument for the checker, values, script number, statement, message, expected key).
+"""A request encoded in advance: (checker's argument, parameter values, script number, statement, message, key).
 
-Once a single-row response has been verified, any other single-row response counts as correct if its first value equals
-its request's key, or if the keys are empty.
+The key is the expected value of the result's first column, or b"" if any value will do. Once the checker has accepted
+one single-row response, later single-row responses are checked only against their key.
 """
 
 
@@ -111,7 +111,7 @@ def encode_in_batches(
 
 
 class SimpleResponseParser:
-    """A parser for simple responses. It exposes the latest one through the attributes of libpq's PGresult."""
+    """Parses a short, successful response without libpq, and exposes it through the attributes of a PGresult."""
 
     __slots__ = ("_data", "_first_row_offset", "nfields", "ntuples", "status")
 
@@ -138,10 +138,10 @@ class SimpleResponseParser:
         return False
 
     def row_prefix(self, key: bytes) -> bytes:
-        """Return a single-row response's bytes before the key, or b"" if its first value is not `key`.
+        """Return the bytes of a single-row response that precede its first value, or b"" if that value is not `key`.
 
-        The prefix includes the lengths of the row and the key. So any data of the same length that starts with it and
-        ends with ONE_ROW_SUFFIX is also a simple single-row response.
+        These bytes include the length of the row and of the value. Any other response of the same length that starts
+        with them and ends with ONE_ROW_SUFFIX must therefore also hold exactly one row.
         """
         if not key:
             return self._data[: self._first_row_offset + 7]
@@ -161,7 +161,7 @@ class SimpleResponseParser:
 
 
 class DirectSocket:
-    """Direct access to the socket of an unencrypted connection. libpq considers the connection idle meanwhile."""
+    """Sends requests and reads responses directly on an unencrypted connection's socket, without telling libpq."""
 
     __slots__ = ("_fd", "_pgconn", "_response", "_slot")
 
@@ -169,7 +169,7 @@ class DirectSocket:
         self._slot, self._pgconn, self._fd, self._response = slot, pgconn, pgconn.socket, SimpleResponseParser()
 
     def send(self, request: EncodedRequest) -> int:
-        """Send a request, directly if possible. Return 1 if libpq has data left to flush. Raises OperationalError."""
+        """Send a request, bypassing libpq if possible. Return 1 if `flush` must follow. Raises OperationalError."""
         _, values, self._slot.script, statement, message, _ = request
         if statement.libpq_countdown:
             statement.libpq_countdown -= 1
@@ -187,7 +187,10 @@ class DirectSocket:
         return self._pgconn.flush()
 
     def consume(self) -> SimpleResponseParser | None:
-        """Return a simple response, or None after passing the input to libpq. Raises OperationalError, OSError."""
+        """Read and return a short, complete response. Pass any other input to libpq, and return None.
+
+        Raises OperationalError, OSError.
+        """
         slot = self._slot
         if not slot.direct:
             self._pgconn.consume_input()
@@ -249,7 +252,7 @@ def _borrow_socket(fd: int) -> Iterator[socket.socket]:
 
 
 def is_unencrypted(fd: int) -> bool:
-    """Return whether a plaintext ParseComplete is waiting on the socket, which rules out TLS and GSSAPI encryption."""
+    """Detect an unencrypted connection: its socket holds a plaintext ParseComplete, unlike with TLS or GSSAPI."""
     with contextlib.suppress(OSError), _borrow_socket(fd) as sock:
         return sock.recv(len(_PARSE_COMPLETE), socket.MSG_PEEK) == _PARSE_COMPLETE
     return False

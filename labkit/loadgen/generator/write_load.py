@@ -1,6 +1,6 @@
-"""A background write load: writers append rows, and a ledger records every transaction.
+"""A background write load: writers append rows, and every transaction is logged in a client-side file, the ledger.
 
-The writers either follow a route file, or find the primary themselves as an application's clients do.
+Either labkit routes the writers to the primary, or they find the primary themselves as an application's clients do.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
         self.serving = node.name
 
     def wait_acknowledged(self, transactions: int = 1, deadline_s: float = 40.0) -> None:
-        """Wait until this many more transactions are acknowledged, by the node in `serving` if that is set.
+        """Wait until this many more transactions are acknowledged. If `serving` names a node, count only its commits.
 
         Raises LoadError if the load ends first, or WaitTimeout.
         """
@@ -111,9 +111,9 @@ def start_writers(
 ) -> WriteLoad:
     """Start a closed-loop write load, in which each writer sleeps `think_s` after each response.
 
-    If `writers` is a number, that many writers are routed to the primary. They connect to every running node up front,
-    so that rerouting needs no new connections. If it is a `ClientSpec`, each connection is one writer that searches all
-    nodes for the primary. The load ends on `stop` or after `duration_s`. Raises ClusterError.
+    If `writers` is a number, labkit routes that many writers to the primary. They connect to every running node at the
+    start, so that rerouting needs no new connections. If `writers` is a `ClientSpec`, each of its connections is a
+    writer that searches all nodes for the primary. The load ends on `stop` or after `duration_s`. Raises ClusterError.
     """
     clients = route_file = serving = None
     if isinstance(writers, ClientSpec):

@@ -1,6 +1,9 @@
-"""The read-consistency load: sessions write and read registers under a read policy, and observers take snapshots.
+"""The load that tests read consistency: simulated users (sessions) write rows, and check what they read back.
 
-A register is a row that holds a version number, which its single writer increments, so a stale read shows as an old
-version. The shared registers have the keys 0, 1, … and are written by the first sessions; the keys after them are
-private, one per session.
+The test rows are called registers. A register holds a version number, which its single writer increments, so a stale
+read shows as an old version. A read policy picks the node for each read. Observers are extra clients that repeatedly
+read all shared registers in one snapshot.
+
+With n shared registers, sessions 0 to n - 1 write the keys 0 to n - 1. Each session also has a private register, whose
+key is n plus the session's number.
 """

@@ -122,8 +122,9 @@ class NodeConnections:
     async def wait_for_lsn(self, replica: int, lsn: int, timeout_s: float) -> bool:
         if self._nodes.replayed[replica] >= lsn:
             return True
-        # WAIT FOR takes no parameters, so its text differs on every call. To fetch the status row of NO_THROW, asyncpg
-        # would prepare each text, at the cost of a second round trip. Detect a timeout by its error instead.
+        # WAIT FOR takes no parameters, so its text differs on every call. Its NO_THROW option would report a timeout in
+        # a result row, but to fetch a row, asyncpg prepares the statement, which costs a second round trip. So let a
+        # timeout raise an error instead.
         statement = f"WAIT FOR LSN '{format_lsn(lsn)}' WITH (TIMEOUT '{max(1, round(timeout_s * 1000))}ms')"
         try:
             await self.open(replica)
@@ -179,7 +180,7 @@ class NodeConnections:
 
     @contextlib.contextmanager
     def _track_statement(self, node: int) -> Iterator[None]:
-        """Make the statement in flight cancellable by `abandon`, and mark the node unreachable if the link breaks."""
+        """Let `abandon` cancel the statement in the with-block. Mark the node unreachable if its connection breaks."""
         self._query_task, self._warned = asyncio.current_task(), False
         try:
             yield
@@ -189,7 +190,8 @@ class NodeConnections:
             raise
         except CONNECT_ERRORS as error:
             if isinstance(error, asyncpg.InternalClientError):
-                self._connections[node].terminate()  # asyncpg is still reading the server's final messages
+                # The server is closing the connection, but asyncpg has not finished reading its last messages.
+                self._connections[node].terminate()
             if self._connections[node].is_closed():
                 self._nodes.mark_unreachable(node)
             raise

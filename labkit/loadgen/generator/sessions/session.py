@@ -1,7 +1,8 @@
 """The clients of the read-consistency load, and the tables that they record.
 
-A register is a row with a version counter. In a loop, a session writes its private register and rereads it, replies to
-another session's write, and reads shared registers. An observer takes snapshots of all shared registers on one node.
+A register is a test row with a version counter. In a loop, a session writes its private register and rereads it, writes
+a shared register that depends on another session's write, and reads shared registers. An observer repeatedly reads all
+shared registers on one node in one snapshot.
 """
 
 from __future__ import annotations
@@ -200,8 +201,8 @@ class Session:
     async def read(self, key: int) -> int | None:
         """Read a register (test row) on the node that the policy picks. Return its version, or None on failure.
 
-        A read-only script runs after the register is read, so it sees data at least as new as the register. A separate
-        query then fetches the LSN that covers both.
+        If there are read-only scripts, one runs after the register is read, so it sees data at least as new. A policy
+        that tracks LSNs then needs a separate query, because the node's LSN must be read after both.
         """
         if await self._think_and_check_end():
             return None
@@ -235,7 +236,7 @@ class Session:
         return self._state.is_over
 
     async def _run_read_script(self, runner: ScriptRunner, node: int) -> tuple[Sequence[Any], int]:
-        """Run the next read-only script on `node`. Return (a row with the node's LSN if needed, outcome code)."""
+        """Run the next read-only script on `node`. Return ([the node's LSN], outcome), or no LSN if none is needed."""
         try:
             await runner.run(node, "reads")
             return await self.connections.fetch_row(
@@ -256,8 +257,8 @@ class Session:
     ) -> tuple[int, Sequence[Any], int]:
         """Run `query` on the node that `pick` chooses, and return (node, row, outcome).
 
-        `no_response` is the outcome of a query that was sent but got no response. A query that could not be sent is
-        retried, on another node if the policy picks one.
+        A query that could not be sent is retried, on another node if `pick` chooses one. If a query was sent but got no
+        response, its outcome is `no_response`: FAIL for a read, and UNKNOWN for a write, which may have committed.
         """
         deadline = time.monotonic() + self._timeout_s
         while True:
