@@ -22,7 +22,6 @@ _MODULES = [import_module(module.name) for module in pkgutil.iter_modules(__path
 READ_WORKLOADS: dict[str, type[ReadWorkload]] = {
     module.OFFERED.name: module.OFFERED for module in _MODULES if hasattr(module, "OFFERED")
 }
-"""The read workloads by name."""
 SERVICE_ENDPOINTS = {name: workload.endpoint for name, workload in READ_WORKLOADS.items() if workload.endpoint}
 """The endpoints of the HTTP service, by workload name."""
 

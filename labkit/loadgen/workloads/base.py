@@ -8,7 +8,7 @@ from datetime import date
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, runtime_checkable
 from uuid import UUID
 
-if TYPE_CHECKING:  # The service's image has no numpy, and importing the parameter classes must not load psycopg.
+if TYPE_CHECKING:  # the HTTP service's image has no numpy, and the parameter classes must import without psycopg
     import numpy as np
     from psycopg import pq
 
@@ -70,11 +70,12 @@ class Workload(Protocol):
 
 
 def get_expected_keys_function(workload: Workload) -> ExpectedKeysFunction | None:
-    """Return the workload's optional `keys` method, or None.
+    """Return the workload's optional `keys` method, or None. The method lets the generator check results faster.
 
-    `keys` returns the expected first column for each request in a batch; these values all have the same length. A read
-    workload defines it if any single row with that first column is a correct result. The workload's checker may then
-    use only the result's `ntuples` and `get_value`. An inherited `keys` is ignored, because a subclass may check more.
+    `keys` takes a batch of requests and returns, for each, the expected value of the result's first column, such as a
+    user's id. These values must all have the same length. A read workload may define `keys` only if one row with the
+    expected first column is always a correct result, and if its checker uses only `ntuples` and `get_value`. An
+    inherited `keys` is ignored, because a subclass may check more.
     """
     return getattr(workload, "keys", None) if "keys" in vars(type(workload)) else None
 
@@ -91,11 +92,11 @@ class HttpResponse:
         self.code = 0
         """The HTTP status."""
         self.status = 0
-        """The equivalent libpq result status."""
+        """The status as a libpq ExecStatus, so that the engine can treat HTTP and SQL results alike."""
 
 
 HttpRequest = Sequence[Any]
-"""The URL path as bytes, followed by any values that the workload needs to check the response."""
+"""The URL path as bytes, followed by any values needed to check the response, as in `(b"/user/get/…", 42)`."""
 HttpCheck = Callable[[HttpResponse, HttpRequest], bool]
 JsonCheck = Callable[[Any, HttpRequest], bool]
 
@@ -113,7 +114,7 @@ class HttpWorkload(Protocol):
         ...
 
     def json_checker(self) -> JsonCheck:
-        """Return a function that validates a response's parsed JSON against every known value."""
+        """Return a function that checks a response's parsed JSON thoroughly. It runs only on a sample of responses."""
         ...
 
 
@@ -154,7 +155,7 @@ class ReadWorkload:
     types: ClassVar[tuple[int, ...]]
     endpoint: ClassVar[HttpEndpoint | None] = None
     k6_script: ClassVar[str] = "paths.js"
-    """The k6 script, in configs/k6. The default one requests random paths among the workload's first 10,000."""
+    """The k6 script, in configs/k6. The default one picks random URLs from the workload's first 10,000 requests."""
 
     def requests(self, rng: Rng) -> Iterator[Parameters]:
         raise NotImplementedError

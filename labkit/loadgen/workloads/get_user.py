@@ -20,7 +20,7 @@ class GetUser(base.ReadWorkload):
     statement = f"SELECT {base.USER_COLUMNS} FROM users WHERE id = $1"
     types = (base.UUID_OID,)
     endpoint = base.HttpEndpoint("One user.", ("/user/get/{id}", "/v1/user/{id}"), {"id": UUID}, single_row=True)
-    # This k6 script picks from all users. With a fixed list of URLs, the same few rows would stay cached.
+    # The default k6 script uses a fixed list of URLs, whose few rows would stay cached. This one picks from all users.
     k6_script = "get_user.js"
 
     def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:

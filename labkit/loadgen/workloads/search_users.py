@@ -17,7 +17,8 @@ class SearchUsers(base.ReadWorkload):
     """A workload that selects all users whose first and second names begin with two given prefixes.
 
     A search that should find rows uses the first four characters of both names of a random user. A search that should
-    miss uses four letters with which no name begins. The student report that labkit reproduces measured only misses.
+    miss uses four letters with which no name begins. By default every search misses, as in the original report that
+    labkit reproduces (see docs/homework.md).
     """
 
     name = names.SEARCH_USERS

@@ -35,7 +35,7 @@ EXAMPLE_TABLE: Final = "example:orders"
 COUNT_ORDERS_SQL: Final = "SELECT count(*) FROM orders WHERE region = 3;\n"
 
 EXAMPLE_SETUPS: Final = {
-    # Parallel workers are off, because the number that starts depends on what else is running.
+    # Parallel workers are disabled for repeatable timings: how many of them start depends on what else is running.
     EXAMPLE_TABLE: """CREATE TABLE orders (id int NOT NULL, region int NOT NULL, total int NOT NULL)
 WITH (parallel_workers = 0);
 INSERT INTO orders SELECT i, i % 10, i % 997 FROM generate_series(1, 300000) AS i;

@@ -50,7 +50,7 @@ class ExpressionCompiler:
             try:
                 return Constant(parse_value(value) if isinstance(value, str) else value)
             except ScriptError:
-                return expression  # a string can be sent to the server, but not used in arithmetic
+                return expression  # leave a non-numeric string as a variable; only arithmetic on it is an error
         if not isinstance(expression, Call):
             return expression
         call = Call(expression.function, tuple(map(self._fold_constants, expression.arguments)))
@@ -117,7 +117,7 @@ def _compile_strict_call(
 
 
 def _compile_and(operands: Sequence[CompiledExpression]) -> CompiledExpression:
-    """Compile AND. The right operand is not evaluated if the left one is false or NULL."""
+    """Compile AND. The right operand is evaluated only if the left one is true."""
     first, second = operands
 
     def evaluate_and(variables: Variables) -> Value:

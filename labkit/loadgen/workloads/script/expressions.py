@@ -37,7 +37,7 @@ class Variable:
 
 @dataclass(frozen=True)
 class Call:
-    """An operator or function call. The arguments of `case` are condition, value, …, and finally the ELSE value."""
+    """An operator or function call. `CASE WHEN a THEN b ELSE c END` is the function `case` with arguments a, b, c."""
 
     function: str
     arguments: tuple[Expression, ...]
@@ -63,7 +63,7 @@ _ARITY: Final = {
 }
 """The minimum and maximum number of arguments of each function."""
 _SEEDED: Final = {"hash": 2, "hash_murmur2": 2, "hash_fnv1a": 2, "permute": 3}
-"""Functions whose last argument is an optional seed (default: `default_seed`), with their full argument count."""
+"""The functions that take an optional seed as their last argument, each with its argument count including the seed."""
 _ALIASES: Final = {"pow": "power", "hash": "hash_murmur2", "!=": "<>"}
 
 _OR, _AND, _NOT, _IS, _COMPARISON, _BITS, _SUM, _PRODUCT, _SIGN = range(1, 10)

@@ -13,7 +13,7 @@ from typing import Final
 
 from labkit.loadgen.workloads.script.values import INT64_MAX, INT64_MIN
 
-UNTYPED, BOOL, INT8, INT4, NUMERIC = 0, 16, 20, 23, 1700  # OIDs
+UNTYPED, BOOL, INT8, INT4, NUMERIC = 0, 16, 20, 23, 1700  # type OIDs
 INTEGER_TYPES: Final = (INT4, INT8)
 _LITERAL_TYPES: Final = (BOOL, INT8, INT4, NUMERIC)
 # Digits with a leading zero, such as a postcode, are treated as text.

@@ -78,10 +78,10 @@ def parse_setup(text: str, name: str) -> Script:
 
 @dataclasses.dataclass
 class _OpenIfBlock:
-    """An \\if block whose \\endif has not been parsed yet.
+    """An \\if block whose \\endif has not been parsed yet. It lists the jump steps whose target is still unknown.
 
-    `skip_jump` is the index of the step that jumps over the current branch, and `end_jumps` are the steps that jump
-    from the earlier branches to \\endif.
+    `skip_jump` is the index of the jump that skips the current branch if its condition is false. `end_jumps` are the
+    indexes of the jumps from the end of each earlier branch to \\endif.
     """
 
     at: int
@@ -297,7 +297,7 @@ class _ScriptParser(SqlParser):
                 self._record_variable_uses(argument)
 
     def _is_variable_possibly_set(self, name: str) -> bool:
-        """Return whether a variable is known or has a \\gset or \\aset prefix (the server supplies those names)."""
+        """Return whether a variable may be set here. Any name with the prefix of an earlier \\gset or \\aset may be."""
         return name in self._known_variables or name.startswith(tuple(self._gset_prefixes))
 
     def _record_variable_use(self, name: str, at: int) -> None:

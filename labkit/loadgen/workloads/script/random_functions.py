@@ -12,7 +12,7 @@ from random import Random
 from labkit.loadgen.workloads.script.values import ScriptError, Value, check_int64, to_double, to_integer
 
 _UINT64_MASK = 2**64 - 1
-_MAX_FLOAT_RANGE = 2**44  # for smaller sizes, int(random() * size) is uniform to within 0.2 %
+_MAX_FLOAT_RANGE = 2**44  # For a range smaller than this, int(random() * size) is uniform to within 0.2 %.
 _PERMUTE_ROUNDS = 6
 
 
@@ -54,7 +54,7 @@ def make_random_functions(rng: Random) -> dict[str, Callable[..., Value]]:
 
 
 def make_uniform_sampler(rng: Random, low: Value, high: Value) -> Callable[[object], int]:
-    """Return a fast sampler for `random(low, high)` with fixed bounds, which nearly every script run calls."""
+    """Return a function that samples `random(low, high)`. It is a fast path, because nearly every script uses it."""
     uniform, (first, size) = rng.random, _get_range_start_and_size(low, high)
     if size < _MAX_FLOAT_RANGE:
         return lambda _: first + int(uniform() * size)
@@ -79,14 +79,14 @@ def _sample_zipfian(uniform: Callable[[], float], size: int, skew: float) -> int
         try:
             x = int(u ** (-1 / above))
         except OverflowError:
-            continue  # far out of range, so reject it
+            continue  # the candidate is far greater than `size`, so reject it
         t = (1 + 1 / x) ** above
         if x <= size and v * x * (t - 1) / (b - 1) <= t / b:
             return x
 
 
 def permute(value: Value, size: Value, seed: Value) -> Value:
-    """Return the image of `value` under the pseudorandom permutation of 0 to size - 1 that `seed` selects."""
+    """Return the number that `value` maps to in a pseudorandom permutation of 0 to size - 1, chosen by `seed`."""
     position, length, start = to_integer(value), to_integer(size), to_integer(seed)
     if length <= 0:
         raise ScriptError(f"the size given to permute must be greater than zero, not {length}")
@@ -97,7 +97,7 @@ def permute(value: Value, size: Value, seed: Value) -> Value:
     mask = (1 << width) - 1
 
     def apply_random_bijection(number: int) -> int:
-        """Permute the integers 0 to `mask`, and leave larger ones unchanged. Always consume two random numbers."""
+        """Shuffle a number within 0 to `mask`; return a larger one unchanged. Both cases use up two random words."""
         factor, other = next(words) & mask | 1, next(words) & mask
         if number > mask:
             return number

@@ -106,7 +106,7 @@ def read_setup(setup: str) -> Script:
     if setup in EXAMPLE_SETUPS:
         return parse_setup(EXAMPLE_SETUPS[setup], setup)
     path = paths.resolve_in_project(Path(setup).expanduser())
-    if _is_pipe(path):  # the file is read twice: to check the parameters, and again once the servers are up
+    if _is_pipe(path):  # a pipe can be read only once, but labkit reads the file again once the servers are up
         raise BadInput(_describe_unreadable_pipe(path))
     return parse_setup(read_text(path, _MAX_SETUP_MIB), path.name)
 
@@ -123,7 +123,8 @@ def _load_script(source: str, other_workloads: Collection[str]) -> tuple[str, st
             "`labkit.background_load`"
         )
     path = paths.resolve_in_project(Path(source).expanduser())
-    # Reject a named pipe, which blocks without a writer. The shell's <(…) has a writer, and is accepted.
+    # Reject a named pipe, because opening it blocks until another process writes to it. The shell's <(…) is an
+    # anonymous pipe that already has a writer, and passes this check.
     if _is_pipe(Path(os.path.realpath(path))):
         raise BadInput(_describe_unreadable_pipe(path))
     if path.suffix or os.access(path, os.F_OK):

@@ -67,7 +67,10 @@ UNION SELECT tableoid, oid, 0 FROM pg_catalog.pg_namespace
 UNION SELECT tableoid, oid, 0 FROM pg_catalog.pg_extension
 UNION SELECT pg_class.tableoid, oid, attnum FROM pg_catalog.pg_class JOIN pg_catalog.pg_attribute ON attrelid = oid
       WHERE oid >= 16384 AND relkind IN ('r', 'p', 'f', 'c') AND attnum > 0 AND NOT attisdropped"""
-"""Every object or column that DROP CASCADE can remove, except internal dependents. OIDs below 16384 are initdb's."""
+"""Selects every object and column that DROP CASCADE could remove, except built-in ones and parts of other objects.
+
+initdb's objects have OIDs below 16384. A part of another object is, for example, a table's row type.
+"""
 _OBJECTS_NOT_CREATED_BY_SETUP: Final = f"""
 SELECT classid, objid, objsubid, pg_describe_object(classid, objid, objsubid)
 FROM (({_DROPPABLE_OBJECTS}) EXCEPT TABLE labkit_setup.made) AS parts (classid, objid, objsubid)
@@ -105,8 +108,9 @@ def run_setup(script: Script, primary: Node, *, owned: bool, embedded: bool = Fa
 def mark_pages_all_visible(primary: Node) -> None:
     """VACUUM large new tables so that their pages are all-visible, as on a server that has run for a while.
 
-    VACUUM can only do so once the xmin from the replicas' hot_standby_feedback has passed the rows, which takes up to a
-    second. A transaction that stays open for longer leaves the pages unmarked. Raises ClusterError.
+    With hot_standby_feedback, VACUUM can mark a page only once every replica has reported an xmin newer than its rows,
+    so this function waits for those reports, which take up to a second. If a long transaction on a replica holds the
+    xmin back, the pages stay unmarked. Raises ClusterError.
     """
     with primary.session() as connection, contextlib.suppress(WaitTimeout):
         if tables := ", ".join(name for (name,) in connection.execute(_TABLES_NOT_ALL_VISIBLE)):
@@ -127,7 +131,7 @@ def _track_created_objects(connection: sql.Connection) -> Iterator[None]:
     """
     connection.execute("CREATE SCHEMA IF NOT EXISTS labkit_setup")
     connection.execute("CREATE TABLE IF NOT EXISTS labkit_setup.made (classid oid, objid oid, objsubid int)")
-    connection.execute("GRANT USAGE ON SCHEMA labkit_setup TO PUBLIC")  # a file may SET ROLE
+    connection.execute("GRANT USAGE ON SCHEMA labkit_setup TO PUBLIC")  # the setup file may SET ROLE to another user
     connection.execute("GRANT SELECT ON labkit_setup.made TO PUBLIC")
     connection.execute(f"CREATE TEMPORARY TABLE before (classid, objid, objsubid) AS {_DROPPABLE_OBJECTS}")
     try:
@@ -143,8 +147,8 @@ def _execute_statements(
     """Execute the statements one by one in a separate session, because a dump changes session settings."""
     with primary.session(client_encoding="UTF8") as connection:
         protected_objects = _find_objects_not_created_by_setup(connection).keys() if replaces else set()
-        # Dry-run all DROPs in a transaction that is rolled back. labkit refuses a DROP that would remove a user's own
-        # objects, and a refusal halfway through the file would leave the tables recreated so far empty.
+        # First try all DROPs in a transaction that is rolled back. labkit refuses a DROP that would remove a user's own
+        # objects, and must do so now: halfway through the file, some tables would already have been emptied.
         if replaces:
             predictable = itertools.takewhile(lambda step: not _DROP_OR_SEARCH_PATH.search(step.sql), script.statements)
             with contextlib.suppress(psycopg.Error), connection.transaction(force_rollback=True):
@@ -181,7 +185,7 @@ def _execute_statements(
 
 
 def _find_replaced_objects(step: Statement, connection: sql.Connection) -> list[str]:
-    """Return the objects from an earlier setup that `step` creates again, as "kind name" for DROP."""
+    """Return the objects of an earlier setup that this statement creates again, such as ["table public.orders"]."""
     if not (match := _CREATE_OBJECT.match(step.sql, step.first)):
         return []
     rows = connection.execute(_FIND_SETUP_OBJECT, [match["name"], _CATALOGS[match["kind"].lower()]])
@@ -189,7 +193,7 @@ def _find_replaced_objects(step: Statement, connection: sql.Connection) -> list[
 
 
 def _find_objects_not_created_by_setup(connection: sql.Connection) -> dict[_ObjectId, str]:
-    """Return a description of each object that is not recorded in labkit_setup.made, by its identifier."""
+    """Return the objects that no setup file created, as {(classid, objid, objsubid): description}."""
     return {
         (classid, objid, column): description
         for classid, objid, column, description in connection.execute(_OBJECTS_NOT_CREATED_BY_SETUP)

@@ -60,7 +60,8 @@ class StatementBuilder:
 
     def colon_follows_value(self, at: int) -> bool:
         """Return whether a colon at `at` follows a value or name, as in SQL's `a[1:n]` or `json_object('a':b)`."""
-        # A word or ")" counts as a value only if the colon touches it: it could be a keyword, or end DISTINCT ON (…).
+        # After a word or ")", the colon must follow without a space. Otherwise it starts a variable, as in `LIMIT :n`
+        # or `DISTINCT ON (a) :x`.
         if self._last_kind == "word" or self._last_token == ")":
             return self._last_end == at
         return (
@@ -158,7 +159,7 @@ class SqlParser(ABC):
 
     @abstractmethod
     def _record_variable_use(self, name: str, at: int) -> None:
-        """Record the use of a variable."""
+        """Handle a `:name` in the SQL at offset `at`, and add to `_problems` if the variable is not allowed there."""
 
     def _inspect_token(self, token: re.Match[str], builder: StatementBuilder) -> None:  # noqa: B027
         """Inspect a comment or a `$1` token before it is added to the statement."""
@@ -171,7 +172,6 @@ class SqlParser(ABC):
         return name in self._known_variables
 
     def _get_line_and_column(self, at: int) -> tuple[int, int]:
-        """Return the 1-based line and column of an offset."""
         line = self._get_line_number(at)
         return line, at - self._line_starts[line - 1] + 1
 
@@ -252,7 +252,8 @@ class SqlParser(ABC):
 def _check_quoted_variables(quoted: str, word: str, variables: Collection[str]) -> tuple[int, str] | None:
     """Return (offset, error message) if a quoted string contains a known `:variable`, otherwise None.
 
-    `word` is the token before the string, such as `date` in `date ':day'`.
+    Variables are not substituted inside quotation marks, so this is probably a mistake. `word` is the token before the
+    string, such as `date` in `date ':day'`.
     """
     matches = [match for match in re.finditer(rf"(?<!:):({NAME})", quoted) if match[1] in variables]
     if not matches:

@@ -43,8 +43,8 @@ class ExpectedNotNull:
 class Statement:
     """An SQL statement, with $1, $2, … in place of the script's variables.
 
-    `into` is the prefix of the variables that \\gset or \\aset set from the result's last row. `one_row` is true for
-    \\gset, which requires exactly one row.
+    If \\gset or \\aset follows the statement, each column of the result's last row is stored in a variable, and `into`
+    is the prefix for the variables' names. `one_row` is true for \\gset, which requires exactly one row.
     """
 
     sql: str
@@ -60,7 +60,7 @@ class Statement:
     """The offset of the first keyword in `sql`, after any leading comments."""
 
     source_map: tuple[tuple[int, int, int], ...] = ()
-    """Entries of (offset in `sql`, line, column), needed because `:name` and `$1` differ in length."""
+    """Maps positions in `sql` back to the script, as (offset, line, column). They shift where $1 replaced :name."""
 
     parameter_offsets: tuple[int, ...] = ()
     """The offsets of $1, $2, … in `sql`."""
@@ -136,7 +136,7 @@ class SleepCommand:
 
 @dataclass(frozen=True)
 class JumpStep:
-    """A jump to step number `to`, skipped if the condition `unless` is true. \\if blocks compile to jumps."""
+    """A jump to the step with index `to`, taken unless the condition `unless` is true. \\if blocks compile to jumps."""
 
     unless: Expression | None
     to: int
@@ -159,7 +159,7 @@ class ValuesFromQuery:
     query: str
     line: int
     column: int
-    """The column of the script at which the query begins."""
+    """The position of the query within its line in the script, for error messages."""
     rows: tuple[tuple[Value, ...], ...] = ()
     """The query's result, filled in by validation."""
 
@@ -183,7 +183,10 @@ class Script:
 
     @property
     def sleeps_s(self) -> float:
-        """The sum of the fixed-length \\sleep commands outside \\if, or the longest one anywhere if that is more."""
+        """An estimate of how long one run of the script sleeps, from its \\sleep commands of constant length.
+
+        It is the sum of the sleeps outside any \\if, or the longest single sleep if that is greater.
+        """
         sleeps = {
             i: to_double(step.time.value) * step.unit_s
             for i, step in enumerate(self.steps)

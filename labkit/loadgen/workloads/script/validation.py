@@ -28,7 +28,7 @@ from labkit.loadgen.workloads.script.values import ScriptError, Value, decode_te
 
 MAX_VALUE_ROWS: Final = 1_000_000
 _WRITE_SQLSTATES: Final = (b"25006", b"25001", b"2D000")
-"""SQLSTATEs of a write: read_only_sql_transaction, active_sql_transaction (VACUUM), a procedure that commits."""
+"""SQLSTATEs that reveal a write in a read-only transaction: an ordinary write, VACUUM, and a procedure that commits."""
 _QUERY_CANCELED: Final = b"57014"
 _TIMEOUT_SOURCES: Final = "timeout_s and the role's statement_timeout"
 _LOCK_NOT_AVAILABLE: Final = b"55P03"
@@ -39,7 +39,7 @@ current_setting('default_transaction_read_only'))"
 _STATIC_ERROR_CLASSES: Final = (b"42", b"0A", b"3F")
 """Error classes that do not depend on variable values: syntax or access rule, unsupported feature, invalid schema."""
 _UNRELATED_ERROR_CLASSES: Final = (b"34", b"40")
-"""SQLSTATE classes that do not make a statement invalid: a cursor not yet opened, or a transaction conflict."""
+"""SQLSTATE classes that a valid statement may get in a dry run: an unopened cursor, or a transaction conflict."""
 _INTEGER_OIDS: Final = (20, 21, 23)  # OIDs of int8, int2, int4
 _FLOAT_OIDS: Final = (700, 701)
 _TEXT_OIDS: Final = (19, 25, 1042, 1043)
@@ -47,7 +47,7 @@ _SUBSTITUTE_VALUES: Final[dict[int, Value]] = {
     **dict.fromkeys(_INTEGER_OIDS, 1),
     **dict.fromkeys((*_FLOAT_OIDS, parameter_types.NUMERIC), 0.5),
 }
-"""Placeholder values by type OID, for \\gset variables whose statement returns no row in the read-only dry run."""
+"""Stand-in values by type OID. A \\gset variable gets one if its statement returns no row during validation."""
 _TYPE_SAMPLES: Final = 100
 """The number of values generated for each script variable in order to infer its type."""
 _INVALID_COLUMN_REFERENCE: Final = b"42P10"
@@ -58,7 +58,7 @@ _SET_CONNECTION_CHECK: Final = "SET client_connection_check_interval = 500"
 
 @dataclasses.dataclass(frozen=True)
 class ValidatedScripts:
-    """Scripts that the servers accept. `refused` lists, for each script, the reasons why it counts as writing."""
+    """Scripts that the servers accept. `refused` has, for each script, messages that say why it counts as writing."""
 
     scripts: tuple[Script, ...]
     refused: tuple[tuple[str, ...], ...]
@@ -144,7 +144,7 @@ def _build_replica_lag_hint(replica: Node, primary: Node) -> list[str]:
 
 
 _Trials = dict[tuple[str, int], tuple[Sequence[bytes | None], bytes]]
-"""The parameters and the resulting SQLSTATE of each statement's dry run, by (script name, step index)."""
+"""The result of each statement's dry run on the primary: (script name, step index) -> (parameters, SQLSTATE)."""
 
 
 class _ScriptValidator:
@@ -153,17 +153,21 @@ class _ScriptValidator:
     def __init__(
         self, connection: Connection, variables: Mapping[str, Value], timeout_s: float, trials: _Trials, replica: str
     ) -> None:
-        """`trials` holds each statement's dry run on the primary. `replica` names this server; "" for the primary."""
+        """Prepare the connection. `replica` is the server's name, or "" if the server is the primary.
+
+        The validator on the primary fills `trials`, and those on the replicas reuse its parameter values.
+        """
         self._connection, self._pgconn, self._timeout_s = connection, connection.pgconn, timeout_s
         self._trials, self._replica = trials, replica
         self._error_prefix = f"{replica}, a replica, rejects the statement: " if replica else ""
         self._samples: list[Variables] = [{**variables, "client_id": 0} for _ in range(_TYPE_SAMPLES)]
-        self._variables = self._samples[0]  # dry runs of statements use the first set of values
+        self._variables = self._samples[0]  # of these samples, the dry runs use only the first
         self.names = {*self._variables}
-        self._column_types: dict[str, int] = {}  # types of `-- values` variables that cannot be inferred from text
-        self._string_variables = {*variables}  # string variables, which pgbench would inline as SQL
-        self._names_incomplete = False  # whether a statement with \gset or \aset failed to prepare
-        self._settings_lost = False  # whether an earlier SET in the script was rolled back
+        self._column_types: dict[str, int] = {}  # type OIDs for `-- values` variables that are not integer or numeric
+        # The variables that may hold text, which pgbench would paste into the SQL.
+        self._string_variables = {*variables}
+        self._names_incomplete = False  # true once a \gset or \aset statement fails, so its variables are unknown
+        self._settings_lost = False  # true after a SET in the script, because the dry run rolls that SET back
         self._evaluator = ExpressionCompiler(Random(0), {})
         self.problems: list[str] = []
         self.writes: list[str] = []
@@ -206,12 +210,13 @@ class _ScriptValidator:
                     try:
                         variables[step.name] = value(variables)
                     except ScriptError:
-                        # Ignore a failed \set: its \if branch may never run, and otherwise the load test reports it.
+                        # A \set that fails here may be in an \if branch that never runs, so ignore the error. If it
+                        # does run, the load reports it.
                         variables.pop(step.name, None)
         return dataclasses.replace(script, steps=tuple(steps))
 
     def _record_assignment(self, names: Sequence[str]) -> None:
-        """Record that these variables are assigned, and forget their earlier types."""
+        """Record that the script assigns to these variables, and forget what was known about their types."""
         self.names.update(names)
         self._string_variables.difference_update(names)
         for name in names:
@@ -377,7 +382,7 @@ class _ScriptValidator:
         sqlstate = _get_sqlstate(result)
         if sqlstate in _WRITE_SQLSTATES:
             self.writes.append(f"{location}: {_format_error(result)}")
-            # The write was rejected before privileges were checked. EXPLAIN checks them without running the statement.
+            # The server rejected the write before checking privileges, so check those with EXPLAIN, which runs nothing.
             nulls = b", ".join([b"NULL"] * len(parameters))
             result = self._execute(b"EXPLAIN EXECUTE %b%b" % (prepared, b"(%b)" % nulls if nulls else b""))
             sqlstate = _get_sqlstate(result)

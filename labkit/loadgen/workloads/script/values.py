@@ -38,7 +38,7 @@ def parse_value(text: str) -> Value:
     if re.fullmatch(r"\s*[-+]?[0-9]+", text):
         return check_int64(int(text), text)
     try:
-        return float(text.replace("_", "?"))  # unlike pgbench, float() accepts 1_000
+        return float(text.replace("_", "?"))  # float() would accept 1_000, which pgbench rejects
     except ValueError:
         raise ScriptError(f"{text!r} is neither a number nor a boolean") from None
 
@@ -99,7 +99,7 @@ def to_double(value: Value) -> float:
 
 
 def is_true(value: Value) -> bool:
-    """Return whether a value is true as a condition; zero and NULL are false."""
+    """Return whether a value counts as true in \\if or CASE. Zero and NULL count as false."""
     return bool(value)
 
 
@@ -238,4 +238,4 @@ FUNCTIONS: Final[dict[str, Callable[..., Value]]] = {
     "power": _make_double_function(math.pow, np.power),
     "sqrt": _make_double_function(math.sqrt, np.sqrt),
 }
-"""The deterministic functions by name, all strict; `permute` is in random_functions.py."""
+"""The deterministic functions by name, except `permute`. Each returns NULL if an argument is NULL."""

@@ -20,9 +20,9 @@ class ScriptWorkload:
     Attributes:
         name: the label in reports.
         variables: the initial (name, value) pairs of every connection's variables.
-        writing: whether each script writes; empty if none does.
-        writer: the target for scripts that write. If empty, every script runs on every target.
-        readers: the targets for all other scripts.
+        writing: for each script, whether it writes. It may be empty if none does.
+        writer: the name of the node that runs the scripts that write. If empty, every script runs on every node.
+        readers: the names of the nodes that run all other scripts.
         first: statements that every connection runs when it is opened.
     """
 
@@ -34,7 +34,7 @@ class ScriptWorkload:
     writer: str = ""
     readers: tuple[str, ...] = ()
     first: tuple[str, ...] = ()
-    # A script prepares its own statements.
+    # The `Workload` protocol requires these two attributes. They are empty, because each script has its own statements.
     statement: ClassVar[str] = ""
     types: ClassVar[tuple[int, ...]] = ()
 
@@ -50,7 +50,10 @@ class ScriptWorkload:
 
     @property
     def read_write_label(self) -> str:
-        """The label for a load that samples reads and writes separately. A script alone in its group has no @weight."""
+        """The workload's label when reads and writes are chosen separately, such as `a.sql@3,b.sql@1,write.sql`.
+
+        A weight is shown only if the script competes with others of its kind (reading or writing).
+        """
         kinds = self.writing or (False,) * len(self.scripts)
         return ",".join(
             f"{script.name}@{weight}" if kinds.count(kind) > 1 else script.name
@@ -58,7 +61,7 @@ class ScriptWorkload:
         )
 
     def compute_script_shares(self, target: str) -> np.ndarray[Any, Any]:
-        """Return each script's share of the requests to `target`, or of all requests if `target` is empty."""
+        """Return each script's share of the requests that go to the node `target`, or of all requests if it is ""."""
         shares = np.array(self.weights, dtype=float)
         if self.writer and target:
             read_share = 1 / len(self.readers) if target in self.readers else 0.0
