@@ -35,14 +35,14 @@ _COLLAPSED_LABEL: Final = re.compile(rf"(?<![A-Z])({SEVERITIES}|{MESSAGE_FIELD_L
 _DATABASE_PATTERNS: Final = [
     (sign, re.compile(pattern))
     for sign, pattern in (
-        ('"', r'\b(?:db|database|dbname|datname) ?= ?"([^"]*)"'),  # Heroku
-        ("=", r"\bdb=([^,=]*),user="),  # Cloud SQL, pgBadger
+        ('"', r'\b(?:db|database|dbname|datname) ?= ?"([^"]*)"'),  # the log_line_prefix of Heroku
+        ("=", r"\bdb=([^,=]*),user="),  # the prefix of Cloud SQL and pgBadger
         ("=", r"\b(?:db|database|dbname|datname)=[\[']?([^\s,;\]']*)"),
-        ("@", r"\S@(?![\d.]+\s)([^\s:,@/\[\]()]+)(?::\[\d+\]:| +)$"),  # Debian, Amazon RDS
+        ("@", r"\S@(?![\d.]+\s)([^\s:,@/\[\]()]+)(?::\[\d+\]:| +)$"),  # the prefix of Debian and Amazon RDS
         ("@", r"[\w\]]@\[?(?![\d.]+(?![\w-])|local\])([\w$.-]++)(?!@)"),  # %u@%d anywhere, but not %u@%h
     )
 ]
-"""Patterns for %d in log_line_prefix. For speed, each is tried only if the prefix contains its marker character."""
+"""Patterns that find the database name (%d) in a line's prefix, each with a character that the prefix must contain."""
 _PLAIN_PID: Final = re.compile(r"\[(\d+)\]")
 _SESSION_ID: Final = re.compile(
     r'\[(\d+)-\d+\]|\b(?:pid|proc|process|p) ?[=:] ?"?(\d+)|\b([0-9a-f]{8}\.[0-9a-f]+)\b|\s\((\d+)\)'
@@ -90,7 +90,7 @@ def _parse_json_record(record: JsonLogRecord) -> LogEntry:
 
 
 def _parse_csvlog(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:
-    for first in lines:  # the file may begin within a quoted value
+    for first in lines:  # skip to the first row: the file may begin in the middle of a multi-line value
         if CSVLOG_LINE_START.match(first):
             lines = itertools.chain([first], lines)
             break
@@ -126,7 +126,8 @@ def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[L
                     skipped[NOT_POSTGRESQL_FORMAT] += bool(item.strip())
                 continue
             if label := _LABEL.search(item) or (None if has_two_spaces else _COLLAPSED_LABEL.search(item)):
-                # If a log collector's prefix was not removed, a line of a multi-line value may look like a new entry.
+                # If a log collector's prefix is still on the lines, the tab that marks a continuation line is not at
+                # the start. Count the tabs before the label, so that such a line is not taken for a new entry.
                 before = item[: label.start()]
                 tabs = before.count("\t") + before.count("#011")
                 min_tabs = min(min_tabs, tabs)
@@ -142,8 +143,8 @@ def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[L
         elif label:
             severity, prefix, lines = label[1], item[: min(label.start(), 1000)], [item[label.end() :]]
             database = _extract_database(prefix)
-            # A field such as DETAIL belongs to the preceding message's session, unless its prefix has its own PID.
-            # That matters if a collector has stored the field as a separate record.
+            # A field such as DETAIL belongs to the preceding message's session, unless its prefix has a PID. A
+            # collector may store the field as a separate record, whose origin then says nothing about the session.
             if severity not in MESSAGE_FIELD_LABELS or _PLAIN_PID.search(prefix):
                 session = _extract_session(prefix, origin)
             has_two_spaces |= label[2] == "  "

@@ -110,11 +110,11 @@ class LogReader:
     def _count_call(self, call: LoggedCall) -> None:
         database = call.database
         self.untimed_calls += not (call.is_timed or call.time_ms)
-        if call.is_timed:  # Only calls logged with their duration are subject to log_min_duration_statement.
+        if call.is_timed:  # only these calls reveal a threshold set by log_min_duration_statement
             self.fastest_ms = min(self.fastest_ms, call.time_ms)
         with contextlib.suppress(UnicodeError, LookupError):
             database = self._decode_entry_text(database)
-        if not call.is_complete:  # A truncated DELETE may have lost its WHERE clause.
+        if not call.is_complete:  # do not replay a truncated statement: a DELETE may have lost its WHERE clause
             return self.counts.add_unusable_calls(_TRUNCATED, 1, call.time_ms, database)
         try:
             sql, detail = self._decode_entry_text(call.sql), self._decode_entry_text(call.detail)
@@ -157,7 +157,7 @@ def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> I
     Yield a call when its session logs the next statement or the log ends. Count the entries by kind in `tally`.
     """
     sessions: OrderedDict[str, _SessionParseState] = OrderedDict()
-    awaiting_duration = 0  # The number of statements without a session id whose duration has not been logged yet.
+    awaiting_duration = 0  # how many statements still await their duration, among entries that name no session
     for entry in entries:
         session = sessions.setdefault(entry.session, _SessionParseState())
         sessions.move_to_end(entry.session)
@@ -193,7 +193,8 @@ def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> I
                 call.time_ms += time_ms
                 session.awaits_duration = bool(entry.session) and not match["ms"]
         else:
-            # Only the first duration after a statement is its own: log_duration also times the next parse and bind.
+            # Only the first duration after a statement belongs to it. log_duration also logs durations for the next
+            # statement's parse and bind steps.
             tally[DURATIONS if call and session.awaits_duration else UNMATCHED] += 1
             if call and session.awaits_duration:
                 call.time_ms += time_ms

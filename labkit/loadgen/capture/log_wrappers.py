@@ -23,7 +23,7 @@ _MESSAGE_START: Final = re.compile(rf"(?!\t).{{0,1000}}?(?<![A-Z])(?:{SEVERITIES
 _LABEL: Final = re.compile(rf"(?<![A-Z])(?:{SEVERITIES}|{MESSAGE_FIELD_LABELS}): ")
 _FIRST_WORD: Final = re.compile(r"\s?\S*")
 _SYSLOG_LIMIT: Final = 900 - 3
-"""PG_SYSLOG_LIMIT in bytes, less the part of a multibyte character that may not fit."""
+"""The length in bytes at which PostgreSQL splits a syslog message: PG_SYSLOG_LIMIT, less a partial UTF-8 character."""
 _MAX_PENDING_MESSAGES: Final = 2000
 _GAP: Final = "(a fragment is missing)\n"
 """The marker for a missing syslog chunk. It is not a valid log line, so the preceding entry counts as incomplete."""
@@ -53,7 +53,10 @@ The header may be followed by Heroku's database tag (`[BLUE]`) and PostgreSQL's 
 _ESCAPE: Final = re.compile(
     rf"#012(?=#011|\t|$|[^#]{{0,1000}}?(?:{MESSAGE_FIELD_LABELS}):  )|#015(?=#012|$)|(?<!['\"])#011",
 )
-"""rsyslog's escapes of control characters. rsyslog does not escape `#`, so a value such as '#012345' must not match."""
+"""Matches rsyslog's escapes for newline (#012), carriage return (#015) and tab (#011), but not a value like '#012345'.
+
+rsyslog does not escape `#` itself, so only the context tells the two apart.
+"""
 _TIME: Final = r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[-+][\d:]+)"
 _CONTAINER: Final = re.compile(
     rf"""{_TIME}\ (?P<stream>stdout|stderr)\ (?P<tag>[PF])(?:\ |$)
@@ -90,7 +93,8 @@ def parse_json_document(lines: Iterator[str]) -> Iterator[JsonLogRecord | None]:
         try:
             record, offset = _DECODER.raw_decode(text, offset)
         except (ValueError, RecursionError) as error:
-            # No JSON token spans lines, so only an error on the last line can be due to the end of the buffer.
+            # The error may only mean that the buffer ends within a record. JSON tokens cannot span lines, so that is
+            # possible only if the error is on the buffer's last line.
             may_continue = text.find("\n", getattr(error, "pos", offset)) < 0 and len(text) - offset < MAX_LINE_CHARS
             if may_continue and (more := _read_min_characters(lines, max(_BUFFER_CHARS, len(text) - offset))):
                 text, offset = text[offset:] + more, 0
@@ -139,7 +143,8 @@ class MessageOrigin(NamedTuple):
 class LogFragment(NamedTuple):
     """A log line without its collector's prefix.
 
-    For syslog's `[5-2]`, `sequence` is 5 and `chunk` is 2; `[2]` sets only `chunk`.
+    PostgreSQL splits a syslog message into chunks, and labels each with the message's number and its own. For the label
+    `[5-2]`, `sequence` is "5" and `chunk` is 2. The short label `[2]` sets only `chunk`.
     """
 
     origin: MessageOrigin
@@ -173,7 +178,10 @@ def peek_text_lines(items: Iterator[LogItem]) -> tuple[list[str], Iterator[LogIt
 
 
 def strip_terminal_formatting(line: str) -> str:
-    """Remove ANSI colour codes and no-break spaces from a log entry, if any occur before its first quote."""
+    """Remove the ANSI colour codes and no-break spaces that a copy from a terminal or web console adds to a line.
+
+    They are removed only if some occur before the line's first quotation mark; otherwise they may be part of a value.
+    """
     if ("\xa0" not in line and "\x1b" not in line) or "LOG:" not in line or line.startswith("\t"):
         return line
     unquoted = re.split("['\"$]", line, maxsplit=1)[0]
@@ -228,7 +236,8 @@ def _unwrap_json(
 ) -> Iterator[LogFragment | JsonLogRecord]:
     if any('"textPayload"' in line or '"jsonPayload"' in line for line in head):
         records = sort_records_oldest_first(records)
-    # Docker ends each complete line with a newline. Collectors that forward its records may strip all of them.
+    # Docker ends the text of each complete line with a newline, so a missing newline marks a partial line. But some
+    # collectors strip all these newlines, so check whether this log has any.
     keeps_newlines = any('\\n"' in line for line in head)
     return _join_partial_lines(_extract_payloads(records, skipped, keeps_newlines=keeps_newlines))
 
@@ -336,7 +345,7 @@ def _join_chunks(message: _PendingMessage) -> Iterator[LogItem]:
         if message.is_chunked and parts and not text.startswith("\t") and not _is_message_field(text, message.texts[1]):
             if _was_split_by_syslog(message.texts[chunk - 1], text):
                 parts[-1] = parts[-1].removesuffix("\n")
-            elif text.startswith((" ", "\n")):  # the collector expanded or trimmed the tab
+            elif text.startswith((" ", "\n")):  # a continuation line, whose leading tab the collector has altered
                 text = f"\t{text}"
         parts.append(text)
     yield from re.findall(r".*\n|.+", "".join(parts))
@@ -352,6 +361,6 @@ def _is_message_field(text: str, first: str) -> bool:
 
 
 def _was_split_by_syslog(previous: str, text: str) -> bool:
-    """Return whether write_syslog() ended the previous chunk because the next word exceeded its limit."""
+    """Return whether `text` continues the line in `previous`, which PostgreSQL split at syslog's length limit."""
     word = match[0] if (match := _FIRST_WORD.match(text)) else ""
     return len((previous + word).encode(errors="replace")) > _SYSLOG_LIMIT

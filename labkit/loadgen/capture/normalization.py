@@ -14,7 +14,7 @@ from typing import Final
 PLACEHOLDER: Final = "\0"
 """Stands for a constant or parameter in a normalized statement. SQL text cannot contain this character."""
 SQUASHED_LIST_SUFFIX: Final = "..."
-"""Follows a parameter that represents a list of unknown length: PostgreSQL 18's `IN ($1 /*, ... */)`."""
+"""Marks a parameter that stands for a whole list. In PostgreSQL 18, pg_stat_statements shows `IN ($1 /*, ... */)`."""
 NUMBER: Final = r"(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
 INVALID_UTF8: Final = re.compile("[\udc80-\udcff]")
 """Matches the surrogate that represents a byte that is not valid UTF-8."""
@@ -50,15 +50,16 @@ _PLAIN_STRING: Final = re.compile(r"'((?:[^']++|'')*+)'")
 
 
 class UnusableStatement(Exception):
-    """A statement cannot become a pgbench script. The message is generic, because statements are grouped by it."""
+    """A statement cannot become a pgbench script. The report groups statements by this message, so keep it generic."""
 
 
 @dataclass
 class StatementTotals:
     """The call count and total time of one statement, over all calls that differ only in their constants.
 
-    Each of `samples` has one constant per placeholder in `shape`. `first` holds the constants of the first call, with
-    `$1`, `$2`, … for unknown values; it is used when there are no samples.
+    `shape` is the statement's text with a placeholder for each constant. `samples` holds the constants of randomly
+    chosen calls, one tuple per call. `first` holds the constants of the first call, with `$1`, `$2`, … for unknown
+    values; it is used when there are no samples.
     """
 
     shape: str
@@ -122,7 +123,7 @@ class StatementAggregator:
         return None
 
     def add_statistics_row(self, sql: str, calls: int, time_ms: float, rows: int) -> None:
-        """Count a row of pg_stat_statements. Rows that differ in a remaining constant (ORDER BY 2) stay separate."""
+        """Count a row of pg_stat_statements. Rows that differ in a visible constant (ORDER BY 2) stay separate."""
         try:
             statements = normalize_sql(sql)
         except UnusableStatement as reason:
@@ -174,7 +175,8 @@ def _has_ambiguous_quote(shape: str, constants: tuple[str, ...]) -> bool:
 def _cast_intervals(shape: str, constants: tuple[str, ...]) -> str:
     """Add `::interval` to the parameters that look like an interval and follow `+` or `-`.
 
-    The log does not record parameter types. Without the cast, `now() - '3 days'` would parse '3 days' as a timestamp.
+    The log does not record parameter types. Without the cast, the server would read '3 days' in `now() - '3 days'` as a
+    timestamp.
     """
     pieces = shape.split(PLACEHOLDER)
     for index, constant in enumerate(constants):
@@ -218,7 +220,7 @@ def normalize_sql(sql: str) -> list[tuple[str, tuple[str, ...]]]:
         elif kind == "text" and _STRING_CONTINUATION.match(sql, offset):
             raise UnusableStatement("a string literal is continued on another line")
         if kind == "end":
-            if _CREATE_WITH_BODY.match("".join(pieces)):  # the rest is the body of a rule or function, and did not run
+            if _CREATE_WITH_BODY.match("".join(pieces)):  # the rest defines a rule or function, and was not executed
                 offset = len(sql)
                 break
             statements.append(("".join(pieces), tuple(constants)))

@@ -47,7 +47,7 @@ STATISTICS_QUERIES: Final[Mapping[str, str]] = {
     "on each server: the statements and their calls; {schema} is the extension's schema": _STATEMENTS,
     "on each server: whether rare statements were evicted": _DEALLOC_COUNT,
 }
-"""The queries on pg_stat_statements, by purpose. They are not sent when the statements come from a log."""
+"""The queries on pg_stat_statements, keyed by a description for the user. A capture from a log does not send them."""
 CATALOGUE_QUERIES: Final[Mapping[str, str]] = {
     "the database's name, and the schema of pg_stat_statements": _DATABASE_INFO,
     "the volatile functions, which may write": _VOLATILE_FUNCTIONS,
@@ -56,7 +56,7 @@ CATALOGUE_QUERIES: Final[Mapping[str, str]] = {
     "for each view: its definition (lock_timeout is set for this query only)": _VIEW_DEFINITION,
     "for each column that needs values: its values in pg_stats": _COLUMN_VALUES,
 }
-"""The catalogue queries, by purpose."""
+"""The queries on the system catalogue, keyed by a description for the user."""
 
 _HIDDEN_QUERY_TEXT: Final = "<insufficient privilege>"
 _LOCK_NOT_AVAILABLE: Final = b"55P03"
@@ -156,7 +156,8 @@ class ServerCatalogue:
                 unusable_reason = "run by other users, and hidden from this one; GRANT pg_read_all_stats to see them"
             elif not sql or INVALID_UTF8.search(sql):
                 unusable_reason = "the query text in pg_stat_statements is missing, or is not valid UTF-8"
-            previous = statements.get(key, StatementRow("", "", 0, 0, 0))  # hidden rows have no queryid
+            # Other users' rows may have a NULL queryid and so share a key. Add up such rows.
+            previous = statements.get(key, StatementRow("", "", 0, 0, 0))
             sums = previous.calls + int(calls), previous.time_ms + float(time_ms), previous.rows + int(row_count)
             statements[key] = StatementRow(sql, unusable_reason, *sums)
         return statements
@@ -191,8 +192,8 @@ class ServerCatalogue:
     def _fetch_column_values(self, column: ColumnInfo) -> tuple[list[str], float]:
         """Return the column's values from pg_stats, and its estimated number of distinct values."""
         rows = self._query(_COLUMN_VALUES, column.relation, column.name)
-        # Prefer the partitions' statistics, because autovacuum never analyses their parent. Fall back to the parent's,
-        # because a user may have privileges only on the parent.
+        # Prefer the partitions' statistics, because autovacuum never analyses a partitioned table itself. Use the
+        # parent's if no others are visible, because a user may have privileges only on the parent.
         rows = [row for row in rows if row[0] == "f"] or rows
         values = {
             value for _, _, listed in rows for value in json.loads(listed or "[]") if not INVALID_UTF8.search(value)
@@ -215,7 +216,7 @@ def open_catalogue(name: str, dsn: str) -> Iterator[ServerCatalogue]:
 
     connection = connect("UTF8")
     if connection.pgconn.parameter_status(b"server_encoding") == b"SQL_ASCII":
-        connection.close()  # Reconnect as SQL_ASCII: with UTF8, one invalid byte would fail a whole query.
+        connection.close()  # with UTF8, one invalid byte in an SQL_ASCII database would fail a whole query
         connection = connect("SQL_ASCII")
     with contextlib.closing(connection):
         yield ServerCatalogue(name, connection)

@@ -34,10 +34,10 @@ class ParameterUse:
     """The role of a parameter in a statement, and the column that it relates to.
 
     `use` is one of:
-        equal, from, to: compared with the column for equality, as a lower bound, or as an upper bound.
-        array, element: the array in `= ANY ($1)`, or one element of a list.
+        equal, from, to: compared with the column, as in `a = $1`, `a > $1` and `a < $1` respectively.
+        array, element: the array in `= ANY ($1)`, or one element of a list, as in `IN ($1, $2)`.
         pattern, wild: a LIKE pattern, or a wildcard that is concatenated to the pattern.
-        stored, step: stored in the column, or added to or subtracted from it.
+        stored, step: stored in the column (`SET a = $1`), or added to or subtracted from it (`a + $1`).
         limit, offset: the value of LIMIT or OFFSET.
         shown: only returned in the result.
         span: a time interval.
@@ -146,8 +146,8 @@ class ColumnResolver:
     def _is_interval(self, node: _Node) -> bool:
         """Return whether `node` is an interval that is added or subtracted.
 
-        In `now() - $1`, an uncast $1 could be an interval or a timestamp. It counts as an interval only if the result
-        is compared with, or stored in, a date or time column.
+        Without a cast, the $1 in `now() - $1` could be an interval or a timestamp. It is taken for an interval only if
+        the difference is compared with a date or time column, or stored in one.
         """
         total = node.parent
         if not isinstance(total, exp.Add | exp.Sub):
@@ -161,7 +161,10 @@ class ColumnResolver:
         return is_from_now and column is not None and column.category == "D"
 
     def _classify_in_like_pattern(self, node: _Node) -> tuple[ParameterUseKind, ColumnInfo | None] | None:
-        """Classify an operand of a LIKE pattern. The search text is $2 in `$1 || $2 || $3`, and $1 in `$1 || $2`."""
+        """Classify a parameter in a LIKE pattern as the search text ("pattern") or as a wildcard ("wild").
+
+        The search text is taken to be the middle parameter: $2 in `$1 || $2 || $3`, and $1 in `$1 || $2`.
+        """
         pattern = node
         while isinstance(pattern.parent, (exp.DPipe, *_TRANSPARENT_NODES)):
             pattern = pattern.parent
@@ -300,17 +303,18 @@ class ColumnResolver:
 def modifies_existing_rows(tree: _Node) -> bool:
     """Return whether the statement has an UPDATE, DELETE or MERGE.
 
-    No pattern or interval is guessed for such a statement: a wrong guess could empty a table that other scripts read.
+    The capture never guesses a LIKE pattern or an interval for such a statement, because a wrong guess could empty a
+    table that other scripts read.
     """
     return tree.find(exp.Update, exp.Delete, exp.Merge) is not None
 
 
 def _must_match_select_list(parameter: _Node) -> bool:
-    """Return whether a parameter is in an expression that must be identical in two clauses.
+    """Return whether a parameter is in an expression that the query must repeat exactly in another clause.
 
-    An expression in GROUP BY, or in ORDER BY after DISTINCT, must match the select list. PostgreSQL treats two
-    parameters as different even if their values are equal. Also, pg_stat_statements may replace only one of the two
-    constants with a parameter.
+    An expression in GROUP BY, or in ORDER BY after DISTINCT, must match the one in the select list. Parameters would
+    break that match, because PostgreSQL treats two parameters as different even if their values are equal. Also,
+    pg_stat_statements may replace only one of the two constants with a parameter.
     """
     query = parameter.find_ancestor(exp.Select)
     if not query or parameter.find_ancestor(exp.Where, exp.Join, exp.Select) is not query:

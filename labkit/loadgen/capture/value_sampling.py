@@ -44,9 +44,9 @@ from labkit.loadgen.workloads.script.parser import AUTOMATIC_VARIABLES
 
 MAX_BRANCHES: Final = 20
 """The limit on a script's \\if branches, because every connection prepares each of them."""
-_MAX_VARIABLES: Final = 250  # pgbench -M prepared allows 255
+_MAX_VARIABLES: Final = 250  # pgbench -M prepared allows 255 parameters in a statement
 _MAX_LIST_LENGTH: Final = 10
-_HISTOGRAM_BOUNDS: Final = 101  # ANALYZE's default: each bucket has about 1 % of the rows
+_HISTOGRAM_BOUNDS: Final = 101  # as many as ANALYZE stores by default, so each bucket has about 1 % of the rows
 _INTEGER: Final = r"-?\d{1,18}"
 _DENSE_SHARE: Final = 0.8
 """If an integer column's values fill at least this share of their range, sample from the whole range."""
@@ -58,7 +58,7 @@ _GUESS_BY_KEYWORD: Final = {
     r"at\s+time\s+zone": ("'UTC'", "The time zone"),
     r"escape": ("''", "The ESCAPE character"),
 }
-"""Guesses for constants that pg_stat_statements hides: pattern of the preceding SQL -> (value, description)."""
+"""Guesses for constants that pg_stat_statements replaces with $n: {regex for preceding SQL: (guess, description)}."""
 _NO_VALUE: Final = "pg_stat_statements hides a constant, and no column suggests a value; capture from a log"
 _NO_STATISTICS: Final = (
     "pg_stats shows no values of a column: it needs ANALYZE, two rows, and GRANT SELECT on the table"
@@ -78,7 +78,10 @@ def is_secret_column(column: str) -> bool:
 
 
 def make_dummy_literal(value: str, number: int = 0) -> str:
-    """Return a stand-in for the secret `value`, made from `number`, in the same format: text, uuid, JSON or array."""
+    """Return an SQL literal to use in place of the secret `value`, in the same format: text, uuid, JSON or array.
+
+    The literal consists of `number`, so that different secrets can be given different replacements.
+    """
 
     def format_dummy_value(text: str) -> str:
         return str(number).zfill(32 if len(text) >= 32 else 1)
@@ -229,7 +232,7 @@ class ScriptBodyBuilder:
         if not column or not column.is_unique or column.is_foreign_key or not self._catalogue:
             return None
         if re.search(r"(?i)\bon\s+conflict\b", self._totals.shape):
-            return None  # an upsert expects existing keys
+            return None  # the application's upsert is meant to hit existing keys, so keep its values
         if column.type in _MAX_BY_INTEGER_TYPE:
             highest = _MAX_BY_INTEGER_TYPE[column.type]
             key_sql = self._add_variable(f"new_{column.name}", f"random({highest // 2}, {highest})")
@@ -311,7 +314,7 @@ class ScriptBodyBuilder:
             return "numeric"
         if not use.column or use.is_cast or (use.use == "step" and use.column.category != "N"):
             return None
-        # A client may send a fraction, or a bigint, where the column is an integer.
+        # Do not use an integer column's type if the client sent a fraction, or a number that is too large for it.
         highest = _MAX_BY_INTEGER_TYPE.get(use.column.type)
         if highest and not all(
             re.fullmatch(_INTEGER, constant) and abs(int(constant)) <= highest for constant in values
@@ -322,10 +325,10 @@ class ScriptBodyBuilder:
     # -- values from pg_stats ---------------------------------------------------------------------------------
 
     def _guess_hidden_constants(self, totals: StatementTotals) -> StatementTotals:
-        """Guess hidden constants from the keyword before them, such as date_trunc or AT TIME ZONE.
+        """Guess constants that pg_stat_statements replaced with $n, from the keyword before them, such as date_trunc.
 
-        pg_stat_statements may hide a constant in the select list, but keep the same constant in GROUP BY. The two must
-        match, so a visible constant after the same keyword is preferred to the default guess.
+        pg_stat_statements may replace a constant in the select list, but keep the same constant in GROUP BY. The two
+        must match, so if a constant is still visible after the same keyword, use it instead of the default guess.
         """
         tree = sql_analysis.parse_sql(parameterize_statement(totals)[0])
         if not tree or sql_analysis.modifies_existing_rows(tree):
@@ -353,7 +356,7 @@ class ScriptBodyBuilder:
             raise UnusableStatement(
                 "the statement changes all rows beyond a hidden bound, which is unsafe to guess; capture from a log"
             )
-        # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. Use the occurrence that has a column.
+        # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. Choose its value where it is compared to a column.
         values: dict[str, str] = {}
         for index in sorted(self._uses, key=lambda index: (self._uses[index].column is None, index)):
             if constants[index] not in values:
@@ -376,7 +379,7 @@ class ScriptBodyBuilder:
         self._add_branches([(f"{choice} = {number + 1}", render_branch(number)) for number in range(branch_count)])
 
     def _add_per_branch_values(self, values: Sequence[str], column: ColumnInfo) -> str:
-        """Return a marker that each \\if branch later replaces with one of `values` as a literal."""
+        """Register one value for each \\if branch, and return a placeholder that is later replaced with that value."""
         is_plain = column.category == "N" and all(re.fullmatch(NUMBER, value) for value in values)
         self._choices.append([value if is_plain else escape_for_pgbench(quote_literal(value)) for value in values])
         return f"{PLACEHOLDER}{len(self._choices) - 1}{PLACEHOLDER}"
@@ -445,7 +448,8 @@ class ScriptBodyBuilder:
                 [f"{value}%" for value in _pick_evenly_spaced(values, min(self._max_values, MAX_BRANCHES))], column
             )
         if use.use in ("from", "to"):
-            # Use adjacent values as the bounds, so that the range is neither empty nor half of the table.
+            # Take the lower and the upper bound from neighbouring histogram entries, so that the range is neither empty
+            # nor half of the table.
             self._body.guesses.append(f"The range of {column} is not known; the bounds are values of pg_stats.")
             values = _pick_evenly_spaced(values, _HISTOGRAM_BOUNDS)
             ends = (values[:-1] if use.use == "from" else values[1:]) or values
@@ -460,7 +464,7 @@ class ScriptBodyBuilder:
         if use.use in ("equal", "element") and len(values) <= MAX_BRANCHES:
             self._body.guesses.append(f"The script uses common values of {column}; yours may match far fewer rows.")
         if len(values) == 1 or not _allows_array_lookup(use, len(values)):
-            # Start each element of an IN list at another value, or all elements of the list would be equal.
+            # Rotate the values differently for each element of an IN list, or all its elements would be equal.
             rotation = len(self._choices) % len(values) if use.use == "element" else 0
             return self._add_per_branch_values(values[rotation:] + values[:rotation], column)
         return _build_array_lookup(
@@ -469,7 +473,7 @@ class ScriptBodyBuilder:
 
 
 def _allows_array_lookup(use: ParameterUse, distinct: int) -> bool:
-    """Return whether the query plan hardly depends on a parameter, so that a script may pick it from an SQL array."""
+    """Return whether a script may pick this parameter from an SQL array, which hides its value from the planner."""
     return use.use in ("stored", "step", "shown") or (use.use in ("equal", "element") and distinct > MAX_BRANCHES)
 
 

@@ -114,7 +114,8 @@ def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
     for subject, text in [("it", sql), *((f"its view {name}", text) for name, text in views.items())]:
         if _ROW_LOCK.search(_strip_to_keywords(text)):
             return f"{subject} locks rows"
-        if "txid_current" in _find_called_names(text):  # pg_proc marks it as stable, not volatile
+        # pg_proc marks this function as stable, so the check for volatile functions misses it.
+        if "txid_current" in _find_called_names(text):
             return f"{subject} calls txid_current(), which a replica refuses"
         if catalogue and (
             volatile := [name for name in _find_called_names(text) if name in catalogue.volatile_functions]
@@ -170,8 +171,8 @@ def _find_called_names(sql: str) -> list[str]:
 class CapturedScript:
     """The script for one captured statement.
 
-    `writes` is the reason why it must run on the primary, and is empty for a plain read. `guesses` describes the values
-    that had to be guessed.
+    `writes` says why the statement must run on the primary, such as "it locks rows", and is empty for a plain read.
+    `guesses` describes the values that had to be guessed.
     """
 
     name: str
@@ -424,7 +425,6 @@ def _to_printable_line(text: str) -> str:
 def _build_script(
     number: int, totals: StatementTotals, catalogue: ServerCatalogue | None, values: int, notes: list[str]
 ) -> CapturedScript:
-    """Build the script for one statement. Raises UnusableStatement."""
     sql, _ = parameterize_statement(totals)
     writes = find_write_reason(sql, catalogue)
     redacted = value_sampling.redact_secrets(totals, catalogue)
