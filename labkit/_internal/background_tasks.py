@@ -8,7 +8,7 @@ _stop_callbacks: list[Callable[[str], object]] = []
 
 
 def register_stop_callback(stop: Callable[[str], object]) -> None:
-    """Register a callback that `stop_all_tasks` calls once, with the reason as a sentence."""
+    """Register a function that stops a task. `stop_all_tasks` calls it once, with a reason to show to the user."""
     _stop_callbacks.append(stop)
 
 

@@ -17,7 +17,10 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _load_aliases: Callable[[], Any]
-"""Returns the module with the aliases. That module depends on all of labkit, so it cannot be imported from here."""
+"""Imports and returns the module that maps old names to new ones.
+
+That module depends on all of labkit, so it cannot be imported directly here.
+"""
 
 
 def register_alias_loader(loader: Callable[[], types.ModuleType]) -> None:
@@ -42,7 +45,8 @@ def support_legacy_names(module: str) -> Callable[[str], Any]:
 
     def __getattr__(name: str) -> Any:
         folders = vars(sys.modules[module]).get("__path__")
-        # `from package import module` tries `__getattr__` first. Raise for a real submodule, so that it is imported.
+        # `from package import submodule` calls `__getattr__` before it imports the submodule. Raise AttributeError for
+        # a submodule that exists, so that Python goes on to import it.
         if name.startswith("_") or (folders and PathFinder.find_spec(f"{module}.{name}", folders)):
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         return _load_aliases().resolve_legacy_name(module, name, level=4)
@@ -52,7 +56,10 @@ def support_legacy_names(module: str) -> Callable[[str], Any]:
 
 
 class _CallableModule(types.ModuleType):
-    """A callable module: calling it calls the function of the same name in `_function_module`."""
+    """A module that can be called like a function. The call goes to the function that has the module's name.
+
+    `_function_module` names the module that defines this function.
+    """
 
     _function_module: str
 
@@ -67,16 +74,17 @@ class _CallableModule(types.ModuleType):
         return importlib.import_module, (self.__name__,)  # picklable, so that a process pool can call it
 
     def __dir__(self) -> list[str]:
-        return [name for name in super().__dir__() if name != "__doc__"]  # reading __doc__ imports the function
+        # Hide `__doc__` from tools that read every listed attribute, because reading it triggers an import.
+        return [name for name in super().__dir__() if name != "__doc__"]
 
     __doc__ = property(lambda self: self.__wrapped__.__doc__)
 
 
 def make_module_callable(module: str, home: str) -> None:
-    """Make `module` callable as the function of the same name in the module `home`.
+    """Make `module` callable: a call runs the function that has the module's name and is defined in module `home`.
 
-    Use this when a package has a submodule and a function with the same name. Importing the submodule sets that name in
-    the package, so the order of imports would decide which of the two the user gets. A callable module serves as both.
+    Use this when a package has both a submodule and a function called `x`. Importing the submodule overwrites
+    `package.x`, so the order of imports would decide which of the two the user gets. A callable module serves as both.
     Type checkers see the function in the stub file.
     """
     sys.modules[module].__class__ = _CallableModule
@@ -95,7 +103,10 @@ class LegacyAttributeSupport:
 
 
 def make_legacy_property(name: str) -> property:
-    """Return a property that resolves an attribute's old name, where that name must exist on the class itself."""
+    """Return a property that forwards the deprecated attribute `name` to its replacement.
+
+    Use it if the old name must be found on the class itself; `LegacyAttributeSupport` serves only instances.
+    """
     return property(lambda owner: _load_aliases().resolve_legacy_member(owner, name))
 
 

@@ -1,4 +1,4 @@
-"""labkit's version and distribution names. `labkit` on PyPI is an unrelated package."""
+"""labkit's version and the names under which pip installs it. The name `labkit` on PyPI belongs to another project."""
 
 from __future__ import annotations
 

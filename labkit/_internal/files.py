@@ -17,7 +17,10 @@ from labkit.errors import BadInput, LabkitError
 _RETRY_INTERVAL_S = 0.05
 HAS_LOCKS = find_spec("fcntl") is not None  # Windows lacks fcntl; labkit only reads runs there.
 _NOT_INHERITED: set[int] = set()
-"""Descriptors of locks and pipes that a forked child must not inherit, so that they close when this process ends."""
+"""The file descriptors of locks and pipes that are closed in a forked child.
+
+If a child kept them, they would stay open after this process has ended.
+"""
 
 
 def write_atomically(file: Path, content: str | bytes, *, mode: int = 0o666, durable: bool = True) -> None:
@@ -65,7 +68,7 @@ def create_folder_atomically(folder: Path, description: str) -> Iterator[Path]:
 
 
 def read_tail(file: Path, lines: int) -> str:
-    """Return the last lines of a log, taken from its last `400 * lines` bytes; "" if the file is missing."""
+    """Return the last lines of a log, or "" if the file is missing. At most 400 bytes per requested line are read."""
     try:
         with file.open("rb") as opened:
             opened.seek(0, 2)
@@ -132,7 +135,7 @@ def _try_flock(descriptor: int, *, shared: bool = False) -> bool:
 
 @contextlib.contextmanager
 def drop_descriptor_on_fork(descriptor: int) -> Iterator[None]:
-    """Replace this descriptor with the null device in any child that is forked inside the with-block."""
+    """Keep a child that is forked inside the with-block from holding `descriptor` open: it gets /dev/null instead."""
     _NOT_INHERITED.add(descriptor)
     try:
         yield
@@ -141,8 +144,8 @@ def drop_descriptor_on_fork(descriptor: int) -> Iterator[None]:
 
 
 def _drop_descriptors_after_fork() -> None:
-    # Do not simply close a descriptor: its number could be reused, and its owner in the child would close the wrong
-    # file.
+    # Redirect each descriptor to /dev/null instead of closing it. A closed descriptor's number could be reused for
+    # another file, which the code that owned the descriptor would later close by mistake.
     while _NOT_INHERITED:
         null = os.open(os.devnull, os.O_RDWR)
         os.dup2(null, _NOT_INHERITED.pop(), inheritable=False)

@@ -24,9 +24,10 @@ def is_time_frozen() -> bool:
 
 
 def use_real_time() -> None:
-    """Exempt labkit from the current freeze; otherwise no deadline would ever pass.
+    """Let labkit see the real time inside freezegun's `freeze_time`; otherwise its timeouts would never expire.
 
-    `freezegun.configure` would come too late: a decorator reads the configuration when its test is collected.
+    This edits the ignore list of the active freeze. Calling `freezegun.configure` would be too late, because a
+    `freeze_time` decorator reads the configuration when its test is collected.
     """
     freezes = _get_freezegun_ignore_lists()
     if freezes and _DEADLINE_MODULES[0] not in freezes[-1]:

@@ -1,4 +1,6 @@
-"""Treats SIGTERM like Ctrl-C. Batch systems, `timeout` and systemd send SIGTERM, often twice, and then wait briefly.
+"""Handles SIGTERM like Ctrl-C, so that labkit cleans up before it exits.
+
+Batch systems, `timeout` and systemd send SIGTERM, often twice, and then wait only briefly.
 
 Inside `raise_on_sigterm()`, SIGTERM raises Terminated in the main thread. Terminated is a KeyboardInterrupt, so code
 that cleans up after Ctrl-C also does so after SIGTERM. Later signals are ignored, because they would interrupt the
@@ -32,7 +34,7 @@ class _SigtermState:
     is_pending: bool = False
     """Whether SIGTERM arrived inside `defer_sigterm()`."""
     raised: bool = False
-    """Whether Terminated was already raised in the open blocks."""
+    """Whether a SIGTERM is already being handled, in which case further ones are ignored."""
     cleanups: list[Callable[[str], object]] = field(default_factory=list)
     """The callbacks of `register_cleanup`."""
 
@@ -44,8 +46,8 @@ _state = _SigtermState()
 def raise_on_sigterm(*, then_end: bool = True) -> Iterator[None]:
     """Raise Terminated on SIGTERM inside the with-block. Blocks may be nested.
 
-    After a signal, the outermost block ends the process with SIGTERM. With `then_end=False` it does not, and the code
-    that catches Terminated decides how to continue.
+    If SIGTERM was received, leaving the outermost block kills the process with that signal. With `then_end=False` the
+    process keeps running, and the code that catches Terminated decides how to continue.
     """
     _install_handler()
     _state.open_blocks += 1
@@ -73,7 +75,10 @@ def defer_sigterm() -> Iterator[None]:
 
 
 def register_cleanup(cleanup: Callable[[str], object]) -> None:
-    """Register a callback that `run_cleanups` calls with the reason. Use it for resources that outlive a call."""
+    """Register a callback that releases a long-lived resource, such as a demo's servers, on SIGTERM.
+
+    `run_cleanups` calls it with a text that says why, such as "SIGTERM ended its process".
+    """
     _install_handler()
     _state.cleanups.append(cleanup)
 

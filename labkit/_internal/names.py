@@ -47,7 +47,10 @@ the built-in failover or Patroni promotes a replica.
 """
 
 Manager = Literal["labkit", "patroni", "pg_auto_failover", "repmgr", "external"]
-"""A cluster's HA manager. `labkit` is the built-in failover, and `external` is whatever manages attached servers."""
+"""The HA manager that performs a cluster's failovers.
+
+`labkit` is labkit's built-in failover. `external` is any manager of servers that labkit did not create.
+"""
 
 FailoverPhase = Literal["detected", "elected", "promoted"]
 """A failover phase in a manager's log: failure detected, candidate elected, new primary accepting writes."""
@@ -71,11 +74,11 @@ sticky-replica: one replica per session.
 primary-after-write: the primary for some seconds after the session's own write, then replicas.
 remote-apply: round-robin over all nodes, and commits wait until replicas have replayed them.
 
-In the other policies the session carries a token, the LSN of what it wrote and read:
+In the other policies each session keeps a token, the highest LSN that it has written or read:
 token-skip: skip a replica that has not replayed the LSN.
-token-wait: poll until the replica has replayed it.
-wait-for-lsn: let the server wait (PostgreSQL 19).
-token-any: drop the token as soon as any replica has replayed it (a deliberately faulty policy).
+token-wait: poll until the replica has replayed the LSN.
+wait-for-lsn: have the replica itself wait for the LSN (PostgreSQL 19).
+token-any: drop the token as soon as any replica has replayed the LSN (a deliberately faulty policy).
 """
 
 ReadScenario = Literal["steady", "replica-behind", "replay-held", "replica-dies", "failover"]

@@ -11,7 +11,7 @@ UNKNOWN = "–"
 
 
 def format_measurement(value: float | None) -> str:
-    """Format a measured value with three significant digits, thousands separators and "−"; a dash if unknown."""
+    """Format a value with three significant digits, thousands separators and a Unicode minus. None and NaN give "–"."""
     if value is None or math.isnan(value):
         return UNKNOWN
     size = abs(value)

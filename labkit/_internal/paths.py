@@ -50,10 +50,7 @@ def resolve_in_project(path: Path) -> Path:
 
 
 def is_accessible(path: Path) -> bool:
-    """Return whether a path can be looked up. A relative one cannot if the user may not enter the current folder.
-
-    That can happen after `sudo -u`.
-    """
+    """Return False if `path` is relative and the user may not enter the current folder, as after `sudo -u`."""
     return path.is_absolute() or os.access(os.curdir, os.X_OK)
 
 
@@ -69,7 +66,7 @@ def working_folder() -> Path:
 
 
 def reference_data_folder() -> Path:
-    """Return data/reference/, which holds labkit's recorded results and those of the report that it reproduces."""
+    """Return data/reference/, which holds results as CSV: labkit's own, and those of the study that it reproduces."""
     return project_folder() / "data" / "reference"
 
 

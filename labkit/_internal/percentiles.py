@@ -1,7 +1,7 @@
 """The single definition of a percentile, used by tables, figures, verdicts and searches.
 
-It interpolates linearly between the neighbours of rank q·(n−1)/100, like numpy and k6: definition 7 of R. J. Hyndman,
-Y. Fan, "Sample Quantiles in Statistical Packages", The American Statistician 50 (1996).
+The q-th percentile of n sorted values is interpolated linearly at index q·(n−1)/100, as in numpy and k6. This is
+definition 7 of R. J. Hyndman, Y. Fan, "Sample Quantiles in Statistical Packages", The American Statistician 50 (1996).
 """
 
 from __future__ import annotations

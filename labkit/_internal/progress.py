@@ -18,7 +18,7 @@ log = logging.getLogger("labkit")
 
 DELAY_S = 2.0
 _SECONDS_BAR_FORMAT = "{desc}: {percentage:3.0f}%|{bar}| {n:.0f} of {total:.0f} s"
-"""A bar that counts seconds needs neither a rate nor an elapsed time."""
+"""The tqdm format for progress that is counted in seconds. It omits tqdm's rate and elapsed time, which add nothing."""
 _MIN_LINE_INTERVAL_S = 10.0
 _MAX_SILENCE_S = 300.0
 _UPDATE_INTERVAL_S = 0.5
@@ -89,9 +89,10 @@ def show_step_in_notebook(label: str, about_s: float) -> Iterator[None]:
 class Progress:
     """A context manager that shows the progress of a task once it has lasted two seconds.
 
-    `total` is counted in `unit`s, and grows if the work exceeds it. A terminal and a notebook get a bar. A file,
-    a pipe and papermill's log get a line at the start, after each quarter, and at the end. A task that is counted in
-    seconds, or gives its expected duration in `about_s`, is announced in a notebook at once.
+    `total` is the amount of work and `unit` is its unit, as in 6 "runs". The total grows if the work exceeds it. A
+    terminal and a notebook get a bar. A file, a pipe and papermill's log get a line at the start, after each quarter,
+    and at the end. A notebook shows the task immediately if its duration is known, from `about_s` or because `unit` is
+    "s".
     """
 
     def __init__(self, label: str, total: float, unit: str, *, about_s: float = 0) -> None:
@@ -113,7 +114,6 @@ class Progress:
 
     @property
     def done(self) -> float:
-        """The number of units completed."""
         return self._done
 
     def add_to_total(self, units: float) -> None:
@@ -137,7 +137,6 @@ class Progress:
 
 
 def _get_ipython_kernel() -> Any:
-    """Return the IPython kernel of this process, or None."""
     return getattr(sys.modules["IPython"].get_ipython(), "kernel", None) if "IPython" in sys.modules else None
 
 
@@ -216,7 +215,7 @@ class _TerminalBar:
 
     def close(self, total: float, *, completed: bool) -> None:
         if completed:
-            self._bar.mininterval, self._bar.miniters = 0, 0  # tqdm skips updates that follow each other closely
+            self._bar.mininterval, self._bar.miniters = 0, 0  # turn off tqdm's rate limit, so that it draws 100 %
             self.show(total, total)
         self._bar.close()
 
@@ -238,7 +237,8 @@ class _ProgressLogLines:
         if self._opening_text and now - self._started_at >= DELAY_S:
             self._print_line(self._opening_text)
             self._opening_text = ""
-        # Measure the rate since the first update, not from zero, because a resumed run starts with many units done.
+        # Estimate the remaining time from the progress since the first update. Counting from zero would overstate the
+        # speed of a resumed run, which starts with much of its work done.
         first_at, first_done = self._first_update = self._first_update or (now, done)
         quarters, silent_s = int(4 * done / total), now - self._printed_at
         due = silent_s >= _MAX_SILENCE_S or (quarters > self._quarters and silent_s >= _MIN_LINE_INTERVAL_S)

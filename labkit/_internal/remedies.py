@@ -34,7 +34,7 @@ class RemedyTemplate(NamedTuple):
 REMEDY_TEMPLATES: Mapping[RemedyVerb, RemedyTemplate] = {
     "up": RemedyTemplate("up", call="labkit.up({arguments})"),
     "down": RemedyTemplate("down", call="labkit.down({arguments})"),
-    "recreate": RemedyTemplate("up", call="labkit.up({arguments})"),  # shown after a `down` that purges the cluster
+    "recreate": RemedyTemplate("up", call="labkit.up({arguments})"),  # printed as "`down --purge`, then `up`"
     "status": RemedyTemplate("status"),
     "failover": RemedyTemplate("failover"),
     "switchover": RemedyTemplate("switchover"),
@@ -47,14 +47,15 @@ REMEDY_TEMPLATES: Mapping[RemedyVerb, RemedyTemplate] = {
     "report": RemedyTemplate("report {run}", call="labkit.report(labkit.open_run({run}))"),
     "begin": RemedyTemplate("exercise {exercise}"),
     "again": RemedyTemplate(words="`{arguments}`"),  # repeat the failed call with these arguments
-    # `install` takes space-separated names in `packages` (pip) or `system` (Debian), or a Jupyter `kernel`.
+    # The `install` remedy takes one argument: `packages` (pip packages, separated by spaces), `system` (Debian
+    # packages, likewise) or `kernel` (the name of a Jupyter kernel).
     "install": RemedyTemplate(line="{installing}"),
     "open_files": RemedyTemplate(line="ulimit -n {number}"),
     "add_account": RemedyTemplate(line="useradd --system {user}"),
     "list_contexts": RemedyTemplate(line="docker context ls"),
     "use_context": RemedyTemplate(line="docker context use {context}"),
     "set": RemedyTemplate(words="set {variable} to {to}"),
-    "sql": RemedyTemplate(words="{statement} on {node}"),  # without `node`: on the node that the error names
+    "sql": RemedyTemplate(words="{statement} on {node}"),  # `node` defaults to "it", the node in the error message
     "do": RemedyTemplate(words="{words}"),
 }
 
@@ -79,7 +80,7 @@ class Remedy:
         object.__setattr__(self, "arguments", arguments)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the remedy as plain values for `from_dict`."""
+        """Return the remedy as a JSON-serializable dict, which `from_dict` reads."""
         return {"verb": self.verb, "effect": self.effect, "arguments": dict(self.arguments)}
 
     @classmethod

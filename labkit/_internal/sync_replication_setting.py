@@ -49,7 +49,7 @@ class Replication(str):
 
     @classmethod
     def from_arguments(cls, mode: StandbySelectionMode | str, k: int, level: SyncCommitLevel) -> Replication:
-        """Build from the arguments of `Cluster.synchronous`, whose mode may include the count: `ANY 1`, or `async`."""
+        """Build the setting from the arguments of `Cluster.synchronous`. `mode` may also be `ANY 1` or `async`."""
         has_count = isinstance(mode, str) and (mode == ASYNC or " " in mode) and k == 1
         return cls.parse(mode, level) if has_count else cls(cast("StandbySelectionMode", mode), k, level)
 
@@ -96,9 +96,10 @@ class Replication(str):
         return {name: "sync" if position < self.k else "potential" for position, name in enumerate(replicas)}
 
     def check(self, replicas: int, down: Sequence[str] = (), cut: Sequence[str] = ()) -> None:
-        """Raise BadInput if the setting is invalid or needs more than the available `replicas`.
+        """Raise BadInput if the setting is invalid, or if commits would wait for more replicas than are available.
 
-        `down` and `cut` name the stopped and the partitioned replicas, which are not counted in `replicas`.
+        `replicas` is the number of available replicas. `down` and `cut` name the stopped and the partitioned ones, for
+        the error message.
         """
         problems = []
         if self.mode not in MODES:
@@ -123,16 +124,18 @@ class Replication(str):
 
 
 def choose_strictest_setting(settings: Sequence[Replication]) -> Replication:
-    """Return the most durable of these synchronous replication settings (the first of a tie); `off` if there is none.
+    """Return the most durable of these synchronous replication settings, or `off` if the list is empty.
 
-    Settings rank by `guaranteed_replicas`, then by the count in synchronous_standby_names, then by synchronous_commit.
-    The count matters even at a level that waits for no replica, because a session may raise its own level.
+    Settings rank by `guaranteed_replicas`, then by the number of replicas that synchronous_standby_names requires, then
+    by synchronous_commit. The first of equal settings wins. The required number matters even if synchronous_commit
+    waits for no replica, because a session may raise synchronous_commit for itself.
     """
 
     def rank_by_durability(setting: Replication) -> tuple[int, int, int]:
         return setting.guaranteed_replicas, 0 if setting.mode == "off" else setting.k, LEVELS.index(setting.level)
 
     strictest = max(settings, key=rank_by_durability, default=Replication("off"))
-    # The strictest setting may have synchronous_commit = off. If another flushed WAL locally, keep that guarantee.
+    # If the chosen setting has synchronous_commit = off but another one waits for the local WAL flush, use `local`, so
+    # that the result is no weaker than any of the settings.
     any_flushes_wal = any(setting.level != "off" for setting in settings)
     return strictest.with_level("local") if strictest.level == "off" and any_flushes_wal else strictest

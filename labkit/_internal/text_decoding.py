@@ -98,11 +98,14 @@ def _guess_encoding(lines: list[bytes]) -> str:
 
     words = dict.fromkeys(word for line in lines for word in re.findall(rb"[@-\xff]+", line) if not word.isascii())
     sample = b" ".join(list(words)[:_SAMPLE_WORDS])
-    # In the Latin alphabet, non-ASCII bytes appear singly, as accented letters. In other alphabets they form words.
+    # In Latin-script text, non-ASCII bytes are isolated accented letters. In other scripts they make up whole words, so
+    # count the bytes in runs of three or more.
     bytes_in_words = sum(map(len, re.findall(rb"[\x80-\xff]{3,}", sample)))
     non_ascii_bytes = len(re.findall(rb"[\x80-\xff]", sample))
     candidates: tuple[str, ...] = _OTHER_SCRIPTS if 2 * bytes_in_words > non_ascii_bytes else _LATIN
-    if re.search(rb"(?:\x83[@-~]){2}", sample):  # This matches katakana, whose second bytes are ASCII letters.
+    # Detect Japanese katakana in cp932 (Shift JIS) separately: the second byte of each character looks like ASCII, so
+    # the test for runs of non-ASCII bytes misses it.
+    if re.search(rb"(?:\x83[@-~]){2}", sample):
         candidates = ("cp932",)
     ranked = [
         (round(match.chaos, 1), -round(match.coherence, 1) * (len(sample) >= _BYTES_FOR_LANGUAGE), preference, name)
