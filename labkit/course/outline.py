@@ -59,9 +59,9 @@ def lesson_name(notebook: str) -> str:
 
 
 def extra_sections_template(notebook: str) -> Path:
-    """Return the Markdown template of the extra tables and plots that `lesson.more()` shows.
+    """Return the path of the Markdown template for the extra tables and plots that `lesson.more()` shows.
 
-    The template is the experiment's report, unless the lesson has its own shorter template in `lessons/`.
+    An experiment's main lesson uses that experiment's report.md. Other lessons have a template in `lessons/`.
     """
     # Imported here because they load pandas, which listing the lessons does not need.
     from labkit.analysis.report.template import COMPARISON_TEMPLATE

@@ -37,7 +37,10 @@ class Button:
 
 @dataclass(frozen=True)
 class DemoView:
-    """The current display of a demo: status text (`says`), a hint, a chart and the available buttons (`verbs`)."""
+    """The content of a demo's widget at one moment.
+
+    `says` is the status text, and `verbs` are the buttons that can be pressed now.
+    """
 
     says: str
     hint: str = ""
@@ -99,7 +102,8 @@ class DemoListener(Protocol):
 class DemoRunner:
     """Runs a demo in a background thread, so that the notebook stays usable, until it is stopped or times out.
 
-    Creating a runner stops any other demo or playground in this process. Starting a measured run stops this one.
+    Creating a runner stops any other demo or playground in this process. This demo in turn is stopped when an
+    experiment starts, so that it does not disturb the measurement.
     """
 
     def __init__(self, demo: Demo, listener: DemoListener, idle_s: float = IDLE_TIMEOUT_S) -> None:
@@ -171,9 +175,10 @@ class DemoRunner:
 
 @functools.cache
 def _register_exit_hooks() -> None:
-    # At exit, Python waits for threads and load generator processes before it runs atexit handlers. The demo must be
-    # stopped before that wait, so use threading's own exit hook, which runs earlier. That hook calls its handlers in
-    # reverse order. Importing the process pool first registers its handler first, so that ours runs before it.
+    # At exit, Python waits for threads and load generator processes before it runs atexit handlers, so an atexit
+    # handler would stop the demo too late. Use the threading module's exit hook, which runs before that wait. The hook
+    # calls the handler that was registered last first. Import the process pool before registering ours, so that the
+    # demo is stopped before the pool's handler waits for its processes.
     importlib.import_module("concurrent.futures.process")
     getattr(threading, "_register_atexit", atexit.register)(
         background_tasks.stop_all_tasks, "Stopped, because Python is exiting."

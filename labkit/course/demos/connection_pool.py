@@ -42,9 +42,10 @@ class PoolMeasurement:
 
 
 class PoolDemo(Demo):
-    """A demo of one pool under load. `load` is a number of users or a request rate, depending on `arrivals`.
+    """The base class of demos that put a connection pool under load.
 
-    `steps` holds the result of each combination of load and pool size tried so far.
+    `load` is the number of users in a closed-loop demo, and the requests per second in an open-loop one. `steps` maps
+    each (load, pool size) that the student has tried to its measurement.
     """
 
     startup_status = "creating a server (3 s)"

@@ -25,7 +25,10 @@ _START_TIMEOUT_S, _STOP_TIMEOUT_S = 30.0, 10.0
 
 
 class DemoReaders:
-    """A demo's read loads, which all send the same statement. Their files in `folder` are deleted with the cluster."""
+    """Runs a demo's read loads, which all send the same SQL statement.
+
+    The loads write their statistics to `folder`, which is deleted with the cluster.
+    """
 
     def __init__(self, generators: GeneratorPool, folder: Path, statement: str, timeout_s: float) -> None:
         self.folder = folder

@@ -38,7 +38,7 @@ class _QueryPlansChart(Chart):
 
 
 class ExplainComparisonDemo(Demo):
-    """Runs EXPLAIN for the student's query (`typed`) on both servers. `found` holds the latest result."""
+    """A demo that runs EXPLAIN for the student's query on a primary and a replica, and compares the results."""
 
     title = "Ask the servers why"
     introduction = "A primary, a replica, and 300,000 orders. Run EXPLAIN on both, and compare the plans."

@@ -101,7 +101,7 @@ class ReplicaFailureDemo(Demo):
         seconds = {at_s - self._began_s - 0.5: second for at_s, second in self._readers.stats_by_second(route).items()}
         shown = {at_s: second for at_s, second in seconds.items() if at_s > end - _SHOWN_S + 0.5}
         x = list(shown)
-        # Later series are drawn over earlier ones, so use cumulative heights to stack the columns.
+        # To get stacked columns, each series includes the heights of those listed after it, which are drawn over it.
         series = [
             Series("failed", x, [second.ok + second.errors for second in shown.values()], "red", "columns"),
             Series("from pg3", x, [second.ok for second in shown.values()], "green", "columns"),

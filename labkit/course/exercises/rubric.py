@@ -10,11 +10,14 @@ Difficulty = Literal["easy", "medium", "hard"]
 
 @dataclass(frozen=True)
 class RubricPoint:
-    """One graded requirement of an exercise, and whether the solution meets it.
+    """One graded requirement of an exercise, and whether the student's solution meets it.
 
-    If the requirement is met, `right` is true and the student sees `what`. Otherwise the student sees `failure_text`.
-    Word both texts as statements that are true when shown, or a student may mistake one for the correct answer. `hint`
-    consists of full sentences and never reveals the answer.
+    Attributes:
+        what: the feedback if the requirement is met, such as "pg2 is the primary".
+        right: whether the requirement is met.
+        hint: help in full sentences, which never reveals the answer.
+        failure_text: the feedback otherwise, such as "pg2 is not the primary". Like `what`, it must be true when it is
+            shown, or a student may mistake it for the correct answer.
     """
 
     what: str

@@ -1,4 +1,4 @@
 """The content of the lessons. Each module sets `LESSON`, and is named after its notebook without the number.
 
-A Markdown file of the same name replaces the experiment's report.md as the source of `lesson.more()`.
+A lesson that is not its experiment's main lesson also has a Markdown file here, the source of `lesson.more()`.
 """

@@ -74,7 +74,10 @@ def _record_runs(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
 
 
 def _read_throughput_per_run(a: RunGroup, b: RunGroup) -> tuple[str, list[float], list[float]]:
-    """Return the first workload and arm that all runs share, as a label, and its requests/s in each run of `a`, `b`."""
+    """Return a label, the requests/s of each run in `a`, and the requests/s of each run in `b`.
+
+    The values are for the first workload and arm that all runs share, and the label names that workload and arm.
+    """
     load = next(iter_rows(compare.runs(a, b, ["requests_per_s"])))
     key = load.workload, load.arm
     rates = [

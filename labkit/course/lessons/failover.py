@@ -110,7 +110,7 @@ LESSON = Lesson(
         Question("And how many if you choose the other one?", _count_rows_lost_on_other_replica, unit="rows"),
     ),
     quick_s=15,
-    # The writers keep running while the student reads, so they write slowly and have a long timeout.
+    # When the student fails over by hand, the writers run for minutes. Give them a low rate and a long timeout.
     in_person={"by_hand": True, "fault": "kill-one-behind", "think_s": 0.05, "timeout_s": 600.0},
     sample="422c93",
 )

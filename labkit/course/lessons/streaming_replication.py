@@ -11,7 +11,7 @@ from labkit.results.schema.events import ReplicaRebuilt, SlotSample
 from labkit.results.store import Run
 
 _DEFAULT, _APPLY, _NONE = "on", "remote_apply", "none of them"
-_STOPS, _LOST, _KEPT = "the primary stops", "the replica cannot catch up", "the slot keeps it all the same"
+_STOPS, _LOST, _KEPT = "the primary stops", "the replica cannot catch up", "the slot keeps the WAL anyway"
 
 
 def _answer_stale_read_share(run: Run) -> MeasuredAnswer:

@@ -11,10 +11,11 @@ from labkit.course.playground.cluster_state import ClusterState, ServerState
 
 @dataclass(frozen=True)
 class ActionSpec:
-    """The definition of an action. In its texts, `{}` stands for the server's name.
+    """An action that the user can apply to a server, such as killing it. In the texts, `{}` is the server's name.
 
     `progress_text` is shown while the action runs, and `event_text` afterwards. `explain_refusal` returns why the
-    action is unavailable, or an empty string. A repair action gets a full-width button.
+    action is unavailable, or an empty string if it is available. `is_repair` marks an action that repairs the cluster;
+    its button is drawn at full width.
     """
 
     name: str
@@ -196,9 +197,9 @@ def explain_action_refusal(state: ClusterState, verb: str, server: str) -> str:
 
 
 def explain_setting_change_refusal(state: ClusterState, switch: str) -> str:
-    """Return the reason why this UI setting cannot be changed now, or an empty string.
+    """Return the reason why the user cannot change the setting `switch` now, or an empty string if they can.
 
-    An HA manager passes settings through its DCS, so it cannot reconfigure a frozen or partitioned primary.
+    Patroni distributes the replication settings through etcd, so they cannot reach a frozen or partitioned primary.
     """
     primaries = [primary for primary in state.primaries if primary.leads and primary.state != "dead"]
     unreachable = next((primary for primary in primaries if primary.unreachable_reason), None)
@@ -208,5 +209,4 @@ def explain_setting_change_refusal(state: ClusterState, switch: str) -> str:
 
 
 def list_available_actions(state: ClusterState, server: str) -> list[ActionSpec]:
-    """Return the actions that are currently available for the server."""
     return [action for action in ACTIONS.values() if not explain_action_refusal(state, action.name, server)]

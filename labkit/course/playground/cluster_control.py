@@ -24,7 +24,7 @@ from labkit.ha.temporary import factory
 from labkit.ha.temporary.cluster import TemporaryCluster
 
 SERVER_SETTINGS = {
-    # Do not lower this interval: a replica may retry a dead primary at this rate for an hour.
+    # Do not lower this interval: a replica may keep reconnecting to a dead primary for an hour, and logs each attempt.
     "wal_retrieve_retry_interval": "250ms",
     "wal_keep_size": "64MB",
     "min_wal_size": "32MB",
@@ -78,10 +78,11 @@ class ClusterControl:
 
     def unplug(self, node: Node) -> None:
         """Simulate a power failure: kill the server and drop the WAL that is in flight on its links."""
-        if any(self._delay_ms.values()):  # Partition first, or delayed WAL would arrive during the kill.
+        # WAL is still in the delayed network links. Partition first, or it would reach the replicas during the kill.
+        if any(self._delay_ms.values()):
             self.cut(node)
             self.kill(node)
-        else:  # Kill first, or the server would acknowledge more orders between the partition and the kill.
+        else:  # Kill before partitioning, or the server would acknowledge more orders that no replica gets.
             self.kill(node)
             self.cut(node)
 
@@ -115,13 +116,13 @@ class ClusterControl:
     def set_sync_replication(self, replication: Replication, primaries: Sequence[Node]) -> None:
         """Apply the synchronous replication setting, without waiting for a replica to connect.
 
-        Only the Patroni subclass uses `primaries`: it waits until those servers have applied the setting.
+        `primaries` is unused here. `PatroniClusterControl` waits until those servers have applied the setting.
         """
         del primaries
         self.cluster.synchronous(replication.mode, replication.k, replication.level, wait=False)
 
     def set_replica_delay(self, delay_ms: float, primary: str) -> None:
-        """Set the network delay of the replicas. The primary's link gets none, so that pg_rewind from it is fast."""
+        """Add a network delay to every server except `primary`, which is exempt so that pg_rewind from it is fast."""
         for node in self.cluster.nodes:
             wanted = 0.0 if node.name == primary else delay_ms
             if self._delay_ms.get(node.name, 0.0) != wanted:
@@ -142,8 +143,8 @@ class UnmanagedClusterControl(ClusterControl):
         def is_from_other_thread(record: logging.LogRecord) -> bool:
             return record.thread != thread
 
-        # Suppress the failover's warning about lost commits. It also counts unacknowledged ones, so it would
-        # contradict the number of lost orders that the playground shows.
+        # Suppress the failover's warning about lost commits. That warning includes unacknowledged commits, so it would
+        # contradict the playground's count of lost orders, which covers only acknowledged ones.
         thread = threading.get_ident()
         log.addFilter(is_from_other_thread)
         try:

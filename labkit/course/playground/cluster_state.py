@@ -10,7 +10,10 @@ from labkit.analysis.animation import LostOrDivergedRows, ReaderStats, WriterSta
 from labkit.course.playground.shop_workload import WRITERS
 
 _MAX_ORDERS_IN_FLIGHT = 150
-"""A replica counts as caught up if it lacks at most this many orders, which allows for the longest network delay."""
+"""A replica counts as caught up if it lacks at most this many orders.
+
+Even a healthy replica lacks the orders that are in flight, and this number covers the longest network delay.
+"""
 
 
 @dataclass(frozen=True)
@@ -18,12 +21,13 @@ class ServerState:
     """The state of one server.
 
     Attributes:
-        cut: the server is partitioned from the other servers.
-        leads: the server is a primary, or would start as one.
-        follows: the server that its primary_conninfo points to.
-        needs_rejoin: the server will not follow the primary until it is rejoined.
-        has, lacks: the number of acknowledged orders that the server has, and that it is missing.
-        alone: the number of orders that this primary has and another primary lacks.
+        cut: whether a network partition separates the server from the others.
+        leads: whether the server is a primary, or would start as one.
+        follows: the name of the server that its primary_conninfo points to.
+        needs_rejoin: whether the server must be rewound or repointed before it can follow the primary.
+        has: the number of acknowledged orders that the server has.
+        lacks: the number of acknowledged orders that the server is missing.
+        alone: in a split brain, the number of orders that this primary has and another primary lacks.
     """
 
     name: str
@@ -56,8 +60,11 @@ class ServerState:
 class AuditResult:
     """The result of an audit, which looks up every acknowledged order on the primary.
 
-    An audit follows a promotion, a restart or the end of a split brain. `lost` counts the missing orders, and is None
-    until the audit ends. `switches` holds the UI settings from when the previous primary last accepted orders.
+    Attributes:
+        after: the event that triggered the audit: a promotion, a restart of the primary or the end of a split brain.
+        switches: the UI settings that were in effect when the previous primary last accepted orders.
+        old_died: whether the previous primary had died, other than by being fenced.
+        lost: the number of missing orders, or None while the audit is running.
     """
 
     after: Literal["promotion", "restart", "split"]
@@ -74,10 +81,10 @@ class ClusterState:
     """The state of the cluster and its clients at one moment.
 
     Attributes:
-        primaries: the primaries, newest last. If there is none, the most recent one.
-        reckoning: the latest audit.
-        audit_is_current: no action was applied to a server since the latest audit began.
-        full: the writers are paused because the table has reached its size limit.
+        primaries: the current primaries, newest last. While there is none, it holds the last server that was primary.
+        reckoning: the result of the latest check for lost orders (an audit).
+        audit_is_current: whether the user has left the servers alone since that audit began.
+        full: whether the writers are paused because the orders table has reached its size limit.
         rejoining: the name of the server that is being rejoined as a replica.
         vacant_s: how long the HA manager's leader lease has had no holder.
     """
@@ -127,7 +134,6 @@ class ClusterState:
 
     @property
     def streaming_replicas(self) -> list[ServerState]:
-        """The replicas that are streaming WAL from the primary."""
         if not self.reachable_primaries:
             return []
         streaming = [server for server in self.replicas if server.streams and server.follows == self.primary.name]

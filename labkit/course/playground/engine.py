@@ -43,7 +43,7 @@ _FIRST_FRAME_TIMEOUT_S = 30.0
 _SHUTDOWN_TIMEOUT_S = 10.0
 _SWITCHES = {switch.name: switch for switch in SWITCHES}
 _RECONFIGURING_ACTIONS = ("start", "thaw", "promote", "promote_unfenced", "rejoin")
-"""Actions after which the settings chosen in the playground's UI must be reapplied to the server."""
+"""Actions that may leave a server with outdated settings, so the settings from the UI are reapplied afterwards."""
 
 
 class PlaygroundEngine:
@@ -75,7 +75,10 @@ class PlaygroundEngine:
         self._action: RunningAction | None = None
         self._action_is_done = self._pause_writers = False
         self._outdated_primaries: frozenset[str] = frozenset()
-        """Primaries that missed a settings change while dead or frozen. They get no writes until they have it."""
+        """Primaries that were dead or frozen when the user changed the synchronous replication setting.
+
+        The writers avoid them until the new setting has been applied there.
+        """
         self._action_done_s: float | None = None
         self._lease_last_held_s = 0.0
         self._worker: threading.Thread | None = None
@@ -106,9 +109,9 @@ class PlaygroundEngine:
             self._cleanup.close()
 
     def frames(self, since: int = 0, wait_s: float = 0.0) -> tuple[int, list[Frame]]:
-        """Return the number of the next frame to come, and the stored frames numbered `since` or higher.
+        """Return the total number of frames so far, and the stored frames from number `since` on.
 
-        If there is no such frame yet, wait up to `wait_s` for one.
+        Pass the total as `since` in the next call to get only new frames. If there are none yet, wait up to `wait_s`.
         """
         with self._changed:
             self._changed.wait_for(lambda: self._frame_count > since or self._closing.is_set(), wait_s)
@@ -188,10 +191,12 @@ class PlaygroundEngine:
         def on_replica_promoted(new: Node) -> None:
             nonlocal primary
             primary = new.name
-            # Reapply the user's synchronous replication setting: a failover relaxes it if no replica follows.
+            # The failover weakens synchronous replication if the new primary has no replica. Restore the user's
+            # setting.
             self._apply_sync_replication(self._switches)
-            # Keep the writers paused: the failover relaxes the setting again if the replica fails to follow. No order
-            # could be acknowledged before the replica follows anyway.
+            # With synchronous replication, keep the writers paused until the failover ends, because it weakens the
+            # setting again if the other replica fails to follow. The pause costs nothing: no commit could return before
+            # that replica follows.
             self._pause_writers = state.is_synchronous
             self._wake.set()
 
@@ -251,7 +256,8 @@ class PlaygroundEngine:
                     self._append_frame(Frame(time_s, (failure_span("The playground has stopped."),), (reason,)))
 
     def _poll_and_append_frame(self, time_s: float) -> None:
-        # Read the action's state before polling. Otherwise a frame could show a finished action with stale servers.
+        # Check whether the user's action has finished before polling the servers, not after. Otherwise a frame could
+        # show the action as finished together with server states from before it.
         with self._changed:
             action, is_done, switches = self._action, self._action_is_done, self._switches
         state = self._monitor.poll(
@@ -281,7 +287,10 @@ class PlaygroundEngine:
             self._append_frame(replace(frame, quests=self._quests.shown, lease=lease, marks=marks, doing=status))
 
     def _build_manager_promotion_marks(self, state: ClusterState) -> list[EventMark]:
-        """Return a marker for the animation if the HA manager just promoted a server. User actions add their own."""
+        """Return an event for the animation's time bar if the HA manager has just promoted a server.
+
+        A promotion by the user is recorded in `_run_action` instead.
+        """
         has_new_primary = self._frame_count > 0 and state.primary.name != self.situation.primary.name
         if state.manager and state.reachable_primaries and has_new_primary:
             return [EventMark(state.time_s, "crown", f"{state.manager} promoted {state.primary.name}")]

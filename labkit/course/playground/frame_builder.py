@@ -40,9 +40,10 @@ _cached_button = cache(ActionButton)
 
 
 def build_frame(state: ClusterState, step: SuggestedStep, *, is_safe: bool = False) -> Frame:
-    """Build the frame that shows `state` and the hint for the next step.
+    """Build the animation frame that shows the cluster's `state` and the hint in `step`.
 
-    `is_safe` means that every acknowledged order is on a replica, so none is at risk even if no replica responds.
+    `is_safe` says that every acknowledged order is known to be on a replica. The frame then shows no orders at risk,
+    even if no replica responds to polls.
     """
     losses = [server.lacks for server in state.replicas if server.state == "up"]
     losses = losses or [0 if is_safe else server.lacks for server in state.replicas]
@@ -85,7 +86,7 @@ def _build_server_view(state: ClusterState, server: ServerState, step: Suggested
 
 
 def _describe_missing_orders(server: ServerState) -> RichText:
-    """Describe how many orders an unresponsive server lacks. Empty for a running one, which the animation labels."""
+    """Describe how many orders a server that is not up lacks. For a running server, the animation writes this label."""
     if server.state == "up" or not server.lacks:
         return ()
     if server.needs_rejoin and not server.leads:
@@ -93,7 +94,7 @@ def _describe_missing_orders(server: ServerState) -> RichText:
         return (f"{format_count(server.lacks, 'order')} behind",)
     if not server.follows or server.needs_rejoin:
         return ()
-    # The count is an upper bound: the replica may have received more orders between its last response and its failure.
+    # Say "up to", because the replica may have received more orders between its last poll and its failure.
     return "up to ", failure_span(format_count(server.lacks, "order")), " missing"
 
 
@@ -140,4 +141,5 @@ def _build_switches(values: tuple[tuple[str, str], ...], click: tuple[str, str] 
         )
         for switch in SWITCHES
     )
-    return (*switches, OptionSelector("settings", caption, (), ""))  # a switch without options shows only its label
+    # Show the caption as the label of a selector that has no options.
+    return (*switches, OptionSelector("settings", caption, (), ""))

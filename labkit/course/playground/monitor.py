@@ -33,12 +33,20 @@ from labkit.results.checkers import audit
 from labkit.results.client_write_log import Keys
 
 KEPT_ORDERS = 20_000
-"""Rows kept when the orders table is pruned. Pruning starts at twice this size, if every server has the old rows."""
+"""The number of rows that remain when old orders are deleted.
+
+Old orders are deleted once the table has twice this many rows, provided that every server has received them.
+"""
 MAX_ORDERS = 400_000
-"""The table size at which writers pause. It is reached after half an hour if a stopped server prevents pruning."""
+"""The number of rows in the orders table at which the writers pause.
+
+Old orders cannot be deleted while a server is down, and the table then reaches this size in half an hour.
+"""
 _POLL_TIMEOUT_S = 0.06
 _MAX_LATE_KEYS = 30
-_CONNECT_GRACE_S = 4.0  # a replica on another continent needs seven round trips to connect
+# How long a replica may go without streaming before it counts as needing a rejoin. A replica on another continent needs
+# seven round trips to connect.
+_CONNECT_GRACE_S = 4.0
 _READ_WINDOW_S = 1.5
 _MAX_LISTED_ORDERS = 40
 _AUDIT_TIMEOUT_S = 10.0
@@ -65,7 +73,11 @@ SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_b
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """The result of one poll. `keys` has all orders on the server if `complete`, else only the requested ones."""
+    """The result of polling one server.
+
+    `keys` holds the keys of the orders that were found. If `complete` is true, the whole table was read; otherwise only
+    the keys that the poll asked for. `sees_newest` says whether the last acknowledged order was visible.
+    """
 
     role: sql.Role
     timeline: int
@@ -90,11 +102,11 @@ class NodeProbe:
         """The last primary_conninfo that was seen, and the name of the server that it points to."""
 
     def poll(self, newest: int | None, floor: int, first: int, earlier: Sequence[int]) -> ProbeResult | None:
-        """Poll the server. Return None if it does not respond.
+        """Query the server's role, WAL position and order keys. Return None if the server does not respond.
 
-        First test whether the order with key `newest` is visible, to detect a stale read. Then fetch the order keys
-        from `first` on and those in `earlier`.
-        On a new connection fetch all keys from `floor` on, because the server may have lost orders in the meantime.
+        To detect a stale read, first test whether the order with the key `newest` is visible. Then fetch the keys that
+        are at least `first`, and look up those listed in `earlier`. After a reconnect, fetch all keys that are at least
+        `floor` instead, because the server may have lost orders in the meantime.
         """
         if time.monotonic() < self._retry_at:
             return None
@@ -120,11 +132,13 @@ class NodeProbe:
     def _run_queries(self, newest: int | None, first: int, earlier: Sequence[int], *, complete: bool) -> ProbeResult:
         status_query = f"EXECUTE place({-1 if newest is None else newest})"
         in_recovery, sees_newest, wal, replayed, timeline, conninfo = self._query(status_query).split("|", 5)
-        # A promotion replays all received WAL, so wait for replay to catch up before counting the orders.
+        # Wait until the replica has replayed the WAL that it has received. The order count should show what the replica
+        # would have after a promotion, and a promotion replays all received WAL.
         received, deadline = int(wal or 0), time.monotonic() + _REPLAY_TIMEOUT_S
         while replayed and int(replayed) < received != self._torn_lsn:
             if time.monotonic() > deadline:
-                # The received WAL ends in a partial record that may never be completed, so stop waiting for it.
+                # Assume that the received WAL ends in a partial record, which cannot be replayed and may never be
+                # completed. Remember its LSN, so that later polls do not wait for it again.
                 self._torn_lsn = received
                 break
             time.sleep(0.002)
@@ -154,7 +168,11 @@ class NodeProbe:
 
 @dataclass(frozen=True)
 class _AuditedKeys:
-    """Order keys, as found on the primary. `recovered` orders committed although the client got no response."""
+    """The keys of orders, grouped by what an audit of the primary found.
+
+    `present` orders are in the table. `lost` orders were acknowledged but are missing. `recovered` orders are in the
+    table although their client got no response.
+    """
 
     present: Keys
     lost: Keys
@@ -162,7 +180,10 @@ class _AuditedKeys:
 
 
 def _audit_orders(primary: Node, acknowledged: Keys, failed: Keys, indeterminate: Keys) -> _AuditedKeys:
-    """Compare the clients' outcomes with the orders on the primary. Raises ClusterError, WaitTimeout."""
+    """Read all order keys on the primary, and compare them with the outcomes that the writers recorded.
+
+    Raises ClusterError, WaitTimeout.
+    """
     with (
         primary.session(connect_timeout=2) as connection,
         enforce_timeout(_AUDIT_TIMEOUT_S, {primary.name: connection}),
@@ -173,7 +194,7 @@ def _audit_orders(primary: Node, acknowledged: Keys, failed: Keys, indeterminate
 
 
 def _build_order_listing(title: str, number: int, keys: Sequence[int], tone: Tone = "bad") -> LostOrDivergedRows:
-    """Build the list of orders that the page shows. `number` is the total; only the first keys are listed."""
+    """Build a titled list for the page, which says that there are `number` orders and describes the first few."""
     orders = tuple(shop_workload.describe_order(key) for key in keys[:_MAX_LISTED_ORDERS])
     return LostOrDivergedRows(title, number, orders, tone)
 
@@ -207,9 +228,9 @@ class _PolledServer:
     pending_poll: Future[ProbeResult | None] | None = None
     pending_pid: int | None = None
     pending_orders: int = 0
-    """The bitset of orders that were acknowledged when the current poll began."""
+    """The orders that had been acknowledged when `pending_poll` began, as an `OrderTracker` bitset."""
     polled_orders: int = -1
-    """The bitset of orders that were acknowledged when the last completed poll began."""
+    """The orders that had been acknowledged when the last completed poll began, as an `OrderTracker` bitset."""
     polled_pid: int | None = None
     pending_since_s: float = 0.0
     polled_at_s: float = 0.0
@@ -236,7 +257,7 @@ class ClusterMonitor:
         self._last_served_switches: Mapping[str, str] = {}
         self._sole_primary: tuple[str, int | None] | None = None
         """The name and the PID of the primary, as of the last poll that found exactly one."""
-        self._was_split = self._audit_due = self._died = False
+        self._was_split = self._audit_due = self._primary_died = False
         self._audit: Future[_AuditedKeys] | None = None
         self._lost: list[int] = []
         self._recovered: list[int] = []
@@ -345,7 +366,7 @@ class ClusterMonitor:
         )
 
     def _update_primaries(self, rejoining: str) -> None:
-        """Update the list of primaries. A former primary is dropped once it is rejoining, or down and fenced."""
+        """Update the list of primaries. Remove a former primary if it is rejoining as a replica, or down and fenced."""
         for name, polled in self._servers.items():
             if name == rejoining:
                 polled.server = replace(polled.server, leads=False)
@@ -372,7 +393,8 @@ class ClusterMonitor:
             or time_s - polled.last_streaming_s > _CONNECT_GRACE_S
         )
         needs_rejoin |= bool(tracker.orders_on[server.name] & tracker.lost)
-        # A streaming replica may already have the orders acknowledged since its poll, so do not count them as missing.
+        # For a streaming replica, count as missing only orders that were acknowledged before its last poll. It may have
+        # received the newer ones since.
         among = polled.polled_orders if streams and primary_is_reachable and server.is_reachable else -1
         other_primaries = [name for name in self._primaries if name != server.name] if server.leads else []
         is_replica = not server.leads and server.name != self._latest_primary
@@ -409,7 +431,7 @@ class ClusterMonitor:
         self._was_split |= len(self._primaries) > 1
         if len(self._primaries) != 1 or server.state != "up":
             # A primary that was killed by fencing during a failover does not count as having died.
-            self._died |= server.state == "dead" and not (action and action.verb.startswith("promote"))
+            self._primary_died |= server.state == "dead" and not (action and action.verb.startswith("promote"))
             self._audit = None
             self._audit_due = self._audit_result is not None and self._audit_result.lost is None
             return
@@ -420,19 +442,20 @@ class ClusterMonitor:
                 "split" if self._was_split else "restart" if old is server else "promotion",
                 server.name,
                 self._last_served_switches,
-                old_died=self._died,
+                old_died=self._primary_died,
                 took_s=time_s - began_s,
             )
             self._audit_began_s, self._lost, self._recovered = time_s, [], []
             self._was_split, self._audit_due, self._audit = False, True, None
-        self._sole_primary, self._died = (server.name, server.pid), False
+        self._sole_primary, self._primary_died = (server.name, server.pid), False
         if not server.cut:
             self._last_served_s, self._last_served_switches = time_s, switches
         if self._audit is not None and self._audit.done():
             done, self._audit = self._audit, None
             with contextlib.suppress(ClusterError):  # the primary failed during the audit; retry later
                 self._record_audit(server.name, done.result())
-        # Repeat the audit if needed: the old primary's last acknowledgements may be logged after the audit began.
+        # Audit again if the primary lacks an order that is not yet counted as lost. The writers may log the old
+        # primary's last acknowledgements only after the first audit has begun.
         is_due = self._audit_due or tracker.count_missing(server.name, polled.polled_orders) > 0
         if self._audit is None and self._audit_result and is_due:
             keys = (tracker.to_keys(bits) for bits in (tracker.surviving, tracker.failed, tracker.indeterminate))

@@ -92,7 +92,7 @@ def _describe_audit(audit: AuditResult) -> RichText:
 
 
 def suggest_repair_step(state: ClusterState) -> SuggestedStep:
-    """Return the next step towards a healthy cluster. There is one for every state."""
+    """Suggest what the user should do next to make the cluster healthy. Every cluster state has a suggestion."""
     if state.rejoining:
         return SuggestedStep(
             (f"{state.rejoining} discards its unreplicated orders and fetches the WAL that it missed.",)

@@ -1,7 +1,7 @@
-"""Tracks which orders were acknowledged and which servers have them. Does no I/O.
+"""Tracks which of the shop's orders were acknowledged and which servers have them. Does no I/O.
 
-Tracking uses keys instead of WAL positions, so it stays correct across timelines, pg_rewind and split brain. A set of
-keys is a bitset: an integer whose bit n stands for the key `floor + n`.
+Orders are identified by their integer key and not by WAL position, so tracking stays correct across timelines,
+pg_rewind and split brain.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from labkit.results.client_write_log import FAIL, OK, Keys, LedgerEntry
 
 
 class OrderTracker:
-    """Tracks which shop orders were acknowledged and which servers have them, as bitsets of their keys.
+    """Tracks which shop orders were acknowledged and which servers have them.
 
-    Orders with keys below `floor` are on every server, and are only counted.
+    A set of orders is stored as a bitset: an integer whose bit n stands for the order with the key `floor + n`. Orders
+    with keys below `floor` have reached every server, so only their number is kept.
     """
 
     def __init__(self, servers: Iterable[str]) -> None:
@@ -36,7 +37,7 @@ class OrderTracker:
 
     @property
     def key_span(self) -> int:
-        """An upper bound on the number of keys in a server's table."""
+        """The number of keys from `floor` to the highest acknowledged one: an upper bound on the table's row count."""
         return self.acknowledged.bit_length()
 
     def record_outcome(self, entry: LedgerEntry) -> None:
@@ -55,31 +56,40 @@ class OrderTracker:
             self.indeterminate |= bit
 
     def count_present(self, server: str) -> int:
-        """Count the acknowledged orders that the server has. Pruned orders count; those lost in a failover do not."""
+        """Count the acknowledged orders on the server, including old ones that were deleted to keep the table small.
+
+        Orders that were lost in a failover are not counted, even if this server still has them.
+        """
         return self._count_below_floor + (self.surviving & self.orders_on[server]).bit_count()
 
     def count_missing(self, server: str, among: int = -1) -> int:
-        """Count the acknowledged orders in the bitset `among` that the server lacks, excluding those known as lost."""
+        """Count the acknowledged orders that the server lacks, not counting orders that are already known to be lost.
+
+        If the bitset `among` is given, only the orders in it are considered.
+        """
         return (self.surviving & among & ~self.orders_on[server]).bit_count()
 
     def find_orders_only_on(self, server: str, others: Iterable[str]) -> int:
-        """Return the bitset of surviving orders that `server` has and at least one of `others` lacks."""
+        """Return the bitset of acknowledged orders that `server` has and some server in `others` lacks.
+
+        Orders that are known to be lost are left out.
+        """
         everywhere = -1
         for other in others:
             everywhere &= self.orders_on[other]
         return self.surviving & self.orders_on[server] & ~everywhere
 
     def keys_to_poll(self, server: str, limit: int) -> tuple[int, list[int]]:
-        """Return the keys to look for in the server's next poll.
+        """Return (first, earlier): the next poll should fetch all keys from `first` on, and the keys in `earlier`.
 
-        The result is the key after the highest one seen on the server, and at most `limit` lower keys that are still
-        missing there because they may have been committed out of order.
+        `first` is one above the highest key seen on the server. `earlier` lists at most `limit` lower keys that were
+        still missing there. They may yet arrive, because orders can commit out of key order.
         """
         top = self.orders_on[server].bit_length()
         return self.floor + top, self.highest_keys(self.surviving & ~self.orders_on[server] & (1 << top) - 1, limit)
 
     def apply_audit(self, primary: str, lost: Keys, present: Keys) -> None:
-        """Record which acknowledged orders a lookup on the primary found missing (`lost`) and which `present`."""
+        """Record the result of checking the primary: the keys of the `lost` orders, and of those `present` there."""
         present_bits = self.to_bitset(present)
         self.orders_on[primary] |= present_bits
         self.lost = (self.lost | self.to_bitset(lost)) & ~present_bits
@@ -88,7 +98,10 @@ class OrderTracker:
             self.newest = next(iter(self.highest_keys(self.surviving, 1)), None)
 
     def forget_oldest_keys(self, keys: int) -> bool:
-        """Stop tracking the oldest `keys` keys, unless a server still lacks one; return whether they were dropped."""
+        """Raise `floor` by `keys`, so that the oldest orders are no longer tracked individually, and return True.
+
+        If a server still lacks one of these orders, change nothing and return False.
+        """
         early = (1 << keys) - 1
         if any(self.count_missing(server, early) for server in self.orders_on):
             return False

@@ -54,7 +54,8 @@ class PatroniClusterControl(ClusterControl):
             try:
                 polled_at = time.monotonic()
                 holder, left_s = self._deployment.read_leader_lease()
-                # etcd rounds the TTL down to whole seconds, so an earlier response may give a more exact expiry time.
+                # etcd rounds the lease's remaining time down to whole seconds, so each response gives a lower bound on
+                # the expiry time. Keep the highest bound seen for this holder.
                 earlier = self._lease[1] if self._lease and self._lease[0] == holder else 0.0
                 self._lease = holder, max(polled_at + left_s, earlier)
             except ClusterError:

@@ -23,7 +23,10 @@ class QuestHistory:
     was_broken: bool = False
     was_behind: bool = False
     is_safe: bool = False
-    """True if replication is synchronous and all earlier, asynchronous orders have reached a replica."""
+    """Whether every acknowledged order is on a replica.
+
+    This holds once replication is synchronous and a replica has caught up with the orders from before that.
+    """
     stale_at_s: float | None = None
 
     def update(self, state: ClusterState) -> None:
@@ -35,7 +38,8 @@ class QuestHistory:
         self.is_safe = state.is_synchronous and (
             self.is_safe or any(not server.lacks for server in state.streaming_replicas)
         )
-        # Require settings that rule out stale reads. Seeing none is not enough: nearby replicas are rarely behind.
+        # Count reads as fresh only if the settings guarantee it. Observing no stale read is not enough, because a
+        # nearby replica is rarely behind even without a guarantee.
         reads_are_fresh = state.readers.stale_share == 0 and state.writers.per_s and _guarantees_fresh_reads(state)
         if not reads_are_fresh or self.stale_at_s is None:
             self.stale_at_s = state.time_s
@@ -44,7 +48,7 @@ class QuestHistory:
 def _guarantees_fresh_reads(state: ClusterState) -> bool:
     """Return whether readers are guaranteed to see every acknowledged order.
 
-    A commit waits for at most one replica, so reads from two replicas have no such guarantee.
+    In the playground a commit waits for at most one replica, so there is no guarantee if readers query both replicas.
     """
     if state.switches["readers"] == "primary":
         return True

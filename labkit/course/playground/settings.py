@@ -16,7 +16,10 @@ MANAGERS = ("patroni",)
 
 @dataclass(frozen=True)
 class SwitchSpec:
-    """A multiple-choice UI setting, shown as a sentence: `label` ("Readers query") plus a text from `values`."""
+    """A multiple-choice setting in the playground's UI.
+
+    `values` maps each option to its text, which completes the sentence in `label`: "Readers query" "the replicas".
+    """
 
     name: str
     label: str
@@ -60,7 +63,7 @@ class PlaygroundSettings:
     def from_options(cls, quests: str | Iterable[str] | None = None, **switches: object) -> PlaygroundSettings:
         """Validate and build the settings. Raises BadInput listing all problems.
 
-        `quests` may be a comma-separated string. None selects the default, for `quests` as for a switch.
+        `quests` may be a comma-separated string. Any argument that is None gets its default.
         """
         known = {switch.name: switch for switch in SWITCHES}
         given = {name: value for name, value in switches.items() if value is not None or name not in known}
@@ -83,8 +86,8 @@ class PlaygroundSettings:
 def derive_sync_replication_setting(switches: Mapping[str, str]) -> Replication:
     """Return the synchronous replication setting that the user's choices in the UI (`switches`) select.
 
-    Without a synchronous replica, the `stored` switch's values "visible" and "disk" select the same synchronous_commit
-    level, because a commit flushed on the primary is visible there.
+    With asynchronous replication, the choices "on disk" and "visible" both give synchronous_commit = on, because a
+    commit that is flushed on the primary is also visible there.
     """
     mode, stored = _MODES[switches["confirm"]], switches["stored"]
     if mode == "off":

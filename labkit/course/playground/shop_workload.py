@@ -41,9 +41,9 @@ _GOODS = (
     ("a chess set", 30),
 )
 WRITERS = 10
-# This think time limits ten writers to 210 orders a second.
+# Each writer pauses this long between orders, which limits the ten writers to 210 orders a second.
 _THINK_S = 0.048
-# A client write log (ledger) of this many orders takes 5 MB.
+# The writers' log of orders and their outcomes starts afresh after this many orders, when it has grown to 5 MB.
 _LEDGER_ORDERS = 100_000
 _WINDOW_NS = 1_000_000_000
 _PAUSE_TARGET = "nobody"
@@ -74,7 +74,7 @@ class OrderWorkload(AppendRows):
 
 
 class OrderWriters:
-    """Ten writers that insert orders with no timeout, and their live statistics from the client write log.
+    """Runs ten clients that insert orders without a timeout, and computes live statistics from their log.
 
     Raises ClusterError, LoadError, WaitTimeout.
     """
@@ -101,7 +101,9 @@ class OrderWriters:
             part=folder,
             ledger=ledger,
             ledger_transactions=_LEDGER_ORDERS,
-            policy="least-in-flight",  # in a split brain, a primary with blocked commits must not tie up all writers
+            # In a split brain, one primary may block all commits. This policy sends new orders to the other one, so
+            # that not every writer ends up waiting.
+            policy="least-in-flight",
             route=self._route,
         )
         self._tail, self._load = LedgerTail(ledger), EndlessLoad(spec)

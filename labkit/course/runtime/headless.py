@@ -13,7 +13,10 @@ from labkit.analysis.report import notebook_json, template
 from labkit.course import outline
 
 _INTERACTIVE_TAGS = {"hands-on", "exercises"}
-"""Tags of cells to skip: the site omits them, and their imports fail in the slim distribution and on Windows."""
+"""Cells with these tags are not executed.
+
+The site does not show them, and their imports fail on Windows and with the postgres-labkit-slim package.
+"""
 
 
 def execute_lesson(lesson: Path, parameters: Mapping[str, Any], output: Path) -> notebook_json.ExecutedNotebook:

@@ -16,9 +16,10 @@ from labkit.results.schema import Scalar
 
 @dataclass(frozen=True)
 class MeasuredAnswer:
-    """A run's answer to a question: a number in the question's unit or one of its choices, with an explanation.
+    """The answer to a lesson's question, as measured in a run.
 
-    If `value` is None, the run is inconclusive and `says` explains why.
+    `value` is a number in the question's unit, one of the question's choices, or None if the run is inconclusive.
+    `says` is the explanation that the student reads.
     """
 
     value: float | str | None
@@ -31,15 +32,15 @@ class Question:
 
     text: str
     find: Callable[..., MeasuredAnswer]
-    """Computes the answer from the run or, in a lesson without an experiment, from the notebook's arguments."""
+    """Computes the answer from the arguments of `lesson.answers()`: the run, or the groups of runs to compare."""
     unit: str = ""
     choices: tuple[str, ...] = ()
     parameter: str = ""
-    """A run parameter whose value is used as the guess if the student has not typed one."""
+    """The name of a run parameter, such as `expect_outage_ms`, that serves as the guess if the student types none."""
     neutral_value: float | None = None
     """The value that means "no difference", such as 1 for a ratio.
 
-    If the result clearly differs from this value, a guess counts as close only if it differs in the same direction.
+    If the result is clearly above or below this value, a guess counts as close only if it is on the same side.
     """
 
 
@@ -63,7 +64,7 @@ class Lesson:
     picture: Callable[..., Chart | None] | None = None
     """Builds the lesson's chart. None means the experiment's chart."""
     sample: str = ""
-    """Selects, by part of its ID, the bundled run shown if the student's is inconclusive. Empty selects the newest."""
+    """Part of the ID of the sample run to show if the student's own run is inconclusive. Empty selects the newest."""
 
     @property
     def parameters(self) -> type[ServerParameters]:
@@ -89,7 +90,8 @@ class Lesson:
     def cell_values(self) -> dict[str, Scalar | None]:
         """Return the values that the notebook's parameter cell has before the student edits it.
 
-        A parameter is None if its default in an interactive notebook differs from that of the full-length run.
+        The value is None for a parameter that has one default in an interactive notebook and another in the lesson's
+        full version. The right default is then chosen when the notebook runs.
         """
         full, interactive = self.full_values(), self.interactive_values()
         values = {name: value if interactive[name] == value else None for name, value in full.items()}

@@ -37,7 +37,7 @@ _GUESSES: dict[str, dict[int, str]] = {}
 """Guesses by notebook and question number. They are global so that they survive rerunning the lesson's cell."""
 
 _REPORT_ONLY_SECTIONS = ("About this experiment", "The run", "Parameters")
-"""Report sections that repeat the lesson's text. `lesson.more()` offers them only if they have a table or a plot."""
+"""Headings of report sections that repeat the lesson's text. A lesson omits them unless they have a table or plot."""
 _SETUP_SECTIONS = ("What you need", *_REPORT_ONLY_SECTIONS)
 """Report sections about preparing the run. `lesson.more()` lists them last, since the run has finished by then."""
 _SUMMARY_SECTION = "What we learned"
@@ -88,7 +88,10 @@ def build_sections_widget(cells: Sequence[NotebookCell], variables: Mapping[str,
 def _execute_section(
     before: Sequence[NotebookCell], section: Sequence[NotebookCell], executor: CellExecutor
 ) -> list[dict[str, Any]]:
-    """Execute a section and return its outputs, including any error: a widget would only write it to a log."""
+    """Execute the cells in `before` and then those in `section`, and return the outputs of `section`.
+
+    An exception is returned as an output, because one that is raised in a widget's callback appears only in a log.
+    """
     outputs: list[dict[str, Any]] = []
     try:
         for cell in before:
@@ -147,7 +150,7 @@ class LessonSession:
 
     @property
     def live(self) -> bool:
-        """Whether the notebook is interactive and may start servers. False under papermill and with `run_id`."""
+        """Whether a person is running the lesson on live servers. False under papermill, or if `run_id` is set."""
         return progress.is_interactive_notebook() and not getattr(self.p, "run_id", "")
 
     def show(self, *objects: object) -> None:
@@ -213,11 +216,12 @@ class LessonSession:
         return None
 
     def more(self) -> None:
-        """Show the remaining tables and figures: on request in an interactive notebook, and all at once in a batch.
+        """Show the lesson's extra tables and figures: behind buttons in an interactive notebook, otherwise all at once.
 
-        Raises RunError if the run meets the `fail_if` condition.
+        Raises RunError if the run's results meet the failure condition in the parameter `fail_if`.
         """
-        if not progress.is_executing_report():  # `headless.execute_lesson` appends these cells to the notebook instead
+        # Skip the extra sections when the site is built, because `headless.execute_lesson` appends them itself.
+        if not progress.is_executing_report():
             self._show_extra_sections()
         run = self._namespace.get("run", self._run)
         if isinstance(run, Run) and self.p is not None and self.p.fail_if != "never":
@@ -235,7 +239,8 @@ class LessonSession:
 
     def _build_chart(self, run: Run) -> Chart | None:
         if self._lesson.picture is not None and not run.answer.problems:
-            with contextlib.suppress(LookupError, StopIteration):  # The run may lack the arm or mode to plot.
+            # Fall back to the experiment's own chart if the run lacks the configuration that the lesson plots.
+            with contextlib.suppress(LookupError, StopIteration):
                 return self._lesson.picture(run)
         return catalogue.build_answer_chart(run)
 
@@ -244,13 +249,13 @@ class LessonSession:
             if self._lesson.experiment and (problems := subject[0].answer.problems):
                 return MeasuredAnswer(None, f"The run is not valid: {problems[0]}.")
             return question.find(*subject)
-        except (LookupError, StopIteration):  # parameters can leave out the arm or mode in question
+        except (LookupError, StopIteration):  # the run did not measure the configuration that the question is about
             return _NOT_MEASURED
         except LabkitError as error:
             return MeasuredAnswer(None, f"{error.reason[:1].upper()}{error.reason[1:]}.")
 
     def _choose_sample_run(self, run: Run) -> Run | None:
-        """Return the bundled sample run to show beside `run`; None in a batch run, or if `run` is that sample."""
+        """Return the sample run to show if `run` is inconclusive. None in a batch job, or if `run` is that sample."""
         sample = self._sample_run if progress.is_interactive_notebook() else None
         return sample if sample is not None and sample.id != run.id else None
 
@@ -271,7 +276,8 @@ class LessonSession:
     def _refresh_answers(self) -> None:
         """Update the displayed answers with the current guesses.
 
-        A guess that is typed while cells are running reaches the kernel only after the answers have been displayed.
+        This is needed after Run All: a guess that is typed while cells are running reaches the kernel only after the
+        answers have been displayed.
         """
         if self._displayed_answers is not None:
             handle, answers = self._displayed_answers
@@ -279,10 +285,11 @@ class LessonSession:
 
 
 def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParameters:
-    """Validate the notebook's parameters, and print the values that differ from those in the parameter cell.
+    """Validate the notebook's parameters, and print the values that differ from those in its parameter cell.
 
-    An unedited line of that cell counts as a default, not as the user's choice. For example, setting `rate` overrides
-    an unedited `vus`. Raises BadInput with all problems.
+    A line of that cell that the user has not edited counts as a default, not as an explicit choice. For example, `rate`
+    and `vus` exclude each other, but a user may set `rate` and leave the line for `vus` as it is. Raises BadInput with
+    all problems.
     """
     parameter_class = lesson.parameters
     if (checked := parameter_class.checked_before()) is not None:

@@ -66,7 +66,6 @@ def _format_autodoc_directive(kind: str, name: str, *options: str) -> str:
 
 
 def _get_docstring_summary(value: Any) -> str:
-    """Return the first paragraph of the object's own docstring."""
     return (inspect.cleandoc(value.__doc__ or "")).split("\n\n")[0]
 
 

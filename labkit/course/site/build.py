@@ -34,7 +34,8 @@ _SPHINX_SETTINGS: dict[str, Any] = {
     "project": "labkit",
     "html_title": "labkit",
     "extensions": ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"],
-    "source_suffix": {".md": "markdown", ".ipynb": "markdown"},  # a link to a notebook leads to its lesson
+    # Each lesson's page is Markdown saved under the notebook's file name, so that links to the notebook reach it.
+    "source_suffix": {".md": "markdown", ".ipynb": "markdown"},
     "root_doc": "index",
     "html_theme": "furo",
     "html_css_files": ["site.css", "charts.css"],
@@ -55,10 +56,11 @@ _SPHINX_SETTINGS: dict[str, Any] = {
 def build_site(
     collected: Sequence[CollectedRun | UnreadableRun], output: Path, own: str = LOCAL_MACHINE
 ) -> tuple[Path, list[str]]:
-    """Build a site of these runs in `output`, replacing any site there. `own` is the machine to highlight.
+    """Build the static site in the folder `output`, with a report for each collected run. Replace any site there.
 
-    Return the index page and a list of warnings: missing content, and Sphinx's own warnings. Raises BadInput if
-    `output` contains anything but a site, and LabkitError if Sphinx is not installed.
+    The gallery highlights the runs of the machine named `own`. Return the path of the index page, and warnings about
+    missing content and from Sphinx. Raises BadInput if `output` contains anything but a site, and LabkitError if Sphinx
+    is not installed.
     """
     try:
         from sphinx.application import Sphinx
@@ -118,7 +120,7 @@ def _preserve_pydantic_annotations() -> Iterator[None]:
 
 
 def _replace_site(new_site: Path, output: Path, old: Path) -> None:
-    """Move the new site to `output` and the previous one to `old`. If interrupted, restore the previous site."""
+    """Move the site in `output` to `old`, and `new_site` to `output`. Undo the first move if the second one fails."""
     busy = LabkitError(f"{output} is being replaced by another process")
     with files.hold_lock(paths.data_folder() / "site" / "swap.lock", lambda _: busy, _SWAP_LOCK_TIMEOUT_S):
         try:

@@ -35,8 +35,8 @@ def copy_pages(source: Path) -> list[str]:
             pages.append(name)
             links = _LINK.findall(original.read_text(encoding="utf-8"))
             linked = [target for link in links if "://" not in link and (target := _resolve_link(original, link))]
-            # Follow links depth-first outside docs/: the README links to the first lesson, which lists the others in
-            # course order.
+            # The order of `pages` matters, so visit the links of a page outside docs/ next (depth-first). The README
+            # links to the first lesson, which lists the other lessons in course order.
             pending = [*pending, *linked] if original.parent.name == "docs" else [*linked, *pending]
         if original.suffix == ".ipynb":
             continue

@@ -32,9 +32,10 @@ _UNKNOWN_HOST, _UNKNOWN_EXPERIMENT = "unknown machine", "unknown experiment"
 
 @dataclass(frozen=True)
 class RunCard:
-    """One run in the gallery. The texts come from the run's summary. Without a summary, `heading` says why.
+    """The gallery's entry for one run.
 
-    `page` is the report's URL relative to the gallery, and `picture` is HTML. Both are empty if missing.
+    `heading` is the run's main conclusion, or the reason why the run has no report. `page` is the report's URL relative
+    to the gallery, and `picture` is the run's chart as HTML. Both are empty if there is no report.
     """
 
     id: str
@@ -126,7 +127,7 @@ def build_unreadable_run_card(entry: UnreadableRun) -> RunCard:
 
 
 def _extract_headline_metrics(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Reduce each row of a run's main results to a label (workload and arm) and the metrics shown in the gallery."""
+    """Return the gallery's metrics for each row of a run's results: {"of": "<workload>, <arm>", "p99_ms": 4.2, …}."""
     return [
         {"of": f"{row['workload']}, {arm_label(str(row['arm']))}"}
         | {name: row[name] for name in _METRIC_LABELS if row.get(name) is not None}
@@ -135,7 +136,7 @@ def _extract_headline_metrics(rows: list[dict[str, Any]]) -> list[dict[str, Any]
 
 
 def write_page(page: Path, cards: list[RunCard], own: str) -> None:
-    """Write the gallery as MyST Markdown. `own` is the machine whose runs are highlighted initially."""
+    """Write the gallery as MyST Markdown. When the page opens, it highlights the runs of the machine named `own`."""
     cards = sorted(cards, key=lambda card: card.when, reverse=True)
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent / "templates"), autoescape=True, trim_blocks=True

@@ -38,10 +38,10 @@ class LessonRunLink:
 
 
 def choose_sample_runs(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]:
-    """Choose the sample runs for a lesson, keyed by notebook parameter. The result is empty if none fits.
+    """Choose the sample runs whose results a lesson's page shows. The result is empty if no run fits.
 
-    A lesson gets the run of its experiment whose parameters are closest to the notebook's. A notebook that compares
-    runs gets two runs of the same load.
+    Most lessons get {"run_id": run}, where `run` is the run of their experiment whose parameters are closest to the
+    notebook's. The lesson that compares runs gets {"runs_a": run, "runs_b": run}, with two runs of the same load.
     """
     parameters = outline.read_parameter_defaults(notebook)
     if "run_id" not in parameters:
@@ -72,7 +72,7 @@ def _find_most_similar_run_pair(samples: Sequence[Run]) -> tuple[Run, ...]:
 
 
 def write_page(notebook: Path, page: Path, shown: Sequence[LessonRunLink]) -> None:
-    """Write a notebook as MyST Markdown with HTML figures. `shown` lists the runs that the figures come from."""
+    """Convert `notebook` to the MyST Markdown file `page`. The page links to the reports of the runs in `shown`."""
     document = nbformat.read(notebook, as_version=4)  # type: ignore[no-untyped-call]
     document.cells = [
         cell for cell in document.cells if not INTERACTIVE_TAGS.intersection(cell.metadata.get("tags", []))
@@ -83,7 +83,7 @@ def write_page(notebook: Path, page: Path, shown: Sequence[LessonRunLink]) -> No
         if "text/html" in data and (chart := strip_style_sheet(data["text/html"])) != data["text/html"]:
             data["text/html"] = _fix_heading_links(chart, headings)
     page.parent.mkdir(parents=True, exist_ok=True)
-    # Create a new filter for each page, because the filter numbers the page's figures.
+    # Give each page a new Jinja filter for embedding SVG, because the filter keeps a counter of the page's figures.
     _get_markdown_exporter().register_filter("embedded", html_embedding.make_svg_embedder())
     text, _ = _get_markdown_exporter().from_notebook_node(document, resources={"runs": shown})
     page.write_text(text, encoding="utf-8")

@@ -23,7 +23,7 @@ _SOURCE_PATTERNS = ("*.py", *(f"{folder}/**/*.{suffix}" for folder in _FOLDERS f
 
 
 NotebookJob = tuple[Path, tuple[tuple[str, Path], ...]]
-"""A lesson or report template to execute, with a (parameter name, run directory) pair for each run that it shows."""
+"""The path of a lesson or report template to execute, and the runs to pass to it as (parameter, run folder) pairs."""
 
 
 def make_notebook_job(notebook: Path, runs: Mapping[str, Run]) -> NotebookJob:
@@ -32,9 +32,9 @@ def make_notebook_job(notebook: Path, runs: Mapping[str, Run]) -> NotebookJob:
 
 
 def execute_notebooks(jobs: Iterable[NotebookJob]) -> dict[NotebookJob, Path | str]:
-    """Return the path of each job's executed notebook, or the error message if the job failed.
+    """Execute the jobs, and map each to the path of its executed notebook, or to the error message if it failed.
 
-    Results are cached in `data/site` by digest. Missing ones are executed in parallel, one per core.
+    Executed notebooks are cached in `data/site`. Jobs that are not in the cache run in parallel, one per core.
     """
     results: dict[NotebookJob, Path | str] = {job: _compute_cache_path(*job) for job in jobs}
     missing = {job: path for job, path in results.items() if isinstance(path, Path) and not path.exists()}
@@ -94,7 +94,7 @@ def _compute_cache_path(notebook: Path, runs: tuple[tuple[str, Path], ...]) -> P
     digest = hashlib.sha256(_source_digest())
     digest.update(notebook.read_bytes())
     for name, run in runs:
-        digest.update((run / RECORD).read_bytes())  # the record contains the digests of all tables
+        digest.update((run / RECORD).read_bytes())  # run.json has a digest of each of the run's tables
         digest.update(os.fsencode(f"{name}={run}"))
     return paths.data_folder() / "site" / f"{digest.hexdigest()[:32]}.ipynb"
 

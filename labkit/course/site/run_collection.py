@@ -42,11 +42,11 @@ class UnreadableRun:
 
 
 def collect_runs(names: Sequence[str]) -> list[CollectedRun | UnreadableRun]:
-    """Return the sample runs, followed by the runs in `names`: run names as for `open_run`, or folders of runs.
+    """Return labkit's sample runs, followed by the runs that `names` refers to.
 
-    Each subfolder of a named folder counts as one machine (`class/ann`, `class/ben`). An unreadable run inside a folder
-    is returned as such and does not affect the others. Raises BadInput listing every name that is neither a readable
-    run nor a folder with runs.
+    Each name is a run name that `open_run` accepts, or a folder of runs. Each subfolder of such a folder counts as one
+    machine (`class/ann`, `class/ben`). A run in a folder that cannot be read is returned as an UnreadableRun. Raises
+    BadInput listing every name that is neither a readable run nor a folder with runs.
     """
     entries = _find_runs(paths.sample_runs_folder())
     problems: list[str] = []
@@ -128,10 +128,11 @@ def _find_runs(folder: Path) -> list[CollectedRun | UnreadableRun]:
 
 
 def _infer_machine_name(root: Path, runs_folder: Path) -> str:
-    """Return the machine name for the runs in `runs_folder`.
+    """Derive a machine name from the path of `runs_folder`. `root` is the folder that the user specified.
 
-    Use the first folder name below `root` that is not in `_STANDARD_FOLDERS`: `class/ann/data/runs` gives `ann` if the
-    user named `class`. If there is none, use the nearest such name at or above `root`.
+    Use the first folder below `root` whose name is not generic, like `data` and `runs` are. For example, with the root
+    `class`, the path `class/ann/data/runs` gives `ann`. If there is no such folder, use the nearest one at or above
+    `root`.
     """
     for known_folder, machine in ((paths.sample_runs_folder(), SAMPLES_MACHINE), (paths.runs_folder(), LOCAL_MACHINE)):
         if runs_folder.is_relative_to(known_folder.resolve()):

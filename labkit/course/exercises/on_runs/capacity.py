@@ -47,7 +47,10 @@ def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[RubricPoint
 
 
 def _find_dominant_latency_parts(run: Run) -> set[str]:
-    """Return what dominates p99 latency at the lowest overloading rate: `query` time, `connection` wait, or both."""
+    """Return the main cause of the p99 latency at the lowest request rate that overloaded the server.
+
+    The result contains "query" (execution time), "connection" (waiting for one), or both if they are about equal.
+    """
     trials, rate = blocks(run), run.record.found_per_s
     failed = trials[~trials["holds"] & (trials["offered_per_s"] > (rate or 0))]
     if failed.empty:

@@ -41,7 +41,7 @@ _PART_LABELS: Mapping[str, str] = {
 
 
 def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
-    """Grade the student's prediction of which read policies show each anomaly, where the run has evidence."""
+    """Grade the student's prediction of which read policies show each anomaly. Skip anomalies with too little data."""
     require_parameter_digest(run)
     predictions = list_anomaly_predictions(run)
     if not predictions:
@@ -101,7 +101,7 @@ def _read_latency_breakdown(run: Run) -> pd.DataFrame:
 
 
 def _find_largest_latency_parts(run: Run) -> set[str]:
-    """Return the largest part of the latency, and any part whose confidence interval overlaps that part's."""
+    """Return the longest phase of a request, and any other phase whose confidence interval overlaps the longest's."""
     breakdown = _read_latency_breakdown(run)
     largest = breakdown.iloc[int(breakdown["share"].argmax())]
     tied = [row for row in iter_rows(breakdown) if row.part == largest["part"] or row.high > largest["low"]]
@@ -146,8 +146,8 @@ def _build_routes_worksheet(run: Run) -> Worksheet:
 EXERCISES = (
     RecordedRunExercise(
         name="foresee-the-anomalies",
-        task="Which read policies show which anomaly? Name them before the run, which keeps your answer in "
-        "its parameters `expect_…`. docs/consistency.md says what each policy does.",
+        task="Which read policies show which anomaly? Name them before the run; your answer is stored in "
+        "the run's parameters `expect_…`. docs/consistency.md says what each policy does.",
         experiment="read-consistency",
         check=_check_predicted_anomalies,
         blanks=tuple(

@@ -60,7 +60,11 @@ def _count_rows_missing_on_other_replica(run: Run) -> tuple[float, float]:
 
 @dataclass(frozen=True)
 class _ReplicationSettingResult:
-    """Results for one replication mode and commit level over all faults: audited trials, losses, median latency."""
+    """The failover results of one replication setting (mode and synchronous_commit level), over all faults.
+
+    `audited_trials` counts the failovers that were checked for lost rows, and `lossy_trials` those that lost some.
+    `commit_ms` is the median commit latency.
+    """
 
     name: str
     audited_trials: int

@@ -19,7 +19,10 @@ GradingFunction = Callable[[Run, Sequence[str]], list[RubricPoint]]
 
 @dataclass(frozen=True)
 class Worksheet:
-    """A table of a run's results from which to work out the answer. `choices` lists the options per answer field."""
+    """A table of a run's results, from which the student works out the answer.
+
+    `choices` maps the name of each multiple-choice answer field to its options.
+    """
 
     caption: str
     heads: Sequence[str]
@@ -29,10 +32,13 @@ class Worksheet:
 
 @dataclass(frozen=True)
 class ParameterField:
-    """An input field for a parameter that the student sets before the run.
+    """An input field for a run parameter that the student sets before the run.
 
-    If `parameter` is empty, the student types `name=value`. Any number of `choices` may be selected. If `file` is set,
-    the text is written to a file of that name, whose path becomes the value. `first` is the initial text.
+    Attributes:
+        parameter: the parameter's name. If it is empty, the student types `name=value` for any parameter.
+        choices: if given, the student selects any number of these options instead of typing.
+        file: if given, the typed text is saved in a file of this name, and the parameter is set to the file's path.
+        first: the field's initial text.
     """
 
     parameter: str
@@ -46,9 +52,15 @@ class ParameterField:
 class RecordedRunExercise:
     """An exercise that is graded against a run of `experiment`.
 
-    `answer` names the fields of the answer. `parameters` lists the `name=value` pairs that the run must have. `caution`
-    is shown once the exercise is solved. A lesson displays the `worksheet` and can start a suitable run. That run uses
-    the experiment's quick preset, with `preset_overrides` and the student's input in `blanks` applied on top.
+    Attributes:
+        worksheet: builds the table of results that the student sees.
+        blanks: the input fields for parameters that the student sets before starting a run from the lesson.
+        preset_overrides: `name=value` pairs that override the experiment's quick preset in such a run.
+        answer: the names of the fields in which the student types the answer.
+        parameters: `name=value` pairs that the run must have.
+        caution: a caveat that is shown once the exercise is solved.
+        lesson: the file name of the lesson's notebook. The default is the experiment's notebook.
+        repeats_lesson_question: the lesson has already answered this question, so it lists the exercise last.
     """
 
     name: str
@@ -63,17 +75,15 @@ class RecordedRunExercise:
     answer: tuple[str, ...] = ()
     parameters: tuple[str, ...] = ()
     caution: str = ""
-    # `lesson` names the exercise's notebook. If it is empty, the experiment's notebook is used.
     lesson: str = ""
     repeats_lesson_question: bool = False
-    """True if the exercise repeats a question that its lesson has answered. Such an exercise is listed last."""
 
     def grade_own_runs(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[RubricPoint]]:
-        """Choose one of the student's runs, and return it with the graded points.
+        """Grade the exercise against one of the student's runs, and return that run and the result of each requirement.
 
-        A typed answer is graded against the newest suitable run. An exercise without a typed answer grades the run
-        itself, and uses the best run, because the newest may be one that the lesson recorded later. Raises RunError if
-        no run is suitable.
+        If the student types an answer, it is graded against the newest suitable run. Otherwise the run itself is the
+        solution, and the run that meets the most requirements is used: the newest one may have been recorded by the
+        lesson and not for this exercise. Raises RunError if no run is suitable.
         """
         graded: list[tuple[Run, list[RubricPoint]]] = []
         errors: list[RunError] = []
@@ -95,7 +105,7 @@ class RecordedRunExercise:
 
 
 def build_number_check(template: str, measured: Callable[[Run], tuple[float, float]], hint: str) -> GradingFunction:
-    """Build a check that accepts a number within the (low, high) bounds that `measured` returns.
+    """Build the grading function for a numeric answer. `measured(run)` returns the lowest and highest correct value.
 
     `template` is the feedback text, with {} in place of the number.
     """
@@ -112,9 +122,10 @@ def build_number_check(template: str, measured: Callable[[Run], tuple[float, flo
 def build_choice_check(
     template: str, choices: Callable[[Run], Collection[str]], accepted: Callable[[Run], Collection[str]], hint: str
 ) -> GradingFunction:
-    """Build a check that requires one of `choices`, and accepts those that `accepted` returns.
+    """Build the grading function for a multiple-choice answer.
 
-    `template` is the feedback text, with {} in place of the answer.
+    `choices(run)` returns all options, and `accepted(run)` the correct ones. `template` is the feedback text, with {}
+    in place of the answer.
     """
 
     def grade_answer(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
@@ -128,10 +139,11 @@ def build_choice_check(
 def build_prediction_check(
     parameter: str, unit: str, measured: Callable[[Run], tuple[float, float]], hint: str, above: float = 0.0
 ) -> GradingFunction:
-    """Build a check that compares the prediction in `parameter` with the (low, high) bounds from `measured`.
+    """Build the grading function for a prediction that the student stored in the run parameter named `parameter`.
 
-    Only the excess over `above` is compared, and it may be off by `PREDICTION_FACTOR`. For example, with `above=1` and
-    a measured ratio of 1.4, predictions from 1.2 to 1.8 are accepted. `hint` is offered after a wrong prediction.
+    `measured(run)` returns the lower and upper bound of the measured value. The prediction may be off by a factor of
+    `PREDICTION_FACTOR`, after the baseline `above` is subtracted from both values. For example, with `above=1` and a
+    measured ratio of 1.4, predictions from 1.2 to 1.8 are accepted. `hint` is offered after a wrong prediction.
     """
 
     def grade_answer(run: Run, _: Sequence[str]) -> list[RubricPoint]:
@@ -172,7 +184,7 @@ def require_parameter_digest(run: Run) -> None:
 
 
 def tolerance_bounds(value: float, share: float) -> tuple[float, float]:
-    """Return the bounds `value` ± `share` of `value`."""
+    """Return the bounds of `value` with a relative tolerance: 200 and a `share` of 0.1 give (180, 220)."""
     return value * (1 - share), value * (1 + share)
 
 
@@ -194,7 +206,7 @@ def require_choice(choices: Collection[str], given: str) -> str:
 def build_missing_data_error(run: Run, missing: str, advice: str = "") -> RunError:
     """Build the error for a run that lacks the data to grade an answer.
 
-    `missing` names the missing data. `advice` completes a sentence that begins with the suggested command, as in
-    "`labkit run failover` with two replicas shows it".
+    The message reads "<run> does not show <missing>; `labkit run <experiment>` <advice>". An example of `advice` is
+    "with two replicas shows it".
     """
     return RunError(f"{run.id} does not show {missing}", remedy=Remedy("run", advice, experiment=run.experiment))

@@ -22,14 +22,14 @@ _IGNORED_PARAMETERS = ("seed",)
 """Parameters that are ignored when runs are compared, because they only affect random values."""
 _MAX_LISTED_RUNS = 8
 _SHORT_RUN = ("interventions_s=0", "arms=primary-only,replicas-round-robin")
-_TABLES = ParameterField(
+_TABLES_FIELD = ParameterField(
     "setup",
     "Your tables",
     file="tables.sql",
     first="CREATE TABLE orders (id integer PRIMARY KEY, customer integer, total numeric);\n"
     "INSERT INTO orders SELECT n, n % 500, n % 90 + 10 FROM generate_series(1, 10000) AS n;",
 )
-_SCRIPT = ParameterField(
+_SCRIPT_FIELD = ParameterField(
     "workload", "Your script", file="mine.sql", first="\\set id random(1, 10000)\nSELECT … FROM orders WHERE … = :id;"
 )
 
@@ -94,7 +94,8 @@ def _check_own_script(run: Run, _: Sequence[str]) -> list[RubricPoint]:
 
 def _list_own_script_names(run: Run) -> list[str]:
     """Return the file names of the student's own scripts in the run's `workload` parameter."""
-    # Only built-in workloads seed the users table, so a run that recorded a dataset measured only built-in ones.
+    # A run records a dataset only if it filled labkit's users table, which only built-in workloads use. So in such a
+    # run, none of the measured workloads is the student's script.
     measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
     requested = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
     return [Path(name).name for name in requested if name and name not in (*get_args(BuiltInScript), *measured)]
@@ -150,7 +151,7 @@ def _check_repeated_run(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 
 
 def _build_recent_runs_worksheet(run: Run) -> Worksheet:
-    """Tabulate this run and its predecessors, each with the parameters in which it differs from this run."""
+    """Tabulate the throughput of `run` and of the runs before it, with the parameters that differ from `run`."""
     store, rows = RunStore(run.path.parents[1]), []
     for name in [name for name in store.ids(run.experiment) if name <= run.id][-_MAX_LISTED_RUNS:]:
         with contextlib.suppress(RunError):  # an interrupted run has no results
@@ -196,7 +197,7 @@ EXERCISES = (
         "Write one that reads an order: `\\set` picks a random `:id` each time.",
         experiment="read-scaling",
         check=_check_own_script,
-        blanks=(_TABLES, _SCRIPT),
+        blanks=(_TABLES_FIELD, _SCRIPT_FIELD),
         preset_overrides=_SHORT_RUN,
         guide=TeachingNotes(
             difficulty="easy",
@@ -217,7 +218,7 @@ EXERCISES = (
         "every result checked: a comment such as `-- expect rows=3` after a statement specifies the correct result.",
         experiment="read-scaling",
         check=_check_script_has_expect_comment,
-        blanks=(_TABLES, _SCRIPT),
+        blanks=(_TABLES_FIELD, _SCRIPT_FIELD),
         preset_overrides=_SHORT_RUN,
         guide=TeachingNotes(
             difficulty="medium",

@@ -147,10 +147,11 @@ def _parse_conninfo(conninfo: str) -> dict[str, str | int | None]:
 
 
 def _reached_port(cluster: Cluster, conninfo: str) -> int:
-    """Connect and return the server's port. Raises BadInput with libpq's message if the connection fails.
+    """Connect with `conninfo`, and return the port of the server that was reached.
 
-    Raises ClusterError if another program listens on a stopped server's port. libpq would stop at that program instead
-    of trying the next host, so a correct connection string would fail.
+    Raises BadInput with libpq's message if the connection fails. Raises ClusterError if another program listens on the
+    port of a stopped server. In that case even a correct connection string would fail, because libpq would not go on to
+    the next host.
     """
     for node in cluster.nodes:
         if not node.control.running():
@@ -167,7 +168,7 @@ def _reached_port(cluster: Cluster, conninfo: str) -> int:
 
 
 def _sample_reached_ports(cluster: Cluster, conninfo: str) -> set[int]:
-    """Open `CONNECTION_ATTEMPTS` connections and return the ports reached, with 0 for a failure or timeout."""
+    """Connect `CONNECTION_ATTEMPTS` times, and return the ports of the servers reached. A failed attempt adds 0."""
     with ThreadPoolExecutor(CONNECTION_ATTEMPTS) as pool:
         processes = list(pool.map(lambda _: _query_port(cluster, conninfo), range(CONNECTION_ATTEMPTS)))
     return {0 if process is None or process.returncode else int(process.stdout) for process in processes}

@@ -68,7 +68,7 @@ class LiveClusterExercise:
         record_current_exercise(cluster, self.name)
 
     def require_prepared(self, cluster: Cluster) -> None:
-        """Raise BadInput unless the cluster was prepared for this exercise and still has its original size."""
+        """Raise BadInput unless the cluster was prepared for this exercise and no server was added or removed since."""
         current, servers = read_current_exercise(cluster), 1 + REPLICAS
         if current != self.name:
             problem = f"is set up for the exercise {current}" if current else "was not set up for an exercise"
@@ -82,13 +82,16 @@ class LiveClusterExercise:
 
 
 _UNFINISHED = "that was cut off while it was set up"
-"""The placeholder stored as a cluster's exercise name until setup ends. It is worded to follow "the exercise"."""
+"""Stored in place of the exercise's name while a cluster is being set up.
+
+If the setup is interrupted, error messages read "the exercise that was cut off while it was set up".
+"""
 
 
 def build_start_exercise_remedy(exercise: str, cluster: str = "", *, discard: bool = False) -> Remedy:
-    """Build the remedy that starts an exercise on `cluster`, or on the default cluster.
+    """Build the suggestion, for an error message, to run `labkit exercise` on `cluster` or on the default cluster.
 
-    `exercise` may be any non-empty result of `read_current_exercise`, including the marker of an interrupted setup.
+    `exercise` is an exercise's name, or `_UNFINISHED` if an interrupted setup left the name unknown.
     """
     name = "EXERCISE" if exercise == _UNFINISHED else exercise
     options: dict[str, str | bool] = {"name": cluster, "discard": discard}
@@ -103,7 +106,7 @@ def record_current_exercise(cluster: Cluster, exercise: str) -> None:
 
 
 def mark_solved(cluster: Cluster) -> None:
-    """Mark the cluster's exercise as solved, which allows the next exercise to delete the cluster."""
+    """Mark the cluster's exercise as solved, so that starting another exercise may delete the cluster."""
     _solved_marker_path(cluster).touch()
 
 
@@ -124,7 +127,7 @@ def read_current_exercise(cluster: Cluster) -> str:
 
 
 def reject_exercise_cluster(cluster: Cluster) -> None:
-    """Raise BadInput on an exercise's cluster, so that a labkit command cannot do the student's work."""
+    """Raise BadInput if the cluster belongs to an exercise, which the student must solve without labkit's commands."""
     if exercise := read_current_exercise(cluster):
         restart = build_start_exercise_remedy(exercise, cluster.name, discard=bool(read_unsolved_exercise(cluster)))
         remedies = [make_text_remedy("use SQL to query and change its servers"), restart]
@@ -142,9 +145,10 @@ def _solved_marker_path(cluster: Cluster) -> Path:
 
 
 class ExerciseRows:
-    """Random words for the table `exercise`.
+    """The rows of the table `exercise`, each with a random word.
 
-    The table's comment stores their count and SHA-256 digest, so that lost rows are detected and added rows ignored.
+    The table's comment stores the number of rows and the SHA-256 digest of their words. A later check can thus detect
+    lost rows, and ignore rows that the student added.
     """
 
     def __init__(self, number: int) -> None:
@@ -157,7 +161,7 @@ class ExerciseRows:
         primary.execute(SQL("COMMENT ON TABLE exercise IS {}").format(Literal(comment)))
 
     def write(self, primary: Connection, first: int, last: int) -> None:
-        """Insert the slice `[first:last]` of the random words into the table `exercise`."""
+        """Insert the rows with ids from `first` to `last - 1` into the table `exercise`."""
         with primary.cursor() as cursor:
             numbered = list(enumerate(self.words))[first:last]
             cursor.executemany("INSERT INTO exercise VALUES (%s, %s)", numbered)
@@ -175,7 +179,10 @@ def has_all_exercise_rows(connection: Connection) -> bool:
 
 
 def kill_primary_and_promote(cluster: Cluster) -> Node:
-    """Let the replicas catch up, kill the primary and promote a random replica. The other is not repointed."""
+    """Let the replicas catch up, kill the primary, and promote a random replica, which is returned.
+
+    The other replica's primary_conninfo still points to the old primary.
+    """
     cluster.wait_for_catchup(20)
     primary, promoted = cluster.primary(), secrets.choice(cluster.replicas())
     assert isinstance(primary.control, Killable)

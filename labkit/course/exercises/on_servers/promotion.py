@@ -111,7 +111,6 @@ def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
 
 
 def _list_preflight_problems(node: Node) -> list[str]:
-    """Return the problems that the promotion preflight check finds on a replica."""
     try:
         with node.session() as connection:
             return promotion.find_preflight_problems(connection) if sql.read_role(connection) == "replica" else []

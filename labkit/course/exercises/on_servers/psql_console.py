@@ -41,7 +41,10 @@ def create_exercise_cluster(exercise: LiveClusterExercise) -> Iterator[Cluster]:
 
 
 def run_psql(node: Node, psql_input: str, patience_s: float = PSQL_TIMEOUT_S) -> str:
-    """Run the input in psql and return its output, errors included. Cancel it after `patience_s`, as Ctrl-C would."""
+    """Run SQL or psql commands on `node`, and return psql's output, including errors.
+
+    After `patience_s` seconds the running statement is cancelled, as with Ctrl-C.
+    """
     if not node.control.running():
         return "The server is not running."
     keywords = conninfo_to_dict(node.own_conninfo(application_name="psql"))

@@ -28,7 +28,7 @@ _COMMIT = b"SELECT pg_logical_emit_message(true, 'labkit', 'exercise')"
 
 
 def _check_quorum_commit(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
-    """Check that commits succeed with either replica frozen, and block with both stopped, whatever the settings say."""
+    """Check that commits succeed while either replica is frozen, and block while both are stopped."""
     primary = cluster.primary()
     replicas = _start_replicas(cluster, primary)
     commits_continue = all(_can_commit_without(replica, primary) for replica in replicas)

@@ -74,7 +74,8 @@ class ExerciseCardController:
     def click(self, click: ButtonClick) -> None:
         """Handle a click, and return when its action has finished.
 
-        While an action is running, only Hint and Stop are accepted. While a tab is opening, other clicks wait for it.
+        While an action is running, clicks other than Hint and Stop are ignored. The exception is the action that opens
+        an exercise's tab: a click then waits until the tab is open.
         """
         state = self._states[self._name]
         if click.verb == "hint":
@@ -183,7 +184,7 @@ class ExerciseCardController:
         )
 
     def _list_available_actions(self, workspace: ClusterWorkspace | RunWorkspace) -> dict[str, str]:
-        """Return the available actions with their button labels."""
+        """Map the name of each action that is available now to its button label."""
         if isinstance(workspace, ClusterWorkspace):
             running_actions = {"check": "Check", "start": "Start again", "end": "Delete the servers"}
             return running_actions if workspace.is_started else {"start": "Start"}

@@ -20,7 +20,10 @@ AnyExercise: TypeAlias = "LiveClusterExercise | RecordedRunExercise"
 
 @cache
 def all_exercises() -> Mapping[str, AnyExercise]:
-    """Return all exercises by name, ordered by lesson and difficulty. Those that repeat a lesson question come last."""
+    """Return all exercises by name, ordered by lesson and then by difficulty.
+
+    Within a lesson, exercises that repeat one of the lesson's own questions come last.
+    """
     from labkit.course.exercises.on_runs import RUN_EXERCISES  # imported here because it loads pandas
 
     def sort_key(task: AnyExercise) -> tuple[str, bool, int, int]:

@@ -23,9 +23,10 @@ _MAX_LINES = 100_000
 
 @dataclass(frozen=True)
 class Submission:
-    """A student's answer, and the cluster or run that it is graded against. Without `run`, labkit chooses one.
+    """A student's answer to an exercise, with the cluster or run to grade it against.
 
-    `cluster` is None for a notebook's temporary cluster, which is not available for regrading.
+    If `run` is None, labkit chooses one of the student's runs. `cluster` is None if the exercise was solved on a
+    notebook's temporary cluster. Such a submission cannot be graded again later.
     """
 
     answer: Sequence[str]

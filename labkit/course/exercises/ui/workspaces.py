@@ -107,13 +107,13 @@ class RunWorkspace:
         self.worksheet: Worksheet | None = None
         self.unsuitable_reason, self.has_searched = "", False
         self.sample: Run | None = None
-        """A bundled sample run that the student may use instead."""
+        """A sample run that ships with labkit, offered if the student has no suitable run."""
         is_usable = lesson_run and lesson_run.experiment == task.experiment and not task.needs_several_runs
         self._lesson_run = lesson_run if is_usable else None
         self._process: experiment_subprocess.ExperimentSubprocess | None = None
 
     def find_run(self) -> None:
-        """Select the lesson's run if it suits the exercise, and otherwise the student's newest suitable run."""
+        """Select the run to grade against: the one made in the lesson if it is suitable, else the student's newest."""
         try:
             if self.task.worksheet is not None and self.run is None:
                 self._select_run()
@@ -128,7 +128,8 @@ class RunWorkspace:
         if own_run := self._find_newest_suitable_run(RunStore(paths.runs_folder())):
             self.use_run(own_run)
         elif not self.task.needs_several_runs:
-            # Keep the reason why the student's run is unsuitable; searching the samples could replace it.
+            # Searching the sample runs may set `unsuitable_reason`. Restore it afterwards, because it must describe the
+            # student's own runs.
             reason = self.unsuitable_reason
             samples = RunStore(paths.sample_runs_folder())
             self.sample = self._find_newest_suitable_run(samples, load_lesson(self.task.lesson).sample)
@@ -168,12 +169,13 @@ class RunWorkspace:
         return None
 
     def _build_worksheet(self, run: Run) -> Worksheet | None:
-        """Build the worksheet, and check with dummy answers that the run can be graded. Raises RunError if not."""
+        """Build the table of results that the student sees. Raises RunError if the run lacks data for the exercise."""
         task = self.task
         if task.worksheet is None:
             return None
         try:
-            # Grade a dummy answer: every check raises RunError for an unsuitable run before it reads the answer.
+            # Test the run by grading a dummy answer. Every grading function raises RunError for an unsuitable run
+            # before it looks at the answer.
             if not task.needs_several_runs:
                 with contextlib.suppress(BadInput):
                     task.check(run, ["1"] * len(task.answer))

@@ -17,7 +17,7 @@ class Playground:
         self._end, self._note = end, note
 
     def close(self) -> None:
-        """Stop the playground, if it is running, and wait until its servers are deleted. The last frame stays."""
+        """Stop the playground, if it is running, and wait until its servers are deleted. The widget stays visible."""
         if self._end is not None:
             self._end("The playground was stopped.")
 

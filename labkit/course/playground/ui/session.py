@@ -18,7 +18,9 @@ from labkit.errors import LabkitError
 POLL_INTERVAL_S = 0.025
 """How often a page's connection checks for new frames."""
 _MAX_HISTORY_FRAMES = 600
-_STARTUP_TIME_S = -1000.0  # a timestamp that sorts start-up messages before the first animation frame
+# The timestamp of the frames that show start-up messages. It is negative, so that they sort before the cluster's
+# frames.
+_STARTUP_TIME_S = -1000.0
 IDLE_TIMEOUT_S = 60.0
 """How long a playground keeps running after its last page was closed."""
 FIRST_PAGE_TIMEOUT_S = 600.0
@@ -27,7 +29,7 @@ _MAX_CLOCK_STEP_S = 2.0
 
 
 class IdleTimer:
-    """Measures the time with no page open, excluding time in which this process was suspended (laptop sleep)."""
+    """Measures how long no browser page has shown the playground. Time in which the laptop slept is not counted."""
 
     def __init__(self) -> None:
         self.was_opened = False
@@ -99,7 +101,7 @@ class PlaygroundSession:
 
 
 class FrameFeed:
-    """One page's position in the stream of frames. `since` is the number of the next frame to send."""
+    """Hands one browser page the animation frames that it has not received yet, from number `since` on."""
 
     def __init__(self, session: PlaygroundSession, since: int = 0) -> None:
         self.since, self._session = since, session
@@ -118,7 +120,10 @@ class FrameFeed:
 
 
 def downsample_frames(frames: Sequence[Frame]) -> list[Frame]:
-    """Thin out the animation frames sent to a reloaded page. Keep the last one, events and status changes."""
+    """Keep only every nth frame of a long history, such as the one that is sent to a reloaded page.
+
+    Always keep the last frame, frames with an event, and frames in which the status text changes.
+    """
     step = 1 + len(frames) // _MAX_HISTORY_FRAMES
     return [
         frame

@@ -54,7 +54,7 @@ def make_app(session: PlaygroundSession, lessons: LessonPages) -> Starlette:
         click = await _read_click(request)
         if click is None:
             return PlainTextResponse('A click must be JSON: {"verb": …, "argument": …}.', 400, {"connection": "close"})
-        # Return a refusal with status 200, because a browser would log any other status as a page error.
+        # Use status 200 even if the action is refused, because a browser would log an error status as a page error.
         return PlainTextResponse(session.act(click.get("verb"), click.get("argument")))
 
     async def serve_lesson_page(request: Request) -> Response:
@@ -74,7 +74,7 @@ def make_app(session: PlaygroundSession, lessons: LessonPages) -> Starlette:
 
 
 def render_page() -> HTMLResponse:
-    """Return the self-contained page. Its Content-Security-Policy allows only this script and same-origin requests."""
+    """Return the playground's page. Its Content-Security-Policy allows only its script and same-origin requests."""
     script = animation.build_animation_script() + Path(__file__).with_name("page.js").read_text(encoding="utf-8")
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     body = Markup("<main></main><noscript><p>The playground needs JavaScript.</p></noscript><script>{}</script>")

@@ -36,7 +36,9 @@ from labkit.ha import managers
 CLIENT_TIMEOUT_S = 10.0
 """The time allowed for a complete request to arrive, and for a client to read a response."""
 MAX_CONNECTIONS = 64
-_SEND_BUFFER_BYTES = 65_536  # Linux would buffer megabytes (minutes of frames) before a stalled client is noticed
+# Keep the socket's send buffer small, to notice soon that a client has stopped reading. By default Linux buffers
+# megabytes, which is minutes of animation frames.
+_SEND_BUFFER_BYTES = 65_536
 
 _TICKET_LIFETIME_S = 120.0
 _SECURITY_HEADERS = [
@@ -132,7 +134,8 @@ class TimeoutH11Protocol(H11Protocol):
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         self._request_timer = self.loop.call_later(CLIENT_TIMEOUT_S, self._abort_if_idle)
         if len(self.connections) > MAX_CONNECTIONS:
-            # Drop the oldest idle connection, not the new one, or anybody's idle connections could lock the page out.
+            # Drop the oldest idle connection instead of refusing the new one. Otherwise any local user could lock the
+            # browser out by opening idle connections.
             idle = [
                 connection
                 for connection in self.connections

@@ -31,10 +31,12 @@ _REPLACE_AFTER_S, _MAX_REPLACEMENTS = 3.0, 5
 
 
 class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
-    """The widget's synchronized state.
+    """The playground's Jupyter widget. Its attributes are synchronized with the browser.
 
-    `ended` says why the playground stopped, `still` is its last frame, and `lessons` lists the lesson files in the
-    notebook's directory.
+    Attributes:
+        lessons: the file names of the lesson notebooks in the current notebook's directory.
+        still: the last animation frame as JSON, which is shown after the playground has stopped.
+        ended: the reason why the playground stopped; empty while it runs.
     """
 
     _esm = animation.build_animation_script() + Path(__file__).with_name("cell.js").read_text(encoding="utf-8")
@@ -77,7 +79,8 @@ class NotebookPlayground:
         self._forwarder.start()
         self._displayed = display(self._widget, display_id=True)
         if self._lessons:
-            # Add a hidden link per lesson. cell.js has JupyterLab follow it when the user clicks that lesson's link.
+            # Output a hidden link to each lesson's notebook, for JupyterLab to handle. When the user clicks a lesson in
+            # the widget, cell.js clicks the matching hidden link, and JupyterLab opens the notebook.
             links = "".join(f'<a class="labkit-lesson" href="{name}" title="{name}"></a>' for name in self._lessons)
             display({"text/html": f"<span hidden>{links}</span>"}, raw=True)
 
@@ -87,10 +90,11 @@ class NotebookPlayground:
         return widget
 
     def _handle_view_message(self, message: object) -> None:
-        """Pass a view's message on to the process, or respond to its ping.
+        """Handle a message from the widget's browser side: answer a ping, and forward anything else to the backend.
 
-        If a busy browser takes over 2 s to load a widget, anywidget drops all later messages to that widget. The view
-        then keeps pinging, because it never receives a pong. When that happens, replace the widget with a new one.
+        If a busy browser takes over 2 s to load a widget, anywidget drops all later messages to that widget. The
+        browser then keeps pinging, because it never receives a pong. When that happens, replace the widget with a new
+        one.
         """
         if not isinstance(message, dict) or message.get("kind") != "ping":
             self._send_to_backend(message)

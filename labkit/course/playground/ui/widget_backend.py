@@ -24,7 +24,8 @@ from labkit.course.playground.ui.session import POLL_INTERVAL_S, FrameFeed, Play
 from labkit.errors import LabkitError
 
 _Message = Mapping[str, object]
-_KEEPALIVE_S = 2.0  # send at least this often, even during start-up, or a view assumes that the kernel has died
+# Send the widget a message at least this often, even during start-up, or it assumes that the kernel has died.
+_KEEPALIVE_S = 2.0
 
 
 def main() -> None:
