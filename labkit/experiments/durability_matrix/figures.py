@@ -56,7 +56,10 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
         middle.set_xlim(0, 1.1 * float(cells["commit_p50_ms"].max()))
         right.set_xlim(0, None)
         marker_style: dict[str, Any] = {"linestyle": "", "markersize": 6, "color": GREY}
-        markers = [Line2D([], [], marker=commit_level_marker(name), label=name, **marker_style) for name in levels]
+        markers = [
+            Line2D([], [], marker=commit_level_marker(name), label=name, **marker_style)
+            for name in dict.fromkeys(cells["level"])
+        ]
         sheet.legend(
             handles=markers, loc="outside lower right", ncols=len(markers), fontsize=SMALL_FONT_PT, handletextpad=0.1
         )
