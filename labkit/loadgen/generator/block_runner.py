@@ -123,13 +123,8 @@ class BlockRunner:
         With several scripts, the table `scripts` records which one each request ran. Raises LoadError, LoadInterrupted.
         """
         planned.before()
-        run, cell, load, serving, block_number = (
-            self.run,
-            planned.cell,
-            planned.load,
-            planned.serving,
-            len(self.run.blocks),
-        )
+        run, block_number = self.run, len(self.run.blocks)
+        cell, load, serving = planned.cell, planned.load, planned.serving
         extra_table: Table | None = "scripts" if isinstance(load, ScriptWorkload) and len(load.scripts) > 1 else None
         if planned.checked_share and uses_http(serving.targets):
             extra_table = "timings"

@@ -54,10 +54,8 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
         return node_pools
     hosts: HostSelector
     if spec.clients.through and spec.ledger is not None:
-        hosts, servers = (
-            MultiHostSelector([[spec.clients.through]], spec.clients.lifetime_s),
-            ServerIdentifier(spec.targets),
-        )
+        hosts = MultiHostSelector([[spec.clients.through]], spec.clients.lifetime_s)
+        servers = ServerIdentifier(spec.targets)
         writers = [ProxiedConnection(hosts, spec.workload, servers) for _ in range(spec.clients.connections)]
         return [ClientPool(spec.clients, writers, poller)]
     if spec.clients.through:
@@ -140,10 +138,9 @@ class ClientPool(NodeConnectionPool):
     def __init__(self, clients: ClientSpec, slots: Sequence[ConnectionSlot], poller: Poller) -> None:
         super().__init__(0, clients.name, slots, poller)
         self.idle = _FifoIdleList()
-        # With session="read-write" and no load balancer, all clients may connect at once; otherwise a few at a time.
-        self._max_parallel_connects = (
-            len(slots) if clients.session == "read-write" and not clients.through else slots[0].max_parallel_connects
-        )
+        # Clients that search for the primary may all connect at once. Other clients connect a few at a time.
+        searches_for_primary = clients.session == "read-write" and not clients.through
+        self._max_parallel_connects = len(slots) if searches_for_primary else slots[0].max_parallel_connects
         self.connect_timeout_ns = int(clients.connect_timeout_s * 1e9)
         self._retry_at_ns: dict[ConnectionSlot, int] = {}
 

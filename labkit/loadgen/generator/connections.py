@@ -341,16 +341,11 @@ def _describe_connect_failure(pool: NodeConnectionPool) -> str:
 
 
 def _suggest_connection_limit_remedies(pools: Sequence[NodeConnectionPool]) -> list[Remedy]:
+    use_fewer = make_text_remedy("use fewer connections")
     if any("too many connections for" in pool.problem for pool in pools):
-        return [
-            make_text_remedy("use fewer connections"),
-            make_text_remedy("have the server's owner raise that CONNECTION LIMIT"),
-        ]
+        return [use_fewer, make_text_remedy("have the server's owner raise that CONNECTION LIMIT")]
     full_pools = [p for p in pools if "too many clients" in p.problem or "connection slots are reserved" in p.problem]
     if not full_pools:
         return []
     needed = max(len(pool.slots) for pool in full_pools) + 20
-    return [
-        make_text_remedy(f"set max_connections to at least {needed} there"),
-        make_text_remedy("use fewer connections"),
-    ]
+    return [make_text_remedy(f"set max_connections to at least {needed} there"), use_fewer]

@@ -91,7 +91,7 @@ class LoadEngine:
         self._timeout_ns = int(spec.timeout_s * 1e9)
         self._timers: list[int] = []  # a heap of the times at which sleeping users send their next request
         self._refusing_pools: list[NodeConnectionPool] = []
-        self._refusals_without_backoff, self._last_sent_count = _MAX_REFUSALS_WITHOUT_BACKOFF, 0
+        self._backoff_exemptions, self._last_sent_count = _MAX_REFUSALS_WITHOUT_BACKOFF, 0
         self._outstanding = 0
         self._sqlstates: Counter[str] = Counter()
         self._problems: dict[str, str] = {}
@@ -180,9 +180,7 @@ class LoadEngine:
             pool.waiting.clear()
             for slot in pool.slots:
                 if slot.state == BUSY:
-                    self._drop_connection(
-                        slot, records.DEADLINE_EXCEEDED, records.CLIENT_ERROR_MESSAGES[records.DEADLINE_EXCEEDED], now
-                    )
+                    self._abandon_request(slot, records.DEADLINE_EXCEEDED, now)
 
     # -- event loop -------------------------------------------------------------------------------------------
 
@@ -378,11 +376,9 @@ class LoadEngine:
         """
         sent = self._recorder.count - self._sqlstates[records.CANNOT_CONNECT]
         new_exemptions, self._last_sent_count = 2 * len(self._pools) * (sent - self._last_sent_count), sent
-        self._refusals_without_backoff = min(
-            self._refusals_without_backoff + new_exemptions, _MAX_REFUSALS_WITHOUT_BACKOFF
-        )
-        if self._refusals_without_backoff:
-            self._refusals_without_backoff -= 1
+        self._backoff_exemptions = min(self._backoff_exemptions + new_exemptions, _MAX_REFUSALS_WITHOUT_BACKOFF)
+        if self._backoff_exemptions:
+            self._backoff_exemptions -= 1
             return 0
         shortest, longest = _REFUSAL_BACKOFF_NS
         return min(max(self._users * 1_000_000, shortest), longest)
@@ -409,12 +405,14 @@ class LoadEngine:
         slot.pool.close(slot, self._by_fd)
         self._fail_request(slot, now, sqlstate, 0, records.UNKNOWN if self._spec.workload.writes else records.FAIL)
 
+    def _abandon_request(self, slot: ConnectionSlot, sqlstate: str, now: int) -> None:
+        self._drop_connection(slot, sqlstate, records.CLIENT_ERROR_MESSAGES[sqlstate], now)
+
     def _fail_request(self, slot: ConnectionSlot, now: int, sqlstate: str, rows: int, outcome: int) -> None:
         if self._ledger is not None:
             self._ledger.record_failure(slot, now, outcome, sqlstate)
-        self._record_failure(
-            slot.start_ns, slot.sent_ns - slot.start_ns, now, slot.node, sqlstate, rows, outcome, slot.script
-        )
+        wait_ns = slot.sent_ns - slot.start_ns
+        self._record_failure(slot.start_ns, wait_ns, now, slot.node, sqlstate, rows, outcome, slot.script)
 
     def _record_failure(self, start: int, wait: int, now: int, node: int, sqlstate: str, *details: int) -> None:
         """Record a failed request. `details` is (row count, outcome, script number), or empty for an unsent request."""
@@ -434,9 +432,7 @@ class LoadEngine:
                 self._pools[self._pick()].waiting.append(pool.waiting.popleft())
             for slot in pool.slots if self._spec.workload.writes else ():
                 if slot.state == BUSY:
-                    self._drop_connection(
-                        slot, records.ROUTED_AWAY, records.CLIENT_ERROR_MESSAGES[records.ROUTED_AWAY], now
-                    )
+                    self._abandon_request(slot, records.ROUTED_AWAY, now)
         for pool in self._pools:
             self._send_queued_requests(pool, now)
 
@@ -454,15 +450,13 @@ class LoadEngine:
             oldest = now - self._timeout_ns
             for slot in pool.slots if is_slow_tick or self._timeout_ns < _LONG_TIMEOUT_NS else ():
                 if slot.state == BUSY and slot.start_ns < oldest:
-                    self._drop_connection(
-                        slot, records.DEADLINE_EXCEEDED, records.CLIENT_ERROR_MESSAGES[records.DEADLINE_EXCEEDED], now
-                    )
+                    self._abandon_request(slot, records.DEADLINE_EXCEEDED, now)
             while pool.waiting and pool.waiting[0] < oldest:
                 start = pool.waiting.popleft()
                 self._record_failure(start, now - start, now, pool.index, records.DEADLINE_EXCEEDED)
-            if (is_slow_tick and pool.expire_connect_attempts(now, self._by_fd)) | pool.open_due_connections(
-                now, self._by_fd
-            ):
+            connect_timed_out = is_slow_tick and pool.expire_connect_attempts(now, self._by_fd)
+            connect_failed = pool.open_due_connections(now, self._by_fd)
+            if connect_timed_out or connect_failed:
                 self._fail_queued_requests(pool, now)
         self._refusing_pools = [pool for pool in self._pools if pool.is_refusing]
         if isinstance(self._spec.arrivals, ClosedLoop) and not drain and self._spec.arrivals.stages:

@@ -43,13 +43,8 @@ class FastPath:
         """Wrap a poller's `wait` so that it handles short, successful responses, and returns only the other events."""
         find, pools, pick, requests, recorder = self.by_fd.get, self.pools, self.pick, self.requests, self.recorder
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
-        read, write, clock, epoch, response = (
-            os.read,
-            os.write,
-            time.monotonic_ns,
-            self.epoch_ns,
-            SimpleResponseParser(),
-        )
+        read, write, clock = os.read, os.write, time.monotonic_ns
+        epoch, response = self.epoch_ns, SimpleResponseParser()
 
         def wait_and_handle_simple_responses(timeout_s: float, exact: bool) -> Events:
             unhandled, to_send = [], []

@@ -181,9 +181,8 @@ class GeneratorPool:
         )
         if self.own:
             self._start_ns.value = 0
-            futures = [
-                self._executor.submit(_run_local_shard if uses_barrier else self._run_load, spec) for spec in specs
-            ]
+            run_shard = _run_local_shard if uses_barrier else self._run_load
+            futures = [self._executor.submit(run_shard, spec) for spec in specs]
         else:
             futures = [self._executor.submit(run_remote_shard, _strip_local_paths(spec), self.clocks) for spec in specs]
         try:
@@ -207,14 +206,12 @@ class GeneratorPool:
                 if stop_file is not None:
                     stop_file.touch()
             done = concurrent.futures.wait(futures, timeout=_STOP_TIMEOUT_S).done
-            finished = [
-                (future, spec)
+            results = [
+                _store_shard_result(future.result(), spec)
                 for future, spec in zip(futures, specs, strict=True)
                 if future in done and not future.cancelled() and future.exception() is None
             ]
-            raise LoadInterrupted(
-                [_store_shard_result(future.result(), spec) for future, spec in finished]
-            ) from interrupt
+            raise LoadInterrupted(results) from interrupt
         finally:
             if self._barrier.broken:
                 self._barrier.reset()

@@ -163,11 +163,8 @@ class HttpConnection(ConnectionSlot):
         self._socket: socket.socket | None = None
         self._response = HttpResponse()
         self._body_chunks: list[bytes] = []
-        self.consume, self.busy, self.get = (
-            self._read_response_bytes,
-            self._is_awaiting_response,
-            self._get_no_further_result,
-        )
+        self.consume, self.busy = self._read_response_bytes, self._is_awaiting_response
+        self.get = self._get_no_further_result
         self.send, self.flush = self._send_request, self._send_unsent_bytes
 
     # -- opening and closing ----------------------------------------------------------------------------------

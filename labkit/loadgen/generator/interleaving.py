@@ -76,17 +76,14 @@ class _PausableEngine(LoadEngine):
         By Little's law, this time is the number of busy connections divided by the throughput. The estimate uses the
         fastest part of the warm-up, because the connections are still cold at first.
         """
-        length_s, busy_connections = (
-            max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_SLICES,
-            min(self._user_count, self._spec.connections),
-        )
+        length_s = max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_SLICES
+        busy_connections = min(self._user_count, self._spec.connections)
         service_s, until = math.inf, time.monotonic() + 2 * length_s * _WARMUP_SLICES
         for _ in range(_WARMUP_SLICES):
             failures_before = self._sqlstates.total()
             responses, seconds = self.take_turn(length_s)
-            service_s = min(
-                service_s, busy_connections * seconds / max(responses + self._sqlstates.total() - failures_before, 1)
-            )
+            completed = responses + self._sqlstates.total() - failures_before
+            service_s = min(service_s, busy_connections * seconds / max(completed, 1))
             if time.monotonic() > until:  # Stop early if slow requests have prolonged the warm-up.
                 break
         return service_s
@@ -111,10 +108,9 @@ class _PausableEngine(LoadEngine):
 
     def result(self, slices: list[tuple[int, float]]) -> ArmTimeSlices:
         batches = np.array_split(np.array(slices), min(BATCHES, len(slices)))
+        nodes = (name for target in self._spec.targets for name in target.behind or (target.name,))
         return ArmTimeSlices(
-            nodes=list(
-                dict.fromkeys(name for target in self._spec.targets for name in target.behind or (target.name,))
-            ),
+            nodes=list(dict.fromkeys(nodes)),
             connections=self._spec.connections,
             responses=[int(batch[:, 0].sum()) for batch in batches],
             seconds=[float(batch[:, 1].sum()) for batch in batches],

@@ -27,8 +27,8 @@ _GREY = "#5b6470"
 _WINDOW_S = 120
 _REFRESH_S = 1.0
 _MIN_BLOCK_S = 2.0
-_BAR_COUNT_RANGE = (24, 72)
-"""The bar chart is laid out for at least 24 bars, and shows at most the latest 72."""
+_MIN_BAR_SLOTS = 24  # The bar chart leaves room for this many bars, so that the first few are not too wide.
+_MAX_BARS = 72
 _TIME_TICKS_S = (1, 2, 5, 10, 20, 30, 60)
 
 
@@ -82,7 +82,7 @@ class LiveView:
     def add_short_block(self, block: LoadBlock) -> None:
         """Add a bar for a finished short block, unless a per-second chart is already shown."""
         if not self._blocks:
-            self._short_blocks = [*self._short_blocks, block][-_BAR_COUNT_RANGE[1] :]
+            self._short_blocks = [*self._short_blocks, block][-_MAX_BARS:]
             self._colours.setdefault(block.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
             self._display_chart(render_bar_chart(self._short_blocks, self._colours))
 
@@ -128,11 +128,10 @@ class LiveView:
 
 def describe_arrivals(arrivals: Arrivals) -> str:
     """Describe an arrival process in words, such as "10 users, then 20"."""
-    load = (
-        format_quantity(arrivals.users, "user")
-        if isinstance(arrivals, ClosedLoop)
-        else f"{arrivals.rate:,.0f} requests/s offered"
-    )
+    if isinstance(arrivals, ClosedLoop):
+        load = format_quantity(arrivals.users, "user")
+    else:
+        load = f"{arrivals.rate:,.0f} requests/s offered"
     return ", then ".join([load, *(f"{stage.value:,g}" for stage in arrivals.stages)])
 
 
@@ -181,14 +180,14 @@ def render_time_series(blocks: Sequence[ChartedBlock], colours: Mapping[str, str
     body += _render_panel(_TOP, "requests/s", [(rates, "")], linear, colours, span)
     latency_title = "latency, ms (logarithmic): p50, p99 dashed"
     body += _render_panel(latency_top, latency_title, [(p50, ""), (p99, "5 3")], logarithmic, colours, span)
-    body += _render_time_axis(latency_top + _HEIGHT, [(block, min(seconds)) for block, seconds in shown], span)
+    body += _render_time_axis(latency_top + _HEIGHT, [min(seconds) for _, seconds in shown], span)
     return _wrap_in_svg(body, latency_top + _HEIGHT + _BOTTOM)
 
 
 def render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str]) -> str:
     """Render an SVG bar chart of each block's throughput, in the order of measurement."""
     rates = [block.measured / block.measured_s if block.measured_s > 0 else 0.0 for block in blocks]
-    scale, width = _AxisScale.linear(rates), (_WIDTH - _LEFT) / max(len(blocks), _BAR_COUNT_RANGE[0])
+    scale, width = _AxisScale.linear(rates), (_WIDTH - _LEFT) / max(len(blocks), _MIN_BAR_SLOTS)
     title = f"{blocks[-1].workload} · round {blocks[-1].round + 1}"
     body = f'<text x="8" y="16" font-weight="bold">{escape(title)}</text>'
     body += _render_panel(_TOP, "requests/s", [], scale, colours, (0, 1))
@@ -293,14 +292,14 @@ def _second_to_x_position(second: float, span: tuple[int, int]) -> float:
     return _LEFT + (second - span[0]) * (_WIDTH - _LEFT) / max(span[1] - span[0], 1)
 
 
-def _render_time_axis(base: int, block_starts: Sequence[tuple[ChartedBlock, int]], span: tuple[int, int]) -> str:
+def _render_time_axis(base: int, block_starts: Sequence[int], span: tuple[int, int]) -> str:
     """Render the time axis in seconds, with a faint vertical line at the start of each block."""
     step = next((step for step in _TIME_TICKS_S if (span[1] - span[0]) / step <= 10), _TIME_TICKS_S[-1])
     text = ""
     for second in range(-(-span[0] // step) * step, span[1] + 1, step):
         x = _second_to_x_position(second, span)
         text += f'<text x="{x:.1f}" y="{base + 16}" text-anchor="middle">{second}</text>'
-    for _, begin in block_starts:
+    for begin in block_starts:
         x = _second_to_x_position(begin - 0.5, span)
         if x > _LEFT:
             text += f'<line x1="{x:.1f}" x2="{x:.1f}" y1="{_TOP}" y2="{base}" stroke="#bbb" stroke-dasharray="1 3"/>'

@@ -32,7 +32,7 @@ from labkit.loadgen.workloads.base import ExpectedKeysFunction, Parameters, Work
 
 STATEMENT_NAME = b"labkit"
 BINARY_FORMAT = 1
-_MAX_CONNECTIONS_PER_HOST = 2
+_MAX_ABANDONED_PER_HOST = 2
 """A connection is not reopened to a host while this many of its abandoned queries are still running there."""
 
 
@@ -160,7 +160,7 @@ class PostgresConnection(ConnectionSlot):
 
     def _connect(self, conninfo: str) -> None:
         self._cancellers = [canceller for canceller in self._cancellers if canceller.is_alive()]
-        if sum(canceller.conninfo == conninfo for canceller in self._cancellers) >= _MAX_CONNECTIONS_PER_HOST:
+        if sum(canceller.conninfo == conninfo for canceller in self._cancellers) >= _MAX_ABANDONED_PER_HOST:
             raise OperationalError("the server is still running statements that were abandoned and cancelled")
         self._conninfo, self._unencrypted = conninfo, False
         self._pgconn = pgconn = pq.PGconn.connect_start(conninfo.encode())
@@ -256,11 +256,8 @@ class PostgresConnection(ConnectionSlot):
         if result.status <= pq.ExecStatus.TUPLES_OK:
             if self.warning:
                 return RequestFailure(records.COMMIT_WARNING, self.warning, result.ntuples, records.UNKNOWN)
-            return RequestFailure(
-                records.SQLSTATE_WRONG_RESPONSE,
-                repr(self.parameters[0] if self._pre_encoded else self.parameters),
-                result.ntuples,
-            )
+            parameters = self.parameters[0] if self._pre_encoded else self.parameters
+            return RequestFailure(records.SQLSTATE_WRONG_RESPONSE, repr(parameters), result.ntuples)
         sqlstate = (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").decode() or records.CONNECTION_LOST
         severity = result.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
         # Omit the DETAIL field, which may quote a row.

@@ -135,9 +135,8 @@ class RequestRecorder:
         if self._keep_fresh:
             self._unseen.append(view[self._taken_rows :].copy())
         sqlstates = list(dict.fromkeys(state for state, _ in self._codes))
-        sqlstate_indexes, outcomes = np.array(
-            [(sqlstates.index(state), outcome) for state, outcome in self._codes], np.int32
-        ).T
+        by_code = [(sqlstates.index(state), outcome) for state, outcome in self._codes]
+        sqlstate_indexes, outcomes = np.array(by_code, np.int32).T
         ended = view["ended"].astype(np.intp)
         columns = {
             "block": np.full(end, self._block, dtype=np.int32),

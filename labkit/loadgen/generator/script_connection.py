@@ -246,11 +246,8 @@ class ScriptConnection(PostgresConnection):
 
     def end_script(self) -> None:
         if self._ready_pgconn.transaction_status != _NO_TRANSACTION:
-            self._fail_script(
-                RequestFailure(
-                    records.SCRIPT_ERROR, f"{self._compiled.name} ends within a transaction; end it with END"
-                )
-            )
+            problem = f"{self._compiled.name} ends within a transaction; end it with END"
+            self._fail_script(RequestFailure(records.SCRIPT_ERROR, problem))
         else:
             self._finish_script()
 

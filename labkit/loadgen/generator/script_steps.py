@@ -12,6 +12,7 @@ from psycopg import pq
 
 from labkit.loadgen.generator.wire_protocol import PreparedStatement
 from labkit.loadgen.workloads.script.evaluation import CompiledExpression, ExpressionCompiler, Variables
+from labkit.loadgen.workloads.script.expressions import Constant
 from labkit.loadgen.workloads.script.parameter_types import choose_types_for_values
 from labkit.loadgen.workloads.script.steps import (
     Comparison,
@@ -82,17 +83,14 @@ class CompiledScript:
         in_pipeline = False
         for i, step in enumerate(script.steps):
             if isinstance(step, Statement):
-                self.steps.append(
-                    StatementStep(
-                        step, make_statement_name(number, i), i + 1, in_pipeline=in_pipeline, script=self.name
-                    )
-                )
+                name = make_statement_name(number, i)
+                self.steps.append(StatementStep(step, name, i + 1, in_pipeline=in_pipeline, script=self.name))
             elif isinstance(step, SetVariable):
                 self.steps.append(_SetVariableStep(step.name, compiler.compile_expression(step.value), i + 1))
             elif isinstance(step, SleepCommand):
                 self.steps.append(_SleepStep(compiler.compile_expression(step.time), step.unit_s, i + 1))
             elif isinstance(step, JumpStep):
-                condition = _always_false if step.unless is None else compiler.compile_expression(step.unless)
+                condition = compiler.compile_expression(Constant(False) if step.unless is None else step.unless)
                 self.steps.append(_BranchStep(condition, step.to, i + 1))
             elif isinstance(step, PipelineCommand):
                 in_pipeline = step.action != "end"
@@ -104,10 +102,6 @@ class CompiledScript:
     def location(self, step: int) -> str:
         """Return the file name and line number of a step."""
         return f"{self.name}:{self._lines[step]}"
-
-
-def _always_false(_: Variables) -> Value:
-    return False
 
 
 class StatementStep:

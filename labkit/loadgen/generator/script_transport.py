@@ -45,14 +45,11 @@ class ScriptTransport:
         self._client_ids = itertools.count()
         self._slots: dict[str, list[ScriptConnection]] = {}
         self._presampled = single_statement_scripts.presample_lookups(workload)
-        lookups_only = all(map(single_statement_scripts.is_single_statement_script, workload.scripts))
-        self._connection_class = (
-            single_statement_scripts.PresampledLookupConnection
-            if self._presampled
-            else single_statement_scripts.SingleStatementConnection
-            if lookups_only
-            else ScriptConnection
-        )
+        self._connection_class: type[ScriptConnection] = ScriptConnection
+        if self._presampled:
+            self._connection_class = single_statement_scripts.PresampledLookupConnection
+        elif all(map(single_statement_scripts.is_single_statement_script, workload.scripts)):
+            self._connection_class = single_statement_scripts.SingleStatementConnection
         self._statements = list_setup_statements(workload)
 
     def poller(self) -> Poller:

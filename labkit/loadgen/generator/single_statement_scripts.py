@@ -111,18 +111,15 @@ class PresampledLookups:
     def requests(self, rng: np.random.Generator) -> Iterator[LookupRequest]:
         """Yield requests forever, choosing among the scripts by their weights."""
         streams = [self._generate_script_requests(i, rng) for i in range(len(self.limits))]
-        return (
-            streams[0]
-            if len(streams) == 1
-            else (next(streams[i]) for i in self.workload.sample_script_indexes(rng, ""))
-        )
+        if len(streams) == 1:
+            return streams[0]
+        return (next(streams[i]) for i in self.workload.sample_script_indexes(rng, ""))
 
     def _generate_script_requests(self, number: int, rng: np.random.Generator) -> Iterator[LookupRequest]:
         script = self.workload.scripts[number]
-        step_index, (statement,) = len(script.steps) - 1, script.statements
-        step = StatementStep(
-            statement, make_statement_name(number, step_index), 0, in_pipeline=False, script=script.name
-        )
+        (statement,) = script.statements
+        statement_name = make_statement_name(number, len(script.steps) - 1)
+        step = StatementStep(statement, statement_name, 0, in_pipeline=False, script=script.name)
         # Do not bypass libpq if the workload writes, or if it checks a column in every row, which libpq does faster.
         if self.workload.writes or not all(isinstance(expectation, ExpectedRows) for expectation in statement.expects):
             step.prepared.libpq_countdown = sys.maxsize

@@ -151,16 +151,15 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
     """
     last_to_start, first_to_end = max(shards, key=lambda s: s.warm_until_ns), min(shards, key=lambda s: s.to_ns)
     longest = max(shard.to_ns - shard.warm_until_ns for shard in shards)
-    if first_to_end.to_ns - last_to_start.warm_until_ns < 0.9 * longest and not any(
-        shard.interrupted for shard in shards
-    ):
-        late_s = (last_to_start.from_ns - min(shard.from_ns for shard in shards)) / 1e9
+    from_ns, interrupted = min(shard.from_ns for shard in shards), any(shard.interrupted for shard in shards)
+    if first_to_end.to_ns - last_to_start.warm_until_ns < 0.9 * longest and not interrupted:
+        late_s = (last_to_start.from_ns - from_ns) / 1e9
         raise LoadError(
             f"a shard of the load began {late_s:.1f} s after the first one, so they did not run together",
             remedy=make_text_remedy(f"check that there are {len(shards)} free workers, and each reaches the servers"),
         )
     return LoadStats(
-        from_ns=min(shard.from_ns for shard in shards),
+        from_ns=from_ns,
         warm_until_ns=last_to_start.warm_until_ns,
         to_ns=first_to_end.to_ns,
         requests=sum(shard.requests for shard in shards),
@@ -169,7 +168,7 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         generator_cpu_percent=max(shard.generator_cpu_percent for shard in shards),
         pool_busy_fraction=float(np.mean([shard.pool_busy_fraction for shard in shards])),
         late_ns=max(shard.late_ns for shard in shards),
-        interrupted=any(shard.interrupted for shard in shards),
+        interrupted=interrupted,
         sqlstates=dict(sum((Counter(shard.sqlstates) for shard in shards), Counter[str]())),
         problems={state: text for shard in reversed(shards) for state, text in shard.problems.items()},
         clock_bound_ns=max(shard.clock_bound_ns for shard in shards),

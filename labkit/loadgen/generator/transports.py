@@ -52,11 +52,9 @@ class Transport(typing.Protocol):
 def create_transport(spec: LoadSpec) -> Transport:
     """Create the transport that fits a load's targets and workload. Raises BadInput."""
     if not uses_http(spec.targets):
-        return (
-            ScriptTransport(spec.workload)
-            if isinstance(spec.workload, ScriptWorkload)
-            else PostgresTransport(spec.workload)
-        )
+        if isinstance(spec.workload, ScriptWorkload):
+            return ScriptTransport(spec.workload)
+        return PostgresTransport(spec.workload)
     if not isinstance(spec.workload, HttpWorkload):
         raise BadInput(f"workload {spec.workload.name} is not available over HTTP")
     return HttpTransport(spec, spec.workload)

@@ -87,9 +87,8 @@ class PreparedStatement(dict[Any, bytes]):
         first, *others = (piece.replace(b"%", b"%%") for piece in pieces)
         if len(self) >= _MAX_TEMPLATES:
             self.clear()
-        self[key] = template = (
-            first + b"".join(piece + b"%b" for piece in others) + result_formats + _DESCRIBE_EXECUTE_SYNC
-        )
+        bind = first + b"".join(piece + b"%b" for piece in others) + result_formats
+        self[key] = template = bind + _DESCRIBE_EXECUTE_SYNC
         return template
 
 
@@ -105,9 +104,8 @@ def encode_in_batches(
     requests: Iterator[Any], encode: Callable[[list[Any]], Iterable[EncodedRequest]]
 ) -> Iterator[EncodedRequest]:
     """Return an iterator that encodes the requests in batches with `encode`."""
-    return itertools.chain.from_iterable(
-        map(encode, iter(lambda: list(itertools.islice(requests, _ENCODE_BATCH_SIZE)), []))
-    )
+    batches = iter(lambda: list(itertools.islice(requests, _ENCODE_BATCH_SIZE)), [])
+    return itertools.chain.from_iterable(map(encode, batches))
 
 
 class SimpleResponseParser:

@@ -54,13 +54,11 @@ class WriteLoad(BackgroundJob[LoadStats]):
         Raises LoadError if the load ends first, or WaitTimeout.
         """
         earlier_records = client_write_log.count_records(self._ledger)
-        description = format_quantity(transactions, "more acknowledged transaction") + f" on {self.serving}" * bool(
-            self.serving
-        )
+        where = f" on {self.serving}" if self.serving else ""
         self.wait_until(
             lambda: client_write_log.count_acknowledged(self._ledger, self.serving, earlier_records) >= transactions,
             deadline_s,
-            description,
+            format_quantity(transactions, "more acknowledged transaction") + where,
         )
 
     def _build_crash_error(self) -> LoadError:

@@ -101,10 +101,9 @@ async def _open_connections(
         async with semaphore:
             await client.open(node, _CONNECT_TIMEOUT_S)
 
-    connections = [(client, node) for client in sessions for node in used_nodes] + [
-        (client, client.node) for client in observers
-    ]
+    opening = [open_connection(session, node) for session in sessions for node in used_nodes]
+    opening += [open_connection(observer, observer.node) for observer in observers]
     try:
-        await asyncio.gather(*(open_connection(client, node) for client, node in connections))
+        await asyncio.gather(*opening)
     except NotConnected as error:
         raise LoadError(f"a session could not connect: {error}") from error

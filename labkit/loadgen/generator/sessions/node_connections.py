@@ -153,9 +153,8 @@ class NodeConnections:
             )
         except CONNECT_ERRORS as error:
             self._nodes.mark_unreachable(node)
-            raise NotConnected(
-                f"{self._nodes.names[node]}: {str(error) or f'no answer within {timeout_s:g} s'}"
-            ) from error
+            reason = str(error) or f"no answer within {timeout_s:g} s"
+            raise NotConnected(f"{self._nodes.names[node]}: {reason}") from error
         self._connections[node].add_log_listener(self._on_notice)
         self._prepared[node] = {}
 
@@ -211,9 +210,8 @@ class NodeConnections:
 
     async def close(self) -> None:
         """Close every connection, after the server has cancelled any abandoned statement."""
-        closing = (
-            connection.close(timeout=CANCEL_TIMEOUT_S) for connection in self._connections if connection is not None
-        )
+        opened = [connection for connection in self._connections if connection is not None]
+        closing = (connection.close(timeout=CANCEL_TIMEOUT_S) for connection in opened)
         await asyncio.gather(*closing, return_exceptions=True)
 
 

@@ -85,9 +85,8 @@ class ScriptRunner:
             self._disconnect(node)
             if not self._is_closed:
                 self._nodes.mark_unreachable(node)
-            raise NotConnected(
-                f"{self._nodes.names[node]}: {str(error) or f'no answer within {timeout_s:g} s'}"
-            ) from error
+            reason = str(error) or f"no answer within {timeout_s:g} s"
+            raise NotConnected(f"{self._nodes.names[node]}: {reason}") from error
         self._is_open[node] = True
 
     async def run(self, node: int, kind: ScriptKind) -> tuple[()]:

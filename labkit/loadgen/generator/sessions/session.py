@@ -93,9 +93,8 @@ class SharedSessionState:
         self.sqlstates[sqlstate] += 1
         # The text of an InternalClientError describes only asyncpg's internal state.
         message = "" if isinstance(error, asyncpg.InternalClientError) else str(error).strip()
-        self.problems.setdefault(
-            sqlstate, f"{node}: {message or records.CLIENT_ERROR_MESSAGES.get(sqlstate, sqlstate)}"
-        )
+        message = message or records.CLIENT_ERROR_MESSAGES.get(sqlstate, sqlstate)
+        self.problems.setdefault(sqlstate, f"{node}: {message}")
 
 
 class Session:
@@ -220,14 +219,13 @@ class Session:
         if outcome != OK:
             return None
         on_primary = node == self._nodes.primary
-        if self._uses_lsn_tokens and lsn_row and lsn_row[0]:
-            if not on_primary:
-                self.connections.record_replay_lsn(node, lsn_row[0])
-            self._routing_state.record_read(
-                node, find_last_record_end(lsn_row[0]) if on_primary else lsn_row[0], on_primary=on_primary
-            )
-        elif not self._uses_lsn_tokens:
+        if not self._uses_lsn_tokens:
             self._routing_state.record_read(node, 0, on_primary=on_primary)
+        elif lsn_row and lsn_row[0]:
+            lsn = find_last_record_end(lsn_row[0]) if on_primary else lsn_row[0]
+            if not on_primary:
+                self.connections.record_replay_lsn(node, lsn)
+            self._routing_state.record_read(node, lsn, on_primary=on_primary)
         return version
 
     async def _think_and_check_end(self) -> bool:
@@ -239,9 +237,9 @@ class Session:
         """Run the next read-only script on `node`. Return ([the node's LSN], outcome), or no LSN if none is needed."""
         try:
             await runner.run(node, "reads")
-            return await self.connections.fetch_row(
-                node, registers.SELECT_CURRENT_LSN
-            ) if self._uses_lsn_tokens else (), OK
+            if not self._uses_lsn_tokens:
+                return (), OK
+            return await self.connections.fetch_row(node, registers.SELECT_CURRENT_LSN), OK
         except (NotConnected, ScriptFailed, *CONNECT_ERRORS) as error:
             self._state.record_error(error, self._nodes.names[node])
             return (), FAIL
