@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from labkit._internal import names
-from labkit.loadgen.workloads.base import INT8_OID, TEXT_OID, Parameters, Result, ResultCheck, Rng
+from labkit.loadgen.workloads.base import INT8_OID, TEXT_OID, Parameters, ResultCheck, Rng
 
 
 @dataclass(frozen=True)
@@ -48,12 +48,7 @@ class AppendRows:
 
     def checker(self) -> ResultCheck:
         expected_rows = self.rows_per_tx
-
-        def is_correct(result: Result, parameters: Parameters) -> bool:
-            del parameters
-            return result.command_tuples == expected_rows
-
-        return is_correct
+        return lambda result, _parameters: result.command_tuples == expected_rows
 
 
 @dataclass(frozen=True)

@@ -54,9 +54,8 @@ class ExpressionCompiler:
         if not isinstance(expression, Call):
             return expression
         call = Call(expression.function, tuple(map(self._fold_constants, expression.arguments)))
-        if (expression.function in _DETERMINISTIC or expression.function in _NON_STRICT) and _get_constant_values(
-            call.arguments
-        ) is not None:
+        is_deterministic = call.function in _DETERMINISTIC or call.function in _NON_STRICT
+        if is_deterministic and _get_constant_values(call.arguments) is not None:
             try:
                 return Constant(self._compile_node(call)({}))
             except ScriptError:
@@ -69,20 +68,14 @@ class ExpressionCompiler:
             return lambda _: value
         if isinstance(expression, Variable):
             return _compile_variable(expression.name)
-        if expression.function in _NON_STRICT:
-            return _NON_STRICT[expression.function]([self._compile_node(argument) for argument in expression.arguments])
-        if (
-            expression.function == "random"
-            and (limits := _get_constant_values(expression.arguments))
-            and None not in limits
-        ):
+        function, arguments = expression.function, expression.arguments
+        operands = [self._compile_node(argument) for argument in arguments]
+        if function in _NON_STRICT:
+            return _NON_STRICT[function](operands)
+        if function == "random" and (limits := _get_constant_values(arguments)) and None not in limits:
             with contextlib.suppress(ScriptError):  # invalid bounds raise their error at run time instead
                 return make_uniform_sampler(self._rng, *limits)
-        return _compile_strict_call(
-            self._functions[expression.function],
-            expression.arguments,
-            [self._compile_node(argument) for argument in expression.arguments],
-        )
+        return _compile_strict_call(self._functions[function], arguments, operands)
 
 
 def _get_constant_values(arguments: Sequence[Expression]) -> list[Value] | None:
@@ -116,31 +109,18 @@ def _compile_strict_call(
     return call
 
 
-def _compile_and(operands: Sequence[CompiledExpression]) -> CompiledExpression:
-    """Compile AND. The right operand is evaluated only if the left one is true."""
+def _compile_and_or(operands: Sequence[CompiledExpression], *, stop_at: bool) -> CompiledExpression:
+    """Compile AND or OR. If the left operand is NULL or equals `stop_at`, the right one is not evaluated."""
     first, second = operands
 
-    def evaluate_and(variables: Variables) -> Value:
+    def evaluate_and_or(variables: Variables) -> Value:
         left = first(variables)
-        if left is None or not to_boolean(left):
+        if left is None or to_boolean(left) == stop_at:
             return left
         right = second(variables)
         return None if right is None else to_boolean(right)
 
-    return evaluate_and
-
-
-def _compile_or(operands: Sequence[CompiledExpression]) -> CompiledExpression:
-    first, second = operands
-
-    def evaluate_or(variables: Variables) -> Value:
-        left = first(variables)
-        if left is None or to_boolean(left):
-            return left
-        right = second(variables)
-        return None if right is None else to_boolean(right)
-
-    return evaluate_or
+    return evaluate_and_or
 
 
 def _compile_case(operands: Sequence[CompiledExpression]) -> CompiledExpression:
@@ -161,8 +141,8 @@ def _compile_is(operands: Sequence[CompiledExpression]) -> CompiledExpression:
 
 
 _NON_STRICT: Mapping[str, Callable[[Sequence[CompiledExpression]], CompiledExpression]] = {
-    "and": _compile_and,
-    "or": _compile_or,
+    "and": lambda operands: _compile_and_or(operands, stop_at=False),
+    "or": lambda operands: _compile_and_or(operands, stop_at=True),
     "case": _compile_case,
     "is": _compile_is,
 }

@@ -168,14 +168,10 @@ class _ExpressionParser:
                 break
             self._consume_token()
             right = self._parse_expression(precedence + 1)
-            if (
-                precedence == _COMPARISON
-                and self._current_token.kind == "symbol"
-                and _BINARY_PRECEDENCE.get(self._current_token.text) == precedence
-            ):
-                raise ParseError(
-                    self._current_token.at, f"{self._current_token.text!r} after another comparison: use parentheses"
-                )
+            after = self._current_token
+            is_comparison_next = after.kind == "symbol" and _BINARY_PRECEDENCE.get(after.text) == _COMPARISON
+            if precedence == _COMPARISON and is_comparison_next:
+                raise ParseError(after.at, f"{after.text!r} after another comparison: use parentheses")
             if symbol in (">", ">="):
                 left, right, symbol = right, left, symbol.replace(">", "<")
             left = Call(_ALIASES.get(symbol, symbol), (left, right))
@@ -256,14 +252,11 @@ class _ExpressionParser:
             raise ParseError(name.at, "function debug is not supported: it would print a line for every request")
         if function not in _ARITY:
             similar = difflib.get_close_matches(function, _ARITY, n=1)
-            is_variable = self._current_token.text != "("
+            if self._current_token.text != "(" and not similar:
+                reason = f"{name.text!r} is not a value; a variable is written with a colon, :{name.text}"
+                raise ParseError(name.at, reason)
             hint = f"did you mean {similar[0]}?" if similar else f"there are: {', '.join(sorted(_ARITY))}"
-            raise ParseError(
-                name.at,
-                f"{name.text!r} is not a value; a variable is written with a colon, :{name.text}"
-                if is_variable and not similar
-                else f"function {name.text!r} does not exist; {hint}",
-            )
+            raise ParseError(name.at, f"function {name.text!r} does not exist; {hint}")
         self._expect_symbol("(")
         arguments: list[Expression] = []
         while not self._accept_symbol(")"):

@@ -99,10 +99,10 @@ class _ScriptParser(SqlParser):
         self.is_marked = False
 
     def _find_unclosed_blocks(self) -> list[tuple[int, str]]:
-        pipeline = (
-            [] if self._pipeline_start is None else [(self._pipeline_start, "\\startpipeline without \\endpipeline")]
-        )
-        return [(branch.at, "\\if without \\endif") for branch in self._branches] + pipeline
+        problems = [(branch.at, "\\if without \\endif") for branch in self._branches]
+        if self._pipeline_start is not None:
+            problems.append((self._pipeline_start, "\\startpipeline without \\endpipeline"))
+        return problems
 
     # -- comments ---------------------------------------------------------------------------------------------
 
@@ -138,9 +138,8 @@ class _ScriptParser(SqlParser):
             last = self._require_last_statement(at, "-- expect")
             self._steps[-1] = dataclasses.replace(last, expects=(*last.expects, expectation))
         elif values:
-            self._steps.append(
-                ValuesFromQuery(names, values["query"], *self._get_line_and_column(at + values.start("query")))
-            )
+            line, column = self._get_line_and_column(at + values.start("query"))
+            self._steps.append(ValuesFromQuery(names, values["query"], line, column))
             self._known_variables.update(names)
         elif body == "writes":
             self.is_marked = True
@@ -249,14 +248,8 @@ class _ScriptParser(SqlParser):
         assert isinstance(step, JumpStep)
         self._steps[jump] = dataclasses.replace(step, to=len(self._steps))
 
-    def _parse_gset(self, at: int, begin: int, end: int) -> None:
-        self._bind_result_to_variables(at, begin, end, one_row=True)
-
-    def _parse_aset(self, at: int, begin: int, end: int) -> None:
-        self._bind_result_to_variables(at, begin, end, one_row=False)
-
-    def _bind_result_to_variables(self, at: int, begin: int, end: int, *, one_row: bool) -> None:
-        command = "\\gset" if one_row else "\\aset"
+    def _parse_gset_or_aset(self, at: int, begin: int, end: int) -> None:
+        command = self._text[at:begin].lower()
         words = self._split_arguments(begin, end, 1)
         last = self._require_last_statement(at, command)
         if self._pipeline_start is not None:
@@ -265,7 +258,7 @@ class _ScriptParser(SqlParser):
             raise ParseError(at, f"{command}: the result of this statement is already stored in variables")
         prefix = words[0][0] if words else ""
         self._gset_prefixes.append(prefix)
-        self._steps[-1] = dataclasses.replace(last, into=prefix, one_row=one_row)
+        self._steps[-1] = dataclasses.replace(last, into=prefix, one_row=command == "\\gset")
 
     def _require_last_statement(self, at: int, command: str) -> Statement:
         last = self._steps[-1] if self._steps else None
@@ -322,8 +315,8 @@ _COMMANDS: Final[dict[str, Callable[[_ScriptParser, int, int, int], None]]] = {
     "elif": _ScriptParser._parse_elif,
     "else": _ScriptParser._parse_else,
     "endif": _ScriptParser._parse_endif,
-    "gset": _ScriptParser._parse_gset,
-    "aset": _ScriptParser._parse_aset,
+    "gset": _ScriptParser._parse_gset_or_aset,
+    "aset": _ScriptParser._parse_gset_or_aset,
     **dict.fromkeys(_PIPELINE_COMMANDS, _ScriptParser._parse_pipeline_command),
 }
 

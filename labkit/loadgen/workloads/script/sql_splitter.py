@@ -64,11 +64,8 @@ class StatementBuilder:
         # or `DISTINCT ON (a) :x`.
         if self._last_kind == "word" or self._last_token == ")":
             return self._last_end == at
-        return (
-            self._last_kind in ("quoted", "tag", "variable")
-            or self._last_token == "]"
-            or self._last_token[:1].isdigit()
-        )
+        is_number = self._last_token[:1].isdigit()
+        return is_number or self._last_kind in ("quoted", "tag", "variable") or self._last_token == "]"
 
     @property
     def has_sql_tokens(self) -> bool:

@@ -111,10 +111,8 @@ def validate_scripts(
                     reasons[f"{script.name}: a comment marks the script as writing"] = None
                 reasons |= dict.fromkeys(validator.writes)
                 validator.writes.clear()
-        problems = (
-            validator.problems if i else _find_problems_by_reparsing(scripts, validator.names) + validator.problems
-        )
-        if problems:
+        variable_problems = [] if i else _find_problems_by_reparsing(scripts, validator.names)
+        if problems := variable_problems + validator.problems:
             lag_hint = _build_replica_lag_hint(node, nodes[0]) if i else []
             raise BadInput([*dict.fromkeys(problems), *lag_hint])
         current = current if i else validated  # keep the values and types from the primary
@@ -171,10 +169,8 @@ class _ScriptValidator:
         self._evaluator = ExpressionCompiler(Random(0), {})
         self.problems: list[str] = []
         self.writes: list[str] = []
-        for setting in (
-            *build_session_settings(connection, timeout_s, writes=False),
-            f"SET lock_timeout = {_LOCK_TIMEOUT_MS}",
-        ):
+        settings = build_session_settings(connection, timeout_s, writes=False)
+        for setting in (*settings, f"SET lock_timeout = {_LOCK_TIMEOUT_MS}"):
             connection.execute(setting.encode())
         types = self._execute(_TEXT_ONLY_TYPES)
         self._text_only_types = {int(types.get_value(row, 0) or 0) for row in range(types.ntuples)}
@@ -200,9 +196,8 @@ class _ScriptValidator:
                 self._record_assignment(step.names)
                 steps[i] = with_rows = step if step.rows else self._fetch_values(step, script.name)
                 for sample, variables in enumerate(self._samples if with_rows.rows else ()):
-                    variables.update(
-                        zip(step.names, with_rows.rows[sample * len(with_rows.rows) // _TYPE_SAMPLES], strict=True)
-                    )
+                    row = with_rows.rows[sample * len(with_rows.rows) // _TYPE_SAMPLES]
+                    variables.update(zip(step.names, row, strict=True))
             elif isinstance(step, SetVariable):
                 self._record_assignment([step.name])
                 value = self._evaluator.compile_expression(step.value)
@@ -267,9 +262,8 @@ class _ScriptValidator:
         ]
         self.problems += [f"{location}: variable :{name} is used before it is set" for name in unknown]
         if result.status != pq.ExecStatus.COMMAND_OK:
-            self.problems.append(
-                f"{_format_error_location(step, key[0], result)}: {self._error_prefix}{_format_error(result, step)}"
-            )
+            location = _format_error_location(step, key[0], result)
+            self.problems.append(f"{location}: {self._error_prefix}{_format_error(result, step)}")
             self._names_incomplete = self._names_incomplete or step.into is not None
             return step
         if not self._replica:
@@ -292,9 +286,8 @@ class _ScriptValidator:
             self._try_begin_statement(step, location)
         elif not step.is_transaction_control and not unknown:
             self._try_statement_read_only(step, prepared, key, parameters)
-        return dataclasses.replace(
-            step, binary=step.into is None and self._text_only_types.isdisjoint(columns.values())
-        )
+        binary = step.into is None and self._text_only_types.isdisjoint(columns.values())
+        return dataclasses.replace(step, binary=binary)
 
     def _prepare(self, sql: str, types: Sequence[int], name: bytes = b"") -> pq.abc.PGresult:
         self._pgconn.send_prepare(name, sql.encode(errors="surrogateescape"), types)
@@ -314,11 +307,9 @@ class _ScriptValidator:
         }
         literal_types = tuple(self._column_types.get(name, common_types[name]) for name in step.variables)
         types = (parameter_types.UNTYPED,) * len(literal_types)
-        if (
-            literal_types == types
-            or self._can_prepare(step.sql, literal_types)
-            or not self._can_prepare(step.sql, types)
-        ):
+        if literal_types == types or self._can_prepare(step.sql, literal_types):
+            return literal_types
+        if not self._can_prepare(step.sql, types):  # it also fails without types, so they are not the cause
             return literal_types
         for index, kind in enumerate(literal_types):
             candidate = (*types[:index], kind, *types[index + 1 :])
@@ -342,13 +333,11 @@ class _ScriptValidator:
             if name not in self._string_variables or not isinstance(text, str) or not text.strip() or text.isdigit():
                 continue
             is_cast = step.sql.startswith("::", step.parameter_offsets[index] + len(f"${index + 1}"))
-            if parameter_types.infer_literal_type(encode_parameter(text) or b"") or (
-                is_cast and not text.endswith(("'", ")"))
-            ):
+            literal_type = parameter_types.infer_literal_type(encode_parameter(text) or b"")
+            if literal_type or (is_cast and not text.endswith(("'", ")"))):
                 continue
-            if self._can_prepare(
-                step.inline_values({index: text}), (*step.types[:index], parameter_types.INT4, *step.types[index + 1 :])
-            ):
+            types = (*step.types[:index], parameter_types.INT4, *step.types[index + 1 :])
+            if self._can_prepare(step.inline_values({index: text}), types):
                 hint = f"write that SQL in its place; for a string, pass it without quotes and write :{name}::text"
                 problems.append(f"pgbench reads the value of :{name} as SQL, and labkit sends it as a string; {hint}")
         return problems
@@ -369,9 +358,8 @@ class _ScriptValidator:
         """Run the statement in a read-only transaction, and record whether it writes or fails."""
         parameters, primary_sqlstate = self._trials.get(key, (values, b""))
         self._execute(b"BEGIN READ ONLY")
-        self._pgconn.send_query_params(
-            step.sql.encode(), parameters, parameter_types.choose_types_for_values(step.types, parameters)
-        )
+        types = parameter_types.choose_types_for_values(step.types, parameters)
+        self._pgconn.send_query_params(step.sql.encode(), parameters, types)
         result = self._wait_for_result()
         writes_allowed = self._execute(_WRITES_ALLOWED)
         self._execute(b"ROLLBACK")
@@ -388,26 +376,19 @@ class _ScriptValidator:
             sqlstate = _get_sqlstate(result)
         if not self._replica:
             self._trials[key] = parameters, sqlstate
+        may_be_invalid = sqlstate and not sqlstate.startswith(_UNRELATED_ERROR_CLASSES)
+        # An error may be due to the dry run itself: to its sample values, a blocked earlier write or a rolled-back SET.
+        is_realistic = not (step.variables or self.writes or self._settings_lost)
         if sqlstate == _QUERY_CANCELED:
             self.problems.append(
                 f"{location}: no response within {self._timeout_s:g} s, the shorter of {_TIMEOUT_SOURCES}"
             )
         elif sqlstate == _LOCK_NOT_AVAILABLE:
             self.problems.append(f"{location}: the statement waits for a lock that another session holds")
-        elif (
-            self._replica
-            and sqlstate not in (b"", primary_sqlstate)
-            and not sqlstate.startswith(_UNRELATED_ERROR_CLASSES)
-        ):
+        elif self._replica and may_be_invalid and sqlstate != primary_sqlstate:
             hint = "measure it on the primary alone, or keep the script there with a comment `-- writes`"
             self.problems.append(f"{location}: {self._error_prefix}{_format_error(result)}; {hint}")
-        elif sqlstate.startswith(_STATIC_ERROR_CLASSES) or (
-            # Ignore an error that may occur only because validation blocked an earlier write or rolled back a SET.
-            sqlstate
-            and not step.variables
-            and not (self.writes or self._settings_lost)
-            and not sqlstate.startswith(_UNRELATED_ERROR_CLASSES)
-        ):
+        elif sqlstate.startswith(_STATIC_ERROR_CLASSES) or (may_be_invalid and is_realistic):
             self.problems.append(f"{location}: {_format_error(result)}")
         elif not sqlstate and step.into is not None and result.ntuples:
             for column in range(result.nfields):
