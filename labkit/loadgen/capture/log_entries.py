@@ -80,13 +80,8 @@ def _parse_json_record(record: JsonLogRecord) -> LogEntry:
 
     message = "AUDIT: " if "audit" in record else first_nonempty_field("message")
     session = first_nonempty_field("session_id", "pid", "process_id")
-    return LogEntry(
-        first_nonempty_field("error_severity"),
-        message,
-        first_nonempty_field("detail"),
-        first_nonempty_field("dbname", "database_name"),
-        session,
-    )
+    database = first_nonempty_field("dbname", "database_name")
+    return LogEntry(first_nonempty_field("error_severity"), message, first_nonempty_field("detail"), database, session)
 
 
 def _parse_csvlog(lines: Iterator[str], skipped: Counter[str]) -> Iterator[LogEntry]:

@@ -71,9 +71,8 @@ class LogReader:
         before = self.tally[STATEMENTS]
         try:
             with text_decoding.open_text(file, "utf-8" if self.encoding else "") as text:
-                for call in assemble_logged_calls(
-                    parse_entries(_read_lines(file, text.stream), self.tally), self.tally
-                ):
+                entries = parse_entries(_read_lines(file, text.stream), self.tally)
+                for call in assemble_logged_calls(entries, self.tally):
                     self._count_call(call)
         except sqlite3.Error as error:
             raise BadInput(f"{file} cannot be sorted in a temporary file: {error}; set TMPDIR") from error

@@ -93,9 +93,8 @@ class StatementAggregator:
 
     def add_unusable_calls(self, reason: str, calls: int = 1, time_ms: float = 0.0, database: str = "") -> None:
         """Count calls whose text is unusable, grouped by the reason."""
-        totals = self._statements.setdefault(
-            (database, PLACEHOLDER + reason), StatementTotals("", (), database, unusable_reason=reason)
-        )
+        key = database, PLACEHOLDER + reason
+        totals = self._statements.setdefault(key, StatementTotals("", (), database, unusable_reason=reason))
         totals.calls += calls
         totals.time_ms += time_ms
 
@@ -116,9 +115,8 @@ class StatementAggregator:
                 shape = _cast_intervals(shape, constants)
             if is_complete := not any(map(is_parameter, constants)):
                 shape, constants = _collapse_in_lists(shape, constants)
-            if (
-                totals := self._add_calls(shape, constants, "", 1, time_ms / len(statements), database)
-            ) and is_complete:
+            totals = self._add_calls(shape, constants, "", 1, time_ms / len(statements), database)
+            if totals and is_complete:
                 self._add_sample(totals, constants)
         return None
 
@@ -139,9 +137,8 @@ class StatementAggregator:
         key = database, " ".join(shape.split()) + key_suffix
         if (totals := self._statements.get(key)) is None:
             if len(self._statements) >= _MAX_SHAPES or self._stored_chars > _MAX_STORED_CHARS:
-                self.add_unusable_calls(
-                    "first seen after the limit on distinct statements was reached", calls, time_ms, database
-                )
+                reason = "first seen after the limit on distinct statements was reached"
+                self.add_unusable_calls(reason, calls, time_ms, database)
                 return None
             totals = self._statements[key] = StatementTotals(shape, constants, database)
             self._stored_chars += 2 * len(shape) + _estimate_stored_size(constants)
@@ -151,9 +148,8 @@ class StatementAggregator:
 
     def _add_sample(self, totals: StatementTotals, constants: tuple[str, ...]) -> None:
         totals.sampled_from += 1
-        if len(totals.samples) < self._max_samples and (
-            self._stored_chars < _MAX_STORED_CHARS / 2 or not totals.samples
-        ):
+        has_memory = self._stored_chars < _MAX_STORED_CHARS / 2
+        if len(totals.samples) < self._max_samples and (has_memory or not totals.samples):
             totals.samples.append(constants)
             self._stored_chars += _estimate_stored_size(constants)
         elif (index := int(self._rng.random() * totals.sampled_from)) < len(totals.samples):

@@ -145,9 +145,8 @@ class ServerCatalogue:
         try:
             rows = self._query(_STATEMENTS.format(schema=self._schema))
         except ClusterError as error:
-            hint = (
-                f"; {_INSTALL_HINT}" if re.search("shared_preload_libraries|toplevel|total_exec", error.reason) else ""
-            )
+            needs_install = re.search("shared_preload_libraries|toplevel|total_exec", error.reason)
+            hint = f"; {_INSTALL_HINT}" if needs_install else ""
             raise BadInput(f"{self.name}: {error.reason}{hint}") from None
         statements: dict[str, StatementRow] = {}
         for key, sql, calls, time_ms, row_count in rows:

@@ -27,6 +27,7 @@ _TYPED_LITERAL: Final = re.compile(
 ParameterUseKind = Literal[
     "equal", "from", "to", "array", "element", "pattern", "stored", "step", "limit", "offset", "shown", "span", "wild"
 ]
+_Role = tuple[ParameterUseKind, ColumnInfo | None]
 
 
 @dataclass(frozen=True)
@@ -82,15 +83,14 @@ def _normalize_identifier(node: _Node | None) -> str:
 
 def _find_cte(table: exp.Table) -> exp.CTE | None:
     """Return the WITH query that a table name refers to, if any."""
+    name = _normalize_identifier(table.this)
     node: _Node | None = None if table.db else table
     while node is not None:
         clause = node.args.get("with_")
         for query in clause.expressions if clause else ():
             if table.find_ancestor(exp.CTE) is query and not (clause and clause.args.get("recursive")):
                 break
-            if isinstance(query, exp.CTE) and _normalize_identifier(query.args["alias"]) == _normalize_identifier(
-                table.this
-            ):
+            if isinstance(query, exp.CTE) and _normalize_identifier(query.args["alias"]) == name:
                 return query
         node = node.parent
     return None
@@ -98,18 +98,12 @@ def _find_cte(table: exp.Table) -> exp.CTE | None:
 
 def find_referenced_tables(tree: _Node) -> list[tuple[str, str]]:
     """Return (schema, name) for each referenced table or view. The schema is empty if the name is unqualified."""
-    named = (
-        table
-        for table in tree.find_all(exp.Table)
-        if _normalize_identifier(table.this) and not table.find_ancestor(exp.Lock)
-    )
-    return [
-        *dict.fromkeys(
-            (_normalize_identifier(table.args.get("db")), _normalize_identifier(table.this))
-            for table in named
-            if not _find_cte(table)
-        )
-    ]
+    tables = []
+    for table in tree.find_all(exp.Table):
+        name = _normalize_identifier(table.this)
+        if name and not table.find_ancestor(exp.Lock) and not _find_cte(table):
+            tables.append((_normalize_identifier(table.args.get("db")), name))
+    return list(dict.fromkeys(tables))
 
 
 def filter_function_names(tree: _Node, words: Iterable[str]) -> list[str]:
@@ -137,7 +131,7 @@ class ColumnResolver:
         while isinstance(node.parent, _TRANSPARENT_NODES):
             node, is_cast = node.parent, is_cast or isinstance(node.parent, exp.Cast)
         role = self._classify_by_parent_node(node)
-        guessed: tuple[ParameterUseKind, ColumnInfo | None] | None = ("span", None) if self._is_interval(node) else None
+        guessed: _Role | None = ("span", None) if self._is_interval(node) else None
         guessed = guessed or self._classify_in_like_pattern(node)
         if guessed and not modifies_existing_rows(parameter.root()):
             role = guessed
@@ -160,7 +154,7 @@ class ColumnResolver:
         _, column = self._classify_by_parent_node(total) or ("", None)
         return is_from_now and column is not None and column.category == "D"
 
-    def _classify_in_like_pattern(self, node: _Node) -> tuple[ParameterUseKind, ColumnInfo | None] | None:
+    def _classify_in_like_pattern(self, node: _Node) -> _Role | None:
         """Classify a parameter in a LIKE pattern as the search text ("pattern") or as a wildcard ("wild").
 
         The search text is taken to be the middle parameter: $2 in `$1 || $2 || $3`, and $1 in `$1 || $2`.
@@ -174,7 +168,7 @@ class ColumnResolver:
         is_text = any(child is parts[(len(parts) - 1) // 2] for child in node.walk())
         return self._resolve_compared_column("pattern" if is_text else "wild", pattern.parent.this)
 
-    def _classify_by_parent_node(self, node: _Node) -> tuple[ParameterUseKind, ColumnInfo | None] | None:
+    def _classify_by_parent_node(self, node: _Node) -> _Role | None:
         parent = node.parent
         if isinstance(parent, exp.Limit | exp.Fetch):
             return "limit", None
@@ -183,9 +177,8 @@ class ColumnResolver:
         if isinstance(parent, exp.Select | exp.Alias | exp.Count) and node.arg_key in ("expressions", "this"):
             query = node.find_ancestor(exp.Select)
             if query and isinstance(query.parent, exp.Insert) and not isinstance(parent, exp.Count):
-                return "stored", self._resolve_insert_target_column(
-                    query.parent, (node if parent is query else parent).index or 0
-                )
+                position = (node if parent is query else parent).index or 0
+                return "stored", self._resolve_insert_target_column(query.parent, position)
             is_inner = query and query.parent and not isinstance(query.parent, exp.Exists)
             return None if is_inner and not isinstance(parent, exp.Count) else ("shown", None)
         if isinstance(parent, exp.In) and node.arg_key == "expressions":
@@ -197,11 +190,9 @@ class ColumnResolver:
         if isinstance(parent, exp.Array) and (compared := parent.find_ancestor(exp.Any)):
             return self._resolve_compared_column("element", compared.parent and compared.parent.this)
         if isinstance(parent, exp.Coalesce):
-            return (
-                self._resolve_compared_column("equal", parent.this) or ("shown", None)
-                if parent.this is not node
-                else None
-            )
+            if parent.this is node:
+                return None
+            return self._resolve_compared_column("equal", parent.this) or ("shown", None)
         if isinstance(parent, exp.Tuple):
             return self._classify_in_row_constructor(parent, node.index or 0)
         if not isinstance(parent, exp.Binary):
@@ -216,9 +207,7 @@ class ColumnResolver:
             return self._resolve_compared_column("from" if is_lower else "to", other)
         return self._resolve_compared_column("step", other) if isinstance(parent, exp.Add | exp.Sub) else None
 
-    def _classify_in_row_constructor(
-        self, row: exp.Tuple, index: int
-    ) -> tuple[ParameterUseKind, ColumnInfo | None] | None:
+    def _classify_in_row_constructor(self, row: exp.Tuple, index: int) -> _Role | None:
         parent = row.parent
         if isinstance(parent, exp.Values) and isinstance(parent.parent, exp.Insert):
             return "stored", self._resolve_insert_target_column(parent.parent, index)
@@ -229,9 +218,7 @@ class ColumnResolver:
             return self._resolve_compared_column(use, names[index]) if index < len(names) else None
         return None
 
-    def _resolve_compared_column(
-        self, use: ParameterUseKind, other: _Node | None
-    ) -> tuple[ParameterUseKind, ColumnInfo | None] | None:
+    def _resolve_compared_column(self, use: ParameterUseKind, other: _Node | None) -> _Role | None:
         while isinstance(other, exp.Paren):
             other = other.this
         if isinstance(other, exp.Lower | exp.Upper):
@@ -252,20 +239,15 @@ class ColumnResolver:
         return self._resolve_in_source(table, names[index], 0) if index < len(names) else None
 
     def _find_relation(self, table: exp.Table) -> RelationInfo | None:
-        name = _normalize_identifier(table.this)
-        return (
-            self._catalogue.relation(_normalize_identifier(table.args.get("db")), name)
-            if self._catalogue and name
-            else None
-        )
+        schema, name = _normalize_identifier(table.args.get("db")), _normalize_identifier(table.this)
+        return self._catalogue.relation(schema, name) if self._catalogue and name else None
 
     def _resolve_column(self, column: exp.Column, depth: int) -> ColumnInfo | None:
         qualifier, scope = _normalize_identifier(column.args.get("table")), column.find_ancestor(*_SCOPES)
+        name = _normalize_identifier(column)
         while scope is not None:
             for alias, source in _iter_row_sources(scope):
-                if qualifier in ("", alias) and (
-                    resolved := self._resolve_in_source(source, _normalize_identifier(column), depth)
-                ):
+                if qualifier in ("", alias) and (resolved := self._resolve_in_source(source, name, depth)):
                     return resolved
             scope = scope.find_ancestor(*_SCOPES)
         return None
@@ -332,9 +314,8 @@ def _must_match_select_list(parameter: _Node) -> bool:
 
 def _iter_row_sources(scope: _Node) -> Iterator[tuple[str, _Node]]:
     """Yield the alias and node of each table or subquery that a statement reads rows from."""
-    for node in scope.walk(
-        prune=lambda child: child is not scope and isinstance(child, (*_SCOPES, exp.With, exp.Where))
-    ):
+    nested = (*_SCOPES, exp.With, exp.Where)
+    for node in scope.walk(prune=lambda child: child is not scope and isinstance(child, nested)):
         if isinstance(node, exp.Table):
             yield _normalize_identifier(node.args.get("alias")) or _normalize_identifier(node.this), node
         elif isinstance(node, exp.Subquery | exp.Lateral) and node.alias:

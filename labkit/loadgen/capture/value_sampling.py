@@ -13,7 +13,6 @@ Passwords, tokens and keys in the scripts are redacted. They are recognised only
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import re
 from collections import Counter
@@ -102,9 +101,8 @@ def redact_secrets(totals: StatementTotals, catalogue: ServerCatalogue | None) -
     if not text_indexes:
         return totals
     numbered = [f"${index + 1}" if index in text_indexes else "1" for index in range(len(totals.first))]
-    tree = sql_analysis.parse_sql(
-        fill_placeholders(sql_analysis.rewrite_typed_literals(totals.shape, text_indexes), numbered)
-    )
+    shape = sql_analysis.rewrite_typed_literals(totals.shape, text_indexes)
+    tree = sql_analysis.parse_sql(fill_placeholders(shape, numbered))
     if not tree:
         if _SECRET_NAME.search(totals.shape):
             raise UnusableStatement("the statement may contain a password, and labkit cannot parse it")
@@ -112,11 +110,7 @@ def redact_secrets(totals: StatementTotals, catalogue: ServerCatalogue | None) -
     uses = sql_analysis.ColumnResolver(catalogue).classify_parameters(tree)
     secret = {number for number, use in uses.items() if use.column and is_secret_column(use.column.name)}
     parameters = tree.find_all(exp.Parameter) if _SECRET_NAME.search(totals.shape) else ()
-    secret |= {
-        int(parameter.name)
-        for parameter in parameters
-        if parameter.name.isdecimal() and _touches_secret_column(parameter)
-    }
+    secret |= {int(node.name) for node in parameters if node.name.isdecimal() and _touches_secret_column(node)}
     if not secret:
         return totals
     # Give each distinct secret its own dummy value, because its column may have a unique constraint.
@@ -128,7 +122,7 @@ def redact_secrets(totals: StatementTotals, catalogue: ServerCatalogue | None) -
         return make_dummy_literal(constant.partition("'")[2][:-1], numbers[n].setdefault(constant, len(numbers[n])))
 
     first, *samples = (tuple(redact(n, constant) for n, constant in enumerate(call, 1)) for call in calls)
-    return dataclasses.replace(totals, first=first, samples=samples)
+    return replace(totals, first=first, samples=samples)
 
 
 def _touches_secret_column(node: exp.Expr) -> bool:
@@ -137,9 +131,8 @@ def _touches_secret_column(node: exp.Expr) -> bool:
     listed = insert.this.expressions if insert and isinstance(insert.this, exp.Schema | exp.Tuple) else []
     while parent := node.parent:
         if isinstance(parent, exp.Predicate | exp.Kwarg):
-            return any(
-                is_secret_column(name.name) for name in parent.find_all(exp.Identifier, exp.Var) if _is_column(name)
-            )
+            columns = filter(_is_column, parent.find_all(exp.Identifier, exp.Var))
+            return any(is_secret_column(column.name) for column in columns)
         if listed and isinstance(parent, exp.Tuple | exp.Select | exp.Unnest) and node.arg_key == "expressions":
             return any(is_secret_column(name.name) for name in listed[node.index :][:1])
         node = parent
@@ -263,8 +256,7 @@ class ScriptBodyBuilder:
         types = {
             index: type_
             for index in positions
-            if within_limit
-            and (type_ := self._choose_array_element_type(index, [call_values[index] for call_values in samples]))
+            if within_limit and (type_ := self._choose_array_element_type(index, [sample[index] for sample in samples]))
         }
         groups: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
         for sample in Random(0).sample(samples, len(samples)):
@@ -276,17 +268,11 @@ class ScriptBodyBuilder:
         call = self._add_variable("call", f"random(1, {kept_calls})") if positions else ""
         branches, first = [], 1
         for group in groups.values():
-            varying = {
-                index: type_
-                for index, type_ in types.items()
-                if any(call_values[index] != group[0][index] for call_values in group)
-            }
-            lookups = {
-                index: _build_array_lookup(
-                    [unquote_literal(sample[index]) for sample in group], type_, call, self._uses[index], first
-                )
-                for index, type_ in varying.items()
-            }
+            lookups = {}
+            for index, type_ in types.items():
+                if any(sample[index] != group[0][index] for sample in group):
+                    values = [unquote_literal(sample[index]) for sample in group]
+                    lookups[index] = _build_array_lookup(values, type_, call, self._uses[index], first)
             first += len(group)
             branches.append((f"{call} <= {first - 1}", self._render_statement(group[0], unique_keys | lookups)))
         self._add_branches(branches)
@@ -316,9 +302,7 @@ class ScriptBodyBuilder:
             return None
         # Do not use an integer column's type if the client sent a fraction, or a number that is too large for it.
         highest = _MAX_BY_INTEGER_TYPE.get(use.column.type)
-        if highest and not all(
-            re.fullmatch(_INTEGER, constant) and abs(int(constant)) <= highest for constant in values
-        ):
+        if highest and not all(re.fullmatch(_INTEGER, value) and abs(int(value)) <= highest for value in values):
             return None
         return use.column.type
 
@@ -361,9 +345,8 @@ class ScriptBodyBuilder:
         for index in sorted(self._uses, key=lambda index: (self._uses[index].column is None, index)):
             if constants[index] not in values:
                 times = self._guessed_list_length if constants[index].endswith(SQUASHED_LIST_SUFFIX) else 1
-                values[constants[index]] = ", ".join(
-                    self._choose_value_for_parameter(self._uses[index]) for _ in range(times)
-                )
+                chosen_values = [self._choose_value_for_parameter(self._uses[index]) for _ in range(times)]
+                values[constants[index]] = ", ".join(chosen_values)
         if any(constants[index] not in values for index in self._positions):
             raise UnusableStatement(_NO_VALUE)
         self._shape = sql_analysis.rewrite_typed_literals(self._shape, self._positions)
@@ -401,9 +384,8 @@ class ScriptBodyBuilder:
     def _choose_value_for_parameter(self, use: ParameterUse) -> str:
         column = use.column
         if use.use == "limit":
-            return self._record_guess(
-                str(max(self._rows_per_call, 1) if self._totals.rows is not None else 10), "Its LIMIT"
-            )
+            limit = 10 if self._totals.rows is None else max(self._rows_per_call, 1)
+            return self._record_guess(str(limit), "Its LIMIT")
         if use.use == "offset":
             return self._record_guess("0", "Its OFFSET")
         if use.use == "shown" and not use.is_cast:
@@ -417,10 +399,8 @@ class ScriptBodyBuilder:
         if use.use == "step":
             return self._record_guess("1", f"The amount added to or subtracted from {column}")
         if use.use == "array":
-            elements = (
-                self._choose_value_for_parameter(ParameterUse("element", column))
-                for _ in range(self._guessed_list_length)
-            )
+            element_use = ParameterUse("element", column)
+            elements = [self._choose_value_for_parameter(element_use) for _ in range(self._guessed_list_length)]
             return f"ARRAY[{', '.join(elements)}]"
         # Cast each list element. Without the cast, PostgreSQL would type a parameter in ARRAY[…] as text, and would
         # plan `IN ((SELECT …))` as a join.
@@ -444,9 +424,8 @@ class ScriptBodyBuilder:
         if use.use == "pattern":
             guess = f"The pattern is not known; a value of {column} plus % is used. A leading % may cost far more."
             self._body.guesses.append(guess)
-            return self._add_per_branch_values(
-                [f"{value}%" for value in _pick_evenly_spaced(values, min(self._max_values, MAX_BRANCHES))], column
-            )
+            patterns = [f"{value}%" for value in _pick_evenly_spaced(values, min(self._max_values, MAX_BRANCHES))]
+            return self._add_per_branch_values(patterns, column)
         if use.use in ("from", "to"):
             # Take the lower and the upper bound from neighbouring histogram entries, so that the range is neither empty
             # nor half of the table.
@@ -467,9 +446,8 @@ class ScriptBodyBuilder:
             # Rotate the values differently for each element of an IN list, or all its elements would be equal.
             rotation = len(self._choices) % len(values) if use.use == "element" else 0
             return self._add_per_branch_values(values[rotation:] + values[:rotation], column)
-        return _build_array_lookup(
-            values, column.type, self._add_variable(f"nth_{column.name}", f"random(1, {len(values)})")
-        )
+        variable = self._add_variable(f"nth_{column.name}", f"random(1, {len(values)})")
+        return _build_array_lookup(values, column.type, variable)
 
 
 def _allows_array_lookup(use: ParameterUse, distinct: int) -> bool:

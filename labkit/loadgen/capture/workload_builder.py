@@ -114,26 +114,20 @@ def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
     for subject, text in [("it", sql), *((f"its view {name}", text) for name, text in views.items())]:
         if _ROW_LOCK.search(_strip_to_keywords(text)):
             return f"{subject} locks rows"
-        # pg_proc marks this function as stable, so the check for volatile functions misses it.
-        if "txid_current" in _find_called_names(text):
+        called = _find_called_names(text)
+        if "txid_current" in called:  # pg_proc marks it as stable, so the check for volatile functions misses it
             return f"{subject} calls txid_current(), which a replica refuses"
-        if catalogue and (
-            volatile := [name for name in _find_called_names(text) if name in catalogue.volatile_functions]
-        ):
+        if catalogue and (volatile := [name for name in called if name in catalogue.volatile_functions]):
             return f"{subject} calls {volatile[0]}(), which is volatile"
     if not tree:
         return "labkit cannot parse it, so it may write"
     trees = [tree, *filter(None, map(sql_analysis.parse_sql, views.values()))]
-    for relation in (
-        relation for parsed_tree in trees for relation in sql_analysis.find_referenced_tables(parsed_tree)
-    ):
-        if catalogue and catalogue.relation(*relation).is_unlogged:
-            return f"{relation[1]} is unlogged, so a replica cannot read it"
-    unknown = [
-        name
-        for name in sql_analysis.filter_function_names(tree, _find_called_names(sql))
-        if not _READ_ONLY_FUNCTIONS.fullmatch(name)
-    ]
+    for parsed in trees:
+        for schema, table in sql_analysis.find_referenced_tables(parsed):
+            if catalogue and catalogue.relation(schema, table).is_unlogged:
+                return f"{table} is unlogged, so a replica cannot read it"
+    functions = sql_analysis.filter_function_names(tree, _find_called_names(sql))
+    unknown = [name for name in functions if not _READ_ONLY_FUNCTIONS.fullmatch(name)]
     if not catalogue and unknown:
         return f"it calls {unknown[0]}(), and no server was available to check its volatility"
     return ""
@@ -148,17 +142,15 @@ def _iter_view_definitions(
             seen.add(relation)
             yield relation[1], normalize_sql(definition)[0][0]
             tree = sql_analysis.parse_sql(definition)
-            yield from _iter_view_definitions(
-                sql_analysis.find_referenced_tables(tree) if tree else [], catalogue, seen
-            )
+            if tree:
+                yield from _iter_view_definitions(sql_analysis.find_referenced_tables(tree), catalogue, seen)
 
 
 def _strip_to_keywords(sql: str) -> str:
     """Return the statement in lower case, without constants, comments and the contents of quoted identifiers."""
     statements = normalize_sql(sql)
-    return _NAME_OR_HINT.sub(
-        lambda match: '""' if match[0][0] == '"' else " ", statements[0][0] if statements else ""
-    ).lower()
+    shape = statements[0][0] if statements else ""
+    return _NAME_OR_HINT.sub(lambda match: '""' if match[0][0] == '"' else " ", shape).lower()
 
 
 def _find_called_names(sql: str) -> list[str]:
@@ -247,15 +239,15 @@ class CaptureRequest:
         if self.encoding and not _find_python_codec(self.encoding):
             problems.append(f"--encoding: {self.encoding!r} is not known; examples are latin1, win1251 and euc_jp")
         servers: dict[str, str] = {}
-        if not self.logs and not os.environ.get(ATTACH_VARIABLE, "").strip():
-            problems.append(
-                f"pass a log file, or set {ATTACH_VARIABLE} to a server, such as postgresql://user@host/database"
-            )
-        elif os.environ.get(ATTACH_VARIABLE, "").strip():
+        if os.environ.get(ATTACH_VARIABLE, "").strip():
             try:
                 servers = read_connection_strings(os.environ)
             except BadInput as error:
                 problems += error.problems
+        elif not self.logs:
+            problems.append(
+                f"pass a log file, or set {ATTACH_VARIABLE} to a server, such as postgresql://user@host/database"
+            )
         if problems:
             raise BadInput(problems, subject="request")
         return dict([*servers.items()][:1]) if self.logs else servers
@@ -287,14 +279,10 @@ def capture_workload(request: CaptureRequest, servers: Mapping[str, str]) -> Cap
         catalogues = [stack.enter_context(open_catalogue(name, dsn)) for name, dsn in servers.items()]
         catalogue = catalogues[0] if catalogues else None
         if request.logs:
-            source = (
-                join_with_and(log.name for log in request.logs)
-                if len(request.logs) < 4
-                else f"{len(request.logs)} logs"
-            )
-            reader = LogReader(
-                counts, _find_python_codec(request.encoding or (catalogue.encoding if catalogue else ""))
-            )
+            names = [log.name for log in request.logs]
+            source = join_with_and(names) if len(names) < 4 else f"{len(names)} logs"
+            encoding = request.encoding or (catalogue.encoding if catalogue else "")
+            reader = LogReader(counts, _find_python_codec(encoding))
             database, notes = _read_logs(request, reader, catalogue)
             entries = dict(+reader.tally)
         else:
@@ -454,15 +442,8 @@ def _build_script(
     except (BadInput, UnicodeError):
         raise UnusableStatement("the statement cannot be expressed as a pgbench script") from None
     guesses = tuple(map(_to_printable_line, body.guesses))
-    return CapturedScript(
-        name,
-        _to_printable_line(totals.text),
-        totals.calls,
-        totals.time_ms,
-        _to_printable_line(writes),
-        guesses,
-        text,
-    )
+    statement = _to_printable_line(totals.text)
+    return CapturedScript(name, statement, totals.calls, totals.time_ms, _to_printable_line(writes), guesses, text)
 
 
 def write_workload(workload: CapturedWorkload, folder: Path) -> None:
