@@ -121,15 +121,13 @@ class Cluster(deprecation.LegacyAttributeSupport):
         """
         target, others = self.node(name), self.without(name)
         primaries = [node for node, role in others.roles().items() if role == "primary"]
-        if not primaries:
-            if query_role_or_none(target) == "primary":
-                remedy = make_text_remedy("promote another node first")
-                raise ClusterError(
-                    "the node cannot become a replica: it is the primary itself", node=name, remedy=remedy
-                )
-            remedy = self.remedy("failover", "promotes one", old="NODE")
-            raise ClusterError("the node cannot become a replica: no other node is primary", node=name, remedy=remedy)
-        return self.node(primaries[0]) if len(primaries) == 1 else others.primary()
+        if primaries:
+            return self.node(primaries[0]) if len(primaries) == 1 else others.primary()
+        if query_role_or_none(target) == "primary":
+            remedy = make_text_remedy("promote another node first")
+            raise ClusterError("the node cannot become a replica: it is the primary itself", node=name, remedy=remedy)
+        remedy = self.remedy("failover", "promotes one", old="NODE")
+        raise ClusterError("the node cannot become a replica: no other node is primary", node=name, remedy=remedy)
 
     def roles(self) -> dict[str, Role | None]:
         """Return node name -> role as each server reports it, or None for an unresponsive server."""
@@ -176,9 +174,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
         if any(node is not primary and node.application_name not in connected for node in self.nodes):
             for replica in self.replicas():
                 with contextlib.suppress(ClusterError), replica.session() as connection:
-                    connected = {
-                        row["application_name"]: row for row in sql.read_cascading_replica_lag(connection, written_lsn)
-                    } | connected
+                    downstream = sql.read_cascading_replica_lag(connection, written_lsn)
+                    connected = {row["application_name"]: row for row in downstream} | connected
         lags = []
         for node in self.nodes:
             row = connected.get(node.application_name)
@@ -219,14 +216,12 @@ class Cluster(deprecation.LegacyAttributeSupport):
             self.check_owned("configured")
         with self._operation(f"synchronous {wanted}"):
             if not wait:
-                pending_sync_config.record_pending_setting(
-                    self, wanted, applied_on=sync_replication.apply_sync_setting_without_waiting(self.nodes, wanted)
-                )
+                changed = sync_replication.apply_sync_setting_without_waiting(self.nodes, wanted)
+                pending_sync_config.record_pending_setting(self, wanted, applied_on=changed)
                 return {}
             primary = self.primary()
-            states = sync_replication.apply_sync_setting(
-                self.nodes, primary, wanted, deadline_s, self.cut_from(primary)
-            )
+            unreachable = self.cut_from(primary)
+            states = sync_replication.apply_sync_setting(self.nodes, primary, wanted, deadline_s, unreachable)
             pending_sync_config.record_pending_setting(self, wanted, applied_on={primary.name, *states})
             return states
 
@@ -258,10 +253,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
                         with node.session() as replica:
                             low_settings = replay_blockers.find_settings_lower_than_pg_control(node.control, replica)
                         error.reason += f": {replay_blockers.describe_replay_pause(low_settings)}"
-                        error.remedies = (
-                            replay_blockers.make_resume_remedy(low_settings, "lets it follow"),
-                            *error.remedies,
-                        )
+                        resume = replay_blockers.make_resume_remedy(low_settings, "lets it follow")
+                        error.remedies = (resume, *error.remedies)
                     raise
 
     @connection_reuse.reuse_connections()
@@ -305,9 +298,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
 
                 self._check_catches_up(node, connection, target, deadline_s)
                 try:
-                    wait_until(
-                        has_caught_up, max(0.0, deadline - time.monotonic()), f"replay up to {format_lsn(target)}", node
-                    )
+                    left_s = max(0.0, deadline - time.monotonic())
+                    wait_until(has_caught_up, left_s, f"replay up to {format_lsn(target)}", node)
                 except WaitTimeout as error:
                     if reason := stall_diagnosis.explain_replica_lag(connection, target, 0.0):
                         error.reason += f": {reason}"

@@ -63,15 +63,9 @@ def read_configurations(nodes: Iterable[Node]) -> dict[str, ServerConfiguration]
 def _read_configuration(connection: sql.Connection) -> ServerConfiguration:
     query = "SELECT current_setting('server_version'), pg_is_in_recovery()"
     ((version, is_replica),) = connection.execute(query).fetchall()
+    rows = [] if is_replica else connection.execute(_INDEXES_QUERY, [MAX_INDEXES + 1]).fetchall()
     # Escape control characters in index names, because labkit refuses to open a run.json that contains them.
-    indexes = (
-        None
-        if is_replica
-        else {
-            escape_controls(name, ""): definition
-            for name, definition in connection.execute(_INDEXES_QUERY, [MAX_INDEXES + 1])
-        }
-    )
+    indexes = {escape_controls(name, ""): definition for name, definition in rows}
     return ServerConfiguration(
         version=version.partition(" ")[0],
         tls=connection.pgconn.ssl_in_use,
@@ -79,7 +73,7 @@ def _read_configuration(connection: sql.Connection) -> ServerConfiguration:
             name: NonDefaultSetting(value=_format_setting(value, unit), default=_format_setting(default or "", unit))
             for name, value, default, unit in connection.execute(_SETTINGS_QUERY, [_SAFE_STRING_SETTINGS])
         },
-        indexes=None if indexes is None or len(indexes) > MAX_INDEXES else indexes,
+        indexes=None if is_replica or len(indexes) > MAX_INDEXES else indexes,
     )
 
 

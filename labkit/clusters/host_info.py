@@ -18,11 +18,9 @@ from labkit.results.schema import Git, Host, UpdatableRunFields
 
 def collect_software_versions() -> dict[str, str]:
     """Return the versions of the software that affects measurements. libpq's version is its integer form."""
-    packages = ("psycopg", "numpy", "pandas", "pyarrow")
-    package_versions = {"labkit": distribution.__version__} | {
-        name: importlib.metadata.version(name) for name in packages
-    }
-    return package_versions | {
+    return {
+        "labkit": distribution.__version__,
+        **{name: importlib.metadata.version(name) for name in ("psycopg", "numpy", "pandas", "pyarrow")},
         "python": platform.python_version(),
         "libpq": str(psycopg.pq.version()),
         "libpq_impl": psycopg.pq.__impl__,
@@ -33,9 +31,8 @@ def read_git_commit() -> Git | None:
     """Return the checkout's commit and whether it has uncommitted changes; None outside a git checkout."""
 
     def run_git(*arguments: str) -> str:
-        return external_commands.run_and_capture(
-            "git", "-C", paths.project_folder(), *arguments, deadline_s=10
-        ).stdout.strip()
+        result = external_commands.run_and_capture("git", "-C", paths.project_folder(), *arguments, deadline_s=10)
+        return result.stdout.strip()
 
     try:
         return Git(commit=run_git("rev-parse", "HEAD"), dirty=bool(run_git("status", "--porcelain")))

@@ -114,13 +114,8 @@ class Node:
     def url_for(self, user: User) -> Url:
         """Return the URL for `user`, without labkit's own connection options. The user `admin` is a superuser."""
         keywords = conninfo_to_dict(self.conninfo(user))
-        return Url.of(
-            {
-                name: value
-                for name, value in keywords.items()
-                if name not in (*_LABKIT_CONNECTION_OPTIONS, *self._options)
-            }
-        )
+        omitted = (*_LABKIT_CONNECTION_OPTIONS, *self._options)
+        return Url.of({name: value for name, value in keywords.items() if name not in omitted})
 
     def sql(self, query: str, params: Sequence[Any] | Mapping[str, Any] | None = None) -> pd.DataFrame | Any:
         """Run SQL as the administrator, in autocommit mode; return its rows as a DataFrame, or None if it has none.
@@ -187,9 +182,8 @@ class Node:
             raise BadInput(f"cpus: {cpus!r} is not a number of CPUs ({MIN_CPUS} or more); None removes the limit")
         if not isinstance(self.control, CpuLimitable):
             raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
-        with announce_operation(
-            self, f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"
-        ):
+        operation = f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"
+        with announce_operation(self, operation):
             self.control.limit(cpus)
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
@@ -302,10 +296,8 @@ class Node:
         """
         assert isinstance(self.control, SupportsOfflineFileAccess)
         with self.session() as connection:
-            old_auto_conf, replicas = (
-                self.control.read_file(_AUTO_CONF, 0, 2**20).decode(),
-                sql.list_streaming_replicas(connection, 0),
-            )
+            old_auto_conf = self.control.read_file(_AUTO_CONF, 0, 2**20).decode()
+            replicas = sql.list_streaming_replicas(connection, 0)
             sql.configure(connection, settings)
         self.stop()
         try:
@@ -317,11 +309,8 @@ class Node:
             raise
         finally:
             with contextlib.suppress(ClusterError, WaitTimeout), self.session() as connection:
-                wait_until(
-                    lambda: sql.list_streaming_replicas(connection, 0) >= replicas,
-                    _RECONNECT_S,
-                    "replicas to reconnect",
-                )
+                awaited = "replicas to reconnect"
+                wait_until(lambda: sql.list_streaming_replicas(connection, 0) >= replicas, _RECONNECT_S, awaited)
 
     def reload(self) -> None:
         """Reload the server's configuration files, with pg_reload_conf()."""
@@ -356,9 +345,8 @@ class Node:
                 raise ClusterError("; ".join(problems), node=self.name)
             if required := replay_blockers.find_settings_too_low_for_pending_wal(self.control, connection):
                 remedy = replay_blockers.make_resume_remedy(required, "lets it be promoted")
-                raise ClusterError(
-                    replay_blockers.describe_replay_pause(required, yet=False), node=self.name, remedy=remedy
-                )
+                reason = replay_blockers.describe_replay_pause(required, yet=False)
+                raise ClusterError(reason, node=self.name, remedy=remedy)
             with announce_operation(self, f"promote {self.name}"):
                 promotion.promote(self, connection, deadline_s)
 
@@ -441,7 +429,8 @@ def explain_why_not_following_primary(node: Node, others: Iterable[Node]) -> str
     running node is queried; for a stopped one, its files are read. An unreachable node gives None.
     """
     conninfo = None
-    phrase = "runs, but follows" if (running := node.control.running()) else "is stopped, and would follow"
+    running = node.control.running()
+    phrase = "runs, but follows" if running else "is stopped, and would follow"
     with contextlib.suppress(ClusterError):
         if running:
             with node.session() as connection:

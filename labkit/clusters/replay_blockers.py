@@ -51,15 +51,9 @@ def find_settings_lower_than_pg_control(control: NodeControl, connection: sql.Co
         text = control.program("pg_controldata", f"--pgdata={control.data}")
     except ClusterError:
         return {}
-    control_values = dict(re.findall(r"^(\w+) setting:\s+(\d+)$", text, re.MULTILINE))
-    return _find_settings_below_required(
-        {
-            name: int(control_values[control_name])
-            for control_name, name in _REQUIRED_SETTINGS.items()
-            if control_name in control_values
-        },
-        connection,
-    )
+    recorded = dict(re.findall(r"^(\w+) setting:\s+(\d+)$", text, re.MULTILINE))
+    required = {name: int(recorded[field]) for field, name in _REQUIRED_SETTINGS.items() if field in recorded}
+    return _find_settings_below_required(required, connection)
 
 
 def find_settings_too_low_for_pending_wal(
@@ -84,9 +78,8 @@ def find_settings_too_low_for_pending_wal(
         name: re.findall(rf"PARAMETER_CHANGE.* {control_name}=(\d+)", text)
         for control_name, name in _REQUIRED_SETTINGS.items()
     }
-    return _find_settings_below_required(
-        {name: max(map(int, values)) for name, values in changes.items() if values}, connection
-    )
+    required = {name: max(map(int, values)) for name, values in changes.items() if values}
+    return _find_settings_below_required(required, connection)
 
 
 def find_settings_lower_than_primary(primary: sql.Connection, replica: sql.Connection) -> dict[str, int]:

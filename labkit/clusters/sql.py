@@ -87,12 +87,9 @@ class WalPosition:
         return max((self.written or 0, self.flushed or 0, self.received or 0, self.replayed or 0))
 
     def __str__(self) -> str:
-        known = (
-            (name, getattr(self, name))
-            for name in ("written", "flushed", "received", "replayed")
-            if getattr(self, name) is not None
-        )
-        return " ".join(f"{name} {format_lsn(lsn)}" for name, lsn in known) or "nothing replayed yet"
+        lsns = {name: getattr(self, name) for name in ("written", "flushed", "received", "replayed")}
+        known = [f"{name} {format_lsn(lsn)}" for name, lsn in lsns.items() if lsn is not None]
+        return " ".join(known) or "nothing replayed yet"
 
 
 def _fetch_row(connection: Connection, query: str, parameters: object = None) -> tuple[Any, ...]:
@@ -137,9 +134,7 @@ def flush_wal(connection: Connection) -> int:
 def read_settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
     """Return current settings as SHOW formats them (`256MB`, `off`). Raises ClusterError for an unknown name."""
     wanted = list(names)
-    rows = connection.execute(
-        "SELECT name, current_setting(name) FROM pg_settings WHERE name = ANY(%s)", (wanted,)
-    ).fetchall()
+    rows = connection.execute("SELECT name, current_setting(name) FROM pg_settings WHERE name = ANY(%s)", (wanted,))
     values = {str(name): str(value) for name, value in rows}
     if unknown := [name for name in wanted if name not in values]:
         raise ClusterError(f"no such setting: {', '.join(unknown)}")

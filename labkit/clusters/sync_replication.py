@@ -68,19 +68,16 @@ def apply_sync_setting(
             following = sql.list_streaming_replicas(connection, flushed_lsn) & expected.keys()
             rows = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
             states = {name: state for name, state in rows.items() if name in following}
-            return states == expected and sql.read_settings(connection, ["synchronous_commit"]) == {
-                "synchronous_commit": wanted.level
-            }
+            if states != expected:
+                return False
+            return sql.read_settings(connection, ["synchronous_commit"])["synchronous_commit"] == wanted.level
 
         wait_until(is_applied, deadline - time.monotonic(), f"replicas to stream with sync_state {expected}", primary)
         wait_until_enforced(primary, connection, wanted, max(0.0, deadline - time.monotonic()))
         for node in replicas:
             configure_node(node, wanted)
-        newly_synchronous = {
-            n
-            for n, state in expected.items()
-            if state in _SYNCHRONOUS_STATES and states_before.get(n) not in _SYNCHRONOUS_STATES
-        }
+        synchronous = [name for name, state in expected.items() if state in _SYNCHRONOUS_STATES]
+        newly_synchronous = {name for name in synchronous if states_before.get(name) not in _SYNCHRONOUS_STATES}
         # The primary logs "is now a synchronous standby" at the replica's next status report, which comes within
         # wal_receiver_status_interval. It logs nothing if the replica was also synchronous at its previous report, so
         # an older log line is accepted too.
@@ -128,9 +125,8 @@ def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: Replicatio
                 roles[node] == "primary"
                 or read_sync_setting(connection).guaranteed_replicas >= wanted.guaranteed_replicas
             ):
-                sql.configure(
-                    connection, build_node_settings(wanted, [other.name for other in nodes if other is not node])
-                )
+                others = [other.name for other in nodes if other is not node]
+                sql.configure(connection, build_node_settings(wanted, others))
                 configured.add(node.name)
     return configured
 

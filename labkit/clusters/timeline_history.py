@@ -92,9 +92,8 @@ def read_from_server(connection: sql.Connection) -> TimelineHistory:
         row = connection.execute("SELECT pg_read_binary_file(%s, %s, %s, true)", (name, offset, length)).fetchone()
         return bytes(row[0] or b"") if row else b""
 
-    history = read_from_files(
-        (name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()").fetchall()), read_server_file
-    )
+    names = [name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()").fetchall()]
+    history = read_from_files(names, read_server_file)
     assert history is not None
     return history
 
@@ -111,11 +110,8 @@ def read_from_files(names: Iterable[str], read: FileReader) -> TimelineHistory |
     forks, number = {}, newest
     for parent, switch_lsn, *_ in reversed(lines):
         at = parse_lsn(switch_lsn)
-        forks[number] = TimelineFork(
-            int(parent),
-            at,
-            _read_promotion_checksum(first_segments[number], at, read) if number in first_segments else None,
-        )
+        checksum = _read_promotion_checksum(first_segments[number], at, read) if number in first_segments else None
+        forks[number] = TimelineFork(int(parent), at, checksum)
         number = int(parent)
     return TimelineHistory(newest, forks)
 

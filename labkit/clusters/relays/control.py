@@ -59,7 +59,7 @@ class Relays:
 
     def dcs_address(self, node: str, number: int = 0) -> tuple[str, int]:
         """Return the address at which a node's HA agent reaches DCS member `number`. All nodes get the same address."""
-        self.peer_address(node)
+        self._check_node(node)
         return self._address("store", NO_NODE, number)
 
     def partition(self, node: str) -> None:
@@ -69,7 +69,7 @@ class Relays:
         node still passes.
         """
         self._check_node(node)
-        rules = self._read_current_rules()
+        rules = read_rules(self.folder)
         self._apply_rules(replace(rules, cut=(*rules.cut, node)))
 
     def delay(self, node: str, delay_ms: float) -> None:
@@ -77,7 +77,7 @@ class Relays:
         if not delay_ms >= 0:
             raise BadInput(f"delay_ms: {delay_ms} is out of range, it must be at least 0", subject="links")
         self._check_node(node)
-        rules = self._read_current_rules()
+        rules = read_rules(self.folder)
         self._apply_rules(replace(rules, delay_ms={**rules.delay_ms, node: delay_ms}))
 
     def drop_connections(self, node: str, share: float) -> None:
@@ -88,26 +88,24 @@ class Relays:
         if not 0 <= share <= 1:
             raise BadInput(f"share: {share} is out of range, it must be between 0 and 1", subject="links")
         self._check_node(node)
-        rules = self._read_current_rules()
+        rules = read_rules(self.folder)
         self._apply_rules(replace(rules, lost={**rules.lost, node: share}))
 
     def heal(self, node: str = "") -> None:
         """Remove all network faults, or only those of `node`. Traffic that was held back is delivered first."""
-        rules = self._read_current_rules() if node else TrafficRules()
-        delay_ms, reset_shares = (
-            {name: per_node[name] for name in per_node if name != node} for per_node in (rules.delay_ms, rules.lost)
-        )
-        self._apply_rules(
-            TrafficRules(cut=tuple(name for name in rules.cut if name != node), delay_ms=delay_ms, lost=reset_shares)
-        )
+        rules = read_rules(self.folder) if node else TrafficRules()
+        cut = tuple(name for name in rules.cut if name != node)
+        delay_ms = {name: delay for name, delay in rules.delay_ms.items() if name != node}
+        lost = {name: share for name, share in rules.lost.items() if name != node}
+        self._apply_rules(TrafficRules(cut=cut, delay_ms=delay_ms, lost=lost))
 
     def end_partition(self, node: str) -> None:
         """End a node's partition, but keep its delay."""
-        rules = self._read_current_rules()
+        rules = read_rules(self.folder)
         self._apply_rules(replace(rules, cut=tuple(name for name in rules.cut if name != node)))
 
     def partitioned(self) -> set[str]:
-        return set(self._read_current_rules().cut)
+        return set(read_rules(self.folder).cut)
 
     def delete_files(self) -> None:
         """Delete the files of stopped relays, so that `find_relays` no longer returns them."""
@@ -122,9 +120,6 @@ class Relays:
 
     def _check_node(self, node: str) -> None:
         self._address("server", node)
-
-    def _read_current_rules(self) -> TrafficRules:
-        return read_rules(self.folder)
 
     def _apply_rules(self, rules: TrafficRules) -> None:
         process = self.agent.process()
@@ -167,12 +162,10 @@ def start_relays(
     address per node: 127.0.2.1:20001 forwards to 127.0.0.1:20001. Running relays with the same targets are reused, and
     faults left by a killed run are removed. Raises ClusterError, WaitTimeout.
     """
+    hosts = {node: _NODE_HOST.format(n) for n, node in enumerate(servers, 1)}
     endpoints: list[tuple[str, RouteKind, str, int]] = [
-        *((node, "server", _NODE_HOST.format(n), port) for n, (node, port) in enumerate(servers.items(), 1)),
-        *(
-            (node, "rest", _NODE_HOST.format(1 + list(servers).index(node)), port)
-            for node, port in (rests or {}).items()
-        ),
+        *((node, "server", hosts[node], port) for node, port in servers.items()),
+        *((node, "rest", hosts[node], port) for node, port in (rests or {}).items()),
         *((NO_NODE, "store", _DCS_HOST.format(n), port) for n, port in enumerate(stores, 1)),
     ]
     if primary:

@@ -405,10 +405,9 @@ class RelayServer:
                 if connection in self._connections:
                     client_node = clients.get(connection.ends)
                     owner = connection.route.owner
-                    if (
-                        client_node is not None
-                        and (client_node := client_node if client_node in self._nodes else NO_NODE) != owner
-                    ):
+                    if client_node is not None and client_node not in self._nodes:
+                        client_node = NO_NODE
+                    if client_node is not None and client_node != owner:
                         connection.between = frozenset((owner, client_node))
                     connection.known = True
                     if not self._drop_at_random(connection):

@@ -102,11 +102,8 @@ class BackgroundAgent:
         if process is None:
             return []
         with contextlib.suppress(psutil.NoSuchProcess):
-            return (
-                processes.list_process_tree(process)
-                if process.name() == _SERVER_PROGRAM
-                else _list_tree_without_servers(process)
-            )
+            is_server = process.name() == _SERVER_PROGRAM
+            return processes.list_process_tree(process) if is_server else _list_tree_without_servers(process)
         return []
 
     def kill(self, deadline_s: float = 10.0) -> None:

@@ -117,11 +117,7 @@ def _is_world_executable_binary(program: str) -> bool:
     path = Path(program)
     try:
         components = {path, *path.parents, *path.resolve().parents}
-        if not (
-            path.is_absolute()
-            and path.is_file()
-            and all(component.stat().st_mode & stat.S_IXOTH for component in components)
-        ):
+        if not (path.is_absolute() and path.is_file() and all(p.stat().st_mode & stat.S_IXOTH for p in components)):
             return False
         with path.open("rb") as file:
             return file.read(4) == b"\x7fELF"

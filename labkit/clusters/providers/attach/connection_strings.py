@@ -56,15 +56,12 @@ def read_connection_strings(environment: Mapping[str, str], *, pools: bool = Fal
     if not is_file and not all(entry.startswith((*_URI_SCHEMES, *_PATRONI_SCHEMES)) for entry in entries):
         # Require URIs: a keyword/value connection string contains spaces itself, so it cannot be split.
         raise BadInput(
-            f"{ATTACH_VARIABLE} takes URIs separated by spaces, such as "
-            "postgresql://user@host1/labkit, or the path of a "
-            "YAML file (its name ends in .yaml), which may hold connection strings of any form. A space in a password "
-            "is written %20"
+            f"{ATTACH_VARIABLE} takes URIs separated by spaces, such as postgresql://user@host1/labkit, or the path of "
+            "a YAML file (its name ends in .yaml), which may hold connection strings of any form. A space in a "
+            "password is written %20"
         )
     named_entries = entries.items() if isinstance(entries, dict) else [("", dsn) for dsn in entries]
-    servers: list[tuple[str, object]] = [
-        server for name, dsn in named_entries for server in _expand_entry(str(name), dsn)
-    ]
+    servers = [server for name, dsn in named_entries for server in _expand_entry(str(name), dsn)]
     strings = {name or f"pg{i}": dsn for i, (name, dsn) in enumerate(servers, 1)}
     problems = [
         f"{name}: {problem}"
@@ -121,9 +118,7 @@ def _resolve_service(service: str, dsn: str) -> str:
         connection.finish()
     if "host" not in parameters:
         raise BadInput(f"{ATTACH_VARIABLE}: service {service}: {error_message or 'it names no host'}")
-    return make_conninfo(
-        "", **{keyword: value for keyword, value in parameters.items() if not keyword.startswith("service")}
-    )
+    return make_conninfo("", **{name: value for name, value in parameters.items() if not name.startswith("service")})
 
 
 def _find_duplicate_servers(strings: Mapping[Any, str]) -> list[str]:
@@ -165,9 +160,8 @@ def find_syntax_problem(dsn: object) -> str:
         return f"a connection string must be text, not a {type(dsn).__name__}"
     if dsn.startswith((*_URI_SCHEMES, *_PATRONI_SCHEMES)):
         if match := re.search(r"([,;]?)(postgres(ql)?|https?)://", dsn[1:]):
-            return (
-                f"two connection strings with {f'`{match[1]}`' if match[1] else 'nothing'} between them; write a space"
-            )
+            separator = f"`{match[1]}`" if match[1] else "nothing"
+            return f"two connection strings with {separator} between them; write a space"
         if dsn.startswith(_PATRONI_SCHEMES):
             return ""
         # libpq treats the text before the first @ as the credentials, unless a / comes first.
@@ -181,11 +175,8 @@ def find_syntax_problem(dsn: object) -> str:
         before, _, after = dsn.rpartition(f"{unknown[1]}=") if unknown else ("", "", "")
         if unknown and "password" not in before and "@" not in after:
             return f"libpq has no keyword `{unknown[1]}`; remove it"
-        hint = (
-            _ENCODING_HINT
-            if dsn.startswith(_URI_SCHEMES)
-            else "after `password=` a value with spaces needs single quotes"
-        )
+        quoting_hint = "after `password=` a value with spaces needs single quotes"
+        hint = _ENCODING_HINT if dsn.startswith(_URI_SCHEMES) else quoting_hint
         return f"not a connection string, such as postgresql://user@host:port/database; {hint}"
     if any(re.search("://|password=", str(keywords.get(keyword))) for keyword in ("host", "dbname", "user")):
         return "its host, database or user contains another connection string or a keyword; add a space, `?` or `&`"

@@ -28,13 +28,8 @@ class AttachedNode(Node):
     def __init__(self, name: str, dsn: str) -> None:
         keywords = conninfo_to_dict(dsn)
         self._dsn = make_conninfo(dsn, **{name: value for name, value in _KEEPALIVES.items() if name not in keywords})
-        super().__init__(
-            name,
-            str(keywords.get("host") or "localhost"),
-            int(keywords.get("port") or 5432),
-            _AttachedControl(name, dsn),
-            {},
-        )
+        host, port = str(keywords.get("host") or "localhost"), int(keywords.get("port") or 5432)
+        super().__init__(name, host, port, _AttachedControl(name, dsn), passwords={})
 
     def conninfo(self, user: User = "admin", **options: str | int) -> str:  # noqa: ARG002
         """Return the server's connection string, with `options` as extra libpq keywords.

@@ -134,18 +134,15 @@ class AttachProvider:
                 try:
                     connection = stack.enter_context(node.connect(application_name=tag))
                     node.lower_isolation_level(connection)
-                    server = (
-                        connection.cursor(row_factory=class_row(_ServerFacts)).execute(_SERVER_FACTS_QUERY).fetchone()
-                    )
+                    cursor = connection.cursor(row_factory=class_row(_ServerFacts))
+                    server = cursor.execute(_SERVER_FACTS_QUERY).fetchone()
                 except psycopg.Error as error:
-                    problems.append(
-                        f"{node.name}: the login succeeded, but a query failed: {' '.join(str(error).split())}"
-                    )
+                    message = " ".join(str(error).split())
+                    problems.append(f"{node.name}: the login succeeded, but a query failed: {message}")
                 except ClusterError as error:
                     problems.append(
-                        f"{' '.join(str(error).split())}; check this server, and its entry in "
-                        f"{ATTACH_VARIABLE}: host, "
-                        "port, database, user and password"
+                        f"{' '.join(str(error).split())}; check this server, and its entry in {ATTACH_VARIABLE}: "
+                        "host, port, database, user and password"
                     )
                 else:
                     assert server is not None
@@ -291,22 +288,17 @@ class AttachedCluster(Cluster):
 
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
         if reason := stall_diagnosis.explain_replica_lag(connection, target, deadline_s):
-            raise WaitTimeout(
-                reason,
-                node=node.name,
-                remedy=make_text_remedy(f"leave {node.host}:{node.port} out of {ATTACH_VARIABLE}"),
-            )
+            remedy = make_text_remedy(f"leave {node.host}:{node.port} out of {ATTACH_VARIABLE}")
+            raise WaitTimeout(reason, node=node.name, remedy=remedy)
 
     def primary(self) -> Node:
         """Return the one node that is not in recovery. Raises ClusterError if there is none, or more than one."""
         primaries = [node for node, role in self.roles().items() if role == "primary"]
         if len(primaries) == 1:
             return self.node(primaries[0])
-        problem = (
-            f"more than one primary: {_join_with_is_or_are(primaries)} not in recovery"
-            if primaries
-            else "no primary responds"
-        )
+        problem = "no primary responds"
+        if primaries:
+            problem = f"more than one primary: {_join_with_is_or_are(primaries)} not in recovery"
         reasons = "; ".join([problem, *self.problems])
         remedy = make_text_remedy(f"correct {ATTACH_VARIABLE}, or ask the owner of these servers")
         raise ClusterError(reasons, remedy=remedy)

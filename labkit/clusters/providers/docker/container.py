@@ -188,9 +188,7 @@ class ContainerServer:
         return self._read_usage(self._stats.get_newest_reading_with_time)
 
     def usage_now(self) -> ResourceUsage:
-        return self._read_usage(
-            self._stats.read_now if self._engine.has_stats_on_demand else self._stats.get_newest_reading_with_time
-        )
+        return self._read_usage(self._stats.read_now) if self._engine.has_stats_on_demand else self.usage()
 
     def _read_usage(self, read: Callable[[], tuple[stats.StatsReading, int]]) -> ResourceUsage:
         try:
@@ -206,10 +204,8 @@ class ContainerServer:
     def disk_usage(self) -> Mapping[str, int]:
         """Return the bytes allocated on disk, from `du` in the container. Raises ClusterError if it is not running."""
         # Ignore du's errors: it exits with 1 if the server removes a file while du is running.
-        script = (
-            f"for folder in {DATA_DIRECTORY} {DATA_DIRECTORY}/pg_wal; do du -s "
-            "--block-size=1 $folder 2>/dev/null || true; done"
-        )
+        folders = f"{DATA_DIRECTORY} {DATA_DIRECTORY}/pg_wal"
+        script = f"for folder in {folders}; do du -s --block-size=1 $folder 2>/dev/null || true; done"
         lines = engine.execute_in_container(self._require_running_container(), ["sh", "-c", script]).splitlines()
         if len(lines) != 2:
             raise ClusterError(f"its data directory cannot be measured: {' '.join(lines)}", node=self.name)

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from labkit._internal.number_formatting import GIB, MIB
+from labkit.clusters.capabilities import MIN_CPUS
 from labkit.errors import BadInput
 
 CPUS_VARIABLE, MEMORY_VARIABLE = "LABKIT_NODE_CPUS", "LABKIT_NODE_MEMORY"
-MIN_CPUS = 0.01
 MIN_MEMORY_BYTES = 128 * MIB
 """With less memory, a server is killed while it is being created."""
 _UNITS = {"": 1, "b": 1, "k": 2**10, "kb": 2**10, "m": MIB, "mb": MIB, "g": GIB, "gb": GIB}
@@ -54,10 +54,8 @@ def _find_cpu_limit_problem(text: str, capacity: EngineCapacity) -> str | None:
     if cpus == 0:
         return None
     if not MIN_CPUS <= cpus <= capacity.cpus:
-        return (
-            f"{CPUS_VARIABLE}: {text} is out of range, the engine can give a "
-            f"node between {MIN_CPUS} and {capacity.cpus}"
-        )
+        allowed = f"between {MIN_CPUS} and {capacity.cpus}"
+        return f"{CPUS_VARIABLE}: {text} is out of range, the engine can give a node {allowed}"
     return (
         None if capacity.limits_cpus else f"{CPUS_VARIABLE}: the engine's kernel cannot limit CPU (CFS quota); unset it"
     )
@@ -73,9 +71,6 @@ def _find_memory_limit_problem(text: str, capacity: EngineCapacity) -> str | Non
     if wanted == 0:
         return None
     if not MIN_MEMORY_BYTES <= wanted <= capacity.memory_bytes:
-        max_mib = capacity.memory_bytes // MIB
-        return (
-            f"{MEMORY_VARIABLE}: {text} is out of range, a node can have between "
-            f"{MIN_MEMORY_BYTES // MIB}m and {max_mib}m"
-        )
+        allowed = f"between {MIN_MEMORY_BYTES // MIB}m and {capacity.memory_bytes // MIB}m"
+        return f"{MEMORY_VARIABLE}: {text} is out of range, a node can have {allowed}"
     return None if capacity.limits_memory else f"{MEMORY_VARIABLE}: the engine's kernel cannot limit memory; unset it"

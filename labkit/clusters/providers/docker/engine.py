@@ -168,11 +168,8 @@ class Engine:
         # once Compose has set NanoCpus.
         api = self._client.api
         with translate_errors():
-            response = api.post(
-                f"{api.base_url}/containers/{container.id}/update",
-                json={"NanoCpus": round(cpus * 1e9)},
-                timeout=TIMEOUT_S,
-            )
+            url = f"{api.base_url}/containers/{container.id}/update"
+            response = api.post(url, json={"NanoCpus": round(cpus * 1e9)}, timeout=TIMEOUT_S)
             if not response.ok:
                 raise APIError(response.text, response=response, explanation=response.json().get("message"))
 
@@ -354,11 +351,8 @@ def translate_errors(node: str | None = None) -> Iterator[None]:
         reason = f"the Docker engine rejected the request: {_format_api_error(error)}"
         raise ClusterError(reason, node=node, remedy=_suggest_remedies(error)) from error
     except (DockerException, requests.exceptions.RequestException) as error:
-        raise ProviderUnavailable(
-            f"the Docker engine no longer responds ({error})",
-            node=node,
-            remedy=make_text_remedy("start Docker and try again"),
-        ) from error
+        reason = f"the Docker engine no longer responds ({error})"
+        raise ProviderUnavailable(reason, node=node, remedy=make_text_remedy("start Docker and try again")) from error
 
 
 @dataclass(frozen=True)

@@ -209,21 +209,22 @@ def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, 
     rejects the settings; the old ones then stay in effect.
     """
     text = conf_files.render_settings(settings)
-    previous_texts = {node.name: _get_container_server(node).read_experiment_settings() for node in cluster.nodes}
+    servers = {node.name: _get_container_server(node) for node in cluster.nodes}
+    previous_texts = {name: server.read_experiment_settings() for name, server in servers.items()}
     previous_texts = {name: old for name, old in previous_texts.items() if old != text}
     changed_lines = {line for old in previous_texts.values() for line in set(old.splitlines()) ^ set(text.splitlines())}
     names = {line.split(" = ")[0] for line in changed_lines}
-    if any(_get_container_server(cluster.node(name)).starts_as_primary() is not None for name in previous_texts):
+    if any(servers[name].starts_as_primary() is not None for name in previous_texts):
         startup_checks.check_settings_can_be_changed(cluster, names)
     for name in previous_texts:
-        _get_container_server(cluster.node(name)).write_settings(text)
+        servers[name].write_settings(text)
     running = [node for node in cluster.nodes if node.name in previous_texts and node.control.running()]
     try:
         for node in running:
-            _get_container_server(node).check_settings()
+            servers[node.name].check_settings()
     except ClusterError:
         for name, old in previous_texts.items():
-            _get_container_server(cluster.node(name)).write_settings(old)
+            servers[name].write_settings(old)
         raise
     for node in startup_checks.reload_and_find_pending_restart(running, names):
         node.control.stop()

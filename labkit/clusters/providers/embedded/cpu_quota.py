@@ -39,16 +39,9 @@ class CpuQuota:
     def enforce(self, postmaster: int) -> None:
         """Start the process that throttles the server's CPU use, and wait until it is ready. Raises ClusterError."""
         self.release()
+        arguments = [str(postmaster), repr(float(self.cpus)), str(self._throttled_time_fd)]
         self._throttle = throttle = subprocess.Popen(
-            [
-                sys.executable,
-                "-I",
-                "-S",
-                str(_THROTTLE_SCRIPT),
-                str(postmaster),
-                repr(float(self.cpus)),
-                str(self._throttled_time_fd),
-            ],
+            [sys.executable, "-I", "-S", str(_THROTTLE_SCRIPT), *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

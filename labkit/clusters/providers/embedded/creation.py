@@ -135,16 +135,14 @@ def wait_for_programs(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> N
     """Wait for every program, and kill the rest on a failure or interrupt. Raises ClusterError with the output."""
     try:
         for node, process in running:
+            assert isinstance(process.args, list)
+            program = Path(str(process.args[0])).name
             try:
                 output, _ = process.communicate(timeout=DEADLINE_S)
             except subprocess.TimeoutExpired as error:
-                raise ClusterError(
-                    f"{_get_program_name(process)} did not finish within {DEADLINE_S:g} s", node=node
-                ) from error
+                raise ClusterError(f"{program} did not finish within {DEADLINE_S:g} s", node=node) from error
             if process.returncode:
-                raise ClusterError(
-                    f"{_get_program_name(process)} failed (exit {process.returncode})", node=node, log_tail=output
-                )
+                raise ClusterError(f"{program} failed (exit {process.returncode})", node=node, log_tail=output)
     finally:
         for _, process in running:
             if process.poll() is None:
@@ -181,11 +179,6 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, binaries: Post
         raise make_port_mismatch_error(spec, [node.port for node in ready], recreate)
 
 
-def _get_program_name(process: subprocess.Popen[str]) -> str:
-    assert isinstance(process.args, list)
-    return Path(str(process.args[0])).name
-
-
 def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: float) -> None:
     """Start a new primary, create labkit's roles and database, and stop it. Raises ClusterError, WaitTimeout."""
     primary.control.start()
@@ -212,10 +205,9 @@ def configure_replicas(cluster: Cluster) -> None:
     """Configure all other nodes to start as replicas of the first node. Raises ClusterError."""
     primary, *replicas = cluster.nodes
     for node in replicas:
-        get_embedded_server(node).put("standby.signal", "")
-        get_embedded_server(node).put(
-            "postgresql.auto.conf", conf_files.render_settings(node.following(primary)), append=True
-        )
+        server = get_embedded_server(node)
+        server.put("standby.signal", "")
+        server.put("postgresql.auto.conf", conf_files.render_settings(node.following(primary)), append=True)
 
 
 @connection_reuse.reuse_connections()

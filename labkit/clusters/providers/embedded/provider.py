@@ -115,19 +115,18 @@ class EmbeddedProvider:
         with startup_checks.lock_cluster(paths.clusters_folder(), name, self.lock_deadline_s):
             recorded = self._read_state(name)
             cluster = self._build_cluster(recorded, recorded.nodes)
-            target = cluster.node(node)
+            target = get_embedded_server(cluster.node(node))
             primary = cluster.source_for(node)
             account = server_account.choose_server_account()
             postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
-            target_state = get_embedded_server(target).state
             with primary.session() as connection:
-                get_embedded_server(target).check_base_backup(connection)
-            get_embedded_server(target).stop("immediate")
+                target.check_base_backup(connection)
+            target.stop("immediate")
             # Delete the node's data, but leave the node marked as ready in cluster.json, or the next `up` would delete
             # it. After an interrupted rebuild it may already be streaming, and may hold the only copy of a commit.
-            get_embedded_server(target).clear()
-            pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target_state])
-            self._add_replicas(recorded, pair, [target_state], postgres, account)
+            target.clear()
+            pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target.state])
+            self._add_replicas(recorded, pair, [target.state], postgres, account)
             state.write_cluster_state(paths.clusters_folder(), recorded)
 
     def remove_replicas(self, name: str) -> list[str]:
@@ -177,22 +176,17 @@ class EmbeddedProvider:
             nodes=[NodeState(name, port, servers / name) for name, port in zip(spec.node_names, ports, strict=True)],
         )
         try:
-            startup_checks.check_disk_space(
-                servers,
-                startup_checks.DISK_BYTES_PER_NODE * len(recorded.nodes),
-                format_quantity(len(recorded.nodes), "server"),
-            )
+            needed_bytes = startup_checks.DISK_BYTES_PER_NODE * len(recorded.nodes)
+            startup_checks.check_disk_space(servers, needed_bytes, format_quantity(len(recorded.nodes), "server"))
             state.write_cluster_state(clusters, recorded)
             # Remove any earlier cluster of this name that has lost its cluster.json.
             server_account_files.kill_processes_and_delete_folder(servers)
             passwords = state.make_passwords(clusters, spec.name, list(ROLE_NAMES.values()))
-            creation.run_initdb(
-                recorded.nodes[0], postgres, account, ROLE_NAMES["admin"], passwords[ROLE_NAMES["admin"]], sync=False
-            )
+            admin = ROLE_NAMES["admin"]
+            creation.run_initdb(recorded.nodes[0], postgres, account, admin, passwords[admin], sync=False)
             initial_state = replace(recorded, settings=recorded.settings | creation.INITIALIZATION_SETTINGS)
-            creation.initialize_primary(
-                self._build_cluster(initial_state, recorded.nodes[:1]).nodes[0], passwords, READY_DEADLINE_S
-            )
+            primary = self._build_cluster(initial_state, recorded.nodes[:1]).nodes[0]
+            creation.initialize_primary(primary, passwords, READY_DEADLINE_S)
             creation.copy_data_directory(recorded.nodes[0], recorded.nodes[1:], account)
             cluster = self._build_cluster(recorded, recorded.nodes)
             creation.configure_replicas(cluster)
@@ -223,10 +217,8 @@ class EmbeddedProvider:
                     sql.drop_slot(connection, node.name)
                     # Create all slots first: one backup's checkpoint may recycle WAL that another needs.
                     sql.create_slot(connection, node.name)
-            login = (
-                ROLE_NAMES["replication"],
-                state.read_passwords(paths.clusters_folder(), recorded.name)[ROLE_NAMES["replication"]],
-            )
+            user = ROLE_NAMES["replication"]
+            login = user, state.read_passwords(paths.clusters_folder(), recorded.name)[user]
             if "pg_basebackup" in postgres.missing_programs:
                 for node in nodes:
                     server_account_files.make_folder(node.folder, account)
@@ -267,9 +259,8 @@ class EmbeddedProvider:
         settings_changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
         cluster = self._build_cluster(recorded, recorded.nodes)
         with_data = [node for node in cluster.nodes if node.name not in without_data]
-        startup_checks.check_one_primary(
-            cluster, [node.name for node in with_data if get_embedded_server(node).starts_as_primary]
-        )
+        primaries = [node.name for node in with_data if get_embedded_server(node).starts_as_primary]
+        startup_checks.check_one_primary(cluster, primaries)
         if settings_changed and not without_data:
             self._apply_settings(recorded, spec)
         cluster = self._build_cluster(recorded, recorded.nodes)
@@ -288,11 +279,8 @@ class EmbeddedProvider:
                 low_level_backup.check_no_tablespaces(connection, missing[0])
             taken = [node.port for node in recorded.nodes]
             size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster.nodes)
-            startup_checks.check_disk_space(
-                recorded.servers,
-                len(missing) * (size + startup_checks.DISK_BYTES_PER_NODE),
-                format_quantity(len(missing), "more replica"),
-            )
+            needed = len(missing) * (size + startup_checks.DISK_BYTES_PER_NODE)
+            startup_checks.check_disk_space(recorded.servers, needed, format_quantity(len(missing), "more replica"))
             if spec.base_port:
                 ports = [spec.base_port + spec.node_names.index(name) for name in missing]
                 for name, port in zip(missing, ports, strict=True):
@@ -351,9 +339,8 @@ class EmbeddedProvider:
             for node in self._build_cluster(recorded, recorded.nodes).nodes:
                 get_embedded_server(node).write_settings()
             raise
-        nodes_to_restart = startup_checks.reload_and_find_pending_restart(
-            [node for node in nodes if node.control.running()], differing
-        )
+        running = [node for node in nodes if node.control.running()]
+        nodes_to_restart = startup_checks.reload_and_find_pending_restart(running, differing)
         state.write_cluster_state(paths.clusters_folder(), recorded)
         if nodes_to_restart:
             self._stop_servers(recorded)
@@ -414,7 +401,6 @@ class EmbeddedProvider:
         """Remove a cluster whose cluster.json is missing or unreadable. Look for its files in the default folder."""
         folder = state.get_cluster_folder(paths.clusters_folder(), name)
         if folder.exists():
-            server_account_files.kill_processes_and_delete_folder(
-                server_account.choose_server_folder(folder / "servers", server_account.choose_server_account())
-            )
+            servers = server_account.choose_server_folder(folder / "servers", server_account.choose_server_account())
+            server_account_files.kill_processes_and_delete_folder(servers)
             server_account_files.kill_processes_and_delete_folder(folder)

@@ -6,6 +6,7 @@ when a backend exits, because the kernel adds a reaped child's CPU time and I/O 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import resource
@@ -154,17 +155,12 @@ def measure_disk_usage(data: Path) -> dict[str, int]:
 
 def _sum_allocated_bytes(folder: Path, skip: str = "") -> int:
     total = 0
-    try:
-        with os.scandir(folder) as entries:
-            for entry in entries:
-                if entry.name == skip:
-                    continue
-                try:
-                    total += entry.stat(follow_symlinks=False).st_blocks * 512
-                except FileNotFoundError:  # the server removes files while they are being counted
-                    continue
+    with contextlib.suppress(FileNotFoundError), os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.name == skip:
+                continue
+            with contextlib.suppress(FileNotFoundError):  # the server removes files while they are being counted
+                total += entry.stat(follow_symlinks=False).st_blocks * 512
                 if entry.is_dir(follow_symlinks=False):
                     total += _sum_allocated_bytes(Path(entry.path))
-    except FileNotFoundError:
-        return total
     return total

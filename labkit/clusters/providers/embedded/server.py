@@ -131,9 +131,8 @@ class EmbeddedServer:
         experiment.write_text(conf_files.render_settings(self.settings), encoding="utf-8")
         self._restrict_to_server_account(experiment)
         # Validate with `postgres -C`, which reads the whole configuration, prints one value and exits.
-        result = processes.run_as_server_account(
-            [*self._command(), "-C", "max_connections"], self.account, self.state.folder
-        )
+        command = [*self._command(), "-C", "max_connections"]
+        result = processes.run_as_server_account(command, self.account, self.state.folder)
         if result.returncode:
             raise ClusterError("the server rejects its settings", node=self.state.name, log_tail=result.stderr)
 
@@ -313,15 +312,11 @@ class EmbeddedServer:
         if not self.has_program(name):
             raise ClusterError(f"there is no {name} in {self.binaries}", node=self.state.name)
         extra = {"PGPASSWORD": password} if password else None
-        result = processes.run_as_server_account(
-            [str(self.binaries / name), *arguments], self.account, self.state.folder, extra
-        )
+        command = [str(self.binaries / name), *arguments]
+        result = processes.run_as_server_account(command, self.account, self.state.folder, extra)
         if result.returncode:
-            raise ClusterError(
-                f"{name} failed (exit {result.returncode})",
-                node=self.state.name,
-                log_tail=result.stderr or result.stdout,
-            )
+            output = result.stderr or result.stdout
+            raise ClusterError(f"{name} failed (exit {result.returncode})", node=self.state.name, log_tail=output)
         return result.stdout
 
     def read_setting(self, name: str) -> str:
@@ -349,11 +344,8 @@ class EmbeddedServer:
     def clear(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
-            raise ClusterError(
-                "the server is running",
-                node=self.state.name,
-                remedy=make_text_remedy("stop it before its data is deleted"),
-            )
+            remedy = make_text_remedy("stop it before its data is deleted")
+            raise ClusterError("the server is running", node=self.state.name, remedy=remedy)
         # A killed labkit process may have left a program, such as pg_basebackup, running in the node's folder.
         processes.kill_processes_in_folder(self.state.folder)
         if self.state.data.exists():
