@@ -59,17 +59,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     loss_allowed = {n for n, b in selected.items() if audit.is_loss_allowed(audits[n], b.replication)}
     passed = {n: result.verdict == "true" or n in loss_allowed for n, result in audits.items()}
     if as_json:
-        content = [
-            {"block": n, "passed": passed[n], "verdict": a.verdict, "reason": a.reason, "counts": a.counts}
-            | {
-                "keys": {
-                    name: _group_keys_into_ranges(getattr(a, name)) if a.was_read else None
-                    for name in audit.DEFECT_CLASSES
-                }
-            }
-            for n, a in audits.items()
-        ]
-        print_result(as_json, content)
+        print_result(as_json, [_build_json_row(n, result, passed[n]) for n, result in audits.items()])
     else:
         in_flight = 0
         for number, result in audits.items():
@@ -94,21 +84,25 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     if completeness.lacks_digests(run):
         click.echo(f"{run.id} carries no checksums: changes to its files cannot be detected", err=True)
     reported = {error.reason for error in damaged}
-    missing = (
-        [] if block is not None else [problem for problem in completeness.find_problems(run) if problem not in reported]
-    )
+    problems = completeness.find_problems(run) if block is None else []
+    missing = [problem for problem in problems if problem not in reported]
     for sentence in describe_validity_problems(missing):
         click.echo(sentence, err=True)
     if damaged or missing or not all(passed.values()):
         context.exit(1)
 
 
+def _build_json_row(number: int, result: audit.Audit, passed: bool) -> dict[str, object]:
+    row = {"block": number, "passed": passed, "verdict": result.verdict, "reason": result.reason}
+    keys = {c: _group_keys_into_ranges(getattr(result, c)) if result.was_read else None for c in audit.DEFECT_CLASSES}
+    return {**row, "counts": result.counts, "keys": keys}
+
+
 def _group_keys_into_ranges(keys: audit.Keys) -> list[tuple[int, int]]:
     """Return (first, last) for each range of consecutive values in the sorted `keys`."""
     gaps = np.flatnonzero(np.diff(keys) != 1)
-    return list(
-        zip([*keys[:1].tolist(), *keys[gaps + 1].tolist()], [*keys[gaps].tolist(), *keys[-1:].tolist()], strict=True)
-    )
+    firsts, lasts = [*keys[:1].tolist(), *keys[gaps + 1].tolist()], [*keys[gaps].tolist(), *keys[-1:].tolist()]
+    return list(zip(firsts, lasts, strict=True))
 
 
 def _print_key_ranges(name: str, keys: audit.Keys) -> None:
@@ -133,11 +127,8 @@ def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
         ]
         differs = " (differs from run.json)" if block in mismatched else ""
         lines.append(f"block {block.block} {block.cell}: {', '.join(descriptions) or 'no anomaly'}{differs}")
-    print_result(
-        as_json,
-        [{"block": n, "found": [tally.as_json() for tally in counts]} for n, counts in anomalies.items()],
-        *lines,
-    )
+    rows = [{"block": n, "found": [tally.as_json() for tally in counts]} for n, counts in anomalies.items()]
+    print_result(as_json, rows, *lines)
     return 1 if mismatched else 0
 
 

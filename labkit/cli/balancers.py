@@ -34,13 +34,7 @@ _SHOWN_KEYS = ("host", "port", "dbname", "user", "application_name")
 )
 @click.option("--max-lag-bytes", type=click.IntRange(1), help="Send no reads to a replica that lags more than this.")
 def balancer_command(
-    which: str,
-    name: str,
-    provider_name: str,
-    mode: str,
-    port: int,
-    connections: int,
-    max_lag_bytes: int | None,
+    which: str, name: str, provider_name: str, mode: str, port: int, connections: int, max_lag_bytes: int | None
 ) -> None:
     """Start a balancer in front of a cluster, on this machine only, until Ctrl-C.
 

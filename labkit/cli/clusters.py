@@ -15,7 +15,7 @@ import click
 from labkit._internal import deprecation, names
 from labkit._internal.lsn import format_lsn
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, RemedyVerb, make_text_remedy
+from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
 from labkit.cli import doctor, error_text, manager_status
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
 from labkit.clusters import sql, stall_diagnosis
@@ -183,11 +183,7 @@ def down_command(
     if age is not None and not several:
         raise BadInput("--older-than filters several clusters; add --of-runs or --all")
     provider = get_provider(provider_name)
-    existing = [
-        cluster_id
-        for cluster_id in provider.names()
-        if _matches_down_filters(cluster_id, provider.declared, of_runs, age)
-    ]
+    existing = [listed for listed in provider.names() if _matches_down_filters(listed, provider.declared, of_runs, age)]
     results = []
     failures: dict[str, ClusterError] = {}
     for cluster_id in existing if several else [name or "lab"]:
@@ -243,27 +239,22 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
     slots: list[sql.InactiveSlot] = []
     primaries: list[split_brain.CompetingPrimary] = []
     interrupted_failover = progress_journal.describe_unfinished_operation(cluster)
-    if not any(node.control.running() for node in cluster.nodes):
+    if not _has_running_node(cluster):
         problems.append(cluster.stopped)
     else:
         try:
             lags = {lag.name: lag for lag in cluster.lag()}
             problems += [] if interrupted_failover else cluster.detached_replicas().values()
             primary = next(node for node in cluster.nodes if node.name not in lags)
-            problems += _check_for_blocked_commits(cluster, primary)
+            problems += _find_blocked_commit_errors(cluster, primary)
             with primary.session() as connection:
                 slots = sql.list_inactive_slots(connection)
         except ClusterError as error:
             with contextlib.suppress(ClusterError):  # a primary may have failed in the meantime
-                primaries = (
-                    split_brain.find_competing_primaries(cluster)
-                    if PROVIDER_DECLARATIONS[cluster.provider].owns_servers
-                    else []
-                )
+                if PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
+                    primaries = split_brain.find_competing_primaries(cluster)
             problems.append(split_brain.build_split_brain_error(cluster, primaries) if primaries else error)
-    if (run := find_killed_run_of_cluster(cluster.provider, cluster.name)) and any(
-        node.control.running() for node in cluster.nodes
-    ):
+    if (run := find_killed_run_of_cluster(cluster.provider, cluster.name)) and _has_running_node(cluster):
         remedies = [cluster.remedy("down", "stops them"), cluster.remedy("up", "keeps them")]
         problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))
     if interrupted_failover:
@@ -273,9 +264,8 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
     nodes = [_describe_node(node, lags.get(node.name)) for node in cluster.nodes]
     manager = None
     if isinstance(cluster, ManagedCluster):
-        manager, manager_problems = manager_status.describe_manager(
-            cluster, {node["name"]: node["role"] for node in nodes}
-        )
+        roles = {node["name"]: node["role"] for node in nodes}
+        manager, manager_problems = manager_status.describe_manager(cluster, roles)
         problems += manager_problems
     return {
         "name": cluster.name,
@@ -290,7 +280,11 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
     }
 
 
-def _check_for_blocked_commits(cluster: Cluster, primary: Node) -> list[ClusterError]:
+def _has_running_node(cluster: Cluster) -> bool:
+    return any(node.control.running() for node in cluster.nodes)
+
+
+def _find_blocked_commit_errors(cluster: Cluster, primary: Node) -> list[ClusterError]:
     """Return a list with one error if commits hang for lack of synchronous replicas; otherwise an empty list."""
     try:
         stall_diagnosis.check_sync_replicas(primary, deadline_s=0.0)
@@ -311,7 +305,7 @@ def _check_for_blocked_commits(cluster: Cluster, primary: Node) -> list[ClusterE
 
 def _build_exercise_notice(cluster: Cluster, task: str) -> ClusterError:
     """Return the status message for an exercise's cluster. It does not reveal the fault that the student must find."""
-    if any(node.control.running() for node in cluster.nodes):
+    if _has_running_node(cluster):
         return ClusterError(f"the exercise {task}: find out what is wrong here, and fix it")
     return ClusterError(f"the exercise {task}, stopped", remedy=build_start_exercise_remedy(task, cluster.name))
 
@@ -342,14 +336,14 @@ def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
 
 
 def _describe_incomplete_cluster(name: str, provider_name: str) -> dict[str, Any]:
-    remedies = [Remedy(verb, effect, name=name, provider=provider_name) for verb, effect in _INCOMPLETE_REMEDIES]
+    remedies = [
+        Remedy("up", "completes it", name=name, provider=provider_name),
+        Remedy("down", "removes it", name=name, provider=provider_name),
+    ]
     problem = _format_problems([ClusterError("creation is in progress or was interrupted", remedy=remedies)])
     unknown = dict.fromkeys(("version", "binaries", "manager"))
     empty: dict[str, list[Any]] = {"nodes": [], "inactive_slots": [], "conflicting_primaries": []}
     return {"name": name, "provider": provider_name, **unknown, "problem": problem, **empty}
-
-
-_INCOMPLETE_REMEDIES: Sequence[tuple[RemedyVerb, str]] = (("up", "completes it"), ("down", "removes it"))
 
 
 def _format_problems(problems: Sequence[LabkitError]) -> str | None:

@@ -108,9 +108,8 @@ def _run_check(check: Callable[[], DoctorCheckResult]) -> DoctorCheckResult:
     try:
         return check()
     except LabkitError as error:
-        return DoctorCheckResult(
-            check.__name__.removeprefix("_check_").replace("_", " "), "fail", error.reason, error.remedies
-        )
+        name = check.__name__.removeprefix("_check_").replace("_", " ")
+        return DoctorCheckResult(name, "fail", error.reason, error.remedies)
 
 
 def _check_python() -> DoctorCheckResult:
@@ -138,9 +137,8 @@ def _check_psycopg() -> DoctorCheckResult:
     description = f"{psycopg.__version__}, implementation {psycopg.pq.__impl__}, libpq {psycopg.pq.version()}"
     if psycopg.pq.__impl__ in ("c", "binary"):
         return DoctorCheckResult("psycopg", "ok", description)
-    return DoctorCheckResult(
-        "psycopg", "warn", f"{description}: the load generator would be the bottleneck", [INSTALL_BINARY_PSYCOPG_REMEDY]
-    )
+    description += ": the load generator would be the bottleneck"
+    return DoctorCheckResult("psycopg", "warn", description, [INSTALL_BINARY_PSYCOPG_REMEDY])
 
 
 INSTALL_BINARY_PSYCOPG_REMEDY = Remedy("install", packages="psycopg[binary]")
@@ -153,9 +151,8 @@ def _check_kernel() -> DoctorCheckResult:
     kernels = KernelSpecManager().find_kernel_specs()
     if "python3" in kernels:
         return DoctorCheckResult("jupyter kernel", "ok", kernels["python3"])
-    return DoctorCheckResult(
-        "jupyter kernel", "fail", "there is no kernel named python3", [Remedy("install", kernel="python3")]
-    )
+    remedy = Remedy("install", kernel="python3")
+    return DoctorCheckResult("jupyter kernel", "fail", "there is no kernel named python3", [remedy])
 
 
 def _check_binaries() -> DoctorCheckResult:
@@ -166,9 +163,8 @@ def _check_binaries() -> DoctorCheckResult:
         return DoctorCheckResult("binaries", "ok", description)
     consequences = "; ".join(dict.fromkeys(binaries.OPTIONAL_PROGRAMS[name] for name in postgres.missing_programs))
     remedy = make_env_variable_remedy("LABKIT_PG_BIN", "a folder that also contains these programs")
-    return DoctorCheckResult(
-        "binaries", "warn", f"{description}. It lacks {', '.join(postgres.missing_programs)}: {consequences}", [remedy]
-    )
+    description += f". It lacks {', '.join(postgres.missing_programs)}: {consequences}"
+    return DoctorCheckResult("binaries", "warn", description, [remedy])
 
 
 def _check_account() -> DoctorCheckResult:
@@ -200,9 +196,8 @@ def _check_disk() -> DoctorCheckResult:
     free = psutil.disk_usage(str(folder)).free
     description = f"{format_gib(free)} free for {paths.data_folder()}"
     if not os.access(folder, os.W_OK):
-        return DoctorCheckResult(
-            "disk", "fail", f"{folder} is not writable", [make_env_variable_remedy("LABKIT_DATA", "a writable folder")]
-        )
+        remedy = make_env_variable_remedy("LABKIT_DATA", "a writable folder")
+        return DoctorCheckResult("disk", "fail", f"{folder} is not writable", [remedy])
     if free < 3 * startup_checks.DISK_BYTES_PER_NODE:
         return DoctorCheckResult("disk", "fail", description, startup_checks.DISK_FULL_REMEDIES)
     if free < MIN_DISK_BYTES:
@@ -238,12 +233,8 @@ def _check_cores() -> DoctorCheckResult:
     if (limit := resource_limits.read_current_limits().cores) and limit < count:
         description = f"{limit:g} of {count} cores are available to you, shared by the load generator and the servers"
         return DoctorCheckResult("cores", "warn" if limit < 2 else "ok", description)
+    description = f"{count}, shared by the load generator and the servers"
     if count < 2:
-        description = "1, shared by the load generator and the servers"
-        return DoctorCheckResult(
-            "cores",
-            "warn",
-            description,
-            [make_text_remedy("use a machine with 2 or more cores for more meaningful results")],
-        )
-    return DoctorCheckResult("cores", "ok", f"{count}, shared by the load generator and the servers")
+        remedy = make_text_remedy("use a machine with 2 or more cores for more meaningful results")
+        return DoctorCheckResult("cores", "warn", description, [remedy])
+    return DoctorCheckResult("cores", "ok", description)

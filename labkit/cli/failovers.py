@@ -76,12 +76,8 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
                 f"{name} does not respond, and commits that need it wait; {_format_rejoin_hint(cluster, name)}"
                 for name in unresponsive
             ]
-            print_result(
-                as_json,
-                {"primary": old_primary.name, "given_up": True, "unresponsive": unresponsive},
-                *messages,
-                indent=None,
-            )
+            aborted = {"primary": old_primary.name, "given_up": True, "unresponsive": unresponsive}
+            print_result(as_json, aborted, *messages, indent=None)
             return
         new = steps.run()
     decision = steps.decision
@@ -216,9 +212,8 @@ def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path |
     node = old.name
     with new.session() as connection:
         before = sync_replication.read_sync_setting(connection)
-        if not progress_journal.read_rejoin_state(cluster, node).begun and _is_following_new_primary(
-            old, new, connection
-        ):
+        is_resumed = progress_journal.read_rejoin_state(cluster, node).begun
+        if not is_resumed and _is_following_new_primary(old, new, connection):
             remedy = cluster.remedy("rebuild", "rebuilds it anyway", node=node)
             raise BadInput(f"{node} follows {new.name} already", remedy=remedy)
     sync_setting = rejoining.read_sync_setting_before_failover(cluster, old, new)
@@ -228,13 +223,7 @@ def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path |
     method = rejoining.rejoin(cluster, old, new, sync_setting, keep=keep)
     with new.session() as connection:
         after = sync_replication.read_sync_setting(connection)
-    content = {
-        "node": node,
-        "primary": new.name,
-        "how": method,
-        "mode": str(after),
-        "level": after.level,
-    }
+    content = {"node": node, "primary": new.name, "how": method, "mode": str(after), "level": after.level}
     restored = f" as before the failover (it was {before}, {before.level})" if before != after else ""
     message = f"{node} is a replica of {new.name} ({method}); replication is {after}, {after.level}{restored}"
     print_result(as_json, content | {"discarded_commits": discarded, "kept": str(keep) if keep else None}, message)

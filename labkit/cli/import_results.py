@@ -127,16 +127,10 @@ def _is_k6_log(argument: str) -> bool:
 def _reject_inapplicable_options(is_inapplicable: Callable[[str], bool], reason: str) -> None:
     """Raise BadInput for each option on the command line whose name satisfies `is_inapplicable`."""
     context = click.get_current_context()
-    options = [
-        option
-        for option in context.command.params
-        if isinstance(option, click.Option) and is_inapplicable(option.name or "")
-    ]
-    given = [
-        option for option in options if context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
-    ]
-    if given:
-        raise BadInput([f"{option.opts[0]} {reason}" for option in given])
+    options = {option.name or "": option for option in context.command.params if isinstance(option, click.Option)}
+    given = [name for name in options if context.get_parameter_source(name) is ParameterSource.COMMANDLINE]
+    if problems := [f"{options[name].opts[0]} {reason}" for name in given if is_inapplicable(name)]:
+        raise BadInput(problems)
 
 
 def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:

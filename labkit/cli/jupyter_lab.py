@@ -82,9 +82,8 @@ def populate_work_folder(work_folder: Path) -> int:
     _copy_missing_files(paths.docs_folder().iterdir(), work_folder / "docs")
     _copy_missing_files(paths.reference_data_folder().iterdir(), work_folder / "data" / "reference")
     notebooks_folder = work_folder / paths.USER_NOTEBOOKS
-    return _copy_missing_files(outline.list_lesson_notebooks(), notebooks_folder) + _copy_missing_files(
-        outline.list_lab_notebooks(), notebooks_folder / paths.LABS
-    )
+    lesson_count = _copy_missing_files(outline.list_lesson_notebooks(), notebooks_folder)
+    return lesson_count + _copy_missing_files(outline.list_lab_notebooks(), notebooks_folder / paths.LABS)
 
 
 def _copy_missing_files(originals: Iterable[Path], target: Path) -> int:

@@ -8,7 +8,7 @@ import hashlib
 import json
 import os
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -40,8 +40,7 @@ class _RunListCache:
     directory.
     """
 
-    def __init__(self, read: Callable[[str, Path], RunListRow]) -> None:
-        self._read = read
+    def __init__(self) -> None:
         self._file = paths.data_folder() / "cache" / "answers.json"
         self._source_hash = _hash_labkit_source()
         self._rows: dict[tuple[str, str], tuple[str, RunListRow]] = {}
@@ -58,7 +57,9 @@ class _RunListCache:
         key, fingerprint = (form, str(path)), f"{self._source_hash} {_compute_folder_fingerprint(path)}"
         if key in self._rows and self._rows[key][0] == fingerprint:
             return self._rows[key][1]
-        row = self._read(form, path)
+        from labkit.cli import run_list_rows  # imported late: cached rows need no pydantic, numpy or pyarrow
+
+        row = run_list_rows.build_json_row(path) if form == "json" else run_list_rows.build_table_row(path)
         # Cache only finished runs. A running one can be killed, which changes its state but none of its files.
         if row["state"] in ("complete", "failed"):
             self._rows[key], self._changed = (fingerprint, row), True
@@ -112,14 +113,14 @@ def runs_command(last: int, as_json: bool) -> None:
     """
     own_runs = layout.list_runs(paths.runs_folder())
     if as_json:
-        with _RunListCache(_read_run_row) as cache:
+        with _RunListCache() as cache:
             rows = [cache.get("json", path) for path in own_runs[-last:]]
         click.echo(json.dumps(rows, ensure_ascii=False, indent=1))
         return
     all_runs = [*reversed(own_runs), *reversed(layout.list_runs(paths.sample_runs_folder()))]
     find_short_name = short_run_names.make_short_run_name_finder()
     run_paths, listed = all_runs[: last or None], []
-    with _RunListCache(_read_run_row) as cache, Progress("reading", len(run_paths), "runs") as bar:
+    with _RunListCache() as cache, Progress("reading", len(run_paths), "runs") as bar:
         for path in run_paths:
             listed.append(_build_run_table_line(path, find_short_name(path), cache.get("words", path)))
             bar.update(len(listed))
@@ -133,12 +134,6 @@ def runs_command(last: int, as_json: bool) -> None:
     if not own_runs:
         remedy = Remedy("run", "makes one", experiment=run_names.SUGGESTED_EXPERIMENT)
         click.echo(f"You have no runs yet; {error_text.format_remedies([remedy])}.")
-
-
-def _read_run_row(form: str, path: Path) -> RunListRow:
-    from labkit.cli import run_list_rows  # imported late: cached rows need no pydantic, numpy or pyarrow
-
-    return run_list_rows.build_json_row(path) if form == "json" else run_list_rows.build_table_row(path)
 
 
 def _build_run_table_line(path: Path, name: str, row: RunListRow) -> _RunTableLine:

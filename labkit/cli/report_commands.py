@@ -109,17 +109,11 @@ def compare_command(
     a, b = compare.open_baseline_and_candidate(runs_a, runs_b, expectations.open_run)
     if a and b:
         expectations.validate(b, a)
-    if any(
-        run.experiment not in compare.COMPARABLE_EXPERIMENTS or run.experiment != [*a, *b][0].experiment
-        for run in (*a, *b)
-    ):
+    experiments = {run.experiment for run in (*a, *b)}
+    if len(experiments) > 1 or not experiments.issubset(compare.COMPARABLE_EXPERIMENTS):
         _print_each_run_result(a, b)
-    if (
-        a
-        and b
-        and b[0].experiment not in compare.COMPARABLE_EXPERIMENTS
-        and (verdicts := expectations.evaluate(b, a)) is not None
-    ):
+    is_incomparable = bool(a and b) and b[0].experiment not in compare.COMPARABLE_EXPERIMENTS
+    if is_incomparable and (verdicts := expectations.evaluate(b, a)) is not None:
         print_result(as_json, {"thresholds": verdicts.as_json()}, str(verdicts))
     else:
         compare.comparable(a, b)  # check first, so that a rejected comparison writes no JUnit file

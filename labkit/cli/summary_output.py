@@ -37,15 +37,13 @@ def print_run_result(
             answer = verdicts.applied_to(answer)
         # Keep `run` and `report` as the last two lines: users' scripts rely on that.
         footer = {"label": run.label, "note": " ".join(run.record.note.split()), "run": run.id}
-        footer = {name: text for name, text in footer.items() if text} | (
-            {"report": format_shortest_path(page)} if page else {}
-        )
+        footer["report"] = format_shortest_path(page) if page else ""
+        footer = {name: text for name, text in footer.items() if text}
         if full:
             print_full_summary(answer, [findings.table(run)], footer, verdicts)
         else:
-            print_summary(
-                answer, {"more": f"labkit report {make_short_run_name_finder()(run.path)} --full"} | footer, verdicts
-            )
+            short_name = make_short_run_name_finder()(run.path)
+            print_summary(answer, {"more": f"labkit report {short_name} --full"} | footer, verdicts)
         valid = not answer.problems
     if not (valid if verdicts is None else verdicts.passed):
         click.get_current_context().exit(1)
@@ -72,11 +70,8 @@ def print_full_summary(
     parts = [wide_tables.fit_to_width(table) for table in tables if not table.empty]
     if verdicts is not None:
         parts.append(str(verdicts))
-    click.echo(
-        "\n\n".join(
-            [plain_text.render_full_summary(answer, bold=_make_bold), *parts, "\n".join(_format_footer(footer))]
-        )
-    )
+    summary = plain_text.render_full_summary(answer, bold=_make_bold)
+    click.echo("\n\n".join([summary, *parts, "\n".join(_format_footer(footer))]))
 
 
 def _format_footer(footer: Mapping[str, str]) -> list[str]:
