@@ -192,10 +192,8 @@ def _tabulate_consistency_blocks(run: Run) -> pd.DataFrame:
             name = tally.anomaly.replace("-", "_")
             row |= {name: tally.count, f"{name}_chances": tally.chances}
         if first_reads := block.first_reads:
-            row |= {
-                "first_reads": sum(f.reads for f in first_reads),
-                "first_missed": sum(f.missed for f in first_reads),
-            }
+            row["first_reads"] = sum(level.reads for level in first_reads)
+            row["first_missed"] = sum(level.missed for level in first_reads)
         row |= {name: getattr(block, name) for name in (*_CONSISTENCY_LATENCIES, "sessions", "generator_cpu_percent")}
         rows.append(row | {"delay_s": run.parameters.get("delay_s", 0.0)})
     return pd.DataFrame(rows)
@@ -246,9 +244,8 @@ FORMATS: dict[str, tuple[str, Callable[[Run, TextIO], None]]] = {
 
 def list_csv_formats(run: Run) -> list[str]:
     """Return the CSV formats that are available for this run: `trials`, `blocks`, both or neither."""
-    return ["trials"] * (run.experiment in _TRIAL_TABLES) + ["blocks"] * (
-        run.experiment in _BLOCK_TABLES or _has_only_load_blocks(run)
-    )
+    has_blocks = run.experiment in _BLOCK_TABLES or _has_only_load_blocks(run)
+    return ["trials"] * (run.experiment in _TRIAL_TABLES) + ["blocks"] * has_blocks
 
 
 def _has_only_load_blocks(run: Run) -> bool:

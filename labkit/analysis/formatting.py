@@ -103,11 +103,9 @@ def format_interval(low: float, high: float) -> str:
 
 def format_percent_interval(low: float, high: float) -> str:
     """Format a confidence interval of a relative change as `−5.0 … −1.2 %`; a dash if there is none."""
-    return (
-        UNKNOWN
-        if math.isnan(low)
-        else f"{format_percent_one_decimal(low).removesuffix(' %')} … {format_percent_one_decimal(high)}"
-    )
+    if math.isnan(low):
+        return UNKNOWN
+    return f"{format_percent_one_decimal(low).removesuffix(' %')} … {format_percent_one_decimal(high)}"
 
 
 def capitalize_first(sentence: str) -> str:

@@ -37,9 +37,8 @@ def describe_promotion_loss(server: ServerView, noun: str) -> RichText:
     if server.price is None or server.offers:
         return ()
     text = format_loss(server.price, noun)
-    return "If it took over now: ", failure_span(
-        text
-    ) if server.price.rows else text if server.price.at_least else success_span(text)
+    span = failure_span(text) if server.price.rows else text if server.price.at_least else success_span(text)
+    return "If it took over now: ", span
 
 
 def describe_role_and_state(server: ServerView, frame: Frame) -> str:
@@ -84,9 +83,8 @@ def _is_catching_up(server: ServerView, frame: Frame) -> bool:
     primary, it must have all acknowledged rows itself.
     """
     link_ends = [node for node in frame.servers if node.name in (server.name, server.follows)]
-    other_primaries = [
-        node for node in frame.servers if node.role == "primary" and node.state == "up" and node not in link_ends
-    ]
+    primaries = [node for node in frame.servers if node.role == "primary" and node.state == "up"]
+    other_primaries = [node for node in primaries if node not in link_ends]
     are_ends_reachable = len(link_ends) == 2 and all(node.state == "up" and not node.cut_off for node in link_ends)
     upstream_lacks_rows = any(
         node.lacks for node in link_ends if node.name == server.follows and node.role == "primary"

@@ -29,15 +29,8 @@ def throughput_chart(run: Run) -> Chart:
     rows = []
     for workload, measured in rounds.groupby("workload", sort=False):
         sources = {"this run": measured, "original report": reference[reference["workload"] == workload]}
-        rows.append(
-            SideBySide(
-                [
-                    _build_throughput_bars(f"{workload}, {source}", frame)
-                    for source, frame in sources.items()
-                    if len(frame)
-                ]
-            )
-        )
+        bars = [_build_throughput_bars(f"{workload}, {name}", frame) for name, frame in sources.items() if len(frame)]
+        rows.append(SideBySide(bars))
     return Stacked(rows)
 
 

@@ -60,19 +60,16 @@ def _render_bar(bar: Bar, scale: Scale) -> Markup:
     value, low, high = (finite_or_none(number) for number in (bar.value, bar.low, bar.high))
     shapes, start = [], 0.0
     for part in bar.parts or [Segment(bar.label, value or 0.0, bar.text, bar.tone)]:
-        position = format_css_position(
-            left=scale.fraction(start), width=scale.fraction(start + part.value) - scale.fraction(start)
-        )
-        shapes.append(
-            tag(f"i.{part.tone}", style=position, title=f"{part.name}: {part.text or format_number(part.value)}")
-        )
+        left = scale.fraction(start)
+        position = format_css_position(left=left, width=scale.fraction(start + part.value) - left)
+        tooltip = f"{part.name}: {part.text or format_number(part.value)}"
+        shapes.append(tag(f"i.{part.tone}", style=position, title=tooltip))
         start += part.value
     if low is not None and high is not None:
         position = format_css_position(left=scale.fraction(low), width=scale.fraction(high) - scale.fraction(low))
         shapes.append(tag("u", style=position, title=format_value_interval(low, high)))
-    value_label = tag(
-        "span.value", tag("b", bar.text or format_number(bar.value)), " ", tag("small", bar.small) if bar.small else ""
-    )
+    small = tag("small", bar.small) if bar.small else ""
+    value_label = tag("span.value", tag("b", bar.text or format_number(bar.value)), " ", small)
     return tag("div", tag("span.name", bar.label), tag("span.track", shapes), value_label)
 
 

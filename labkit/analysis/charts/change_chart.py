@@ -39,34 +39,19 @@ class ChangeChart(Chart):
         scale, is_interleaved = self.scale(), any(row.interleaved for row in self.rows)
         # A tick label at the very edge would overlap the adjacent column header.
         inner_ticks = [tick for tick in scale.ticks(5) if 0.04 < scale.fraction(tick) < 0.96]
-        ticks = [
-            tag("span", format_change_tick(tick), style=format_css_position(left=scale.fraction(tick)))
-            for tick in inner_ticks
-        ]
+        ticks = [tag("span", format_change_tick(tick), style=_position_at(tick, scale)) for tick in inner_ticks]
         names = [tag("span.n", name) for name in self.sides]
-        parts = [
-            tag(
-                "div.head",
-                tag("span", "" if is_interleaved else f"in a typical {self.unit}"),
-                names,
-                tag("span.track", ticks),
-                tag("span.n", _CHANGE_HEADER),
-            )
-        ]
+        corner = tag("span", "" if is_interleaved else f"in a typical {self.unit}")
+        parts = [tag("div.head", corner, names, tag("span.track", ticks), tag("span.n", _CHANGE_HEADER))]
         for (measure, better), rows in itertools.groupby(self.rows, lambda row: (row.measure, row.better)):
             parts.append(tag("div.measure", get_metric_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
             parts += [_render_row(row, scale) for row in rows]
-        legend_entries = [("95 % confidence interval: grey if it includes “same”", "range")] * any(
-            row.low is not None for row in self.rows
-        )
+        has_intervals = any(row.low is not None for row in self.rows)
+        legend_entries = [("95 % confidence interval: grey if it includes “same”", "range")] * has_intervals
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
         legend_entries += [(f"one {' or '.join(units)}", "round")] * bool(units)
-        return tag(
-            "figure.changes",
-            parts,
-            render_legend(legend_entries),
-            [tag("small", note) for note in formatting.explain_machine_drift(self.rows)],
-        )
+        notes = [tag("small", note) for note in formatting.explain_machine_drift(self.rows)]
+        return tag("figure.changes", parts, render_legend(legend_entries), notes)
 
     def scale(self) -> Scale:
         """Return a scale that covers all confidence intervals and all rounds except far outliers."""
@@ -90,37 +75,27 @@ def format_change_tick(share: float) -> str:
     return formatting.format_relative_change(share) if abs(share) > 1e-9 else "same"
 
 
+def _position_at(change: float, scale: Scale) -> str:
+    return format_css_position(left=scale.fraction(change))
+
+
 def _render_row(row: KeyFigure, scale: Scale) -> Markup:
-    shapes = [tag("i.zero", style=format_css_position(left=scale.fraction(0)))]
+    shapes = [tag("i.zero", style=_position_at(0, scale))]
     if row.low is not None and row.high is not None:
         left = scale.fraction(row.low)
         shapes.append(tag("i.range", style=format_css_position(left=left, width=scale.fraction(row.high) - left)))
     for change in row.rounds:
         clipped_class = "" if scale.low <= change <= scale.high else "beyond"
-        shapes.append(
-            tag(
-                f"i.round.{clipped_class}",
-                style=format_css_position(left=scale.fraction(change)),
-                title=formatting.format_relative_change(change),
-            )
-        )
+        tooltip = formatting.format_relative_change(change)
+        shapes.append(tag(f"i.round.{clipped_class}", style=_position_at(change, scale), title=tooltip))
+    change_text = formatting.format_relative_change(row.change)
     if row.change is not None:
-        shapes.append(
-            tag(
-                "i.middle",
-                style=format_css_position(left=scale.fraction(row.change)),
-                title=formatting.format_relative_change(row.change),
-            )
-        )
+        shapes.append(tag("i.middle", style=_position_at(row.change, scale), title=change_text))
     return tag(
         f"div.row.{choose_row_colour(row)}",
         tag("span", row.label),
         tag("span.n.before", formatting.format_number(row.before)),
         tag("span.n", formatting.format_number(row.value)),
         tag("span.track", shapes),
-        tag(
-            "span.n.change",
-            formatting.format_relative_change(row.change),
-            tag("small", formatting.format_row_interval(row)),
-        ),
+        tag("span.n.change", change_text, tag("small", formatting.format_row_interval(row))),
     )

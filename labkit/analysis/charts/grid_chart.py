@@ -31,9 +31,8 @@ class GridChart(Chart):
     def html(self) -> Markup:
         head = tag("tr", tag("td"), [tag("th", name, scope="col") for name in self.columns])
         body = [tag("tr", tag("th", name, scope="row"), map(_render_cell, cells)) for name, cells in self.rows.items()]
-        return render_titled_figure(
-            "grid", self.title, tag("table", tag("thead", head), tag("tbody", body)), hint=self.hint
-        )
+        table = tag("table", tag("thead", head), tag("tbody", body))
+        return render_titled_figure("grid", self.title, table, hint=self.hint)
 
 
 @dataclass(frozen=True)

@@ -56,9 +56,8 @@ def _render_time_series(chart: Panels | Overview | ChartTabs) -> Iterator[CellOu
         return
     for panels in chart.metrics if isinstance(chart, Overview) else [chart]:
         for name, plots in panels.rows.items():
-            yield from _render_image_rows(
-                [replace(plot, height=9) for plot in share_axes(plots)], f"{name}: {panels.title}"
-            )
+            resized = [replace(plot, height=9) for plot in share_axes(plots)]
+            yield from _render_image_rows(resized, f"{name}: {panels.title}")
         if panels.hint or panels.note:
             yield html_output(panels.hint, panels.note)
 

@@ -99,10 +99,7 @@ def build_overview_chart(run: Run) -> Chart:
     for metric in OVERVIEW_METRICS:
         lines, missing_nodes = load.lines(metric), load.missing_nodes(metric)
         if metric.frame == "resources" and metric.nodes == "servers":
-            lines = {
-                plot_key: {node: line for node, line in plot.items() if node in roles}
-                for plot_key, plot in lines.items()
-            }
+            lines = {key: {node: line for node, line in plot.items() if node in roles} for key, plot in lines.items()}
             missing_nodes = {
                 reason: [node for node in nodes if node in roles]
                 for reason, nodes in missing_nodes.items()
@@ -204,12 +201,8 @@ class _LoadTimeSeries:
             # Omit the fastest 0.2 % of requests, which would stretch the log axis and compress the rest of the curve.
             return frame.assign(line="", value=100 * frame["share"])[frame["share"] >= 0.002]
         if metric.frame == "per_second":
-            return pd.concat(
-                [
-                    self._per_second_frame.assign(line=line, value=self._per_second_frame[c])
-                    for c, line in line_by_column.items()
-                ]
-            )
+            frame = self._per_second_frame
+            return pd.concat([frame.assign(line=line, value=frame[column]) for column, line in line_by_column.items()])
         rows = _select_metric_rows(self._resource_frame, metric)
         rows = rows.assign(line=rows["metric"].map(line_by_column) if metric.lines else rows["node"])
         # Add up the metric's columns, such as all connection states. Values from one sample share their timestamp.
@@ -217,16 +210,11 @@ class _LoadTimeSeries:
         return rows.groupby(keys, sort=False)["value"].sum().reset_index() if len(line_by_column) > 1 else rows
 
     def _read_latency_distribution(self) -> pd.DataFrame:
-        has_responses = any(
-            block.successful_requests
-            for run in (*self._a, *self._b)
-            for block in measured_blocks.read_measured_blocks(run)
-        )
-        return (
-            compare.latencies(self._a, self._b)
-            if self._b and has_responses
-            else frames.ecdf(self._a[0]).assign(run="A")
-        )
+        blocks = (block for run in (*self._a, *self._b) for block in measured_blocks.read_measured_blocks(run))
+        has_responses = any(block.successful_requests for block in blocks)
+        if self._b and has_responses:
+            return compare.latencies(self._a, self._b)
+        return frames.ecdf(self._a[0]).assign(run="A")
 
 
 def _read_resources_with_pool_waits(run: Run) -> pd.DataFrame:
@@ -256,10 +244,8 @@ def _build_panels(
 
     def build_series(name: str, column: str, x: FloatArray, y: FloatArray) -> Series:
         index = order.index(name)
-        tone, shape = _NON_SERVER_STYLES.get(name) or (
-            TONES[index % len(TONES)] if name else tones[column],
-            _SHAPES[index % 3],
-        )
+        default_tone = TONES[index % len(TONES)] if name else tones[column]
+        tone, shape = _NON_SERVER_STYLES.get(name) or (default_tone, _SHAPES[index % 3])
         x, y = downsample(*_break_at_gaps(x, y)) if has_time_axis else (x, y)
         return Series(
             (labels or {}).get(name, name), x.tolist(), y.tolist(), tone, "dots" if np.isfinite(y).sum() == 1 else shape

@@ -31,9 +31,8 @@ class Panels(Chart):
         series = [line for plot in plots for line in plot.series if line.name]
         foot = tag("div.foot", render_series_legend(series), tag("span.axis", plots[0].x.label))
         rows = [_render_row(name, row) for name, row in self.rows.items()]
-        return render_titled_figure(
-            "panels", self.title, rows, foot, tag("small", self.note) if self.note else "", hint=self.hint
-        )
+        note = tag("small", self.note) if self.note else ""
+        return render_titled_figure("panels", self.title, rows, foot, note, hint=self.hint)
 
 
 @dataclass(frozen=True)
@@ -50,11 +49,8 @@ class Overview(Chart):
         for metric, plots in rows:
             legend = render_series_legend(line for plot in plots for line in plot.series if line.name)
             note = tag("small", metric.note) if metric.note else ""
-            figures.append(
-                render_titled_figure(
-                    "panels", metric.title, _render_plots(self.title, plots, end), legend, note, hint=metric.hint
-                )
-            )
+            row = _render_plots(self.title, plots, end)
+            figures.append(render_titled_figure("panels", metric.title, row, legend, note, hint=metric.hint))
         return render_titled_figure("overview", self.title, figures, tag("span.axis", rows[0][1][0].x.label))
 
 
@@ -67,8 +63,8 @@ def share_axes(plots: Sequence[Plot], end: float | None = None) -> list[Plot]:
     series = [line for plot in plots for line in plot.series]
     x = plots[0].x.scale([end, *(value for line in series for value in line.x)], margin=0.03)
     y = plots[0].y.scale(value for line in series for value in line.y)
-    axes = {"x": replace(plots[0].x, low=x.low, high=x.high), "y": replace(plots[0].y, low=y.low, high=y.high)}
-    return [replace(plot, x=axes["x"], y=axes["y"]) for plot in plots]
+    x_axis, y_axis = replace(plots[0].x, low=x.low, high=x.high), replace(plots[0].y, low=y.low, high=y.high)
+    return [replace(plot, x=x_axis, y=y_axis) for plot in plots]
 
 
 def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) -> Markup:

@@ -68,11 +68,8 @@ class Plot(Chart):
     dividers: Sequence[float] = ()
 
     def html(self) -> Markup:
-        footer = tag(
-            "div.foot",
-            render_series_legend(self.series) if len(self.series) > 1 else "",
-            tag("span.axis", self.x.label),
-        )
+        legend = render_series_legend(self.series) if len(self.series) > 1 else ""
+        footer = tag("div.foot", legend, tag("span.axis", self.x.label))
         return render_titled_figure("plot", self.title, self.render_area(), footer, hint=self.hint)
 
     def scales(self) -> tuple[Scale, Scale]:
@@ -189,9 +186,8 @@ def _render_annotation(mark: Annotation, x: Scale, y: Scale) -> Markup:
     left = x.fraction(mark.x)
     if mark.until is None:
         return tag(f"span.mark.moment.{mark.tone}.{'late' * (left > 0.7)}", label, style=format_css_position(left=left))
-    return tag(
-        f"span.mark.span.{mark.tone}", label, style=format_css_position(left=left, width=x.fraction(mark.until) - left)
-    )
+    position = format_css_position(left=left, width=x.fraction(mark.until) - left)
+    return tag(f"span.mark.span.{mark.tone}", label, style=position)
 
 
 class PlacedLabel(NamedTuple):
@@ -232,12 +228,7 @@ def _render_labels(labels: Iterable[tuple[float, float, str]]) -> Iterator[Marku
     for label in stack_labels(labels):
         height = min(label.height, 1.0)
         if label.needs_leader:
-            yield tag(
-                "span",
-                style=f"{format_css_position(left=label.x, bottom=label.y, height=height - label.y)};{_LEADER_STYLE}",
-            )
-        yield tag(
-            f"span.label.{'late' * label.extends_left}",
-            label.text,
-            style=format_css_position(left=label.x, bottom=height),
-        )
+            position = format_css_position(left=label.x, bottom=label.y, height=height - label.y)
+            yield tag("span", style=f"{position};{_LEADER_STYLE}")
+        position = format_css_position(left=label.x, bottom=height)
+        yield tag(f"span.label.{'late' * label.extends_left}", label.text, style=position)

@@ -239,11 +239,9 @@ class LossEstimator:
         if tenure.node == self.record.new and (missed := self.record.missed.get(tenure.node)):
             rows = sum(missed.count_until(at_ns, node) for node in missed.rows if node != tenure.node)
             return RowCountBounds(rows, rows)
-        return (
-            self._bound_missing_rows(previous, tenure.fork_lsns[1], tenure.fork_lsns[0], at_ns)
-            if tenure.fork_lsns
-            else None
-        )
+        if not tenure.fork_lsns:
+            return None
+        return self._bound_missing_rows(previous, tenure.fork_lsns[1], tenure.fork_lsns[0], at_ns)
 
     def _bound_loss_from_sample(
         self, tenure: PrimaryTenure, observation: NodeObservation, at_ns: int, *, safe: bool
@@ -316,9 +314,8 @@ class LossEstimator:
         unknown_count = sum(
             last is None or (last.role == "replica" and tenure.is_followed_by(last)) for last in unresponsive
         )
-        top_lsns = sorted(lsn_by_follower.values(), reverse=True)[
-            : max(0, tenure.sync_replica_count(at_ns) - unknown_count) * self.trusts_sync
-        ]
+        guaranteed = max(0, tenure.sync_replica_count(at_ns) - unknown_count) if self.trusts_sync else 0
+        top_lsns = sorted(lsn_by_follower.values(), reverse=True)[:guaranteed]
         return {node for node, lsn in lsn_by_follower.items() if top_lsns and lsn >= top_lsns[-1]}
 
     def _bound_loss_from_audit(self, tenure: PrimaryTenure, node: str, at_ns: int) -> RowCountBounds | None:
@@ -328,11 +325,8 @@ class LossEstimator:
         """
         if tenure is not self.tenures[0]:
             return None
-        if (
-            self.trusts_sync
-            and self.record.replication
-            and self.record.replication.guaranteed_replicas >= len(self.record.nodes) - 1
-        ):
+        replication = self.record.replication
+        if self.trusts_sync and replication and replication.guaranteed_replicas >= len(self.record.nodes) - 1:
             return RowCountBounds(0, 0)
         if (missed := self.record.missed.get(node)) is None:
             return None

@@ -30,11 +30,9 @@ def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_n
         return _narrate_before_fault(views, at_ns)
     if len(primaries) > 1:
         discarded = [name for name in primaries if record.new in primaries and name != record.new]
-        hint = (
-            f"{record.new} remains the primary. Rows that are only on {join_with_and(discarded)} will be lost."
-            if discarded
-            else ""
-        )
+        hint = ""
+        if discarded:
+            hint = f"{record.new} remains the primary. Rows that are only on {join_with_and(discarded)} will be lost."
         return (failure_span(f"{join_with_and(primaries)} are primaries at the same time."),), (hint,)
     if primaries == [record.new] == [record.old] != [tenure.node]:
         lost = _describe_loss(None if record.lost is None else RowCountBounds(record.lost, record.lost))
@@ -42,17 +40,13 @@ def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_n
     if tenure is not views.losses.tenures[0]:
         # Without a recorded promotion time, the new primary's first commit gives only an upper bound: "within 2 s".
         preposition = "after" if record.samples or record.claims or record.promoted_ns else "within"
-        takeover = (
-            f"{tenure.node} took over {preposition} "
-            f"{format_duration((tenure.from_ns - _failure_time_ns(record)) / NS_PER_MS)}. "
-        )
-        return (takeover, _describe_loss(views.losses.lost_rows(tenure, at_ns))), (
-            _describe_state_after_promotion(views, servers, at_ns),
-        )
+        delay = format_duration((tenure.from_ns - _failure_time_ns(record)) / NS_PER_MS)
+        lost = _describe_loss(views.losses.lost_rows(tenure, at_ns))
+        hint = _describe_state_after_promotion(views, servers, at_ns)
+        return (f"{tenure.node} took over {preposition} {delay}. ", lost), (hint,)
     if not views.is_fault_active(at_ns) and primaries:
-        return (f"{record.old} is {'still' if record.harm.state == 'up' else 'again'} the primary.",), (
-            _describe_state_without_promotion(record),
-        )
+        adverb = "still" if record.harm.state == "up" else "again"
+        return (f"{record.old} is {adverb} the primary.",), (_describe_state_without_promotion(record),)
     fault = f"{record.harm.words.format(record.victim)}."
     if not primaries or record.harm.cuts == "everything":
         stopped = views.is_fault_active(at_ns) and (record.harm.state != "up" or record.harm.cuts == "everything")
@@ -91,11 +85,8 @@ def _failure_time_ns(record: FailoverRecord) -> int:
         int(rows.done_ns[0]) for node, rows in record.confirmed.items() if node != record.old and len(rows.done_ns)
     ]
     promotions_ns = [claim.from_ns for claim in record.claims if claim.node != record.old]
-    last_commits_ns = (
-        record.confirmed[record.old]
-        .between(record.fault_ns, min(other_first_commits_ns + promotions_ns, default=NEVER_NS) - 100 * NS_PER_MS)
-        .done_ns
-    )
+    takeover_ns = min(other_first_commits_ns + promotions_ns, default=NEVER_NS)
+    last_commits_ns = record.confirmed[record.old].between(record.fault_ns, takeover_ns - 100 * NS_PER_MS).done_ns
     return int(last_commits_ns[-1]) if len(last_commits_ns) else record.fault_ns
 
 
@@ -104,12 +95,11 @@ def _describe_loss(lost_rows: RowCountBounds | None) -> TextSpan | str:
         return "The number of lost rows is not known."
     if not lost_rows.most:
         return success_span("No acknowledged row is lost.")
+    upper_bound = format_quantity(lost_rows.most, "acknowledged row is", "acknowledged rows are")
     if not lost_rows.least:
-        return f"At most {format_quantity(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost."
+        return f"At most {upper_bound} lost."
     lower_bound = "" if lost_rows.is_exact else f"{lost_rows.least:,} to "
-    return failure_span(
-        f"{lower_bound}{format_quantity(lost_rows.most, 'acknowledged row is', 'acknowledged rows are')} lost."
-    )
+    return failure_span(f"{lower_bound}{upper_bound} lost.")
 
 
 def _describe_state_after_promotion(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int) -> str:

@@ -303,16 +303,14 @@ def _read_samples(run: Run, block: int) -> dict[str, list[NodeSample]]:
     columns = ["node", "asked_ns", "t_ns", "role", "timeline", "streams", "waits_for"]
     lsns = ["received", "replayed", "flushed", "inserted"]
     table = run.table("positions", [*columns, *lsns], block).sort_values("asked_ns", kind="stable")
-    for node, asked_ns, t_ns, role, reported_timeline, streams, waits_for, *positions in table.itertuples(
-        index=False, name=None
-    ):
+    rows = table.itertuples(index=False, name=None)
+    for node, asked_ns, t_ns, role, reported_timeline, streams, waits_for, *positions in rows:
         samples = by_node.setdefault(node, [])
         # A replica that is not streaming reports no timeline, so keep its previous one. If a streaming replica reports
         # none, the database user may lack the privilege to see it. Its timeline is then unknown, as it may have
         # changed.
-        timeline = (
-            reported_timeline if reported_timeline > 0 else samples[-1].timeline if samples and not streams else None
-        )
+        previous_timeline = samples[-1].timeline if samples and not streams else None
+        timeline = reported_timeline if reported_timeline > 0 else previous_timeline
         received, replayed, flushed, inserted = positions
         samples.append(
             NodeSample(asked_ns, t_ns, role, timeline, received, replayed, flushed, inserted, bool(streams), waits_for)

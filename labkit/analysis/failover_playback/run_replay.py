@@ -56,30 +56,17 @@ def build_clip(record: FailoverRecord, label: str, description: str = "") -> Cli
     for before_ns, at_ns in zip([times[0], *times], times, strict=False):
         servers = views.build_views(at_ns)
         headline, hint = narration.narrate_moment(views, servers, at_ns)
-        frames.append(
-            Frame(
-                (at_ns - times[0]) / 1e9,
-                headline,
-                hint,
-                servers,
-                _compute_writer_stats(views, servers, before_ns, at_ns),
-                at_risk=_count_rows_at_risk(servers, record.new),
-                marks=marks,
-                noun="row",
-            )
-        )
+        writers = _compute_writer_stats(views, servers, before_ns, at_ns)
+        time_s, at_risk = (at_ns - times[0]) / 1e9, _count_rows_at_risk(servers, record.new)
+        frames.append(Frame(time_s, headline, hint, servers, writers, at_risk=at_risk, marks=marks, noun="row"))
     first_frame = max(frames[bisect.bisect_left(times, record.fault_ns) :], key=lambda frame: frame.at_risk or 0)
     for successor in views.losses.tenures[1:2]:
         first_frame = frames[max(0, bisect.bisect_left(times, successor.from_ns) - 1)]
     split_brain = [
         frame for frame in frames if any(server.alone for server in frame.servers if server.name != record.new)
     ]
-    return Clip(
-        label,
-        frames,
-        (split_brain or [first_frame])[-1].time_s,
-        f"{description} {narration.explain_row_count_precision(views)}".strip(),
-    )
+    note = f"{description} {narration.explain_row_count_precision(views)}".strip()
+    return Clip(label, frames, (split_brain or [first_frame])[-1].time_s, note)
 
 
 def choose_frame_times(views: ServerViewBuilder) -> list[int]:
@@ -109,13 +96,8 @@ def choose_frame_times(views: ServerViewBuilder) -> list[int]:
     even_indexes = np.searchsorted(sample_times, np.linspace(first_ns, last_ns, _EVENLY_SPACED_FRAMES))
     frame_times = {sample_times[min(index, len(sample_times) - 1)] for index in even_indexes.tolist() if sample_times}
     for key_ns in key_times:
-        frame_times.update(
-            sample_times[
-                bisect.bisect(sample_times, key_ns - _DENSE_WINDOW_NS) : bisect.bisect(
-                    sample_times, key_ns + _DENSE_WINDOW_NS
-                )
-            ]
-        )
+        start, end = (bisect.bisect(sample_times, key_ns + offset) for offset in (-_DENSE_WINDOW_NS, _DENSE_WINDOW_NS))
+        frame_times.update(sample_times[start:end])
     events = {
         *key_times,
         *recovery_times,
@@ -203,24 +185,17 @@ def replay(run: Run | str, trial: int | None = None) -> Replay:
     blocks = run_reader.find_failovers(run)
     requested = [(block.cell, block) for block in blocks if block.block == trial and not isinstance(trial, bool)]
     if trial is not None and not requested:
-        block_numbers = [str(block.block) for block in blocks]
-        listed = ", ".join(
-            block_numbers if len(block_numbers) <= _MAX_LISTED else [*block_numbers[:3], "…", block_numbers[-1]]
-        )
-        raise BadInput(
-            f"trial: {trial!r} is not a failover of {run.id}; "
-            + (f"there are {listed}" if block_numbers else "it has none")
-        )
+        numbers = [str(block.block) for block in blocks]
+        listed = ", ".join(numbers if len(numbers) <= _MAX_LISTED else [*numbers[:3], "…", numbers[-1]])
+        hint = f"there are {listed}" if numbers else "it has none"
+        raise BadInput(f"trial: {trial!r} is not a failover of {run.id}; {hint}")
     records = ((label, run_reader.read_failover(run, block)) for label, block in requested or _select_trials(blocks))
-    has_several_trials = len(blocks) > 1
-    return Replay(
-        run.id,
-        [
-            build_clip(record, label, f"Trial {record.block}: {record.title}." * has_several_trials)
-            for label, record in records
-            if record
-        ],
-    )
+    clips = [
+        build_clip(record, label, f"Trial {record.block}: {record.title}." if len(blocks) > 1 else "")
+        for label, record in records
+        if record
+    ]
+    return Replay(run.id, clips)
 
 
 def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
@@ -231,26 +206,17 @@ def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
         return sorted(kinds.items(), key=lambda item: item[1].block)[:_MAX_CLIPS]
     losing = [trial for trial in trials if _count_lost_rows(trial)]
     lossless = [trial for trial in trials if trial.counts and not _count_lost_rows(trial) and trial.new != trial.old]
+    sync_losing = [trial for trial in losing if trial.replication.guaranteed_replicas]
+    sync_lossless = [trial for trial in lossless if trial.replication.guaranteed_replicas]
+    async_lossless = [trial for trial in lossless if not trial.replication.guaranteed_replicas]
     criteria: list[tuple[str, Sequence[AuditedBlock], Callable[[AuditedBlock], object]]] = [
-        (
-            "Synchronous, yet rows lost",
-            [trial for trial in losing if trial.replication.guaranteed_replicas],
-            _count_lost_rows,
-        ),
+        ("Synchronous, yet rows lost", sync_losing, _count_lost_rows),
         ("Most rows lost", losing, _count_lost_rows),
-        (
-            "Synchronous, none lost",
-            [trial for trial in lossless if trial.replication.guaranteed_replicas],
-            _rank_lossless_trial,
-        ),
+        ("Synchronous, none lost", sync_lossless, _rank_lossless_trial),
         ("Two primaries", [trial for trial in trials if _count_split_brain_rows(trial)], _count_split_brain_rows),
         ("Fewest rows lost", losing, lambda trial: -_count_lost_rows(trial)),
         ("Longest outage", trials, _outage_ms),
-        (
-            "Asynchronous, none lost",
-            [trial for trial in lossless if not trial.replication.guaranteed_replicas],
-            _rank_lossless_trial,
-        ),
+        ("Asynchronous, none lost", async_lossless, _rank_lossless_trial),
         ("Shortest outage", trials, lambda trial: -_outage_ms(trial)),
     ]
     chosen: dict[int, tuple[str, Block]] = {}

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
+from dataclasses import replace
 
 from labkit.analysis.animation import PotentialLoss, RichText, ServerView, failure_span, format_count
 from labkit.analysis.failover_playback.failover_record import NEVER_NS, NS_PER_MS, FailoverRecord
@@ -31,18 +31,15 @@ class ServerViewBuilder:
         complete_views = []
         for view in views:
             if view.name == tenure.node and view.role == "replica":
-                view = dataclasses.replace(
-                    self._with_primary_rows(view, rows, 0), caption=view.caption or _DEMOTED_CAPTION
-                )
+                view = replace(self._with_primary_rows(view, rows, 0), caption=view.caption or _DEMOTED_CAPTION)
             elif view.name == tenure.node:
                 view = self._with_primary_rows(view, rows, tenure.confirmed.count_until(at_ns) * is_split)
             elif view.role == "primary":
                 own_rows = losses.acknowledged_count(at_ns) - tenure.confirmed.count_until(at_ns)
                 view = self._with_primary_rows(view, own_rows, lost.least if lost and view.state == "up" else 0)
             else:
-                view = self._with_replica_rows(
-                    self._with_upstream(view, primaries, at_ns), rows, missing.get(view.name)
-                )
+                view = self._with_upstream(view, primaries, at_ns)
+                view = self._with_replica_rows(view, rows, missing.get(view.name))
             complete_views.append(view)
         return tuple(_with_consistent_lsn(view, complete_views) for view in complete_views)
 
@@ -76,13 +73,13 @@ class ServerViewBuilder:
                 sample if is_primary == (sample.role == "primary") else self.losses.last_sample(node, record.fault_ns)
             )
             timeline = same_role.timeline if same_role and is_primary == (same_role.role == "primary") else None
-            view = dataclasses.replace(view, timeline=timeline, wal_lsn=lsn if lsn > 0 else None, replayed_lsn=replayed)
+            view = replace(view, timeline=timeline, wal_lsn=lsn if lsn > 0 else None, replayed_lsn=replayed)
         if stopped and at_ns >= record.fenced_ns:
-            return dataclasses.replace(view, state="dead", caption="dead and fenced")
+            return replace(view, state="dead", caption="dead and fenced")
         if stopped or (faulted and record.harm.cuts == "everything"):
-            return dataclasses.replace(view, state=record.harm.state, cut_off=record.harm.cuts == "everything")
+            return replace(view, state=record.harm.state, cut_off=record.harm.cuts == "everything")
         if sample is not None and (observation is None or (is_primary and self._stopped_before_promotion(node, at_ns))):
-            return dataclasses.replace(view, state="dead", caption="unresponsive")
+            return replace(view, state="dead", caption="unresponsive")
         return view
 
     def _was_sampled_as_primary(self, node: str, at_ns: int) -> bool:
@@ -113,54 +110,45 @@ class ServerViewBuilder:
         if observation is not None:
             streaming = observation.sample.streams
             if not is_first_tenure and not (streaming and tenure.is_followed_by(observation.sample)):
-                other_tenures = (
-                    other for other in self.losses.tenures if other.node in primaries and other is not tenure
-                )
-                follows = next(
-                    (other.node for other in other_tenures if streaming and other.is_followed_by(observation.sample)),
-                    None,
-                )
+                others = [other for other in self.losses.tenures if other.node in primaries and other is not tenure]
+                upstreams = (other.node for other in others if streaming and other.is_followed_by(observation.sample))
+                follows = next(upstreams, None)
         else:
             streaming = not is_first_tenure or at_ns < record.held_back_ns.get(view.name, NEVER_NS)
             since_ns = record.back_ns if view.name == record.old else record.follow_ns
             if view.name == record.old and at_ns < since_ns and view.state == "up":
-                return dataclasses.replace(view, caption=_DEMOTED_CAPTION)
+                return replace(view, caption=_DEMOTED_CAPTION)
             if len(primaries) > 1:
-                return dataclasses.replace(view, caption="upstream not recorded")
+                return replace(view, caption="upstream not recorded")
             if not is_first_tenure and at_ns < since_ns < NEVER_NS:
                 follows = None
         is_link_cut = self.is_fault_active(at_ns) and record.harm.cuts and record.victim in (view.name, follows)
-        return dataclasses.replace(
+        return replace(
             view, follows=follows, wire="whole" if streaming and follows in primaries and not is_link_cut else "cut"
         )
 
     def _with_primary_rows(self, view: ServerView, rows: int, diverged_rows: int) -> ServerView:
         holds: RichText = ()
-        if self.record.estimated:
-            holds = (
-                (failure_span(_format_approximate_rows(diverged_rows)), " only here")
-                if diverged_rows
-                else (f"{_format_approximate_rows(rows)} acknowledged",)
-            )
-        return dataclasses.replace(view, has=rows, lacks=0, alone=diverged_rows, holds=holds)
+        if self.record.estimated and diverged_rows:
+            holds = (failure_span(_format_approximate_rows(diverged_rows)), " only here")
+        elif self.record.estimated:
+            holds = (f"{_format_approximate_rows(rows)} acknowledged",)
+        return replace(view, has=rows, lacks=0, alone=diverged_rows, holds=holds)
 
     def _with_replica_rows(self, view: ServerView, rows: int, bounds: RowCountBounds | None) -> ServerView:
         if bounds is None or view.state != "up":
             return view
-        view = dataclasses.replace(view, has=max(0, rows - bounds.least), lacks=bounds.least)
+        view = replace(view, has=max(0, rows - bounds.least), lacks=bounds.least)
         missed = self.record.missed.get(view.name)
-        if (
-            self.record.estimated
-            and missed
-            and 0 < bounds.least < sum(len(part.done_ns) for part in missed.rows.values())
-        ):
+        finally_missing = sum(len(part.done_ns) for part in missed.rows.values()) if missed else 0
+        if self.record.estimated and 0 < bounds.least < finally_missing:
             # The count rests on estimated commit times. Show it as "about N rows missing", without a `PotentialLoss`.
-            return dataclasses.replace(view, holds=(failure_span(_format_approximate_rows(bounds.least)), " missing"))
+            return replace(view, holds=(failure_span(_format_approximate_rows(bounds.least)), " missing"))
         holds: RichText = ()
         if bounds.most and not bounds.least:
             holds = (f"at most {format_count(bounds.most, 'row')} missing",)
         at_most = None if bounds.is_exact else bounds.most
-        return dataclasses.replace(view, price=PotentialLoss(bounds.least, not bounds.is_exact, at_most), holds=holds)
+        return replace(view, price=PotentialLoss(bounds.least, not bounds.is_exact, at_most), holds=holds)
 
 
 def _with_consistent_lsn(view: ServerView, views: list[ServerView]) -> ServerView:
@@ -170,7 +158,7 @@ def _with_consistent_lsn(view: ServerView, views: list[ServerView]) -> ServerVie
     replica_lsns = [
         other.wal_lsn or 0 for other in views if other.follows == view.name and other.timeline == view.timeline
     ]
-    return dataclasses.replace(view, wal_lsn=max([view.wal_lsn, *replica_lsns]))
+    return replace(view, wal_lsn=max([view.wal_lsn, *replica_lsns]))
 
 
 def _format_approximate_rows(rows: int) -> str:

@@ -48,17 +48,13 @@ def tabulate_block_times(run: Run) -> pd.DataFrame:
     if not is_sweep(run):
         frame["vus"] = frame.groupby(["workload", "arm"])["vus"].transform("mean")
     if rows and isinstance(run.blocks[0], ManagedFailoverBlock):
-        arms = {
-            row.block: f"{row.arm} {row.fault} {row.mode}/{row.level}" for row in iter_rows(managed_trials.trials(run))
-        }
-        frame["arm"] = frame.index.map(arms)
+        managed = iter_rows(managed_trials.trials(run))
+        frame["arm"] = frame.index.map({row.block: f"{row.arm} {row.fault} {row.mode}/{row.level}" for row in managed})
     seconds = (frame["to_ns"] - frame["from_ns"]).astype(float) / 1e9
     seconds_by_arm = seconds.groupby([frame["workload"], frame["arm"]])
+    number_in_arm = seconds_by_arm.cumcount().astype(float)
     return frame.assign(
-        round=frame["round"]
-        .astype(float)
-        .where(frame["round"].notna(), seconds_by_arm.cumcount().astype(float))
-        .astype(int),
+        round=frame["round"].astype(float).where(frame["round"].notna(), number_in_arm).astype(int),
         phase=frame["phase"].astype(object).where(frame["phase"].notna(), ""),
         begins_s=seconds_by_arm.cumsum() - seconds,
     )

@@ -49,12 +49,8 @@ def utilisation(run: Run) -> pd.DataFrame:
         cpu = pooled_cpu_usage(run, [block.facts for block in blocks])
         row: dict[str, Any] = {"workload": workload, "arm": arm}
         if cpu is None:
-            node_cores = {
-                node: value / 100
-                for node, value in _select_means_by_node(mean, "cpu_percent").items()
-                if node != "host"
-            }
-            row |= {f"{node}_cores": value for node, value in sorted(node_cores.items())}
+            cpu_percent = _select_means_by_node(mean, "cpu_percent")
+            row |= {f"{node}_cores": value / 100 for node, value in sorted(cpu_percent.items()) if node != "host"}
         else:
             row |= {f"{name}_cores": value for name, value in cores_by_consumer(cpu).items() if name != "cores"}
         row |= {
@@ -131,9 +127,8 @@ def littles_law(run: Run) -> pd.DataFrame:
         seconds = sum(block.measured_s for block in blocks)
         responses = sum(block.ended for block in blocks)
         # The mean time per request depends on the number of users, so in a sweep compute it for each user count.
-        total_s = sum(
-            map(_total_user_time_s, group_by(blocks, lambda block: (block.facts.vus, block.facts.think_s)).values())
-        )
+        steps = group_by(blocks, lambda block: (block.facts.vus, block.facts.think_s))
+        total_s = sum(map(_total_user_time_s, steps.values()))
         vus = _average_by_duration(blocks, lambda facts: facts.vus)
         deviation = (total_s / seconds / vus - 1) * 100
         # With few responses, tolerate two standard errors of the mean time. That is 200 / √n percent, assuming that the
@@ -171,10 +166,8 @@ def piled_up(run: Run) -> pd.DataFrame:
         offered_per_s, seconds = sum(rates) / len(rates), sum(block.measured_s for block in blocks)
         ended = sum(block.ended for block in blocks)
         # Test the throughput first: that is cheap, whereas `_has_growing_latency` reads all requests again.
-        if (
-            not offered_load.kept_up_with_rate(ended, offered_per_s, seconds)
-            and np.mean([_has_growing_latency(block) for block in blocks]) > 0.5
-        ):
+        fell_behind = not offered_load.kept_up_with_rate(ended, offered_per_s, seconds)
+        if fell_behind and np.mean([_has_growing_latency(block) for block in blocks]) > 0.5:
             rows.append((workload, arm, offered_per_s, ended / seconds))
     return pd.DataFrame(rows, columns=["workload", "arm", "offered_per_s", "ended_per_s"])
 
@@ -201,11 +194,8 @@ def validity(run: Run) -> list[str]:
         blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)]
         # If a server hangs, every user is stuck in a request that began during the warm-up. The measured part then has
         # no requests and no errors, so also check the errors of the whole block.
-        if (
-            not row.requests_per_s
-            and row.requests == row.errors
-            and (row.errors or offered_load.has_too_many_errors(blocks))
-        ):
+        none_succeeded = not row.requests_per_s and row.requests == row.errors
+        if none_succeeded and (row.errors or offered_load.has_too_many_errors(blocks)):
             problems.append(f"{load_name}: no successful response was measured{describe_first_error(blocks)}")
         elif not row.requests_per_s or not row.requests:
             problems.append(
@@ -221,14 +211,10 @@ def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
     problems = {}
     for row in iter_rows(headline(run)):
         if row.requests and (share := row.errors / row.requests) > ERROR_LIMIT:
-            blocks = [
-                block for block in list_result_blocks(run) if (block.workload, block.arm) == (row.workload, row.arm)
-            ]
-            problem = (
-                f"{format_percent_one_decimal(share, signed=False)} of the requests "
-                f"were errors, more than {100 * ERROR_LIMIT:g} %"
-            )
-            problems[row.workload, row.arm] = f"{row.workload}, {row.arm}: {problem}{describe_first_error(blocks)}"
+            key, percent = (row.workload, row.arm), format_percent_one_decimal(share, signed=False)
+            blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == key]
+            problem = f"{percent} of the requests were errors, more than {100 * ERROR_LIMIT:g} %"
+            problems[key] = f"{row.workload}, {row.arm}: {problem}{describe_first_error(blocks)}"
     return problems
 
 

@@ -53,10 +53,8 @@ def summarize_trials_by_settings(
     """Group trials by the `key` columns. Return each group's data loss, plus the columns from `summarize_extra`."""
     groups = trials.groupby(key, sort=False)
     return pd.DataFrame(
-        [
-            dict(zip(key, names, strict=True)) | summarize_data_loss(group) | summarize_extra(group)
-            for names, group in groups
-        ]
+        dict(zip(key, names, strict=True)) | summarize_data_loss(group) | summarize_extra(group)
+        for names, group in groups
     )
 
 

@@ -38,11 +38,7 @@ def get_paired_throughputs(run: Run, workload: str, arm: str, against: str) -> t
     for result in run.record.interleaved:
         if result.workload == workload and {arm, against} <= result.arms.keys():
             baseline, candidate = result.arms[against], result.arms[arm]
-            return (
-                None
-                if _has_failed_requests_over_limit(baseline) or _has_failed_requests_over_limit(candidate)
-                else (baseline.rates, candidate.rates)
-            )
+            return None if _is_invalid(baseline) or _is_invalid(candidate) else (baseline.rates, candidate.rates)
     return None
 
 
@@ -53,11 +49,10 @@ def describe_failed_requests(run: Run) -> list[str]:
         "interleaved turns" + "".join(f"; on {' '.join(text.split())}" for text in list(turns.problems.values())[:1])
         for result in run.record.interleaved
         for arm, turns in result.arms.items()
-        if _has_failed_requests_over_limit(turns)
+        if _is_invalid(turns)
     ]
 
 
-def _has_failed_requests_over_limit(turns: ArmTimeSlices) -> bool:
-    return SQLSTATE_WRONG_RESPONSE in turns.sqlstates or turns.errors > ERROR_LIMIT * (
-        turns.errors + sum(turns.responses)
-    )
+def _is_invalid(turns: ArmTimeSlices) -> bool:
+    requests = turns.errors + sum(turns.responses)
+    return SQLSTATE_WRONG_RESPONSE in turns.sqlstates or turns.errors > ERROR_LIMIT * requests

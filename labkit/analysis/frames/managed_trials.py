@@ -117,24 +117,19 @@ def _build_arm_display_names(run: Run) -> dict[tuple[str, str], str]:
 def _compute_failover_timings(block: ManagedFailoverBlock) -> dict[str, float]:
     outage_start_ns, outage_end_ns = block.last_before_ns, block.first_after_ns
     never_recovered = outage_start_ns is not None and outage_end_ns is None
-    phase_times = {phase: [event.at_ns for event in block.phases if event.phase == phase] for phase in PHASES}
-    phase_times_after_fault = {
-        phase: [at for at in times if at >= block.fault_ns] for phase, times in phase_times.items()
-    }
+
+    def ms_since_fault(at_ns: int | None) -> float:
+        return np.nan if at_ns is None else (at_ns - block.fault_ns) / 1e6
+
+    events = [event for event in block.phases if event.at_ns >= block.fault_ns]
+    phase_ends = {phase: min((e.at_ns for e in events if e.phase == phase), default=None) for phase in PHASES}
     return {
         "rto_ms": np.inf if never_recovered else _float_or_nan(block.rto_ms),
         "watched_ms": np.nan if outage_start_ns is None else (block.to_ns - outage_start_ns) / 1e6,
-        "silent_ms": np.nan if outage_start_ns is None else (outage_start_ns - block.fault_ns) / 1e6,
-        "written_ms": np.inf
-        if never_recovered
-        else np.nan
-        if outage_end_ns is None
-        else (outage_end_ns - block.fault_ns) / 1e6,
-        **{
-            f"{phase}_ms": (min(at) - block.fault_ns) / 1e6 if at else np.nan
-            for phase, at in phase_times_after_fault.items()
-        },
-        "back_ms": np.nan if block.back_ns is None else (block.back_ns - block.fault_ns) / 1e6,
+        "silent_ms": ms_since_fault(outage_start_ns),
+        "written_ms": np.inf if never_recovered else ms_since_fault(outage_end_ns),
+        **{f"{phase}_ms": ms_since_fault(at_ns) for phase, at_ns in phase_ends.items()},
+        "back_ms": ms_since_fault(block.back_ns),
     }
 
 
@@ -153,7 +148,7 @@ def _summarize_new_primary(block: ManagedFailoverBlock, *, fatal: bool) -> dict[
     new_primary_claims = [claim for claim in later_claims if claim.node != block.old]
     failed_over = bool(new_primary_claims or block.false_failover) or block.new not in (None, block.old)
     restarted = fatal and bool(later_claims) and later_claims[0].node == block.old
-    outage_start_ns, outage_end_ns = block.last_before_ns, block.first_after_ns
+    outage_end_ns = block.first_after_ns
     # The primary became writable at its first commit. That commit may be a writer's or the probing client's.
     if failed_over:
         claims = new_primary_claims
@@ -162,21 +157,18 @@ def _summarize_new_primary(block: ManagedFailoverBlock, *, fatal: bool) -> dict[
         claims, acknowledged_ns = later_claims if restarted else [], [] if outage_end_ns is None else [outage_end_ns]
     probe_commits_ns = [claim.committed_ns for claim in claims if claim.committed_ns is not None]
     writable_ns = min(probe_commits_ns + acknowledged_ns) if probe_commits_ns else np.nan
+    ended_the_outage = _float_or_nan(block.last_before_ns) <= writable_ns <= _float_or_nan(outage_end_ns)
     return {
         "failed_over": failed_over,
         "restarted": restarted,
         "writable_ms": (writable_ns - block.fault_ns) / 1e6,
-        "client_ms": (_float_or_nan(outage_end_ns) - writable_ns) / 1e6
-        if _float_or_nan(outage_start_ns) <= writable_ns <= _float_or_nan(outage_end_ns)
-        else np.nan,
+        "client_ms": (_float_or_nan(outage_end_ns) - writable_ns) / 1e6 if ended_the_outage else np.nan,
     }
 
 
 def _summarize_split_brain(block: ManagedFailoverBlock) -> dict[str, Any]:
-    split_brain, claimed = (
-        block.split_brain,
-        float(longest_dual_primary_ns(block.claims) > 0) if block.claims else np.nan,
-    )
+    split_brain = block.split_brain
+    claimed = float(longest_dual_primary_ns(block.claims) > 0) if block.claims else np.nan
     if split_brain is None:
         return {"claimed_by_two": claimed, "divided": False, "by_two": 0, "by_two_survived": 0.0}
     return {

@@ -17,9 +17,8 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit._internal.percentiles import find_neighbour_indices, interpolate_percentiles
-from labkit.analysis.frames import percentile_algorithms
 from labkit.analysis.frames.per_run_cache import cache_per_run
-from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelector
+from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelector, percentiles_from_summaries
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.errors import RunUnreadable
@@ -131,7 +130,7 @@ class MeasuredBlock:
     fastest_ms: float = np.inf  # the lowest latency of a successful request
     slowest_ms: float = -np.inf
     counts: dict[LatencyKind, BucketCounts] = field(default_factory=dict)  # latency histograms for exact percentiles
-    _pieces: list[_RequestChunk] = field(default_factory=list)
+    _chunks: list[_RequestChunk] = field(default_factory=list)
 
     @property
     def measured_s(self) -> float:
@@ -157,7 +156,7 @@ class MeasuredBlock:
 
     def iter_request_chunks(self) -> Iterator[RequestArrays]:
         """Yield the block's requests in chunks, in the order they were written. Raises RunUnreadable."""
-        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._pieces)
+        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._chunks)
 
     def iter_time_bins(
         self, width_s: float, count: int | None = None, *, asked: bool = False
@@ -170,10 +169,10 @@ class MeasuredBlock:
         Empty bins are skipped. If `count` is given, there are that many bins and the last one also takes all later
         requests. Raises RunUnreadable.
         """
-        last_span = np.inf if count is None else count - 1
+        last_bin = np.inf if count is None else count - 1
         edges, buffered_rows = [0.0], 0
-        for chunk in sorted(self._pieces, key=lambda chunk: chunk.begins_s(asked=asked)):
-            span = min(chunk.begins_s(asked=asked) // width_s, last_span)
+        for chunk in sorted(self._chunks, key=lambda chunk: chunk.begins_s(asked=asked)):
+            span = min(chunk.begins_s(asked=asked) // width_s, last_bin)
             if buffered_rows + chunk.count > ROWS_PER_PASS and span > edges[-1]:
                 edges, buffered_rows = [*edges, span], 0
             buffered_rows += chunk.count
@@ -182,14 +181,14 @@ class MeasuredBlock:
             # this range, and select the exact requests below.
             overlapping_chunks = [
                 chunk
-                for chunk in self._pieces
+                for chunk in self._chunks
                 if chunk.last_done_s >= (first - 1) * width_s and chunk.begins_s(asked=asked) <= (end + 1) * width_s
             ]
             parts = []
             for rows in map(self._read_chunk, overlapping_chunks):
                 times_s = rows.due_s if asked else rows.done_s
                 # Clip at 0: float32 rounding can give the very first request a slightly negative time.
-                number = np.clip(np.floor(times_s / np.float32(width_s)), 0, last_span)
+                number = np.clip(np.floor(times_s / np.float32(width_s)), 0, last_bin)
                 selected = (number >= first) & (number < end) & (rows.due if asked else rows.completed)
                 parts.append((number[selected], rows.select(selected)))
             if not any(len(number) for number, _ in parts):
@@ -216,7 +215,7 @@ class MeasuredBlock:
         first_due_s = float(rows.due_s.min())
         first_done_s = float(rows.done_s.min())
         last_done_s = float(rows.done_s.max())
-        self._pieces.append(
+        self._chunks.append(
             _RequestChunk(location, len(rows.ok), first_due_s, first_done_s, last_done_s, rows if keep else None)
         )
         rows, codes = rows.select(rows.due), batch.state_codes[in_block][rows.due]
@@ -248,7 +247,7 @@ class MeasuredBlock:
 
     def _drop_cached_rows(self) -> None:
         """Free the cached requests; they are read from disk again when needed."""
-        for chunk in self._pieces:
+        for chunk in self._chunks:
             chunk.rows = None
 
 
@@ -321,14 +320,8 @@ def read_intervention_blocks(run: Run) -> list[MeasuredBlock]:
     """Read the requests of the short extra rounds that look for the bottleneck."""
     load_blocks = list_intervention_blocks(run)
     numbers = [block.block for block in load_blocks if block.reported is None]
-    return _read_blocks(
-        load_blocks,
-        (
-            row_group
-            for number in numbers
-            for row_group in run.tables.iter_batches_with_location("ops", _COLUMNS, number)
-        ),
-    )
+    row_groups = (run.tables.iter_batches_with_location("ops", _COLUMNS, number) for number in numbers)
+    return _read_blocks(load_blocks, itertools.chain.from_iterable(row_groups))
 
 
 def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
@@ -341,10 +334,8 @@ def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
     for number, rows in block.iter_time_bins(width_s, SEGMENTS * SLICES_PER_SEGMENT):
         latency_ms = rows.successful_ms("latency")
         slices[:, number] = len(latency_ms), np.log(latency_ms + 1e-3).mean() if len(latency_ms) else np.nan
-    factor, load_block = (
-        min(20.0, max(compute_interval_widening_factor(series, SEGMENTS) for series in slices)),
-        block.facts,
-    )
+    factor = min(20.0, max(compute_interval_widening_factor(series, SEGMENTS) for series in slices))
+    load_block = block.facts
     edges = np.linspace(load_block.warm_until_ns, load_block.to_ns, SEGMENTS + 1).astype(np.int64).tolist()
     segments = [
         load_block.changed(
@@ -423,12 +414,9 @@ def pooled_percentiles(
     """
     unknown = {name: [float("nan")] * len(percents) for name, percents in percents_by_kind.items()}
     if summaries := list_generator_summaries(blocks):
-        only_summaries = len(summaries) == len(blocks)  # a mix of summaries and raw latencies cannot be pooled
-        return unknown | (
-            {"latency": percentile_algorithms.percentiles_from_summaries(summaries, percents_by_kind["latency"])}
-            if only_summaries
-            else {}
-        )
+        if len(summaries) < len(blocks):  # a mix of summaries and raw latencies cannot be pooled
+            return unknown
+        return unknown | {"latency": percentiles_from_summaries(summaries, percents_by_kind["latency"])}
     count = sum(block.successful_requests for block in blocks)
     if not count:
         return unknown

@@ -72,9 +72,8 @@ def find_outages(run: Run) -> list[NodeOutage]:
         node for result in run.record.interleaved for arm in result.arms.values() for node in arm.nodes
     }
     node_outages = []
-    for (node, is_injected), spans in group_by(
-        _find_unreachable_spans(run) if blocks else (), lambda span: (span.node, _is_injected_outage(run, span))
-    ).items():
+    all_spans = _find_unreachable_spans(run) if blocks else ()
+    for (node, is_injected), spans in group_by(all_spans, lambda s: (s.node, _is_injected_outage(run, s))).items():
         node_blocks = [block for block in blocks if node in block.nodes]
         if down_ns := sum(_measure_downtime_ns(run, block, span) for block in node_blocks for span in spans):
             load_ns = sum(block.to_ns - block.from_ns for block in node_blocks)

@@ -49,15 +49,12 @@ def by_node(run: Run) -> pd.DataFrame:
     for (workload, arm), rows in request_table.per_second(run).groupby(["workload", "arm"], sort=False):
         arm_samples = filter_rows(samples, workload=str(workload), arm=str(arm))
         if not arm_samples.empty:
-            times_ns = _to_run_clock(
-                rows["second"].to_numpy(), filter_rows(blocks, workload=str(workload), arm=str(arm))
-            )
+            arm_blocks = filter_rows(blocks, workload=str(workload), arm=str(arm))
+            times_ns = _to_run_clock(rows["second"].to_numpy(), arm_blocks)
             node_frames += _build_frame_per_node(run, rows[["workload", "arm", "second"]], arm_samples, times_ns)
-    return (
-        pd.concat(node_frames).sort_index(kind="stable").reset_index(drop=True)
-        if node_frames
-        else pd.DataFrame(columns=_COLUMNS)
-    )
+    if not node_frames:
+        return pd.DataFrame(columns=_COLUMNS)
+    return pd.concat(node_frames).sort_index(kind="stable").reset_index(drop=True)
 
 
 def _to_load_block(block: Any) -> LoadBlock:

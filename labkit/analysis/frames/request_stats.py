@@ -50,10 +50,8 @@ def headline(run: Run) -> pd.DataFrame:
     - offered_per_s (float): the request rate of an open workload; NaN for a closed one.
     """
     return pd.DataFrame(
-        [
-            {"workload": w, "arm": a, **compute_request_stats(blocks)}
-            for w, a, blocks in group_blocks_by_workload_and_arm(run)
-        ]
+        {"workload": workload, "arm": arm, **compute_request_stats(blocks)}
+        for workload, arm, blocks in group_blocks_by_workload_and_arm(run)
     )
 
 
@@ -140,16 +138,8 @@ def errors(run: Run) -> pd.DataFrame:
         first_messages: dict[str, str] = {}
         for block in blocks:
             first_messages = block.facts.problems | first_messages
-        rows += [
-            {
-                "workload": workload,
-                "arm": arm,
-                "sqlstate": state,
-                "requests": count,
-                "message": first_messages.get(state, ""),
-            }
-            for state, count in by_sqlstate.most_common()
-        ]
+        for state, count in by_sqlstate.most_common():
+            rows.append((workload, arm, state, count, first_messages.get(state, "")))
     return pd.DataFrame(rows, columns=["workload", "arm", "sqlstate", "requests", "message"])
 
 
@@ -169,18 +159,16 @@ def per_second(run: Run) -> pd.DataFrame:
     - wait_p50_ms, wait_p99_ms (float): the wait for a connection.
     - service_p50_ms, service_p99_ms (float): latency without that wait.
     """
+    no_requests = RequestArrays.concatenate([])
     rows = []
     for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
-        for block, target_width_s in zip(
-            blocks, choose_time_bin_widths([block.facts for block in blocks]), strict=True
-        ):
+        target_widths_s = choose_time_bin_widths([block.facts for block in blocks])
+        for block, target_width_s in zip(blocks, target_widths_s, strict=True):
             if block.facts.reported is not None:
                 continue
             bins = max(1, round(block.measured_s / target_width_s))
             width_s = block.measured_s / bins
-            stats_by_bin = {
-                number: _compute_time_bin_stats(RequestArrays.concatenate([]), width_s) for number in range(bins)
-            }
+            stats_by_bin = {number: _compute_time_bin_stats(no_requests, width_s) for number in range(bins)}
             stats_by_bin |= {
                 number: _compute_time_bin_stats(in_bin, width_s)
                 for number, in_bin in block.iter_time_bins(width_s, bins, asked=True)
@@ -194,12 +182,8 @@ def per_second(run: Run) -> pd.DataFrame:
                 | {"second": block.begins_s + (number + 0.5) * width_s, **stats}
                 for number, stats in stats_by_bin.items()
             ]
-    return pd.DataFrame(
-        rows,
-        columns=None
-        if rows
-        else ["workload", "arm", "round", "second", *_compute_time_bin_stats(RequestArrays.concatenate([]), 1.0)],
-    )
+    columns = ["workload", "arm", "round", "second", *_compute_time_bin_stats(no_requests, 1.0)]
+    return pd.DataFrame(rows, columns=None if rows else columns)
 
 
 def _compute_time_bin_stats(rows: RequestArrays, width_s: float) -> dict[str, float]:

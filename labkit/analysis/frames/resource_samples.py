@@ -108,14 +108,11 @@ def _select_late_samples(samples: pd.DataFrame, measured: BoolArray, late: BoolA
 
 def _read_downsampled(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     """Read the samples in time order. For a long run, read in chunks and keep only each series' last sample per bin."""
-    spans_s = [
-        min(width_s, load_block.measured_s / _MIN_SAMPLES_PER_BLOCK)
-        for load_block, width_s in zip(blocks, choose_time_bin_widths(blocks), strict=True)
-    ]
-    if max(choose_time_bin_widths(blocks)) == 1:
+    widths_s = choose_time_bin_widths(blocks)
+    if max(widths_s) == 1:
         return run.table("samples", _SAMPLE_COLUMNS).sort_values("t_ns", kind="stable")
     starts_ns = np.array([load_block.from_ns for load_block in blocks])
-    spans_ns = np.array(spans_s) * 1e9
+    spans_ns = np.minimum(widths_s, [block.measured_s / _MIN_SAMPLES_PER_BLOCK for block in blocks]) * 1e9
     codes: dict[str, dict[str, int]] = {"node": {}, "metric": {}}  # name -> integer code, to save memory
     batches: list[pd.DataFrame] = []
     for batch in run.batches("samples", _SAMPLE_COLUMNS):
@@ -153,16 +150,11 @@ def _counters_to_rates(samples: pd.DataFrame) -> pd.DataFrame:
         metric=counters["metric"].map({name: rate for name, (rate, _) in _RATES.items()}),
         value=change / seconds * factor,
     )[(change >= 0) & (seconds > 0)]
-    limits = (
-        samples[samples["metric"] == "cpu_limit_cores"].groupby(["block_index", "node"], sort=False)["value"].median()
-    )
-    limit_usage = rates[rates["metric"] == "cpu_percent"].join(
-        limits.rename("limit"), on=["block_index", "node"], how="inner"
-    )
-    limit_usage = limit_usage.assign(
-        metric="cpu_percent_of_limit", value=limit_usage["value"] / limit_usage.pop("limit")
-    )
-    return pd.concat([samples[~is_counter], rates, limit_usage])
+    keys = ["block_index", "node"]
+    limits = samples[samples["metric"] == "cpu_limit_cores"].groupby(keys, sort=False)["value"].median()
+    cpu = rates[rates["metric"] == "cpu_percent"].join(limits.rename("limit"), on=keys, how="inner")
+    cpu_of_limit = cpu.assign(metric="cpu_percent_of_limit", value=cpu["value"] / cpu.pop("limit"))
+    return pd.concat([samples[~is_counter], rates, cpu_of_limit])
 
 
 def _empty_frame() -> pd.DataFrame:

@@ -73,10 +73,8 @@ def _build_alt_text(chart: Drawable) -> str:
     if isinstance(chart, Plot):
         return f"{chart.title} by {chart.x.label}"
     if isinstance(chart, BarChart):
-        return (
-            f"{chart.title}: "
-            f"{', '.join(f'{b.label} {b.text or formatting.format_number(b.value)}' for b in chart.bars)}"
-        )
+        bars = (f"{bar.label} {bar.text or formatting.format_number(bar.value)}" for bar in chart.bars)
+        return f"{chart.title}: {', '.join(bars)}"
     return ", ".join(
         f"{row.label}, {row.measure}: {formatting.format_relative_change(row.change)}" for row in chart.rows
     )
@@ -124,11 +122,10 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
             handles[f"one {unit}"] = ax.scatter(rounds, [index] * len(rounds), 9, "black", alpha=0.5, clip_on=False)
         if row.change is not None:
             ax.plot(row.change, index, color=colour, marker="|", markersize=14, markeredgewidth=2.5)
-        interval = f" ({formatting.format_row_interval(row)})" if formatting.format_row_interval(row) else ""
-        values = (
-            f"{formatting.format_number(row.before)} → {formatting.format_number(row.value)}, "
-            f"{formatting.format_relative_change(row.change)}{interval}"
-        )
+        values = f"{formatting.format_number(row.before)} → {formatting.format_number(row.value)}"
+        values += f", {formatting.format_relative_change(row.change)}"
+        if interval := formatting.format_row_interval(row):
+            values += f" ({interval})"
         label = textwrap.fill(f"{get_metric_title(row.measure)}: {row.label}", line_chars * 9 // 8) + f"\n{values}"
         ax.text(scale.low, index - 0.2, label, va="bottom", size=_SMALL_PT, bbox={"color": "white", "pad": 0})
     ax.axvline(0, color="black", linewidth=0.8, zorder=1)
@@ -149,9 +146,8 @@ def _draw_plot(chart: Plot, ax: Axes, line_chars: int) -> dict[str, Artist]:
     for mark in chart.marks:
         _draw_annotation(mark, ax, extends_left=mark.x is not None and x.fraction(mark.x) > 0.7)
     points = [point for series in chart.series for point in zip(series.x, series.y, series.labels, strict=False)]
-    _draw_labels(
-        ax, [(x.fraction(px), y.fraction(py), label) for px, py, label in points if math.isfinite(px + py)], line_chars
-    )
+    labels = [(x.fraction(px), y.fraction(py), label) for px, py, label in points if math.isfinite(px + py)]
+    _draw_labels(ax, labels, line_chars)
     ax.set_xticks(x.ticks(6), map(format_tick, x.ticks(6)))
     ax.set_yticks(y.ticks(5), map(format_tick, y.ticks(5)))
     ax.minorticks_off()

@@ -87,13 +87,9 @@ def side_by_side(
     """
     names = list(_DEFAULT if metrics is None else [metrics] if isinstance(metrics, str) else metrics)
     columns = _select_columns(runs, workload, arm)
-    given_axes = np.array(ax if axes is None else axes, dtype=object)
-    _check_arguments(names, columns, None if ax is None and axes is None else given_axes)
-    grid = (
-        _create_axes_grid(len(names), len(columns))
-        if ax is None and axes is None
-        else given_axes.reshape(len(names), -1)
-    )
+    given_axes = None if ax is None and axes is None else np.array(ax if axes is None else axes, dtype=object)
+    _check_arguments(names, columns, given_axes)
+    grid = _create_axes_grid(len(names), len(columns)) if given_axes is None else given_axes.reshape(len(names), -1)
     with style_context():
         for number, (name, row) in enumerate(zip(names, grid, strict=True)):
             _draw_row(_METRICS[name], columns, row, is_first=number == 0)

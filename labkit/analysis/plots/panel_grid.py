@@ -100,9 +100,8 @@ def beside(
                 continue
             part = drawn[(drawn[keys] == list(group)).all(axis="columns")]
             _draw_row(band, part, panel, dict(zip(names, titles, strict=True)), columns)
-        notes = list(
-            dict.fromkeys(filter(None, (panel.gap(frame, missing) for panel in panels if _has_data(panel, frame))))
-        )
+        gaps = (panel.gap(frame, missing) for panel in panels if len(panel.rows(frame)))
+        notes = list(dict.fromkeys(filter(None, gaps)))
         if notes:
             sheet.supxlabel(wrap_text("; ".join(notes), 76), fontsize=SMALL_FONT_PT, color=GREY)
         _add_legend(sheet)
@@ -111,10 +110,6 @@ def beside(
         f"for {', '.join(' '.join(map(arm_label, group)) for group in groups)}"
     )
     return sheet
-
-
-def _has_data(panel: Panel, frame: pd.DataFrame) -> bool:
-    return bool(len(panel.rows(frame)))
 
 
 def _count_grid_rows(names: Sequence[str]) -> int:
@@ -126,10 +121,8 @@ def _count_grid_columns(names: Sequence[str]) -> int:
 
 
 def _draw_row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, str], columns: str) -> None:
-    column_count = _count_grid_columns(list(titles))
-    axes = band.subplots(
-        _count_grid_rows(list(titles)), column_count, sharey=True, sharex=True, squeeze=False
-    ).flatten()
+    row_count, column_count = _count_grid_rows(list(titles)), _count_grid_columns(list(titles))
+    axes = band.subplots(row_count, column_count, sharey=True, sharex=True, squeeze=False).flatten()
     for ax in axes[len(titles) :]:
         ax.set_axis_off()
     for (name, title), ax in zip(titles.items(), axes, strict=False):

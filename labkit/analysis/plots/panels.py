@@ -50,16 +50,12 @@ def _finish_axes(frame: pd.DataFrame, ax: Axes, label: str) -> Axes:
     ax.set_xlabel(_TIME_LABEL)
     ax.set_ylabel(label)
     # The panels share their axes but are drawn one at a time, so the limits must cover the earlier panels' data too.
-    ax.set_xlim(
-        0, _find_largest_axis_limit(other.dataLim.x1 for other in ax.get_shared_x_axes().get_siblings(ax)) * 1.02
-    )
-    ax.set_ylim(
-        0, _find_largest_axis_limit(other.dataLim.y1 for other in ax.get_shared_y_axes().get_siblings(ax)) * 1.08
-    )
+    ax.set_xlim(0, _largest_finite(other.dataLim.x1 for other in ax.get_shared_x_axes().get_siblings(ax)) * 1.02)
+    ax.set_ylim(0, _largest_finite(other.dataLim.y1 for other in ax.get_shared_y_axes().get_siblings(ax)) * 1.08)
     return ax
 
 
-def _find_largest_axis_limit(limits: Iterable[float]) -> float:
+def _largest_finite(limits: Iterable[float]) -> float:
     """Return the largest finite limit, or 1 if that is zero or there is none."""
     return max((limit for limit in limits if np.isfinite(limit)), default=0.0) or 1.0
 
@@ -154,12 +150,8 @@ _CONNECTION_STATES = tuple(f"connections_{state}" for state in ("active", "idle"
 def _define_resource_panel(
     title: str, metric: str | tuple[str, ...], unit: str, nodes: str = "", scale: float = 1.0
 ) -> Panel:
-    return Panel(
-        title,
-        _make_grouped_line_drawer("node", unit, scale=scale),
-        (metric,) if isinstance(metric, str) else metric,
-        nodes,
-    )
+    metrics = (metric,) if isinstance(metric, str) else metric
+    return Panel(title, _make_grouped_line_drawer("node", unit, scale=scale), metrics, nodes)
 
 
 THROUGHPUT = Panel("throughput", draw_throughput)

@@ -41,9 +41,8 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
         rates = frame.loc[frame["arm"] == arm, "requests_per_s"]
         mean, low, high = (float(limit) for limit in intervals.mean(rates))
         (bar,) = ax.bar(index, mean, width=0.62, color=arm_colour(arm), label=arm_label(arm))
-        set_tooltip(
-            bar, f"{arm_label(arm)}: {mean:,.0f} requests/s{'' if np.isnan(low) else f' ({low:,.0f} … {high:,.0f})'}"
-        )
+        interval = "" if np.isnan(low) else f" ({low:,.0f} … {high:,.0f})"
+        set_tooltip(bar, f"{arm_label(arm)}: {mean:,.0f} requests/s{interval}")
         if not np.isnan(low):
             ax.errorbar(index, mean, [[mean - low], [high - mean]], color=BLACK, capsize=5, linewidth=1.2)
         bar_top = np.nanmax([mean, high])
@@ -101,11 +100,8 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
             ax.plot([low, high], [index, index], color=colour, linewidth=2.5, solid_capstyle="butt")
         label = "this run" if "this run" not in ax.get_legend_handles_labels()[1] and not np.isnan(low) else None
         (point,) = ax.plot(estimate, index, "o", color=colour, markersize=7, label=label)
-        set_tooltip(
-            point,
-            f"{format_percent_one_decimal(row.relative)} "
-            f"({format_percent_interval(row.relative_low, row.relative_high)}), n = {row.n}",
-        )
+        interval = format_percent_interval(row.relative_low, row.relative_high)
+        set_tooltip(point, f"{format_percent_one_decimal(row.relative)} ({interval}), n = {row.n}")
         labels.append(f"{row.workload}\n{METRIC_LABELS.get(row.metric, row.metric)}")
         if original is not None and len(original):
             reference_rows = filter_rows(original, workload=row.workload, arm=row.arm, metric=row.metric)

@@ -15,6 +15,7 @@ from labkit.analysis.statistics import compare
 from labkit.results.schema import Summary
 from labkit.results.store import Run
 
+_DIFFERENCES = "the differences with their confidence intervals"
 _ROW_DESCRIPTIONS = {"blocks": "one row for each block of the load", "trials": "one row for each trial"}
 
 
@@ -34,27 +35,21 @@ class Download:
 def build_run_downloads(run: Run, summary: Summary) -> list[Download]:
     """Return CSV files of a run's results, and of the blocks, trials or seconds that they are computed from."""
     csv_files = _frame_to_download("headline", "the results", pd.DataFrame(summary.headline))
-    csv_files += _frame_to_download(
-        "differences", "the differences with their confidence intervals", pd.DataFrame(summary.differences)
-    )
+    csv_files += _frame_to_download("differences", _DIFFERENCES, pd.DataFrame(summary.differences))
     for name in export.list_csv_formats(run) if run.blocks else ():
         file = io.StringIO()
         export.FORMATS[name][1](run, file)
         csv_files.append(Download(f"{name}.csv", _ROW_DESCRIPTIONS[name], file.getvalue()))
     csv_files += _frame_to_download("turns", "one row for each batch of interleaved turns", frames.interleaved(run))
-    return csv_files + (
-        _frame_to_download("seconds", "throughput and latency over time", per_second(run))
-        if has_request_time_series(run)
-        else []
-    )
+    if has_request_time_series(run):
+        csv_files += _frame_to_download("seconds", "throughput and latency over time", per_second(run))
+    return csv_files
 
 
 def build_comparison_downloads(a: Sequence[Run], b: Sequence[Run]) -> list[Download]:
     """Return CSV files of the results of baseline and candidate, and of their differences."""
     headline_files = _frame_to_download("headline", "the results of baseline and candidate", compare.pooled(a, b))
-    return headline_files + _frame_to_download(
-        "differences", "the differences with their confidence intervals", compare.runs(a, b)
-    )
+    return headline_files + _frame_to_download("differences", _DIFFERENCES, compare.runs(a, b))
 
 
 def _frame_to_download(name: str, description: str, frame: pd.DataFrame) -> list[Download]:

@@ -37,10 +37,7 @@ def _estimate_table_width(table: str) -> int:
     is_text_table = re.match(r"<table[^>]*\bwords\b", table) is not None
     column_widths: dict[int, float] = {}
     for row in re.findall(r"<tr.*?</tr>", table, re.DOTALL):
-        cells = [
-            (kind, _plain_text(inner_html))
-            for kind, inner_html in re.findall(r"<(t[hd])[^>]*>(.*?)</t[hd]>", row, re.DOTALL)
-        ]
+        cells = [(kind, _plain_text(html)) for kind, html in re.findall(r"<(t[hd])[^>]*>(.*?)</t[hd]>", row, re.DOTALL)]
         # Number the columns from the right, because a row below a label with `rowspan` lacks that label's cell.
         for column, (kind, text) in enumerate(reversed(cells)):
             width_px: float

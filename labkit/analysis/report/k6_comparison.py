@@ -59,9 +59,8 @@ def format_k6_comparison_table(results: pd.DataFrame) -> pd.DataFrame:
     formatted = pd.DataFrame(tables.figures(results, *tables.FIGURES))
     arms = [arm_label(arm) if arm else "" for arm in results["arm"]]
     arms = ["(iterations)" if unit == "iterations" else arm for arm, unit in zip(arms, results["counted"], strict=True)]
-    return (
-        formatted.set_axis(pd.MultiIndex.from_arrays([results["source"], arms])).rename_axis([None, None]).transpose()
-    )
+    headers = pd.MultiIndex.from_arrays([results["source"], arms])
+    return formatted.set_axis(headers).rename_axis([None, None]).transpose()
 
 
 def find_newest_comparable_run(workload: str) -> Run | None:

@@ -56,31 +56,21 @@ class FrontMatter:
 def render_page(notebook: Document, front: FrontMatter) -> str:
     """Render a self-contained HTML page. Its Content-Security-Policy allows only our scripts, and no requests."""
     title, all_sections = render_sections(notebook, without=_CONCLUSION_HEADING if front.answer else "")
-    results = [page_section for page_section in all_sections if page_section.heading not in _METHOD_HEADINGS]
-    if front.every_metric and not any(
-        TABS_OPENING_TAG in part for page_section in all_sections for part in page_section.parts
-    ):
+    results = [section for section in all_sections if section.heading not in _METHOD_HEADINGS]
+    has_tabs = any(TABS_OPENING_TAG in part for section in all_sections for part in section.parts)
+    if front.every_metric and not has_tabs:
         results.append(Section(_OVER_TIME, [tag("div.lk", front.every_metric().html())]))
-    results += [
-        page_section
-        for page_section in (_build_notes_section(front.answer), _build_downloads_section(front.downloads))
-        if page_section.parts
-    ]
-    method = sorted(
-        (page_section for page_section in all_sections if page_section.heading in _METHOD_HEADINGS),
-        key=lambda page_section: _METHOD_HEADINGS.index(page_section.heading),
-    )
-    names = _assign_section_ids([*results, *method])
-    anchors = {page_section.heading: name for page_section, name in zip([*results, *method], names, strict=True)}
-    collapsed = [
-        _render_collapsed_section(page_section, name)
-        for page_section, name in zip([*results, *method], names, strict=True)
-    ]
+    appendices = [_build_notes_section(front.answer), _build_downloads_section(front.downloads)]
+    results += [section for section in appendices if section.parts]
+    method = [section for section in all_sections if section.heading in _METHOD_HEADINGS]
+    method.sort(key=lambda section: _METHOD_HEADINGS.index(section.heading))
+    with_ids = list(zip([*results, *method], _assign_section_ids([*results, *method]), strict=True))
+    anchors = {section.heading: name for section, name in with_ids}
+    collapsed = [_render_collapsed_section(section, name) for section, name in with_ids]
     links = [("Replay", "replay")] * bool(front.replay) + [("Over time", "over-time")] * bool(front.over_time)
-    links += [
-        *((page_section.heading, anchors[page_section.heading]) for page_section in results),
-        *[("Method", "method")] * bool(method),
-    ]
+    links += [(section.heading, anchors[section.heading]) for section in results]
+    links += [("Method", "method")] * bool(method)
+    navigation = tag("nav", [tag("a", label, href=f"#{name}") for label, name in links])
     title = front.answer.question if front.answer else title or "labkit"
     main = tag(
         "main",
@@ -89,19 +79,11 @@ def render_page(notebook: Document, front: FrontMatter) -> str:
         html.render_answer(front.answer, front.picture, lambda section: anchors.get(section, ""))
         if front.answer
         else tag("h1", title),
-        tag(
-            "div.onward",
-            tag("nav", [tag("a", label, href=f"#{name}") for label, name in links]),
-            _render_command(front),
-        ),
+        tag("div.onward", navigation, _render_command(front)),
         _render_replay(front.replay),
-        tag("section", _render_group_heading("Over time", "over-time"), tag("div.lk", front.over_time.html()))
-        if front.over_time
-        else "",
-        tag("section", _render_group_heading("Details", "details"), collapsed[: len(results)]) if results else "",
-        tag("section", _render_group_heading("Set-up and method", "method"), collapsed[len(results) :])
-        if method
-        else "",
+        _render_group("Over time", "over-time", [tag("div.lk", front.over_time.html())] if front.over_time else []),
+        _render_group("Details", "details", collapsed[: len(results)]),
+        _render_group("Set-up and method", "method", collapsed[len(results) :]),
     )
     return _render_html_document(title, main + tag("footer", front.footer))
 
@@ -161,16 +143,19 @@ def _assign_section_ids(page_sections: Sequence[Section]) -> list[str]:
     """Derive a unique HTML id for each section from its heading."""
     used_ids = list(_RESERVED_IDS)
     for section in page_sections:
-        name = plain = re.sub(r"[^\w-]+", "-", section.heading.lower()).strip("-") or "section"
+        name = re.sub(r"[^\w-]+", "-", section.heading.lower()).strip("-") or "section"
         while name in used_ids:
-            name = f"{plain}-{len(used_ids)}"
-            plain = name
+            name = f"{name}-{len(used_ids)}"
         used_ids.append(name)
     return used_ids[len(_RESERVED_IDS) :]
 
 
 def _render_permalink(name: str, heading: str) -> Markup:
     return tag("a.here", "#", href=f"#{name}", aria_label=f"Link to {heading}")
+
+
+def _render_group(heading: str, name: str, parts: Sequence[Markup]) -> Markup:
+    return tag("section", _render_group_heading(heading, name), parts) if parts else Markup()
 
 
 def _render_group_heading(heading: str, name: str) -> Markup:

@@ -54,11 +54,8 @@ class SummaryModule(Protocol):
 
 def validity_problems(run: Run, findings: Findings) -> list[str]:
     """Return the distinct reasons why a run is not valid: outages first, then missing or damaged data."""
-    return list(
-        dict.fromkeys(
-            [*node_outages.describe_unplanned_outages(run), *completeness.find_problems(run), *findings.validity(run)]
-        )
-    )
+    outages = node_outages.describe_unplanned_outages(run)
+    return list(dict.fromkeys([*outages, *completeness.find_problems(run), *findings.validity(run)]))
 
 
 def was_disturbed(run: Run) -> bool | None:
@@ -71,10 +68,8 @@ def add_run_warnings(run: Run, findings: Findings, answer: Answer) -> Answer:
     """Return the run's summary (`answer`) with node outages, validity problems and CPU warnings added."""
     if down := node_outages.describe_down_nodes(run):
         # The headline describes outages that were caused on purpose. Unplanned ones are listed as validity problems.
-        conclusion = (
-            " ".join(f"{outage}." for outage in node_outages.find_outages(run) if outage.is_injected) or f"{down}."
-        )
-        answer = answer.changed(says=conclusion, adds=answer.heading, short=f"{down}; {answer.short}")
+        injected = " ".join(f"{outage}." for outage in node_outages.find_outages(run) if outage.is_injected)
+        answer = answer.changed(says=injected or f"{down}.", adds=answer.heading, short=f"{down}; {answer.short}")
     # Floats are times or rates, and ints are counts. Only the former depend on the machine's speed.
     has_timings = any(isinstance(row.value, float) for row in answer.rows)
     updates = {

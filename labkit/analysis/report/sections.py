@@ -14,8 +14,8 @@ from labkit._internal import deprecation, paths
 from labkit.analysis import animation
 from labkit.analysis.charts.markup import strip_style_sheet, tag
 from labkit.analysis.formatting import OMITTED_CSS_CLASS
-from labkit.analysis.report import html_embedding, notebook_json
-from labkit.analysis.report.notebook_json import Document
+from labkit.analysis.report import html_embedding
+from labkit.analysis.report.notebook_json import Document, cell_tags, join_lines
 from labkit.results.store import RUN_MIME
 
 INTRODUCTION_HEADING = "About this experiment"
@@ -49,11 +49,9 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
     The last section is a glossary of the terms used.
     """
     title, sections = "", [Section(INTRODUCTION_HEADING)]
-    cells = [cell for cell in document["cells"] if not _OMITTED_TAGS.intersection(notebook_json.cell_tags(cell))]
+    cells = [cell for cell in document["cells"] if not _OMITTED_TAGS.intersection(cell_tags(cell))]
     cells = _without_empty_tables(cells)
-    texts, glossary = _rewrite_links(
-        [notebook_json.join_lines(cell["source"]) for cell in cells if cell["cell_type"] == "markdown"]
-    )
+    texts, glossary = _rewrite_links([join_lines(cell["source"]) for cell in cells if cell["cell_type"] == "markdown"])
     markdown_texts, embed_svg = iter(texts), html_embedding.make_svg_embedder()
 
     def find_or_create_section(heading: str) -> Section:
@@ -68,17 +66,12 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
                 sections[-1].parts.append(Markup(_markdown(part)))
 
     for cell in cells:
-        if "parameters" in notebook_json.cell_tags(cell):
-            source = (
-                notebook_json.join_lines(cell["source"])
-                if cell["cell_type"] == "code"
-                else html.unescape(next(markdown_texts))
-            )
+        if "parameters" in cell_tags(cell):
+            source = join_lines(cell["source"]) if cell["cell_type"] == "code" else html.unescape(next(markdown_texts))
             sections.insert(-1, parameter_section := find_or_create_section("Parameters"))
             lines = re.findall(r"(?m)^\w+ = .+", source)
-            parameter_section.parts.append(
-                _render_collapsed_code("the parameters with their defaults", "\n".join(lines))
-            )
+            listing = _render_collapsed_code("the parameters with their defaults", "\n".join(lines))
+            parameter_section.parts.append(listing)
         elif cell["cell_type"] == "code":
             sections[-1].parts += _render_code_cell(cell, embed_svg)
         elif cell["cell_type"] == "markdown":
@@ -95,21 +88,18 @@ def _without_empty_tables(cells: list[Document]) -> list[Document]:
     """Drop each cell whose table is empty, and reduce the Markdown cell before it to its headings."""
     kept: list[Document] = []
     for cell in cells:
-        outputs = [
-            notebook_json.join_lines(cell_output.get("data", {}).get("text/html", ""))
-            for cell_output in cell.get("outputs", ())
-        ]
+        outputs = [join_lines(output.get("data", {}).get("text/html", "")) for output in cell.get("outputs", ())]
         if not outputs or not all(_EMPTY_TABLE.search(output) for output in outputs):
             kept.append(cell)
         elif kept and kept[-1]["cell_type"] == "markdown":
-            headings = re.findall(r"(?m)^#+ .+$", notebook_json.join_lines(kept[-1]["source"]))
+            headings = re.findall(r"(?m)^#+ .+$", join_lines(kept[-1]["source"]))
             kept[-1] = {**kept[-1], "source": "\n".join(headings)}
     return kept
 
 
 def _render_code_cell(cell: Document, embed_svg: Callable[[str, str], str]) -> list[Markup]:
     """Render a code cell's outputs, followed by its collapsed source."""
-    code = _render_collapsed_code("code", notebook_json.join_lines(cell["source"]))
+    code = _render_collapsed_code("code", join_lines(cell["source"]))
     return [*(_render_output(output, embed_svg) for output in cell["outputs"]), code]
 
 
@@ -123,22 +113,19 @@ def _render_output(output: Document, embed_svg: Callable[[str, str], str]) -> Ma
     if output["output_type"] == "error":
         return tag("pre.error", _ANSI_COLOURS.sub("", "\n".join(output["traceback"])))
     if output["output_type"] == "stream":
-        return tag("pre.printed", notebook_json.join_lines(output["text"])) if output["name"] == "stdout" else Markup()
+        return tag("pre.printed", join_lines(output["text"])) if output["name"] == "stdout" else Markup()
     if RUN_MIME in data or "application/vnd.jupyter.widget-view+json" in data:
         return Markup()
     if "text/html" in data:
-        return _render_html(notebook_json.join_lines(data["text/html"]))
+        return _render_html(join_lines(data["text/html"]))
     if "image/svg+xml" in data:
-        svg = notebook_json.join_lines(data["image/svg+xml"])
+        svg = join_lines(data["image/svg+xml"])
         alt = output["metadata"].get("image/svg+xml", {}).get("alt", "")
-        return tag(
-            f"figure.drawn.{'wide' * (html_embedding.min_figure_width(svg) > 400)}",
-            Markup(embed_svg(svg, alt)),
-            tabindex=0,
-        )
+        size = "wide" if html_embedding.min_figure_width(svg) > 400 else ""
+        return tag(f"figure.drawn.{size}", Markup(embed_svg(svg, alt)), tabindex=0)
     if "text/markdown" in data:
-        return Markup(_markdown(notebook_json.join_lines(data["text/markdown"])))
-    return tag("pre.printed", notebook_json.join_lines(data["text/plain"])) if "text/plain" in data else Markup()
+        return Markup(_markdown(join_lines(data["text/markdown"])))
+    return tag("pre.printed", join_lines(data["text/plain"])) if "text/plain" in data else Markup()
 
 
 def _render_html(fragment: str) -> Markup:
@@ -148,9 +135,8 @@ def _render_html(fragment: str) -> Markup:
         return Markup(chart)
     min_width = html_embedding.min_table_width(fragment)
     # Remove the indentation and the style sheet that pandas puts into a table's HTML.
-    table = re.sub(
-        r">\n\s*<", "><", re.sub(r"(?s)<style scoped>.*?</style>", "", html_embedding.mark_sentence_cells(fragment))
-    )
+    table = re.sub(r"(?s)<style scoped>.*?</style>", "", html_embedding.mark_sentence_cells(fragment))
+    table = re.sub(r">\n\s*<", "><", table)
     classes = f"{'beyond-phone' * (min_width > _PHONE_PX)}.{'beyond-page' * (min_width > _PAGE_PX)}"
     return tag(f"div.scrolls.{classes}", Markup(table), tabindex=0)
 

@@ -92,17 +92,14 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
         for figure, label in labels.items():
             row = {arm_label(arm): format_measurement(value) for arm, value in by_arm_name[figure].items()}
             for comparison in iter_rows(filter_rows(compared, workload=workload, metric=figure)):
-                row |= _format_difference_cells(
-                    comparison, _format_typical_round(run, rounds, comparison), alone=is_only_comparison
-                )
+                typical = _format_typical_round(run, rounds, comparison)
+                row |= _format_difference_cells(comparison, typical, alone=is_only_comparison)
             if figure in original:
-                row |= {
-                    f"original: {arm_label(arm)}": format_measurement(value) for arm, value in original[figure].items()
-                }
+                for arm, value in original[figure].items():
+                    row[f"original: {arm_label(arm)}"] = format_measurement(value)
             if figure in compare.METRICS and set(compare.ARMS) <= set(original.index):
-                row["original: difference"] = format_percent_one_decimal(
-                    _relative_change(*(original[figure][arm] for arm in compare.ARMS))
-                )
+                change = _relative_change(*(original[figure][arm] for arm in compare.ARMS))
+                row["original: difference"] = format_percent_one_decimal(change)
             rows[workload, label] = row
     table = pd.DataFrame.from_dict(rows, orient="index").fillna("")
     original_last = sorted(table.columns, key=lambda name: str(name).startswith("original"))
@@ -179,11 +176,9 @@ def turns(run: Run) -> pd.DataFrame:
         for result in run.record.interleaved
         for name, arm in result.arms.items()
     }
-    return (
-        Table(pd.DataFrame.from_dict(rows, orient="index"))
-        if rows
-        else OmittedTable(build_placeholder_table("turns", "the arms were not interleaved"))
-    )
+    if not rows:
+        return OmittedTable(build_placeholder_table("turns", "the arms were not interleaved"))
+    return Table(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def comparisons(run: Run) -> pd.DataFrame:
@@ -249,10 +244,8 @@ def bottleneck(run: Run) -> pd.DataFrame:
                 for change in pool_changes
             ]
             effects[_MORE_CONNECTIONS_COLUMN] = "; ".join(cells) or "not measured"
-        rows[row.workload, arm_label(row.arm)] = effects | {
-            "limit": LIMIT_DESCRIPTIONS[row.limit],
-            "because": row.reason,
-        }
+        effects |= {"limit": LIMIT_DESCRIPTIONS[row.limit], "because": row.reason}
+        rows[row.workload, arm_label(row.arm)] = effects
     was_tried = (
         run.parameters.get("interventions_s") != 0 or len(larger_pools) or (limits["limit"] != UNKNOWN_LIMIT).any()
     )
@@ -368,16 +361,10 @@ def _describe_checksums(run: Run) -> str:
     if completeness.lacks_digests(run):
         return "none: the run was recorded before labkit stored checksums"
     files, record_files = format_quantity(len(run.record.digests or {}), "file"), ("events.jsonl", "run.json")
-    without_checksum = [
-        name
-        for name, checksum in zip(record_files, (run.record.events, run.record.seal), strict=True)
-        if checksum is None
-    ]
-    return (
-        f"of {files}; none of {', '.join(without_checksum)}"
-        if without_checksum
-        else f"of {files}, {' and '.join(record_files)}"
-    )
+    checksums = zip(record_files, (run.record.events, run.record.seal), strict=True)
+    if without_checksum := [name for name, checksum in checksums if checksum is None]:
+        return f"of {files}; none of {', '.join(without_checksum)}"
+    return f"of {files}, {' and '.join(record_files)}"
 
 
 def _collect_run_conditions(run: Run) -> dict[str, str]:

@@ -147,15 +147,13 @@ class CellExecutor:
                 contextlib.redirect_stdout(printed),
                 pd.option_context("display.max_columns", None),  # Do not fit tables to the terminal.
             ):
-                value = self._evaluate_source(
-                    notebook_json.join_lines(cell["source"]).lstrip("\n"), f"<cell {self.number}>"
-                )
+                source = notebook_json.join_lines(cell["source"]).lstrip("\n")
+                value = self._evaluate_source(source, f"<cell {self.number}>")
                 if self._as_images and isinstance(value, Chart):
                     results = [{"output_type": "display_data", **asdict(output)} for output in value.outputs()]
                 elif value is not None:
-                    results = [
-                        {"output_type": "execute_result", "execution_count": self.number, **_build_display_data(value)}
-                    ]
+                    data = _build_display_data(value)
+                    results = [{"output_type": "execute_result", "execution_count": self.number, **data}]
         except Exception as error:
             self.failed = _build_error_output(error)
             results = [self.failed]

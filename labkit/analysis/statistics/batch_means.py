@@ -45,10 +45,8 @@ def _estimate_correlation(values: npt.NDArray[np.float64]) -> float:
     Noise in single slices hides part of the correlation, so it is also estimated from the means of pairs of slices.
     """
     pairs = values[: len(values) // 2 * 2].reshape(-1, 2).mean(axis=1)
-    return min(
-        _MAX_CORRELATION,
-        max(_lag1_autocorrelation(values), _lag1_autocorrelation(pairs) ** 0.5 if len(pairs) >= SEGMENTS else 0.0),
-    )
+    from_pairs = _lag1_autocorrelation(pairs) ** 0.5 if len(pairs) >= SEGMENTS else 0.0
+    return min(_MAX_CORRELATION, max(_lag1_autocorrelation(values), from_pairs))
 
 
 def _lag1_autocorrelation(values: npt.NDArray[np.float64]) -> float:

@@ -97,9 +97,8 @@ def interventions(run: Run) -> pd.DataFrame:
     - n (int): the number of rounds that measured both.
     """
     rows = []
-    for (workload, arm), blocks in group_by(
-        read_intervention_blocks(run), lambda block: _workload_and_arm(block.facts)
-    ).items():
+    blocks_by_arm = group_by(read_intervention_blocks(run), lambda block: _workload_and_arm(block.facts))
+    for (workload, arm), blocks in blocks_by_arm.items():
         by_change: dict[str, dict[int, MeasuredBlock]] = {}
         for block in blocks:
             by_change.setdefault(str(block.facts.intervention), {})[block.facts.round] = block
@@ -111,14 +110,9 @@ def interventions(run: Run) -> pd.DataFrame:
         for change, *limits in zip(names[1:], *intervals.ratios_to_baseline(rates), strict=True):
             unchanged, changed = by_change["nothing"], by_change[change]
             relative, low, high = (float(limit) - 1 for limit in limits)
-            rows.append(
-                {"workload": workload, "arm": arm, "intervention": change}
-                | {
-                    "before_per_s": _compute_throughput(*unchanged.values()),
-                    "after_per_s": _compute_throughput(*changed.values()),
-                }
-                | {"relative": relative, "low": low, "high": high, "n": len(unchanged.keys() & changed.keys())}
-            )
+            before, after = _compute_throughput(*unchanged.values()), _compute_throughput(*changed.values())
+            n = len(unchanged.keys() & changed.keys())
+            rows.append((workload, arm, change, before, after, relative, low, high, n))
     return pd.DataFrame(rows, columns=_COLUMNS)
 
 
@@ -224,15 +218,11 @@ class _InterventionEffect:
     kind: str = "short"
 
     def __str__(self) -> str:
+        if np.isnan(self.low):
+            return self.description
         rounds = "" if self.kind == "short" else f", {self.rounds}"
-        known = (
-            ""
-            if np.isnan(self.low)
-            else (
-                f" {format_percent_one_decimal(self.relative)} ({format_percent_interval(self.low, self.high)}{rounds})"
-            )
-        )
-        return f"{self.description}{known}"
+        limits = format_percent_interval(self.low, self.high)
+        return f"{self.description} {format_percent_one_decimal(self.relative)} ({limits}{rounds})"
 
     @property
     def rounds(self) -> str:
@@ -288,15 +278,10 @@ def _identify_bottleneck(
     for period, blocks in blocks_by_period.items():
         period_usage = pooled_cpu_usage(run, blocks)
         if period_usage is not None and period_usage.disturbed:
-            return (
-                UNKNOWN,
-                f"other programs used {format_cores(period_usage.taken)} of "
-                f"{format_quantity(period_usage.cores, 'core')} {period}",
-            )
-    if gains := sorted(
-        (change for change in changes if classify_gain(change.low, change.high) == "gain"),
-        key=lambda change: -change.low,
-    ):
+            cores = f"{format_cores(period_usage.taken)} of {format_quantity(period_usage.cores, 'core')}"
+            return UNKNOWN, f"other programs used {cores} {period}"
+    if gains := [change for change in changes if classify_gain(change.low, change.high) == "gain"]:
+        gains.sort(key=lambda change: -change.low)
         busy = "" if usage is None else f", with {_describe_cpu_usage(usage)} busy"
         return gains[0].limit, f"{join_with_and(change.gain_description for change in gains)} raised throughput{busy}"
     if not has_short_rounds:

@@ -192,9 +192,8 @@ def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     `difference` is then that change × baseline, and n counts batches of slices. A workload that was measured only in
     time slices has only that metric.
     """
-    all_rows = _compare_all_arms(run)
-    selected = all_rows[all_rows["metric"].isin(list(metrics))]
-    return selected.reset_index(drop=True)
+    rows = _compare_all_arms(run)
+    return rows[rows["metric"].isin(list(metrics))].reset_index(drop=True)
 
 
 @cache_frame_per_run
@@ -321,13 +320,11 @@ def _find_common_arms(all_runs: RunGroup) -> list[tuple[str, str]]:
 def pooled(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """Return throughput, latency and errors by workload and arm, pooled separately for baseline and candidate runs."""
     return pd.DataFrame(
-        [
-            {"side": name, "workload": key[0], "arm": key[1]}
-            | compute_request_stats([block for run in blocks for block in run])
-            for name, group in (("A", a), ("B", b))
-            for key, blocks in _group_blocks_by_arm(group).items()
-            if key in _find_common_arms([*a, *b])
-        ]
+        {"side": name, "workload": key[0], "arm": key[1]}
+        | compute_request_stats([block for run in blocks for block in run])
+        for name, group in (("A", a), ("B", b))
+        for key, blocks in _group_blocks_by_arm(group).items()
+        if key in _find_common_arms([*a, *b])
     )
 
 
@@ -397,15 +394,12 @@ def mixed(a: RunGroup, b: RunGroup) -> list[str]:
 
     The runs of one group should be repetitions of the same measurement, so any such difference deserves a warning.
     """
-    return [
+    names = [
         name
         for name in parameters(a, b)["parameter"]
         if name != "seed" and any(len({_parameter_value(run, name) for run in group}) > 1 for group in (a, b))
-    ] + [
-        difference.thing
-        for difference in list_server_differences(a, b)
-        if len(difference.a) > 1 or len(difference.b) > 1
     ]
+    return names + [entry.thing for entry in list_server_differences(a, b) if len(entry.a) > 1 or len(entry.b) > 1]
 
 
 @accept_single_runs
@@ -465,11 +459,9 @@ def comparable(a: RunGroup, b: RunGroup) -> None:
     if problems and len(all_runs) > 2:
         raise BadInput(problems, subject="comparison")
     for other in all_runs[1:]:
-        if other.experiment != all_runs[0].experiment:
-            raise BadInput(
-                f"{all_runs[0].id} and {other.id} are runs of different experiments; they cannot be compared"
-            )
-    if (kind := all_runs[0].experiment) in BLOCKS and kind not in COMPARABLE_EXPERIMENTS:
+        if other.experiment != a[0].experiment:
+            raise BadInput(f"{a[0].id} and {other.id} are runs of different experiments; they cannot be compared")
+    if (kind := a[0].experiment) in BLOCKS and kind not in COMPARABLE_EXPERIMENTS:
         raise RunUnreadable(
             f"runs of {kind} cannot be compared. A comparison needs throughput and latency, which these experiments "
             f"measure: {', '.join(COMPARABLE_EXPERIMENTS)}"

@@ -58,9 +58,8 @@ def _warn_about_cpu_quota(run: Run) -> list[Caveat]:
 def warn_about_unknown_cpu_use(run: Run) -> list[Caveat]:
     """Warn that other programs' CPU use was not measured. Skip this if the run is already known to be disturbed."""
     phrase = "The run did not record whether other programs used the machine"
-    return (
-        [Caveat(phrase=phrase, tag="")] if frames.unaccounted(run) and summarize_cpu_interference(run) is None else []
-    )
+    is_unknown = frames.unaccounted(run) and summarize_cpu_interference(run) is None
+    return [Caveat(phrase=phrase, tag="")] if is_unknown else []
 
 
 def warn_about_noisy_machine(run: Run) -> list[Caveat]:
@@ -73,9 +72,8 @@ def warn_about_noisy_machine(run: Run) -> list[Caveat]:
 
 def warn_about_too_few_rounds(rounds: int) -> Caveat:
     """Return the warning that a run with only `rounds` rounds has no confidence interval."""
-    return Caveat(
-        phrase=paired_changes.explain_no_interval(rounds).removesuffix("."), tag=format_quantity(rounds, "round")
-    )
+    phrase = paired_changes.explain_no_interval(rounds).removesuffix(".")
+    return Caveat(phrase=phrase, tag=format_quantity(rounds, "round"))
 
 
 def warn_about_confounded_arms(run: Run) -> list[Caveat]:
@@ -104,8 +102,7 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
     warnings += [
         Caveat(
             phrase=f"Little's law is off by {formatting.format_relative_change(row.deviation_percent / 100)} "
-            f"for {row.workload} on "
-            f"{format_arm_with_article(row.arm)}: rounds may be too short",
+            f"for {row.workload} on {format_arm_with_article(row.arm)}: rounds may be too short",
             tag="short rounds",
         )
         for row in iter_rows(frames.littles_law(run))
@@ -120,11 +117,8 @@ def warn_about_failed_requests(run: Run) -> list[Caveat]:
     if not loads or any(load.errors > ERROR_LIMIT * load.requests for load in loads):
         return []
     failed = f"{sum(load.errors for load in loads):,} of {frames.headline(run)['requests'].sum():,} requests failed"
-    return [
-        Caveat(
-            phrase=truncate(f"{failed}{describe_first_error(list_result_blocks(run))}", _MAX_PHRASE_CHARS), tag="errors"
-        )
-    ]
+    phrase = truncate(f"{failed}{describe_first_error(list_result_blocks(run))}", _MAX_PHRASE_CHARS)
+    return [Caveat(phrase=phrase, tag="errors")]
 
 
 def warn_about_busy_generator(run: Run) -> list[Caveat]:

@@ -20,7 +20,7 @@ from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, html_output
 from labkit.analysis.statistics import intervals
-from labkit.analysis.summaries import formatting
+from labkit.analysis.summaries.formatting import format_duration, format_number, format_two_significant_digits
 from labkit.results.schema.events import CONTROL_ROWS, MIN_EXPLAIN_EXECUTIONS, StatementExplained, StatementTimings
 
 Cause = Literal[
@@ -92,9 +92,7 @@ class Explanation(Chart):
         for timings, role, tone in servers:
             took_ms = _estimate_typical_ms(timings.took_ms)
             details = f"{list_scan_types(timings)}, {format_quantity(timings.hit + timings.read, 'page')}"
-            bars.append(
-                Bar(f"{timings.node}, {role}", took_ms, formatting.format_duration(took_ms), details, tone=tone)
-            )
+            bars.append(Bar(f"{timings.node}, {role}", took_ms, format_duration(took_ms), details, tone=tone))
         executions = format_quantity(len(self.measured.primary.took_ms), "turn")
         return BarChart(f"Execution time of {self.measured.statement}", bars, f"the fastest of {executions}")
 
@@ -109,11 +107,9 @@ def diagnose_replica_slowdown(measured: StatementExplained) -> Explanation:
     """Compare a statement's executions on the primary and the replica, and find the cause of any difference."""
     primary, replica = measured.primary, measured.replica
     ratio, low, high = _estimate_time_ratio(primary.took_ms, replica.took_ms)
-    times = f"{formatting.format_number(ratio, 3)} times as long"
-    conclusion = (
-        f"The replica takes {times} ({formatting.format_number(low, 3, math.floor)} "
-        f"to {formatting.format_number(high, 3, math.ceil)})."
-    )
+    times = f"{format_number(ratio, 3)} times as long"
+    limits = f"{format_number(low, 3, math.floor)} to {format_number(high, 3, math.ceil)}"
+    conclusion = f"The replica takes {times} ({limits})."
     evidence: _Evidence = {}
     if replica.cancelled:
         executions = format_quantity(replica.cancelled + len(replica.took_ms), "execution")
@@ -122,18 +118,15 @@ def diagnose_replica_slowdown(measured: StatementExplained) -> Explanation:
         )
     if math.isnan(low):
         conclusion = "The timing comparison is inconclusive." if evidence else "Inconclusive."
-        evidence["cannot tell"] = (
-            f"There was time for only {format_quantity(len(primary.took_ms), 'turn')}; a confidence interval needs six."
-        )
+        turns = format_quantity(len(primary.took_ms), "turn")
+        evidence["cannot tell"] = f"There was time for only {turns}; a confidence interval needs six."
     elif _are_times_different(low, high):
         evidence |= _find_causes(primary, replica, low)
     elif _are_times_similar(low, high):
         conclusion = f"Both take about as long: the replica takes {ratio:.2f} times as long."
-        evidence["no difference"] = (
-            ""
-            if primary.plan == replica.plan
-            else f"Yet the plans differ: {_describe_plan_difference(primary, replica)}."
-        )
+        evidence["no difference"] = ""
+        if primary.plan != replica.plan:
+            evidence["no difference"] = f"Yet the plans differ: {_describe_plan_difference(primary, replica)}."
     else:
         evidence["cannot tell"] = "The times vary too much to name a cause."
     if throttling := "" if "less CPU" in evidence else _describe_cpu_throttling(primary, replica):
@@ -207,7 +200,7 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
         if slow is replica and primary.all_visible_rows:
             evidence["colder cache"] += " The added cost of the replica's visibility checks is unknown."
     cpu, cpu_low, _ = _estimate_time_ratio(fast.control_ms, slow.control_ms)
-    control = f"a statement that reads no table takes {formatting.format_number(cpu, 3)} times as long there"
+    control = f"a statement that reads no table takes {format_number(cpu, 3)} times as long there"
     if cpu_low > _DIFFERENT_FACTOR:
         evidence["less CPU"] = f"{slow.node} gets less CPU: {control}."
     if "colder cache" in evidence:
@@ -227,26 +220,19 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
         hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)
         reason = f"The rest is unexplained: {same}{why}." if evidence else f"Cause unknown: {same}{why}.{hint}"
         return evidence | {"cannot tell": reason}
-    per_row_ns = formatting.format_two_significant_digits(1e6 * extra_ms / primary.all_visible_rows)
-    cost = (
-        f"Cost: {per_row_ns} ns for each of {format_quantity(primary.all_visible_rows, 'row')}; frozen rows cost least."
-    )
-    lead_in = (
-        "Part of the gap is unexplained."
-        if evidence
-        else "Plan, page count and CPU speed do not explain the difference."
-    )
+    per_row_ns = format_two_significant_digits(1e6 * extra_ms / primary.all_visible_rows)
+    rows = format_quantity(primary.all_visible_rows, "row")
+    cost = f"Cost: {per_row_ns} ns for each of {rows}; frozen rows cost least."
+    lead_in = "Plan, page count and CPU speed do not explain the difference."
+    if evidence:
+        lead_in = "Part of the gap is unexplained."
     return evidence | {"visibility check": f"{lead_in} {_VISIBILITY_NOTE} {cost}"}
 
 
 def _normalise_by_control_time(timings: StatementTimings) -> tuple[float, ...]:
     """Factor out CPU speed: divide each batch's fastest time by that of the control query, which reads no table."""
-    return tuple(
-        took / control
-        for took, control in zip(
-            _find_fastest_per_batch(timings.took_ms), _find_fastest_per_batch(timings.control_ms), strict=True
-        )
-    )
+    took_ms, control_ms = _find_fastest_per_batch(timings.took_ms), _find_fastest_per_batch(timings.control_ms)
+    return tuple(took / control for took, control in zip(took_ms, control_ms, strict=True))
 
 
 def _describe_cpu_throttling(primary: StatementTimings, replica: StatementTimings) -> str:
@@ -258,11 +244,9 @@ def _describe_cpu_throttling(primary: StatementTimings, replica: StatementTiming
     cpu_ratio, cpu_low, _ = _estimate_time_ratio(primary.control_ms, replica.control_ms, _average_per_batch)
     if not (time_low > _SIMILAR_FACTOR and cpu_low > _SIMILAR_FACTOR):
         return ""
-    times = (
-        f"{formatting.format_number(time_ratio, 3)} times as long there, and one that reads "
-        f"no table {formatting.format_number(cpu_ratio, 3)} times"
-    )
-    return f"{replica.node} gets less CPU: on average the statement takes {times}."
+    statement = f"the statement takes {format_number(time_ratio, 3)} times as long there"
+    control = f"one that reads no table {format_number(cpu_ratio, 3)} times"
+    return f"{replica.node} gets less CPU: on average {statement}, and {control}."
 
 
 def _describe_plan_difference(primary: StatementTimings, replica: StatementTimings) -> str:
@@ -277,6 +261,5 @@ def _describe_cold_start(primary: StatementTimings, replica: StatementTimings) -
     extra_pages = replica.first_read - replica.read - (primary.first_read - primary.read)
     if extra_pages <= max(_PAGE_TOLERANCE * (replica.hit + replica.read), 10):
         return ""
-    return (
-        f"On its first run, the replica also had to fetch {format_quantity(extra_pages, 'page')} more than the primary."
-    )
+    pages = format_quantity(extra_pages, "page")
+    return f"On its first run, the replica also had to fetch {pages} more than the primary."

@@ -21,22 +21,21 @@ def render_answer(answer: Answer, picture: Chart | None, anchor: Callable[[str],
 
     `anchor` maps a section's heading to its id, or to an empty string if the page has no such section.
     """
+    size = "long" if len(answer.heading) > _LONG_HEADING_CHARS else ""
+    cards = [_render_follow_up_card(follow_up, anchor) for follow_up in answer.next]
     return tag(
         "div.lk.lk-answer",
         tag(f"{heading}.question", answer.question),
         [tag("p.invalid", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)],
-        tag(
-            f"p.says.{'long' * (len(answer.heading) > _LONG_HEADING_CHARS)}",
-            tag("strong", add_no_break_spaces(answer.says)),
-            " ",
-            add_no_break_spaces(answer.adds),
-        ),
+        tag(f"p.says.{size}", _render_conclusion(answer)),
         tag("p.doubt", render_inline_code(f"{answer.doubt}.")) if answer.doubt else "",
         picture.html() if picture else "",
-        tag("div.cards", [_render_follow_up_card(follow_up, anchor) for follow_up in answer.next])
-        if answer.next
-        else "",
+        tag("div.cards", cards) if cards else "",
     )
+
+
+def _render_conclusion(answer: Answer) -> list[str]:
+    return [tag("strong", add_no_break_spaces(answer.says)), " ", add_no_break_spaces(answer.adds)]
 
 
 def render_for_notebook(answer: Answer, picture: Chart | None, below: str = "") -> str:
@@ -50,28 +49,17 @@ def build_summary_output(answer: Answer) -> CellOutput:
     """Return the summary's conclusion and its most serious warning, for display above a notebook's chart."""
     return html_output(
         *(tag("strong", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)),
-        tag(
-            "span",
-            tag("strong", add_no_break_spaces(answer.says)),
-            " ",
-            add_no_break_spaces(answer.adds),
-            style="font-size:1.25em",
-        ),
+        tag("span", _render_conclusion(answer), style="font-size:1.25em"),
         render_inline_code(f"{answer.doubt}.") if answer.doubt else "",
     )
 
 
 def build_follow_ups_output(answer: Answer, below: str) -> CellOutput:
     """Return the cell output with a summary's follow-up questions and their answers, followed by the text `below`."""
-    items = [
-        tag(
-            "li",
-            tag("b", follow_up.question),
-            " ",
-            render_inline_code(f"{follow_up.answer} `{follow_up.command}`".removesuffix(" ``")),
-        )
-        for follow_up in answer.next
-    ]
+    items = []
+    for follow_up in answer.next:
+        text = f"{follow_up.answer} `{follow_up.command}`".removesuffix(" ``")
+        items.append(tag("li", tag("b", follow_up.question), " ", render_inline_code(text)))
     return html_output(tag("ul", items) if items else "", tag("em", below))
 
 

@@ -141,14 +141,12 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
     max_gain = max(_get_gain_bounds(row)[1] for row in rows)
     if len(better) == len(rows):
         summary = _describe_change(rows, measure_name)
-        return GainVerdict(
-            "gain", f"Yes: {summary}.", f"The gain is at least {_format_effect_size(min_gain, math.floor)}.", summary
-        )
+        bound = f"The gain is at least {_format_effect_size(min_gain, math.floor)}."
+        return GainVerdict("gain", f"Yes: {summary}.", bound, summary)
     if len(worse) == len(rows):
         summary = _describe_change(rows, measure_name)
-        return GainVerdict(
-            "loss", f"No: {summary}.", f"The loss is at least {_format_effect_size(max_gain, math.floor)}.", summary
-        )
+        bound = f"The loss is at least {_format_effect_size(max_gain, math.floor)}."
+        return GainVerdict("loss", f"No: {summary}.", bound, summary)
     unchanged = [row for row in rows if row.shows == "nothing"]
     if better:
         summary = f"{_describe_change(better, measure_name)} for {_format_workload_names(better)}"
@@ -175,9 +173,8 @@ def describe_no_effect(
     For example: "No significant gain.", "Any gain on this machine is under 4 %.", "no significant gain (−2 … +4 %)".
     Here `effect` is "gain", `where` is "on this machine", and `max_effect`, the highest confidence limit, is 0.04.
     """
-    limits = formatting.format_change_interval(
-        min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows)
-    )
+    low, high = min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows)
+    limits = formatting.format_change_interval(low, high)
     if max_effect >= INCONCLUSIVE_GAIN:
         between = limits.replace("…", "and")
         return "Inconclusive.", f"The change{of} is between {between} %.", f"inconclusive ({limits} %)"
@@ -187,15 +184,11 @@ def describe_no_effect(
 
 def format_changes_with_intervals(rows: Sequence[KeyFigure]) -> str:
     """List each row's change and confidence interval: `get-user +2 % (−6 … +11), search-users …`."""
-    return ", ".join(
-        f"{_format_workload_names([row])} "
-        + (
-            f"{formatting.format_relative_change(row.change)} ({formatting.format_row_interval(row)})"
-            if row.low is not None
-            else "no CI"
-        )
-        for row in rows
-    )
+    parts = []
+    for row in rows:
+        change = f"{formatting.format_relative_change(row.change)} ({formatting.format_row_interval(row)})"
+        parts.append(f"{_format_workload_names([row])} {'no CI' if row.low is None else change}")
+    return ", ".join(parts)
 
 
 def explain_no_interval(n: int, unit: str = "round") -> str:
@@ -204,10 +197,8 @@ def explain_no_interval(n: int, unit: str = "round") -> str:
         return f"No {unit} has values to compare."
     if n >= intervals.MIN_ROUNDS:
         return f"The {unit}s give no confidence interval: one has no value, or all are equal."
-    return (
-        f"{format_quantity(n, unit)} {'gives' if n == 1 else 'give'} no confidence "
-        f"interval; {intervals.MIN_ROUNDS} are needed."
-    )
+    verb = "gives" if n == 1 else "give"
+    return f"{format_quantity(n, unit)} {verb} no confidence interval; {intervals.MIN_ROUNDS} are needed."
 
 
 def truncate_short_summary(short: str) -> str:

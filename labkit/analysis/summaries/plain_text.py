@@ -45,9 +45,8 @@ def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, 
     warning = wrap_lines(f"! {answer.doubt}.", width, "  ") if answer.doubt else []
     rows = render_table(answer.rows, answer.sides, width)
     follow_up = [line for item in answer.next[:1] for line in wrap_lines(f"{item.question} {item.answer}", width)]
-    rows_and_note = rows + [
-        line for note in formatting.explain_machine_drift(answer.rows) for line in wrap_lines(note, width)
-    ]
+    notes = formatting.explain_machine_drift(answer.rows)
+    rows_and_note = rows + [line for note in notes for line in wrap_lines(note, width)]
     layouts = (
         [head, rows_and_note, warning + follow_up],
         [head, rows_and_note, warning],
@@ -73,14 +72,10 @@ def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style
     head += map(bold, _wrap_heading(answer, width))
     warnings = [line for warning in answer.doubts for line in wrap_lines(f"! {warning.phrase}.", width, "  ")]
     follow_ups = [line for item in answer.next for line in _format_follow_up(item, width)]
-    notes = [
-        line
-        for note in (*formatting.explain_machine_drift(answer.rows), *answer.notes)
-        for line in wrap_lines(f"- {note}", width, "  ")
-    ]
-    return _join_paragraphs(
-        [head, render_table(answer.rows, answer.sides, width, keep_full_cells=True), warnings, follow_ups, notes]
-    )
+    notes = [*formatting.explain_machine_drift(answer.rows), *answer.notes]
+    note_lines = [line for note in notes for line in wrap_lines(f"- {note}", width, "  ")]
+    table = render_table(answer.rows, answer.sides, width, keep_full_cells=True)
+    return _join_paragraphs([head, table, warnings, follow_ups, note_lines])
 
 
 def _format_validity_problems(problems: Sequence[str], width: int) -> list[str]:
@@ -122,11 +117,8 @@ def render_table(
     """
     label, measure, remark = (["", *(getattr(row, name) for row in rows)] for name in ("label", "measure", "remark"))
     # The header of the first column says how the values were measured. It is omitted if it would widen the column.
-    if (
-        rows
-        and all(row.rounds and not row.interleaved for row in rows)
-        and _max_line_width(label) >= len(_TYPICAL_HEADER)
-    ):
+    is_from_rounds = rows and all(row.rounds and not row.interleaved for row in rows)
+    if is_from_rounds and _max_line_width(label) >= len(_TYPICAL_HEADER):
         label[0] = _TYPICAL_HEADER
     elif any(row.interleaved for row in rows) and _max_line_width(label) >= len(_TURNS_HEADER):
         label[0] = _TURNS_HEADER
@@ -134,20 +126,11 @@ def render_table(
     value = [sides[1], *(formatting.format_number(row.value) for row in rows)]
     change = ["change", *("" if row.change is None else formatting.format_relative_change(row.change) for row in rows)]
     intervals = ["95 % CI", *map(formatting.format_row_interval, rows)]
-    columns = [
-        (label, "<"),
-        (measure, "<"),
-        (before, ">"),
-        (value, ">"),
-        (change, ">"),
-        (intervals, "<"),
-        (remark, "<"),
-    ]
+    columns = [(label, "<"), (measure, "<"), (before, ">"), (value, ">"), (change, ">")]
+    columns += [(intervals, "<"), (remark, "<")]
     for length in _TRACK_WIDTHS:
-        if (
-            _max_line_width(drawn := _align_columns([*columns[:-1], (_draw_intervals(rows, length), "<"), columns[-1]]))
-            <= width
-        ):
+        drawn = _align_columns([*columns[:-1], (_draw_intervals(rows, length), "<"), columns[-1]])
+        if _max_line_width(drawn) <= width:
             return drawn
     for cells in () if keep_full_cells else (remark, before, value, label, measure):
         if (excess := _max_line_width(_align_columns(columns)) - width) > 0:

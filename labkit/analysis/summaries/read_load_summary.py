@@ -76,10 +76,8 @@ def build_margin_of_error_question(rows: Sequence[KeyFigure], section: str) -> F
     n = min((len(row.rounds) for row in rows), default=0)
     widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
     margin = f"The change is known to about ± {formatting.format_abs_percent(max(widths))} %." if widths else ""
-    text = (
-        f"{format_quantity(n, 'round')} per arm, interleaved. "
-        f"{margin or f'A confidence interval needs {MIN_ROUNDS} with different results.'}"
-    )
+    precision = margin or f"A confidence interval needs {MIN_ROUNDS} with different results."
+    text = f"{format_quantity(n, 'round')} per arm, interleaved. {precision}"
     if any(row.interleaved for row in rows):
         text = f"The arms alternated in short turns, so the machine's drift cancels out. {margin}".strip()
     return FollowUp(
@@ -120,9 +118,8 @@ def build_bottleneck_question(run: Run, arm: str, question: str, section: str = 
     limits = dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
     kinds = set(limits.values())
     if len(kinds) > 1:
-        text = capitalize_first(
-            "; ".join(f"for {workload}: {LIMIT_DESCRIPTIONS[kind]}" for workload, kind in limits.items()) + "."
-        )
+        text = "; ".join(f"for {workload}: {LIMIT_DESCRIPTIONS[kind]}" for workload, kind in limits.items())
+        text = capitalize_first(f"{text}.")
     elif kinds - {UNKNOWN}:
         text = f"The bottleneck was {LIMIT_DESCRIPTIONS[kind := kinds.pop()]}. {_BOTTLENECK_EVIDENCE[kind]}"
     else:

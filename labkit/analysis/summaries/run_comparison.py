@@ -50,7 +50,7 @@ _MEASURES = {
 }
 
 
-class _ComparisonConclusion(NamedTuple):
+class _Conclusion(NamedTuple):
     says: str
     adds: str
     short: str
@@ -80,25 +80,19 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         else offered_rates.OfferedLoadRows()
     )
     if is_same_run:
-        result = _ComparisonConclusion("A and B are the same run.", "Name two different runs.", "the same run")
+        result = _Conclusion("A and B are the same run.", "Name two different runs.", "the same run")
     elif not all_rows:
-        result = _ComparisonConclusion(
-            "Nothing was compared.", "No workload and arm is in all runs.", "nothing compared"
-        )
+        result = _Conclusion("Nothing was compared.", "No workload and arm is in all runs.", "nothing compared")
     elif n < MIN_SAMPLES_FOR_INTERVAL:
-        result = _ComparisonConclusion(
-            f"Inconclusive with {_describe_run_counts(a, b)}.",
-            f"At least {MIN_SAMPLES_FOR_INTERVAL} runs of each are needed.",
-            "cannot tell",
-        )
+        needed = f"At least {MIN_SAMPLES_FOR_INTERVAL} runs of each are needed."
+        result = _Conclusion(f"Inconclusive with {_describe_run_counts(a, b)}.", needed, "cannot tell")
     elif errors and problems:
-        result = _ComparisonConclusion("Inconclusive.", "Too many requests failed.", "cannot tell")
+        result = _Conclusion("Inconclusive.", "Too many requests failed.", "cannot tell")
     else:
         deciding = {measure: [r for r in rows if r not in offered.undeciding] for measure, rows in by_measure.items()}
         deciding = {measure: rows for measure, rows in deciding.items() if rows} or by_measure
-        result = _state_conclusion(
-            deciding, candidate_name, disturbed=any(summarize_cpu_interference(run) is not None for run in (*a, *b))
-        )
+        disturbed = any(summarize_cpu_interference(run) is not None for run in (*a, *b))
+        result = _state_conclusion(deciding, candidate_name, disturbed=disturbed)
     return Answer(
         question=f"Does {candidate_name} differ from {baseline_name}?",
         says=result.says,
@@ -131,10 +125,8 @@ def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: RunG
         return summary
     rows, (_, (name, _)) = broken or decisions.rows, compare.pair_display_names_with_runs(a, b)
     texts = list(dict.fromkeys(row.threshold.text for row in rows))
-    verdict = (
-        f"{name} {'breaks' if broken else 'meets'} "
-        f"{texts[0] if len(texts) == 1 else format_quantity(len(texts), 'threshold')}"
-    )
+    thresholds = texts[0] if len(texts) == 1 else format_quantity(len(texts), "threshold")
+    verdict = f"{name} {'breaks' if broken else 'meets'} {thresholds}"
     short = paired_changes.truncate_short_summary(verdict)
     if min(len(a), len(b)) >= MIN_SAMPLES_FOR_INTERVAL or all(row.threshold.of != "change" for row in rows):
         return summary.changed(says=f"{verdict}.", adds="", short=short)
@@ -176,16 +168,12 @@ def _collect_user_notes(a: RunGroup, b: RunGroup) -> list[str]:
 
 def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]:
     """Build a metric's summary rows. Each shows the geometric means of A and B, whose ratio is the reported change."""
-    values_by_group = [
-        [
-            {
-                (load, arm): compute_request_stats(blocks)[metric]
-                for load, arm, blocks in group_blocks_by_workload_and_arm(run)
-            }
-            for run in group
-        ]
-        for group in (a, b)
-    ]
+
+    def compute_by_arm(run: Run) -> dict[tuple[str, str], float]:
+        arms = group_blocks_by_workload_and_arm(run)
+        return {(workload, arm): compute_request_stats(blocks)[metric] for workload, arm, blocks in arms}
+
+    values_by_group = [[compute_by_arm(run) for run in group] for group in (a, b)]
     rows = []
     for diff in iter_rows(compare.runs(a, b, [metric])):
         before, value = (
@@ -210,7 +198,7 @@ def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]
 
 def _state_conclusion(
     by_measure: dict[_MetricWording, list[KeyFigure]], candidate: str, *, disturbed: bool
-) -> _ComparisonConclusion:
+) -> _Conclusion:
     """State whether the candidate runs differ from the baseline runs, judging by the confidence intervals.
 
     Unlike rounds, runs are not paired, so other programs' CPU use can cause or hide any difference. The result is then
@@ -219,20 +207,19 @@ def _state_conclusion(
     differences = [text for measure, rows in by_measure.items() if (text := _describe_difference(measure, rows))]
     if disturbed:
         caveat = "The runs differ, but other programs may be the cause." if differences else ""
-        return _ComparisonConclusion("Inconclusive.", caveat or "Other programs may hide a difference.", "cannot tell")
+        return _Conclusion("Inconclusive.", caveat or "Other programs may hide a difference.", "cannot tell")
     if differences:
         first, *more = differences
-        return _ComparisonConclusion(
+        return _Conclusion(
             f"{candidate} has {first}.", f"{candidate} has {more[0]}." if more else "", f"{candidate}: {first}"
         )
     measure, rows = next(iter(by_measure.items()))
     limits = [limit for row in rows for limit in (row.low, row.high) if limit is not None]
     if not rows or len(limits) < 2 * len(rows):
-        return _ComparisonConclusion(
-            "Inconclusive.", paired_changes.explain_no_interval(MIN_SAMPLES_FOR_INTERVAL, "run"), "cannot tell"
-        )
+        reason = paired_changes.explain_no_interval(MIN_SAMPLES_FOR_INTERVAL, "run")
+        return _Conclusion("Inconclusive.", reason, "cannot tell")
     where = f"in {measure.noun}"
-    return _ComparisonConclusion(
+    return _Conclusion(
         *paired_changes.describe_no_effect("difference", rows, max(map(abs, limits)), where, f" {where}")
     )
 
@@ -311,9 +298,8 @@ def _describe_parameter_differences(a: RunGroup, b: RunGroup) -> FollowUp:
     )
     if all(run.experiment == IMPORTED for run in (*a, *b)):
         is_noted = all(run.record.label or run.record.note for run in (*a, *b))
-        no_difference = "Imported runs record no settings." + (
-            "" if is_noted else " Add a label or a note to record the change."
-        )
+        hint = "" if is_noted else " Add a label or a note to record the change."
+        no_difference = f"Imported runs record no settings.{hint}"
     elif compare.have_server_details([*a, *b]):
         no_difference = (
             "No parameter differs, nor any setting or index that labkit records. The data or machine may differ."
@@ -323,19 +309,14 @@ def _describe_parameter_differences(a: RunGroup, b: RunGroup) -> FollowUp:
 
 
 def _describe_run_counts(a: RunGroup, b: RunGroup) -> str:
-    return (
-        f"{format_quantity(len(a), 'run')} each"
-        if len(a) == len(b)
-        else f"{format_quantity(len(a), 'run')} against {len(b)}"
-    )
+    runs_of_a = format_quantity(len(a), "run")
+    return f"{runs_of_a} each" if len(a) == len(b) else f"{runs_of_a} against {len(b)}"
 
 
 def _build_precision_follow_up(a: RunGroup, b: RunGroup) -> FollowUp:
     if min(len(a), len(b)) >= MIN_SAMPLES_FOR_INTERVAL:
         text = f"{_describe_run_counts(a, b)}. Each run is one value, so the intervals include the noise between runs."
         return FollowUp(question="How sure is this?", answer=text)
-    text = (
-        "Even runs with the same parameters differ. Estimating that noise "
-        f"takes {MIN_SAMPLES_FOR_INTERVAL} runs of each."
-    )
+    needed = f"{MIN_SAMPLES_FOR_INTERVAL} runs of each"
+    text = f"Even runs with the same parameters differ. Estimating that noise takes {needed}."
     return FollowUp(question="Why more runs?", answer=text, command="labkit compare A1,A2,A3 B1,B2,B3")

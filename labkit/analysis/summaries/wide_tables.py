@@ -61,11 +61,8 @@ def _split_into_blocks(columns: Sequence[_TextColumn], available_width: int) -> 
     """Split the columns into sub-tables that fit `available_width`, keeping related columns together if possible."""
     groups: list[list[_TextColumn]] = []
     for column in columns:
-        if (
-            groups
-            and _are_headers_related(column.head, groups[-1][-1].head)
-            and _sum_column_widths([*groups[-1], column]) <= available_width
-        ):
+        is_related = groups and _are_headers_related(column.head, groups[-1][-1].head)
+        if is_related and _sum_column_widths([*groups[-1], column]) <= available_width:
             groups[-1].append(column)
         else:
             groups.append([column])
@@ -90,9 +87,8 @@ def _format_block(index_columns: Sequence[_TextColumn], block: Sequence[_TextCol
     for cells in zip(*(column.cells for column in columns), strict=True):
         labels, values = list(cells[: len(index_columns)]), cells[len(index_columns) :]
         if any(values):
-            repeated_count = len(
-                [*itertools.takewhile(bool, (a == b for a, b in zip(labels[:-1], previous_labels, strict=False)))]
-            )
+            matches = (a == b for a, b in zip(labels[:-1], previous_labels, strict=False))
+            repeated_count = sum(itertools.takewhile(bool, matches))
             lines += _format_row(columns, [""] * repeated_count + [*labels[repeated_count:], *values])
             previous_labels = labels
     return "\n".join(lines)

@@ -139,11 +139,8 @@ def estimate_paired_change(before: Values, after: Values) -> Estimate:
 
 def estimate_unpaired_change(before: Values, after: Values, unit: str) -> Estimate:
     """Estimate after ÷ before − 1 from unpaired runs or trials."""
-    return _ratio_to_change(
-        intervals.unpaired_ratio(before, after),
-        min(len(before), len(after)) >= MIN_ROUNDS,
-        f"{unit} each of baseline and candidate",
-    )
+    limits, count = intervals.unpaired_ratio(before, after), min(len(before), len(after))
+    return _ratio_to_change(limits, count >= MIN_ROUNDS, f"{unit} each of baseline and candidate")
 
 
 def estimate_change_from_few_runs(before: Sequence[Values], after: Sequence[Values]) -> Estimate:

@@ -59,9 +59,8 @@ def evaluate_thresholds(
     allowed: list[str] = []
     for run in all_runs:
         for problem in run.answer.problems:
-            (allowed if problem in waived[run] else invalid).append(
-                f"{run.id}: {problem}" if len(all_runs) > 1 else problem
-            )
+            messages = allowed if problem in waived[run] else invalid
+            messages.append(f"{run.id}: {problem}" if len(all_runs) > 1 else problem)
     measure = _measure_trials if targets.has_failover_trials(runs[0].experiment) else _measure_loads
     rows = [
         _build_result(threshold, measurement, runs, against, is_valid=not invalid)
@@ -87,17 +86,11 @@ def list_unmatched_threshold_errors(
     if not targets.has_failover_trials(experiment) and not targets.repeats_one_load_per_round(experiment):
         return targets.list_unmatched_threshold_errors(thresholds, experiment, None, None)
     candidates, baselines = _list_measured_targets(runs), _list_measured_targets(against)
-    if against:
-        return targets.list_unmatched_threshold_errors(
-            thresholds,
-            experiment,
-            candidates,
-            list(_match_targets(candidates, baselines)),
-            targets.NO_COUNTERPART_MESSAGE,
-        )
-    return targets.list_unmatched_threshold_errors(
-        thresholds, experiment, candidates, list(_match_arms(runs, candidates))
-    )
+    if not against:
+        compared = list(_match_arms(runs, candidates))
+        return targets.list_unmatched_threshold_errors(thresholds, experiment, candidates, compared)
+    compared, message = list(_match_targets(candidates, baselines)), targets.NO_COUNTERPART_MESSAGE
+    return targets.list_unmatched_threshold_errors(thresholds, experiment, candidates, compared, message)
 
 
 def _list_measured_targets(runs: RunGroup) -> list[ThresholdTarget]:
@@ -137,11 +130,7 @@ def _match_arms(runs: RunGroup, candidates: Sequence[ThresholdTarget]) -> dict[T
     if len(runs) > 1 or targets.has_failover_trials(runs[0].experiment):
         return {}
     against = {pair.arm: pair.against for pair in reversed(compare.comparisons(runs[0]))}
-    pairs = (
-        (candidate, candidate.with_arm(against[candidate.names[1]]))
-        for candidate in candidates
-        if candidate.names[1] in against
-    )
+    pairs = ((target, target.with_arm(against[target.names[1]])) for target in candidates if target.names[1] in against)
     return {target: baseline for target, baseline in pairs if baseline in candidates}
 
 
@@ -162,10 +151,9 @@ def _measure_loads(threshold: Threshold, runs: RunGroup, against: RunGroup) -> I
         elif against:
             yield title, Estimate(math.nan, -1.0, math.inf, "the baseline has no such measurement"), ""
         elif target in baseline_of:
-            estimate = measurements.estimate_arm_change(
-                threshold, candidates[baseline_of[target]][0], blocks[0], runs[0]
-            )
-            estimate = _widen_if_data_missing(threshold, estimate, [*candidates[baseline_of[target]], *blocks])
+            baseline = candidates[baseline_of[target]]
+            estimate = measurements.estimate_arm_change(threshold, baseline[0], blocks[0], runs[0])
+            estimate = _widen_if_data_missing(threshold, estimate, [*baseline, *blocks])
             yield title, estimate, f"against {arm_label(baseline_of[target].names[1])}"
 
 
@@ -175,9 +163,8 @@ def _widen_if_data_missing(threshold: Threshold, estimate: Estimate, blocks_by_r
     For errors the lower limit is kept, because the errors that were logged did occur.
     """
     metric = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
-    why = next(
-        filter(None, (block.facts.explain_inconclusive_threshold(metric) for run in blocks_by_run for block in run)), ""
-    )
+    reasons = (block.facts.explain_inconclusive_threshold(metric) for run in blocks_by_run for block in run)
+    why = next(filter(None, reasons), "")
     if not why:
         return estimate
     if metric == "errors":
@@ -187,11 +174,9 @@ def _widen_if_data_missing(threshold: Threshold, estimate: Estimate, blocks_by_r
 
 def _choose_observation_units(blocks_by_run: Sequence[Blocks]) -> Sequence[Blocks]:
     """Group blocks into independent observations: one per run if there are at least three runs, else one per round."""
-    return (
-        blocks_by_run
-        if len(blocks_by_run) >= MIN_ROUNDS
-        else [blocks for run in blocks_by_run for blocks in measurements.group_blocks_by_round(run).values()]
-    )
+    if len(blocks_by_run) >= MIN_ROUNDS:
+        return blocks_by_run
+    return [blocks for run in blocks_by_run for blocks in measurements.group_blocks_by_round(run).values()]
 
 
 def _measure_trials(threshold: Threshold, runs: RunGroup, against: RunGroup) -> Iterator[Measurement]:
@@ -205,14 +190,9 @@ def _measure_trials(threshold: Threshold, runs: RunGroup, against: RunGroup) -> 
             is_worst = threshold.is_exact and threshold.metric != "losing" and len(trials) > 1
             yield title, estimate, "the worst of " * is_worst + format_quantity(len(trials), "trial")
         elif target in baseline_of:
-            before = measurements.outage_durations_ms(
-                [trial for run in baselines[baseline_of[target]] for trial in run]
-            )
-            yield (
-                title,
-                estimates.estimate_unpaired_change(before, measurements.outage_durations_ms(trials), "trials"),
-                "",
-            )
+            baseline_trials = [trial for run in baselines[baseline_of[target]] for trial in run]
+            before, after = map(measurements.outage_durations_ms, (baseline_trials, trials))
+            yield title, estimates.estimate_unpaired_change(before, after, "trials"), ""
         else:
             yield title, Estimate(math.nan, -1.0, math.inf, "the baseline has no such trials"), ""
 
@@ -256,9 +236,8 @@ def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: RunGroup) -
     """
     held = [row.threshold for row in rows if row.verdict == "held" and row.threshold.of != "change"]
     if targets.has_failover_trials(runs[0].experiment):
-        sample_size = min(
-            sum(map(len, item)) for item in _collect_by_target(measurements.group_trials_by_target, runs).values()
-        )
+        trial_groups = _collect_by_target(measurements.group_trials_by_target, runs).values()
+        sample_size = min(sum(map(len, item)) for item in trial_groups)
         template = "A threshold that held in {n} may still be violated in up to {share} of failovers."
         n, is_relevant = format_quantity(sample_size, "trial"), any(item.is_exact for item in held)
     else:
@@ -267,11 +246,8 @@ def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: RunGroup) -
         template = "With {n}, stalls or bursts of errors in up to {share} of rounds can go unnoticed."
         n = format_quantity(sample_size, "round")
         is_relevant = any(item.metric in ("errors", "max") or item.percent >= 90 for item in held)
-    return [
-        template.format(
-            n=n, share=formatting.format_percent(intervals.proportion_upper_bound(0, sample_size), math.ceil)
-        )
-    ] * is_relevant
+    share = formatting.format_percent(intervals.proportion_upper_bound(0, sample_size), math.ceil)
+    return [template.format(n=n, share=share)] if is_relevant else []
 
 
 def _collect_warnings(thresholds: Sequence[Threshold], runs: RunGroup, against: RunGroup) -> list[str]:
@@ -279,9 +255,8 @@ def _collect_warnings(thresholds: Sequence[Threshold], runs: RunGroup, against: 
     if against and (mixed := compare.mixed(against, runs)):
         notes.append(f"Runs within A or B differ in {', '.join(mixed)}: they are not repetitions.")
     candidates, baselines = _list_measured_targets(runs), _list_measured_targets(against)
-    if left_out := [
-        item.title(baselines) for item in baselines if item not in _match_targets(candidates, baselines).values()
-    ]:
+    matched = _match_targets(candidates, baselines).values()
+    if left_out := [target.title(baselines) for target in baselines if target not in matched]:
         notes.append(f"Not evaluated, because only the baseline has measurements: {'; '.join(left_out)}.")
     if against and min(len(runs), len(against)) < MIN_ROUNDS and any(item.of == "change" for item in thresholds):
         assumed = f"at least {100 * estimates.MIN_RUN_NOISE:g} %"

@@ -30,11 +30,8 @@ def group_blocks_by_target(run: Run) -> dict[ThresholdTarget, list[MeasuredBlock
     If a load test has only one block, that block is split into time segments, which serve as rounds.
     """
     if run.experiment == LOAD_TEST and len(all_blocks := measured_blocks.read_measured_blocks(run)) == 1:
-        return {
-            ThresholdTarget.for_load(
-                all_blocks[0].facts.workload, all_blocks[0].facts.arm
-            ): measured_blocks.split_into_segments(run, all_blocks[0])
-        }
+        target = ThresholdTarget.for_load(all_blocks[0].facts.workload, all_blocks[0].facts.arm)
+        return {target: measured_blocks.split_into_segments(run, all_blocks[0])}
     is_sweep = block_timeline.is_sweep(run)
     return {
         ThresholdTarget.for_load(workload, arm, vus): step_blocks
@@ -80,14 +77,10 @@ def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estim
         return estimate._replace(high=math.inf, why="the log holds only a sample of the requests")
     # Widen the interval only if the observations are time segments of one recording, which are autocorrelated.
     # Whole runs are independent of each other, even if each was split into segments.
-    estimate = _widen_for_segments(
-        estimate, max((unit[0].facts.interval_widening_factor for unit in units if len(unit) == 1), default=1.0)
-    )
-    return (
-        estimate._replace(high=min(estimate.high, 1.0))
-        if threshold.metric == "errors" and not threshold.is_exact
-        else estimate
-    )
+    factor = max((unit[0].facts.interval_widening_factor for unit in units if len(unit) == 1), default=1.0)
+    estimate = _widen_for_segments(estimate, factor)
+    is_error_rate = threshold.metric == "errors" and not threshold.is_exact
+    return estimate._replace(high=min(estimate.high, 1.0)) if is_error_rate else estimate
 
 
 def _widen_for_segments(estimate: Estimate, factor: float, zero: float = 0.0) -> Estimate:
@@ -110,19 +103,15 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
             return estimates.exact_estimate(sum(failed))
         estimate = estimates.estimate_proportion(failed, [sum(block.requests for block in unit) for unit in units])
         if not estimate.value and threshold.limit < 1:
-            return estimate._replace(
-                why=f"this limit needs {intervals.count_trials_needed(threshold.limit):,} requests without an error"
-            )
+            needed = intervals.count_trials_needed(threshold.limit)
+            return estimate._replace(why=f"this limit needs {needed:,} requests without an error")
         return estimate
     if threshold.metric == "requests/s":
         responses = [sum(block.answers for block in unit) for unit in units]
         return estimates.estimate_throughput(responses, [sum(block.measured_s for block in unit) for unit in units])
     if math.isnan(value := compute_pooled_metric(threshold, all_blocks)):
-        why = (
-            "the metric was not recorded"
-            if any(block.successful_requests for block in all_blocks)
-            else "no request succeeded"
-        )
+        has_successes = any(block.successful_requests for block in all_blocks)
+        why = "the metric was not recorded" if has_successes else "no request succeeded"
         return Estimate(value, 0.0, math.inf, why)
     if threshold.is_exact:
         return estimates.exact_estimate(value)
@@ -164,15 +153,9 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
             return estimates.estimate_paired_change(*rates)
     arms = group_blocks_by_round(before), group_blocks_by_round(after)
     common_rounds = [number for number in arms[0] if number in arms[1]]
-    estimate = estimates.estimate_paired_change(
-        *(
-            [compute_pooled_metric(threshold, blocks_by_round[number]) for number in common_rounds]
-            for blocks_by_round in arms
-        )
-    )
-    return _widen_for_segments(
-        estimate, max(block.facts.interval_widening_factor for block in (*before, *after)), zero=-1.0
-    )
+    a, b = ([compute_pooled_metric(threshold, by_round[number]) for number in common_rounds] for by_round in arms)
+    factor = max(block.facts.interval_widening_factor for block in (*before, *after))
+    return _widen_for_segments(estimates.estimate_paired_change(a, b), factor, zero=-1.0)
 
 
 def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Estimate:
@@ -209,11 +192,8 @@ def outage_durations_ms(trials: Sequence[AuditedBlock]) -> list[float]:
 
 def estimate_trial_metric(threshold: Threshold, trials: Sequence[AuditedBlock]) -> Estimate:
     """Estimate the threshold's metric over failover trials. Trials with an unknown result widen the interval."""
-    values = (
-        outage_durations_ms(trials)
-        if threshold.metric in ("outage", "mean outage")
-        else [_count_lost_rows(trial) for trial in trials]
-    )
+    is_outage = threshold.metric in ("outage", "mean outage")
+    values = outage_durations_ms(trials) if is_outage else [_count_lost_rows(trial) for trial in trials]
     known = [value for value in values if not math.isnan(value)]
     unknown = len(values) - len(known)
     why = f"the value is unknown in {unknown} of {format_quantity(len(values), 'trial')}" if unknown else ""

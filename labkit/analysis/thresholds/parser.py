@@ -95,9 +95,8 @@ def _parse_threshold(given: object) -> Threshold:
             raise BadInput(f"a change of {metric_name} has no confidence interval, so it cannot be evaluated; {hint}")
         if sign == "-" and number >= 100:
             raise BadInput("a metric cannot fall by 100 % or more")
-        threshold = Threshold(
-            text, target_names, metric, percent, comparison, float(sign + "1") * number / 100, "change"
-        )
+        change = float(sign + "1") * number / 100
+        threshold = Threshold(text, target_names, metric, percent, comparison, change, "change")
     else:
         limit, of = _parse_limit(metric, number, unit, in_ms=metric_name.endswith("_ms"))
         threshold = Threshold(text, target_names, metric, percent, comparison, limit, of)
@@ -112,10 +111,8 @@ def _parse_metric(name: str) -> tuple[Metric, float]:
             raise BadInput("a percentile must be between p0 and p100, such as p99.9; use max for the slowest request")
         return "percentile", percent
     suggestions = difflib.get_close_matches(name, _METRICS, n=1, cutoff=0.75)
-    raise BadInput(
-        f"there is no metric {name!r}; "
-        + (f"did you mean {suggestions[0]}?" if suggestions else f"there are {_METRIC_NAMES_HINT}")
-    )
+    hint = f"did you mean {suggestions[0]}?" if suggestions else f"there are {_METRIC_NAMES_HINT}"
+    raise BadInput(f"there is no metric {name!r}; {hint}")
 
 
 def _parse_number(digits: str) -> float:

@@ -46,10 +46,9 @@ class ThresholdResult:
         value, unit = self._format_with_unit(self.value, round)
         if self.threshold.is_exact or self.high == math.inf or (self.low, self.high) == (0, 1):
             return value + unit
-        return (
-            f"{value}{unit} ({self._format_with_unit(self.low, math.floor)[0]} … "
-            f"{self._format_with_unit(self.high, math.ceil)[0]})"
-        )
+        low, _ = self._format_with_unit(self.low, math.floor)
+        high, _ = self._format_with_unit(self.high, math.ceil)
+        return f"{value}{unit} ({low} … {high})"
 
     def _format_with_unit(self, number: float, rounding: formatting.Rounding) -> tuple[str, str]:
         of, metric = self.threshold.of, self.threshold.metric
@@ -63,9 +62,8 @@ class ThresholdResult:
         return formatting.format_number(float(number), 3, rounding), "" if metric == "requests/s" else " ms"
 
     def __str__(self) -> str:
-        return f"{self.verdict}: {self.threshold.text}; {self.subject}: {self.measured}" + (
-            f", {self.remark}" if self.remark else ""
-        )
+        remark = f", {self.remark}" if self.remark else ""
+        return f"{self.verdict}: {self.threshold.text}; {self.subject}: {self.measured}{remark}"
 
 
 @dataclass(frozen=True, repr=False)
@@ -102,9 +100,8 @@ class ThresholdReport:
         """A headline such as `Failed: 1 broken, 3 held.` It starts with `Passed` only if every threshold held."""
         counts = Counter(row.verdict for row in self.rows)
         outcome = "Failed" if not self.passed else "Not decided" if counts["cannot tell"] else "Passed"
-        parts = ["not valid"] * bool(self.problems) + [
-            f"{counts[word]} {word}" for word in _VERDICT_ORDER if counts[word]
-        ]
+        parts = ["not valid"] if self.problems else []
+        parts += [f"{counts[word]} {word}" for word in _VERDICT_ORDER if counts[word]]
         return f"{outcome}: {', '.join(parts)}."
 
     @property
@@ -135,20 +132,14 @@ class ThresholdReport:
         return {"passed": self.passed, "rows": rows, "problems": list(self.problems), "notes": list(self.notes)}
 
     def __repr__(self) -> str:
-        subject_width, value_width = (
-            max(len(getattr(row, name)) for row in self.rows) for name in ("subject", "measured")
-        )
+        subject_width = max(len(row.subject) for row in self.rows)
+        value_width = max(len(row.measured) for row in self.rows)
         verdict_width = max(len(row.verdict) for row in self.rows)
         lines, previous_threshold = [f"Thresholds. {self.heading}"], None
         for row in self.rows:
             lines += [f"  {row.threshold.text}"] * (row.threshold is not previous_threshold)
-            cells = (
-                row.verdict.ljust(verdict_width),
-                row.subject.ljust(subject_width),
-                row.measured.ljust(value_width),
-                row.remark,
-            )
-            lines.append(f"    {'  '.join(cells)}".rstrip())
+            cells = f"{row.verdict:{verdict_width}}  {row.subject:{subject_width}}  {row.measured:{value_width}}"
+            lines.append(f"    {cells}  {row.remark}".rstrip())
             previous_threshold = row.threshold
         lines += [*(f"  Not valid: {why}." for why in self.problems), *(f"  {note}" for note in self.notes)]
         return escape_controls("\n".join(lines))

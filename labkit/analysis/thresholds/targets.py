@@ -69,34 +69,23 @@ def list_unmatched_threshold_errors(
     `compared` lists the targets that have a baseline, which a threshold on a change needs. Pass None for `targets` or
     `compared` if they are not known yet.
     """
-
-    def lacks_baseline(threshold: Threshold) -> bool:
-        return (
-            threshold.of == "change"
-            and compared is not None
-            and not any(other.is_selected_by(threshold) for other in compared)
-        )
-
-    problems = (
-        (
-            threshold,
-            _explain_mismatch(threshold, experiment, targets) or no_baseline_message * lacks_baseline(threshold),
-        )
-        for threshold in thresholds
-    )
-    return [format_threshold_error(threshold.text, problem) for threshold, problem in problems if problem]
+    errors = []
+    for threshold in thresholds:
+        problem = _explain_mismatch(threshold, experiment, targets)
+        if not problem and threshold.of == "change" and compared is not None:
+            problem = "" if any(target.is_selected_by(threshold) for target in compared) else no_baseline_message
+        if problem:
+            errors.append(format_threshold_error(threshold.text, problem))
+    return errors
 
 
 def _explain_mismatch(threshold: Threshold, experiment: str, targets: Sequence[ThresholdTarget] | None) -> str:
-    if not has_failover_trials(experiment) and not repeats_one_load_per_round(experiment):
+    has_trials = has_failover_trials(experiment)
+    if not has_trials and not repeats_one_load_per_round(experiment):
         supported = ", ".join(name for name in BLOCKS if has_failover_trials(name) or repeats_one_load_per_round(name))
         return f"{experiment} takes no thresholds; these experiments do: {supported}"
-    if (threshold.metric in TRIAL_METRICS) != has_failover_trials(experiment):
-        metrics = (
-            ", ".join(TRIAL_METRICS)
-            if has_failover_trials(experiment)
-            else "requests/s, mean, percentiles, max and errors"
-        )
+    if (threshold.metric in TRIAL_METRICS) != has_trials:
+        metrics = ", ".join(TRIAL_METRICS) if has_trials else "requests/s, mean, percentiles, max and errors"
         return f"{experiment} has no such metric; it has {metrics}"
     if targets is not None and not any(target.is_selected_by(threshold) for target in targets):
         names = [*dict.fromkeys(arm_label(name) for target in targets for name in target.names)]
