@@ -1,7 +1,7 @@
 """The protocol of the analysis functions that the methods of `Run` call.
 
-They depend on the run's experiment, which this package must not import, so `labkit/_layer_hooks.py` registers them.
-`import labkit` loads this module: keep its imports light.
+The functions depend on the code of the run's experiment, which this package must not import, so
+`labkit/_layer_hooks.py` registers them. `import labkit` loads this module: keep its imports light.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _load: Callable[[], RunAnalysisApi]
 
 
 def register_loader(loader: Callable[[], RunAnalysisApi]) -> None:
-    """Set the function that imports the implementation when it is first needed."""
+    """Register the function that imports and returns the `RunAnalysisApi`. It is called when an analysis is needed."""
     global _load
     _load = loader
 

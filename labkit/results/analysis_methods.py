@@ -63,7 +63,7 @@ class AnalysisMixin:
         round, block: int.
         latency_ms: float, from the intended send time; NaN if the request's end was not recorded.
         outcome: category, `ok`, `fail` or `unknown`; for a write also `ok-with-warning`.
-        second: float, the intended send time, on a time axis that concatenates the arm's rounds.
+        second: float, the intended send time, with the arm's rounds laid end to end.
         phase: category, anything else that distinguishes the blocks of an arm, such as a scenario; mostly empty.
         vus, offered_per_s: float, the virtual users or the request rate of a read load; else NaN.
         in_table: bool, whether `table()` counts the request.

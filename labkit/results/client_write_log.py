@@ -41,7 +41,8 @@ _MAGIC = b"labkit ledger 1\n"
 class Ledger:
     """The writer of the client-side transaction log. Times are ns since the run's epoch. `close` fsyncs the file.
 
-    If `most_transactions` is given, the file is rotated after that many, so only a `LedgerTail` sees all records.
+    If `most_transactions` is given, the file is replaced by an empty one after that many transactions. Only a
+    `LedgerTail` that follows the file then sees all records.
     """
 
     def __init__(self, path: Path, nodes: Sequence[str], epoch_ns: int, most_transactions: int | None = None) -> None:
@@ -63,7 +64,7 @@ class Ledger:
         os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, b"", node, INTENT))
 
     def record_outcome(self, key: int, rows: int, node: int, now: int, outcome: int, sqlstate: str = "") -> None:
-        """Record the outcome of a transaction."""
+        """Record how a transaction ended. `outcome` is OK, WARNED, FAIL or UNKNOWN."""
         os.write(self._file, _RECORD.pack(key, now - self._epoch_ns, rows, sqlstate.encode(), node, outcome))
 
     def close(self) -> None:
@@ -81,7 +82,7 @@ class Ledger:
         next_path = self._path.with_name(f"{self._path.name}.next")
         file = self._create_file(next_path)
         next_path.replace(self._path)
-        os.dup2(file, self._file, inheritable=False)  # keeps the descriptor valid for the sync thread
+        os.dup2(file, self._file, inheritable=False)  # reuse the descriptor, which the fsync thread holds
         os.close(file)
         self._transactions = 0
 
@@ -113,7 +114,8 @@ class LedgerTail:
     def read_new(self) -> list[LedgerEntry]:
         """Return the complete records added since the last call, in order. Raises RunUnreadable."""
         try:
-            current_inode = self._path.stat().st_ino  # check before reading: a replaced file gets no more records
+            # Check for rotation before reading: once the file is replaced, the old one gets no more records.
+            current_inode = self._path.stat().st_ino
             if self._file is None:
                 self._file = os.open(self._path, os.O_RDONLY)
                 current_inode = os.fstat(self._file).st_ino
@@ -146,8 +148,9 @@ class LedgerTail:
 
 
 def read_ledger_columns(path: Path) -> tuple[dict[str, Any], int]:
-    """Return a ledger as the columns of `writes` (without `block`), and the number of transactions with no outcome.
+    """Convert a ledger to columns for the `writes` table. Also return the number of transactions with no outcome.
 
+    The column `block` is not included. Each transaction has two records: an intent before it is sent, and an outcome.
     An outcome is matched to the first unmatched intent with its key. An outcome without an intent still becomes a row,
     so that the audit finds the defect. A partly written record is skipped. Raises RunUnreadable.
     """
@@ -171,7 +174,8 @@ def read_ledger_columns(path: Path) -> tuple[dict[str, Any], int]:
     sqlstate = np.full(len(intents), SQLSTATE_LABKIT_KILLED.encode(), dtype="S5")
     sqlstate[has_outcome] = outcomes["sqlstate"][index[has_outcome]]
     node = intents["node"].astype(np.int32)
-    node[has_outcome] = outcomes["node"][index[has_outcome]]  # behind a pooler, only the response identifies the server
+    # Prefer the node in the outcome record: behind a pooler, only the response identifies the server.
+    node[has_outcome] = outcomes["node"][index[has_outcome]]
     distinct_states, codes = np.unique(sqlstate, return_inverse=True)
     columns = {
         "key": intents["key"],
@@ -210,7 +214,10 @@ def count_records(path: Path) -> int:
 
 
 def count_acknowledged(path: Path, node: str | None, since: int = 0) -> int:
-    """Count the transactions acknowledged by `node` (None: any) after the first `since` records; 0 without a file."""
+    """Count the transactions that `node` acknowledged, or that any node did if it is None.
+
+    The first `since` records of the ledger are skipped. A ledger that does not exist yet gives 0.
+    """
     try:
         records, nodes = _read_records(path, since)
     except (FileNotFoundError, RunUnreadable):
@@ -220,7 +227,7 @@ def count_acknowledged(path: Path, node: str | None, since: int = 0) -> int:
 
 
 def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], list[str]]:
-    """Return the complete records after the first `since`, and the node names.
+    """Return a ledger's complete records, skipping the first `since` of them, and the node names in its header.
 
     Raises RunUnreadable, FileNotFoundError.
     """

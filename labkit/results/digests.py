@@ -36,7 +36,7 @@ def hash_lines(file: Path) -> LinesDigest:
 
 
 def verify_lines(file: Path, recorded: LinesDigest, *, ended: bool) -> None:
-    """Raise RunDamaged if the recorded lines have changed, or if lines were added after the run `ended`."""
+    """Raise RunDamaged if the recorded lines have changed, or if the run has `ended` and lines were added."""
     content = _read_bytes(file)
     if recorded.bytes and not file.exists():
         raise make_damage_error(file, "is missing")

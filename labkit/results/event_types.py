@@ -14,7 +14,7 @@ _DECLARED_TYPES = {
     and issubclass(event_class, Event)
     and not event_class.model_fields["kind"].is_required()
 }
-"""The event classes that declare a default `kind`, by that kind."""
+"""The event classes of schema/events.py that have a fixed `kind`, keyed by that kind."""
 
 
 def map_kinds_to_event_classes() -> dict[str, type[Event]]:

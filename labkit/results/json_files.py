@@ -1,6 +1,6 @@
 """Reading and writing of a run's JSON files: run.json, events.jsonl and summary.json.
 
-Errors for a damaged file name the file and the field.
+If a file is damaged, the error message identifies the file and the field.
 """
 
 from __future__ import annotations
@@ -205,11 +205,11 @@ class EventLog:
         return pd.DataFrame([event.as_json() for event in recorded])
 
     def compute_current_digest(self) -> LinesDigest | None:
-        """Return the current length and digest for run.json. If the file is damaged, keep the recorded values."""
+        """Return the length and digest of events.jsonl, to store in run.json. Keep the old values if it is damaged."""
         return self._record.events if self.find_damage() else digests.hash_lines(self._file)
 
     def find_damage(self) -> list[RunDamaged]:
-        """Return a list with the error if the file differs from what was recorded, else an empty list."""
+        """Return `[error]` if events.jsonl does not match its recorded digest, and `[]` if it does."""
         if self._record.events is None:
             return []
         try:

@@ -1,8 +1,8 @@
 """A parser for k6's end-of-test summary.
 
 It reads the output of `--summary-export`, the data passed to `handleSummary`, and the form that both take with
-`--new-machine-readable-summary` (k6 1.5; internal/lib/summary/machine_readable.go). labkit itself writes the second
-form, in labkit/analysis/export.py.
+`--new-machine-readable-summary` (k6 1.5; internal/lib/summary/machine_readable.go). labkit itself writes the
+`handleSummary` form, in labkit/analysis/export.py.
 
 Times are always in milliseconds, whatever `summaryTimeUnit` is. See "Custom summary" at https://grafana.com/docs/k6.
 """
@@ -29,7 +29,10 @@ _MAX_MIB = 16
 
 
 class IterationSummary(GeneratorSummary):
-    """The summary of a test without HTTP, with iterations as requests. It has no latency: iterations include sleep."""
+    """The summary of a k6 test that sent no HTTP requests, in which each iteration counts as a request.
+
+    It has no latencies, because the duration of an iteration includes its sleep time.
+    """
 
 
 def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None) -> GeneratorSummary:
@@ -58,7 +61,8 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
     trend = _find_success_duration_metric(summary, errors) if over_http else summary.metric("iteration_duration")
     # In a summary that labkit exported, each k6 iteration is one request.
     counts_requests = over_http or any(map(_LABKIT_METRIC.fullmatch, summary.metrics))
-    if errors == requests or not counts_requests:  # k6 writes zeros for a metric without samples
+    # Report no latency if no request succeeded (k6 writes zeros then), or if only iterations were timed.
+    if errors == requests or not counts_requests:
         trend = None
     return (GeneratorSummary if counts_requests else IterationSummary)(
         measured_s=measured_s,
@@ -71,7 +75,7 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
 
 
 def _count_errors(summary: _K6Summary, requests: int, *, over_http: bool) -> int:
-    """Count the failed requests, or the failed checks if k6 did not classify the requests."""
+    """Count the failed requests. If the summary has no `http_req_failed`, count k6's failed checks instead."""
     if over_http and (failed := summary.metric("http_req_failed")):
         return int(failed.number("passes"))  # in http_req_failed, a "pass" is a failed request
     checks = summary.metric("checks")
@@ -105,7 +109,7 @@ class _K6Metric:
     values: dict[str, Any]
 
     def number(self, name: str) -> float:
-        """Return a value. Raises BadInput if it is missing, or is not a finite, non-negative number."""
+        """Return a statistic such as `avg`. Raises BadInput unless it is present, finite and non-negative."""
         if name not in self.values:
             raise _make_error(self.file, f"{self.path}.{name} is missing")
         value = self.values[name]
@@ -121,7 +125,7 @@ class _K6Summary:
     tags: str
 
     def name(self, metric: str, *tags: str) -> str:
-        """Return k6's name for the submetric that has both these tags and `self.tags`."""
+        """Return k6's name for a metric filtered by `self.tags` and `tags`, such as `http_reqs{phase:measured}`."""
         all_tags = ",".join(filter(None, (self.tags, *tags)))
         return f"{metric}{{{all_tags}}}" if all_tags else metric
 
@@ -154,7 +158,10 @@ def _read_metrics(file: Path) -> dict[str, Any]:
 
 
 def _convert_metric_list(file: Path, listed: list[Any], duration_s: float) -> dict[str, Any]:
-    """Convert the new format's metric list to the older mapping: add counters' rates, and rename rates' fields."""
+    """Convert the metric list of `--new-machine-readable-summary` to the older format, a mapping by metric name.
+
+    Request counters get a `rate` per second. Pass/fail metrics get `passes` and `fails` in place of `matches`.
+    """
     metrics = {}
     for entry in map(_dict_or_empty, listed):
         name, values = str(entry.get("name")), _dict_or_empty(entry.get("values"))

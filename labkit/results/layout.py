@@ -39,12 +39,12 @@ def list_runs(root: Path) -> list[Path]:
 
 
 def block_prefix(block: int, view: View | None = None) -> str:
-    """Return the prefix of a block's file names. `view` adds the node from which the block's rows were read back."""
+    """Return the prefix of a block's file names: `block-00003`, or with a `view`, `block-00003-promoted`."""
     return f"{_BLOCK}{block:05d}" + (f"-{view}" if view else "")
 
 
 def optional_block_prefix(block: int | str | None, view: View | None = None) -> str:
-    """Return the file name prefix of a block; "" for None. A string is taken as the prefix itself."""
+    """Return `block_prefix` for a block number, and "" (which matches all blocks) for None. A string is kept as is."""
     return "" if block is None else block if isinstance(block, str) else block_prefix(block, view)
 
 

@@ -40,8 +40,8 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "block": pa.int32(),  # number of the block in run.json
             "node": TEXT,
             "start_ns": pa.int64(),  # the intended (open loop: scheduled) send time, since the run's epoch
-            "wait_ns": pa.int64(),  # from start until a connection was free and the request was sent
-            "latency_ns": pa.int64(),  # from start until the response was read; includes wait_ns
+            "wait_ns": pa.int64(),  # from start_ns until a connection was free and the request was sent
+            "latency_ns": pa.int64(),  # from start_ns until the response was read; includes wait_ns
             "outcome": TEXT,  # ok, fail, unknown
             "sqlstate": TEXT,  # "" when ok
             "rows": pa.int32(),
@@ -53,11 +53,11 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "start_ns": pa.int64(),  # the intended send time, as in the table `ops`
             "latency_ns": pa.int64(),
             "wait_ns": pa.int64(),
-            "way_in_ns": pa.int64(),  # from sending until the service's application was called
-            "handler_ns": pa.int64(),  # time in the application, excluding pool_ns and query_ns
-            "pool_ns": pa.int64(),  # waiting for a connection to a node
-            "query_ns": pa.int64(),  # waiting for the node
-            "way_out_ns": pa.int64(),  # from the application's response until the client read it
+            "way_in_ns": pa.int64(),  # from sending the request until the service began to handle it
+            "handler_ns": pa.int64(),  # time in the service's own code, excluding pool_ns and query_ns
+            "pool_ns": pa.int64(),  # the time that the service waited for a pooled connection
+            "query_ns": pa.int64(),  # the time that the service waited for the query's result
+            "way_out_ns": pa.int64(),  # from when the service had its response ready until the client read it
         }
     ),
     # `scripts` is not written by remote load generators, nor in the routing experiment's fault trials.
@@ -69,9 +69,9 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "block": pa.int32(),
             "key": pa.int64(),  # key of the transaction's first row; its other rows have consecutive keys
             "rows": pa.int32(),
-            "node": TEXT,  # the node that it was sent to
-            "intent_ns": pa.int64(),  # the time just before it was sent, since the run's epoch
-            "done_ns": pa.int64(),  # when the writer saw it end; -1 if labkit was killed first
+            "node": TEXT,  # the node that the transaction was sent to
+            "intent_ns": pa.int64(),  # the time just before the transaction was sent, since the run's epoch
+            "done_ns": pa.int64(),  # when the writer learned the outcome; -1 if labkit was killed first
             "outcome": TEXT,  # ok, ok-with-warning, fail, unknown
             "sqlstate": TEXT,
         }
@@ -96,7 +96,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
     ),
     "positions": pa.schema(  # one row per poll of a node; a missing LSN or timeline is -1
         {
-            "block": pa.int32(),  # the trial's block number; in the routing experiment, its first block
+            "block": pa.int32(),  # the trial's block; the first one if it has several (routing experiment)
             "asked_ns": pa.int64(),  # the time just before all nodes were queried, since the run's epoch
             "t_ns": pa.int64(),  # when the node's response was read
             "node": TEXT,
@@ -106,25 +106,29 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "replayed": pa.int64(),
             "flushed": pa.int64(),  # a primary's flush LSN
             "inserted": pa.int64(),  # primary only: the WAL insert position, in memory
-            "streams": pa.int32(),  # 1 if the node's WAL receiver is streaming (without pg_read_all_stats: exists)
+            # 1 if the node's WAL receiver is streaming, else 0. A role without pg_read_all_stats cannot see the
+            # receiver's status, so then 1 means only that a receiver exists.
+            "streams": pa.int32(),
             "waits_for": pa.int32(),  # primary only: the number of replicas that a commit waits for
         }
     ),
-    "sessions": pa.schema(  # one row per operation of a session on one register
+    "sessions": pa.schema(  # one row per read or write of a register (a test row with a version number)
         {
             "block": pa.int32(),
             "session": pa.int32(),
             "op": TEXT,  # write, read
             "key": pa.int32(),  # the register's key
             "version": pa.int64(),  # the version written or read, counted from 1; 0: the register did not exist
-            "node": TEXT,  # the node that it was sent to
-            "start_ns": pa.int64(),  # the time just before it was sent, since the run's epoch
+            "node": TEXT,  # the node that the operation was sent to
+            "start_ns": pa.int64(),  # the time just before the operation was sent, since the run's epoch
             "end_ns": pa.int64(),  # when the response was read; always after start_ns
             "outcome": TEXT,  # ok, fail, unknown
-            "reply_to": pa.int64(),  # for a write that replies to register key - 1: the version read there; else 0
+            # For a write, the version of register `key - 1` that the session had read just before; else 0. The check of
+            # causal consistency uses it.
+            "reply_to": pa.int64(),
         }
     ),
-    "snapshots": pa.schema(  # one row per statement of an observer that read all shared registers
+    "snapshots": pa.schema(  # one row per query in which an observer session read all shared registers
         {
             "block": pa.int32(),
             "observer": pa.int32(),
@@ -136,8 +140,8 @@ SCHEMAS: dict[Table, pa.Schema] = {
     ),
     # Metrics by node. Names that end in _total are cumulative.
     # A server: cpu_seconds_total, throttled_seconds_total, memory_bytes, cached_bytes, data_directory_bytes,
-    #   pg_wal_bytes, {read,written,received,sent}_bytes_total, connections_{active,idle,idle_in_transaction,other} and
-    #   in_recovery. A replica adds lag_bytes and lag_s. Behind the HTTP service, a server adds
+    #   pg_wal_bytes, {read,written,received,sent}_bytes_total, connections_{active,idle,idle_in_transaction,other},
+    #   cpu_limit_cores and in_recovery. A replica adds lag_bytes and lag_s. Behind the HTTP service, a server adds
     #   pool_{size,in_use,idle,waiting}, pool_{opened,acquires,acquire_seconds}_total, queries_total and
     #   query_seconds_total.
     # host: load1, load5, load15, runnable, cpu_percent, cpu_{busy,idle,stolen}_seconds_total (over all cores),
@@ -280,7 +284,7 @@ class Tables:
         return [name for name in self._digests if name.startswith(path_prefix)]
 
     def _filter_parts_without_digest(self, parts: Sequence[Path]) -> list[Path]:
-        """Return the parts that have no digest and were not created here; none if the run has no digests at all."""
+        """Return the parts without a digest that this object did not create; none if the run has no digests at all."""
         if self._record is None or self._record.digests is None:
             return []
         without_digest = [part for part in parts if self._get_relative_name(part) not in self._digests]
@@ -348,7 +352,8 @@ def _open_part(part: Path) -> Iterator[pq.ParquetFile]:
 def _build_numeric_array(values: npt.ArrayLike, kind: pa.DataType) -> pa.Array:
     """Convert numbers to an Arrow array, without copying if the type matches. Raises ValueError if one does not fit."""
     original = np.asarray(values)
-    numbers = np.ascontiguousarray(original, str(kind))  # older versions of `to_pandas_dtype` load pandas too
+    # Use str(kind) for the dtype: in older versions of pyarrow, `to_pandas_dtype` imports pandas too.
+    numbers = np.ascontiguousarray(original, str(kind))
     if numbers.dtype != original.dtype and not np.array_equal(numbers, original):
         raise ValueError(f"not all values fit the type {kind}: {original}")
     return pa.Array.from_buffers(kind, len(numbers), [None, pa.py_buffer(numbers)])
@@ -380,7 +385,7 @@ def _build_dictionary_array(codes: npt.ArrayLike, strings: Iterable[str]) -> pa.
 def _make_missing_table_error(
     folder: Path, table: str, record: RunRecord[Any] | None, *, is_listed: bool
 ) -> RunUnreadable:
-    """Build the error for a table that a run lacks. `is_listed` means that run.json lists parts of it."""
+    """Build the error for a table that a run lacks. `is_listed` is true if run.json lists files of the table."""
     message, existing = f"{folder.parent.name}/{folder.name} holds no {table}", layout.list_tables(folder)
     if is_listed:
         return RunUnreadable(f"{message}: that table's files were not kept")

@@ -42,7 +42,7 @@ def validate_label_and_note(label: object, note: object = "") -> list[str]:
 
 
 def _is_existing_run_name(label: str) -> bool:
-    """Return whether the label is already a run's name. It would hide that run, as labels are looked up first."""
+    """Return whether the label already identifies a run, as an id or `latest` does. The label would hide that run."""
     last = label.rpartition("/")[2]
     if label == PREVIOUS or last == layout.LATEST:
         return True
@@ -65,7 +65,8 @@ def label_new_runs(label: str = "", note: str = "") -> Iterator[None]:
     """Give this label and note to the runs that this thread creates inside the with-block. Raises BadInput."""
     if problems := validate_label_and_note(label, note):
         raise BadInput(problems)
-    outer_label, outer_note = _CURRENT.get()  # `labkit run` may have labelled the run that a notebook creates
+    # Inherit an enclosing label: `labkit run` sets one around the notebook that creates the run.
+    outer_label, outer_note = _CURRENT.get()
     token = _CURRENT.set((label.strip() or outer_label, note.strip() or outer_note))
     try:
         yield
@@ -95,5 +96,5 @@ def find_runs_with_label(root: Path, label: str, experiment: str | None = None) 
     """Return the runs under `root` that have the label, oldest first, optionally of one experiment only."""
     folders = [path for path in layout.list_runs(root) if experiment in (None, path.parent.name)] if label else []
     start_times = {path: start_time for path in folders if (start_time := _read_start_time_if_labelled(path, label))}
-    # Directory names have a resolution of one second, and several imports can happen within one.
+    # Break ties by start time: directory names have a resolution of one second, in which several runs can be imported.
     return sorted(start_times, key=lambda path: (path.name.partition("-")[0], start_times[path]))

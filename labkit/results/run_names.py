@@ -66,7 +66,7 @@ def make_run_not_found_error(
 ) -> RunNotFound:
     """Build the error for an unknown run name, listing the candidates.
 
-    `own` and `samples` are the ids of the experiment's runs in `root` and among labkit's samples.
+    `own` holds the ids of the user's runs in `root`, and `samples` those of the sample runs that ship with labkit.
     """
     of_experiment = f" of {experiment}" if experiment else ""
     if own:
@@ -94,5 +94,4 @@ def suggest_numeric_id_remedies(name: str) -> list[Remedy]:
 
 
 def format_run_ids(ids: Sequence[str]) -> str:
-    """Format run ids as indented lines."""
     return "".join(f"\n  {run_id}" for run_id in ids)

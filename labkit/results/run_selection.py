@@ -1,7 +1,7 @@
 """Selection of recorded runs by name or label, for programs that want their results.
 
-The commands use `store.open_run` instead: they also audit and resume interrupted runs, and must not report an older run
-in place of one that crashed.
+Here `latest` skips runs without results. The CLI commands use `store.open_run` instead, which does not: they also audit
+and resume interrupted runs, and must not report an older run in place of one that crashed.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -
 
 
 def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
-    """Open the run with exactly this name, for checking thresholds.
+    """Open the run with exactly this name. Threshold checks use this, so that they never check the wrong run.
 
-    An id that merely contains the name does not match. `latest` never falls back to a sample, or to the run before one
-    that crashed. Raises RunNotFound, RunUnreadable.
+    An id that merely contains the name does not match. `latest` is the user's newest run even if it crashed, and is
+    never a sample run. Raises RunNotFound, RunUnreadable.
     """
     if isinstance(name, Run):
         return name
@@ -81,7 +81,7 @@ def open_labelled_runs(label: str) -> list[Run]:
     """Return the runs that repeat one measurement under a label, oldest first; empty if no run has the label.
 
     These are the newest run with the label, and the earlier complete runs with that label and experiment. The newest is
-    included even if it failed, so that older runs cannot pass in its place. Raises RunUnreadable.
+    included even if it failed, so that older, successful runs cannot hide the failure. Raises RunUnreadable.
     """
     folders = run_labels.find_runs_with_label(paths.runs_folder(), label)
     candidates = [read_run(path.resolve()) for path in folders if path.parent == folders[-1].parent]

@@ -42,7 +42,7 @@ def check_run_folder(folder: Path) -> None:
     folders, length, stored = [folder], 0, 0
     try:
         while folders:
-            # A run in progress deletes some of its own files.
+            # A file may vanish during the scan, because a run in progress deletes some of its own files.
             with contextlib.suppress(FileNotFoundError), os.scandir(folders.pop()) as entries:
                 for entry in entries:
                     if entry.is_dir(follow_symlinks=False):
@@ -82,7 +82,7 @@ def escape_control_characters_in_json(content: bytes, where: Path | str) -> byte
 
     def escape_value(value: Any, key: str) -> Any:
         if isinstance(value, dict):
-            is_free_text = key == "parameters"  # Parameters are stored as typed, and may contain a newline.
+            is_free_text = key == "parameters"  # Parameters are stored verbatim, and may contain a newline.
             return {
                 _check_name(name, where): escape_value(item, "" if is_free_text else name)
                 for name, item in value.items()

@@ -1,7 +1,7 @@
 """Runs on disk: `Run` and `RunStore`. docs/run_format.md describes each file.
 
-A run directory has one file that changes, run.json (replaced atomically), and raw files that are written once:
-each table is a folder of Parquet parts, so that what was written before a crash stays readable.
+In a run directory, run.json is replaced atomically, events.jsonl is appended to, and the raw tables are written once.
+Each table is a folder of Parquet files, so that what was written before a crash stays readable.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
 
     @property
     def epoch_ns(self) -> int:
-        """The run's start time on the monotonic clock of the machine that executes it."""
+        """The run's epoch (its start time), in ns on the monotonic clock of the machine that executes the run."""
         return self.record.epoch.monotonic_ns
 
     def now_ns(self) -> int:
@@ -239,11 +239,11 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     ) -> pd.DataFrame:
         """Return the run's results, a row per workload and arm: requests_per_s, p99_ms and experiment-specific columns.
 
-        vus: float, the users of a read load; a sweep has a row for each number of users. passed: bool, whether that row
-        passed. It warns if the run has no results.
+        The column vus holds the virtual users of a read load; a sweep has a row for each number of users. The column
+        passed says whether that row passed. If the run has no results, a warning is issued.
 
-        Given the name of a `table`, it returns that raw table (see docs/run_format.md), warm-up included; with
-        `block`, only that block's rows. Text columns are categories. Raises RunUnreadable.
+        With the name of a `table`, return that raw table instead (see docs/run_format.md), including the warm-up.
+        `block` selects the rows of one block. Text columns are categories. Raises RunUnreadable.
         """
         if table is None:
             return self._figures()[list(columns)] if columns else self._figures()

@@ -26,14 +26,14 @@ from labkit.results.schema import Block, Comparison, LoadBlock, QuorumCommitBloc
 Setting = str | float | None | tuple[str | float | None, ...]
 Settings = Mapping[str, Setting]
 SettingsByArm = Mapping[str, Mapping[Hashable, Settings]]
-"""Each block's settings, by arm and position in the schedule. Blocks at the same position are compared."""
+"""Arm -> (workload, round, index in the round) -> that block's settings. Blocks with equal keys are compared."""
 
 NODES, CONNECTIONS = "nodes that serve reads", "connections"
-CLOSED, OPEN = "closed loop", "open, constant rate"  # the arms of the measuring-honestly experiment
-SELF_COMPARISON = ("A", "A again")  # the A/A test: the server compared with itself
+CLOSED, OPEN = "closed loop", "open, constant rate"  # the names of two arms of the measuring-honestly experiment
+SELF_COMPARISON = ("A", "A again")  # the arm names of the A/A test, which compares a server with itself
 ACCESS_PATH_LABEL, POLICY, ROUTE = "way to them", "policy", "route"
-ROUND_ROBIN: Policy = "round-robin"  # also how a load generator spreads requests when it queries nodes directly
-_RELATIVE_TOLERANCE = 0.01  # user counts and rates within 1 % count as equal: their means vary in a ramped load
+ROUND_ROBIN: Policy = "round-robin"  # the default policy; a load generator also uses it to query nodes directly
+_RELATIVE_TOLERANCE = 0.01  # user counts and rates this close count as equal, as a ramped load's means vary
 
 
 def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:
@@ -52,7 +52,11 @@ def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Compariso
 
 
 def _list_service_arm_pairs(settings: SettingsByArm) -> list[tuple[str, str]]:
-    """Return pairs of arms that differ in one thing: replicas, the HTTP service, its process count or its policy."""
+    """Return the (baseline, candidate) pairs of the `service` experiment.
+
+    The arms of a pair differ in one thing: whether replicas serve the reads, whether requests go through the HTTP
+    service, the service's process count, or its routing policy.
+    """
     primary_arms, replica_arms = (PRIMARY_ONLY, direct_arm_name(PRIMARY_ONLY)), (REPLICAS, direct_arm_name(REPLICAS))
     policies = [name for name in get_args(Policy) if name in settings and name != ROUND_ROBIN]
     processes = [
@@ -69,9 +73,10 @@ def _list_service_arm_pairs(settings: SettingsByArm) -> list[tuple[str, str]]:
 
 
 def compare_read_arms(settings: SettingsByArm) -> list[Comparison]:
-    """Compare each arm with the first earlier arm that differs in exactly one setting, or else with the first arm.
+    """Choose a baseline for each arm of a read experiment, and return the resulting comparisons.
 
-    The order is: primary only, primary with more connections, then the other arms as given.
+    The arms are ordered: primary only, primary with more connections, then the others as given. An arm's baseline is
+    the first arm before it that differs from it in exactly one setting, or else the very first arm.
     """
     order = sorted(
         settings, key=lambda arm: (arm != PRIMARY_ONLY, arm not in (PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS))
@@ -107,7 +112,7 @@ def _get_block_settings(block: LoadBlock) -> Settings:
 
 def _get_routing_settings(block: LoadBlock) -> dict[str, Setting]:
     if isinstance(block, RouteBlock):
-        return {ROUTE: block.arm}  # all routes lead to the same replicas
+        return {ROUTE: block.arm}  # Only the route is a setting here: all routes lead to the same replicas.
     access_path = "through the service" if block.pools else "direct"
     return {NODES: ", ".join(block.nodes), ACCESS_PATH_LABEL: access_path, POLICY: block.policy or ROUND_ROBIN}
 
@@ -119,7 +124,7 @@ def _compare_arms(settings: SettingsByArm, arm: str, against: str) -> Comparison
 
 
 def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[SettingDifference]:
-    """Return the settings that differ between baseline and candidate in any pair."""
+    """Return each setting that differs in at least one of these (baseline, candidate) pairs of blocks."""
     differences = []
     for name in pairs[0][0] if pairs else ():
         differing = [
@@ -154,7 +159,10 @@ def _format_setting(value: Setting) -> str:
 
 
 def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[Comparison]:
-    """Pair each synchronous_commit level with the next lower one; a synchronous mode's lowest with async/local."""
+    """Compare each synchronous_commit level with the next lower level that was measured in the same replication mode.
+
+    The lowest level of a synchronous mode, such as ANY 1, is compared with async/local.
+    """
     levels_by_mode: dict[str, list[str]] = {}
     for block in sorted(blocks, key=lambda block: LEVELS.index(block.level)):
         levels = levels_by_mode.setdefault(block.mode, [])
@@ -168,7 +176,8 @@ def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[
         Comparison(arm="/".join(after), against="/".join(before), differs=_find_commit_differences(before, after))
         for before, after in steps
     ]
-    # Drop pairs that differ in both replication mode and synchronous_commit. They occur if `local` was not measured.
+    # Drop pairs that differ in both the replication mode and synchronous_commit. Such pairs occur if the run did not
+    # measure synchronous_commit = local.
     return [candidate for candidate in candidates if len(candidate.differs) == 1]
 
 

@@ -13,9 +13,9 @@ afterwards:
 An acknowledgement that came with the server's warning "canceling wait for synchronous replication" is unknown, not
 acknowledged. In addition, DUPLICATED rows are present more than once, and UNEXPECTED rows were never sent.
 
-A verdict is `true` (the audit passed), `false` (it failed), or `unknown`: nothing was read back, the rows were read
-before the last acknowledgement, nothing was ever acknowledged, or the ledger is corrupt (it has a key twice, and
-writers never reuse one). An audit that read nothing back never reports "0 lost".
+A verdict is `true` (the audit passed), `false` (it failed) or `unknown`. It is unknown if nothing was read back, if the
+rows were read before the last acknowledgement, if nothing was ever acknowledged, or if the ledger is corrupt (it has a
+key twice, and writers never reuse one). An audit that read nothing back never reports "0 lost".
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ DEFECT_CLASSES = ("lost", "contradicted", "duplicated", "unexpected")
 
 @dataclass(frozen=True)
 class Audit:
-    """An audit's result: the verdict, its reason, and the sorted keys of each class of rows."""
+    """An audit's result: the verdict, its reason, and the sorted keys of the rows in each class (kept, lost, …)."""
 
     verdict: Verdict
     reason: str
@@ -75,9 +75,11 @@ ROW_CLASSES = ("kept", "lost", "recovered", "gone", "contradicted", "refused", "
 
 
 def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None) -> Audit:
-    """Compare the client's write log (key, rows, outcome, done_ns) with `present`, the keys read back (None if unread).
+    """Check that every write that was acknowledged to the client is still in the database.
 
-    `read_ns` is when they were read, on the log's clock. A row acknowledged later makes the verdict unknown.
+    `writes` is the client's log, with the columns key, rows, outcome and done_ns. `present` holds the keys that were
+    read back from the server, or is None if nothing was read. `read_ns` is the time of that read, on the log's clock. A
+    row acknowledged after it makes the verdict unknown.
     """
     ok = writes["outcome"] == "ok"
     acknowledged = collect_distinct_keys(writes[ok])
@@ -119,7 +121,7 @@ def classify_keys(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys
 
 
 def _split_by_membership(keys: Keys, distinct: Keys) -> tuple[Keys, Keys]:
-    """Split keys into those in `distinct` and the rest, both sorted and without duplicates."""
+    """Return the `keys` that occur in `distinct`, and those that do not. Both arrays are sorted and duplicate-free."""
     keys = _sort_unique_keys(keys)
     is_member = np.isin(keys, distinct, assume_unique=True)
     return keys[is_member], keys[~is_member]
@@ -131,7 +133,7 @@ def _sort_unique_keys(keys: Keys) -> Keys:
 
 
 def make_unknown_audit(reason: str) -> Audit:
-    """Return an `unknown` audit for rows that were not read back."""
+    """Return an audit with the verdict `unknown`, for a trial whose rows were not read back from the server."""
     empty_classes: dict[str, Any] = dict.fromkeys(ROW_CLASSES, np.empty(0, dtype=np.int64))
     return Audit("unknown", reason, **empty_classes, was_read=False)
 
@@ -164,7 +166,7 @@ def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | 
         return None
     survivors = run.table("survivors", ["view", "key"], block, view)
     in_view = survivors[survivors["view"] == view]
-    # No rows means either that the node was not read or that its table was empty. run.json records which.
+    # Finding no rows can mean that the node was never read, or that its table was empty. run.json tells them apart.
     was_read = any(view in trial.views for trial in _select_trials(run, block))
     return in_view["key"].to_numpy(dtype=np.int64) if was_read or len(in_view) else None
 
@@ -174,7 +176,7 @@ def tabulate_lost_rows(run: Run, audit: Audit, block: int | None = None) -> pd.D
 
     If the failed primary's own rows were read, the frame also has xid, commit_lsn and commit_utc.
     """
-    import pandas as pd  # imported late: the playground only classifies keys
+    import pandas as pd  # imported late: the playground uses this module and does not need pandas
 
     writes = client_write_log.read_writes(run, block)
     writes = writes[writes["outcome"] == "ok"]
@@ -205,7 +207,7 @@ def count_lost_after_fault(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> i
 
 
 def is_loss_allowed(audit: Audit, replication: Replication) -> bool:
-    """Return whether the only defect is lost rows that the replication setting does not guarantee to keep."""
+    """Return whether the audit failed only because of lost rows, under a replication setting that may lose them."""
     defects = [name for name in DEFECT_CLASSES if len(getattr(audit, name))]
     return audit.verdict == "false" and defects == ["lost"] and not replication.guaranteed_replicas
 

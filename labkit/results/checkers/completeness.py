@@ -36,7 +36,7 @@ def find_problems(run: Run) -> list[str]:
 
 
 def make_no_results_error(run: Run) -> RunUnreadable | None:
-    """Return the error for a run in which no block has results; None if one has."""
+    """Return a "nothing to report" error if none of the run's blocks has results; otherwise None."""
     if any(block.has_figures for block in run.blocks):
         return None
     reason = "still running" if run.state == "running" else explain_incomplete(run)
@@ -51,7 +51,7 @@ def explain_incomplete(run: Run) -> str:
 
 
 def lacks_digests(run: Run) -> bool:
-    """Return whether the run predates digests, so that its files cannot be verified."""
+    """Return whether the run is from a labkit version that stored no checksums, so its files cannot be verified."""
     return run.record.digests is None
 
 

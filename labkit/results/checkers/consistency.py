@@ -1,11 +1,12 @@
 """Detection of read anomalies that a single server would never show, and measurement of the cost of reads.
 
-Long forks are defined here, and the other anomalies in `session_guarantees`.
+Test sessions write and read *registers*: rows that each hold a version number, which grows with every write. This
+module detects long forks, and `session_guarantees` detects the other anomalies.
 
     stale-own-write         a session does not see what it wrote itself (read your writes)
     older-than-before       a session sees something older than before (monotonic reads)
     reply-before-original   a session sees a reply, but afterwards not the original (causal consistency)
-    long-fork               two snapshots show two commits in opposite orders
+    long-fork               two snapshots disagree about which of two commits came first
     unseen-write            a read misses a write that was acknowledged longer ago than the run's staleness bound
 
 No anomaly is reported if a legal order of the operations explains it: overlapping operations may have happened in
@@ -47,7 +48,7 @@ from labkit.results.schema import (
 from labkit.results.store import Run
 
 PAUSE_NS = 250_000_000
-"""A gap longer than this between a node's responses ends a `ServingSpan`. Users notice a stall of this length."""
+"""A node's `ServingSpan` ends when it serves nothing for longer than this. Users notice a stall of this length."""
 _BUCKET_BOUNDS_MS = [
     round(step * 10.0**power, 9) for power in range(-2, 6) for step in (1, 1.25, 1.6, 2, 2.5, 3.15, 4, 5, 6.3, 8)
 ]
@@ -58,14 +59,21 @@ Versions = np.ndarray[Any, np.dtype[np.int32]]
 
 @dataclass(frozen=True)
 class SnapshotConflicts:
-    """Index pairs of snapshots that form a long fork. `by[i]` is the first one that contradicts `snapshots[i]`."""
+    """The pairs of snapshots that contradict each other (long forks), as two parallel arrays of indices.
+
+    `by[i]` is the first snapshot that was found to contradict `snapshots[i]`.
+    """
 
     snapshots: Int64Array
     by: Int64Array
 
 
 def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotConflicts:
-    """Find conflicting snapshots. `versions` is (snapshots, registers); `node` is each snapshot's node number."""
+    """Find the snapshots that contradict another one: each of the two has a write that the other lacks.
+
+    `versions` has a row per snapshot and a column per register. `node` numbers the node on which each snapshot was
+    read.
+    """
     first_conflict = np.full(len(versions), -1, np.int64)
     for chain in split_into_chains(versions, node):
         columns = np.ascontiguousarray(versions[chain].T)
@@ -83,9 +91,10 @@ def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotCon
 
 
 def split_into_chains(versions: Versions, node: Int64Array) -> Iterator[Int64Array]:
-    """Yield the snapshots' indices as chains, in which each snapshot contains everything in the earlier ones.
+    """Split the snapshots into chains, and yield each chain as an array of indices, oldest snapshot first.
 
-    There is one chain per node, unless a node contradicts itself, as after a failover that lost commits.
+    Every snapshot of a chain contains all the writes of the earlier ones. There is one chain per node, unless a node
+    contradicts itself, as after a failover that lost commits.
     """
     for number in np.unique(node):
         remaining = np.flatnonzero(node == number)
@@ -121,11 +130,12 @@ def check_block_consistency(
     primary_since: dict[str, int],
     levels: Sequence[SyncCommitLevel] = (),
 ) -> ConsistencyResult:
-    """Check a block once all its rows are written. Rates and latencies cover only the measured part.
+    """Detect the read anomalies in a finished block, and compute its rates and latencies (without the warm-up).
 
-    `primary_since` maps each primary to the time, in ns of the run, at which it took the role. `levels` are assigned to
-    the sessions round-robin. Raises RunUnreadable without the `sessions` table. Without `snapshots`, long forks are not
-    checked.
+    `primary_since` maps each node that was a primary to the time at which it became one, in ns since the run's epoch.
+    `levels` are the synchronous_commit levels, which were assigned to the sessions round-robin.
+
+    Raises RunUnreadable if the run has no `sessions` table. If it has no `snapshots` table, long forks are not checked.
     """
     sessions = run.table("sessions", block=number)
     snapshots = run.table("snapshots", block=number) if run.has("snapshots", number) else None
@@ -153,7 +163,7 @@ def check_row_consistency(
         _summarize_anomaly("stale-own-write", missed_own_writes, ops, node),
         _summarize_anomaly("older-than-before", session_guarantees.find_non_monotonic_reads(ops), ops, node),
         _summarize_anomaly("reply-before-original", session_guarantees.find_causality_violations(ops), ops, node),
-        # Only reads staler than the allowed bound count as anomalies, but the histograms cover all stale reads.
+        # A stale read counts as an anomaly only if it exceeds `bound_ms`, but the histograms cover all stale reads.
         _summarize_anomaly("unseen-write", beyond_bound, ops, node).changed(**_compute_staleness_fields(all_stale)),
         _summarize_long_forks(snapshots, ops, node),
     ]
@@ -172,7 +182,7 @@ def check_row_consistency(
 def _summarize_reads_after_write(
     ops: SessionOperations, missed_own_writes: StaleReads, levels: Sequence[SyncCommitLevel]
 ) -> list[ReadsAfterWrite]:
-    """Summarize, per commit level, the reads that directly follow the session's write of the same register."""
+    """Summarize, per synchronous_commit level, the reads of a register right after the same session wrote it."""
     order = np.lexsort((ops.start_ns, ops.session))
     writes, reads = order[:-1], order[1:]
     follows = (
@@ -237,7 +247,7 @@ def _find_uninterrupted_spans(
 def _summarize_anomaly(
     anomaly: names.Anomaly, missed: StaleReads, ops: SessionOperations, node: pd.Series[Any]
 ) -> AnomalySummary:
-    """Summarize one anomaly, with the stalest read as its example."""
+    """Summarize the occurrences of one anomaly. The read that was most out of date becomes the example."""
     summary = AnomalySummary(
         anomaly=anomaly, chances=missed.chances, count=len(missed.reads), **_compute_staleness_fields(missed)
     )
@@ -273,7 +283,7 @@ def _build_histogram(values: np.ndarray[Any, Any], bounds: np.ndarray[Any, Any])
 
 
 def _build_example_operations(rows: set[int], ops: SessionOperations, node: pd.Series[Any]) -> list[ExampleOperation]:
-    """Convert rows of `sessions` to the operations of an example, in chronological order."""
+    """Return the operations that illustrate an anomaly, oldest first. `rows` are row numbers in `sessions`."""
     return [
         ExampleOperation(
             who=f"session {ops.session[row]}",

@@ -22,5 +22,8 @@ _FORM: Final = re.compile(
 
 
 def match_expect_comment(comment: str) -> re.Match[str] | None:
-    """Match a comment without its dashes. The groups are `comparison` and `number`, or `column`; None if no match."""
+    """Parse an SQL comment, given without its leading `--`; return None if it is not an `expect` comment.
+
+    `expect rows>=1` fills the groups `comparison` and `number`. `expect column id is not null` fills `column`.
+    """
     return _FORM.fullmatch(comment.strip())

@@ -1,4 +1,7 @@
-"""The impact of a fault on one route's reads: errors, hangs, responses from the wrong node, and rebalancing time."""
+"""The impact of a fault on the reads of one route (a routing policy or a load balancer).
+
+It is measured as errors, hangs, responses from the wrong node, and the time until the reads are balanced again.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ At 100 requests/s the window has 50 requests, so each of two replicas should ser
 class RouteRequests:
     """Requests of one route, in columns of equal length. Times are ns since the run's epoch."""
 
-    asked_ns: npt.NDArray[np.int64]
+    asked_ns: npt.NDArray[np.int64]  # the intended send time
     latency_ns: npt.NDArray[np.int64]
     ok: npt.NDArray[np.bool_]
     by_node: npt.NDArray[np.bool_]  # whether the faulted node served the request
@@ -40,10 +43,11 @@ def measure_fault_impact(
     replicas: int,
     wrong_ns: tuple[int, int] | None = None,
 ) -> FaultImpact:
-    """Summarize the requests that were scheduled between the fault, at `trouble_ns`, and `to_ns`.
+    """Summarize the requests that were scheduled between the fault (`trouble_ns`) and the trial's end (`to_ns`).
 
-    `back_ns` is when the faulted node returned as one of `replicas` replicas; None if it did not. `wrong_ns` is the
-    span in which it should have served nothing; None if there is no such span.
+    `back_ns` is when the faulted node came back as a replica, or None if it did not. `replicas` is the number of
+    replicas from then on. `wrong_ns` is the (start, end) of the period in which the faulted node should have served no
+    request, or None if there was no such period.
     """
     affected = reads.select((reads.asked_ns >= trouble_ns) & (reads.asked_ns < to_ns))
     hanging = affected.latency_ns > HANG_THRESHOLD_NS

@@ -4,8 +4,8 @@ The sampler reads the kernel's counters for the whole machine (proc(5), /proc/st
 Kernel threads are counted separately: they do disk and network work, mostly for the servers under load. The remaining
 busy time, including interrupts that are charged to no process, is attributed to other programs.
 
-Machine time is counted in ticks and process time exactly, so a share may be off by a few ticks: about 4 % over half a
-second on two cores.
+The machine's CPU time is counted in clock ticks, whereas that of a process is exact. A share may therefore be off by a
+few ticks: about 4 % over half a second on two cores.
 """
 
 from __future__ import annotations
@@ -22,20 +22,21 @@ HOST, GENERATOR, LAB, KERNEL, SERVICE = "host", "generator", "lab", "kernel", "s
 BUSY, IDLE, STOLEN = "cpu_busy_seconds_total", "cpu_idle_seconds_total", "cpu_stolen_seconds_total"
 PROCESS_CPU_SECONDS = "cpu_seconds_total"
 SPEED_UNITS, SPEED_CPU = "speed_pieces_total", "speed_pieces_cpu_seconds_total"
-"""Counters of a CPU speed probe: the fixed units of work completed, and the CPU time that they took."""
+"""The counters of `CpuSpeedProbe`: how often it has run its fixed computation, and the CPU time that this took."""
 COUNTERS = (BUSY, IDLE, STOLEN, PROCESS_CPU_SECONDS, SPEED_UNITS, SPEED_CPU)
 _MIN_DURATION_S = 1.0
-"""A block shorter than this is pooled with its repetitions before it is checked for CPU use by other programs."""
+"""A block shorter than this is averaged with its other rounds, to judge whether other programs disturbed it."""
 
 CounterSeries = tuple[Sequence[int] | npt.NDArray[np.int64], Sequence[float] | npt.NDArray[np.float64]]
-"""Times in ns, ascending, and the values of one counter."""
+"""The samples of one counter, as two parallel sequences: (times in ns, ascending; values)."""
 
 
 class CpuCounters:
     """The CPU counters of one machine, by node and metric, which can be queried for any time span.
 
-    `cores` is the machine's core count. `blind` means that some of its servers were not measured. `late` names the
-    servers whose counters lag; their uncounted time must not be attributed to other programs.
+    `cores` is the machine's core count. `blind` is true if the CPU time of some servers on the machine could not be
+    measured. `late` names the servers whose counters are updated with a delay, as Docker's are. CPU time that they have
+    not reported yet must not be attributed to other programs.
     """
 
     def __init__(
@@ -100,7 +101,7 @@ class CpuCounters:
         return units / cpu_s if units and cpu_s else None
 
     def _measure_covered_ns(self, node: str, metric: str, from_ns: int, to_ns: int) -> int:
-        """Return how many ns of a span a counter covers; 0 if there is no such counter."""
+        """Return how many ns of [from_ns, to_ns] lie between a counter's first and last sample; 0 if it has none."""
         if (node, metric) not in self._monotonic:
             return 0
         times, _ = self._monotonic[node, metric]
@@ -112,7 +113,8 @@ class CpuCounters:
             return None
         times, values = self._monotonic[node, metric]
         before, after = np.interp([from_ns, to_ns], times, values)
-        # Docker updates its counters once a second, so extrapolate over the rest of the span.
+        # The samples may end before the span does, as Docker updates its counters only once a second. Extrapolate to
+        # the whole span if they cover at least half of it.
         counted_ns = self._measure_covered_ns(node, metric, from_ns, to_ns)
         is_mostly_uncovered = 2 * counted_ns < to_ns - from_ns
         return float(after - before) * (1.0 if is_mostly_uncovered else (to_ns - from_ns) / counted_ns)
@@ -121,10 +123,10 @@ class CpuCounters:
 def _remove_counter_resets(
     series: CounterSeries, *, restarts: bool
 ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]:
-    """Return a counter with its decreases removed.
+    """Return a counter's samples, adjusted so that the values start at 0 and never decrease.
 
-    A server's counter resets to zero on a restart. A host counter falls only through rounding or iowait accounting
-    (proc(5)).
+    With `restarts`, a decrease means that a server restarted and counts from zero again. Otherwise it is ignored: the
+    host's counters fall only through rounding or iowait accounting (proc(5)).
     """
     times, values = np.asarray(series[0], dtype=np.int64), np.asarray(series[1], dtype=np.float64)
     steps = np.diff(values)
@@ -155,7 +157,7 @@ def compute_average_usage(weighted_usages: Sequence[tuple[HostCpu, float]]) -> H
 
 
 def find_disturbed_blocks(usages: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
-    """Return, by block number, whether other programs disturbed the block; None if unknown.
+    """Return, by block number, whether other programs took enough CPU to disturb the block; None if unknown.
 
     The kernel counts CPU time in ticks, which are too coarse for a short block, so short blocks are averaged in groups.
     Diagnostic rounds, which change one setting to find the bottleneck, are grouped by workload and arm. Other blocks

@@ -1,4 +1,4 @@
-"""Checks of whether the servers kept up with the offered load, so that only the load limited throughput."""
+"""Checks of whether the servers kept up with the offered load. If so, throughput does not show their capacity."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import DROPPED, LoadBlock
 
 ERROR_LIMIT = 0.01  # the highest tolerated share of failed requests
-_MIN_SERVED_SHARE = 0.99  # Below this fraction of the offered rate, requests queue up.
-_MIN_THINK_SHARE = 0.9  # If think time exceeds this share of a user's time, the servers are not the bottleneck.
+_MIN_SERVED_SHARE = 0.99  # If less than this share of the offered requests is served, they queue up.
+_MIN_THINK_SHARE = 0.9  # If users pause for more than this share of their time, the servers are not the bottleneck.
 
 
 def kept_up_with_rate(responses: float, offered_per_s: float, seconds: float) -> bool:
-    """Return whether the number of responses kept up with the offered rate."""
+    """Return whether about as many responses arrived in `seconds` as the offered request rate calls for."""
     # Allow five standard deviations. For a Poisson count, the standard deviation is the square root of the mean.
     expected = offered_per_s * seconds
     return responses >= _MIN_SERVED_SHARE * expected - 5 * math.sqrt(expected)
@@ -27,13 +27,13 @@ def has_too_many_errors(blocks: Sequence[LoadBlock]) -> bool:
 
 
 def explain_why_limited_by_offered_load(blocks: Sequence[LoadBlock]) -> str | None:
-    """Explain why only the offered load limited the throughput of these blocks; None if something else did.
+    """If the servers could have handled more than these blocks offered, return the evidence as a phrase; else None.
 
     In an open loop, the responses must keep up with both the offered rate and the actual arrivals. The rate alone is
     not enough, because the arrivals of a short block can deviate widely from it.
 
-    In a closed loop, users must spend over 90 % of their time thinking, and the machine must have spare CPU. Even
-    instant responses would then raise throughput by at most a ninth.
+    In a closed loop, users must spend over 90 % of their time pausing between requests (think time), and the machine
+    must have spare CPU. Even instant responses would then raise throughput by at most a ninth.
     """
     if has_too_many_errors(blocks):
         return None
@@ -63,9 +63,10 @@ def explain_why_limited_by_offered_load(blocks: Sequence[LoadBlock]) -> str | No
 
 
 def _kept_up_with_arrivals(blocks: Sequence[LoadBlock]) -> bool:
-    """Return whether about as many requests completed during the measurement as are expected to have arrived in it.
+    """Return whether about as many requests completed after the warm-up as arrived in that time.
 
-    The tolerance is 1 % plus two binomial standard deviations, and at most 10 %.
+    The number of arrivals is estimated: all requests, times the share of the load's duration that was measured. The
+    tolerance is 1 % plus two binomial standard deviations, and at most 10 %.
     """
     arrivals = sum(block.requests for block in blocks)
     share = sum(block.measured_s for block in blocks) / sum((block.to_ns - block.from_ns) / 1e9 for block in blocks)

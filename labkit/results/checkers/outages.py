@@ -1,7 +1,7 @@
 """Outages and split brain, computed from the acknowledgements in the writers' client-side log (the *ledger*).
 
-A ledger has the columns key, rows, node, intent_ns, done_ns and outcome. `present` holds the keys on the final primary,
-or is None if they were not read back.
+A ledger has the columns key, rows, node, intent_ns, done_ns and outcome. The functions here take it as `writes`. Their
+argument `present` holds the keys that were read back from the final primary, or is None if none were read.
 """
 
 from __future__ import annotations
@@ -73,11 +73,11 @@ def compute_outage(writes: pd.DataFrame, fault_ns: int) -> Outage:
 
 
 def compute_longest_outage(writes: pd.DataFrame, fault_ns: int, to_ns: int) -> Outage:
-    """Compute the outage for writers that find the primary themselves.
+    """Compute the write outage of a trial in which the writers look for the primary on their own.
 
-    It is the longest gap between acknowledgements, by any node, that ended after the fault. `to_ns` is when the writers
-    stopped. If the longest gap was still open then, its length is unknown, and `first_after_ns` and `rto_ms` are None.
-    A final gap no longer than PAUSE_NS is ignored.
+    The outage is the longest gap between two acknowledgements, by any node, that ended after the fault. `to_ns` is when
+    the writers stopped. If the longest gap had not ended by then, its length is unknown, and `first_after_ns` and
+    `rto_ms` are None. Such an unfinished gap is ignored unless it is longer than PAUSE_NS.
     """
     outage = compute_outage(writes, fault_ns)
     ack_times = np.sort(writes.loc[writes["outcome"] == "ok", "done_ns"].to_numpy(dtype=np.int64))
@@ -102,8 +102,9 @@ def compute_longest_outage(writes: pd.DataFrame, fault_ns: int, to_ns: int) -> O
 class PrimaryPeriod:
     """A period in which a node acknowledged writes without a long pause.
 
-    The node was a primary at some time before `first_ns` (its first response) and at some time after `last_ns` (the
-    last send). With a single transaction, `last_ns` is earlier than `first_ns`.
+    `first_ns` is when its first acknowledgement arrived, so the node was a primary at some time before that. `last_ns`
+    is when its last acknowledged transaction was sent, so it was also a primary at some time after that. With a single
+    transaction, `last_ns` is earlier than `first_ns`.
     """
 
     node: str
@@ -143,7 +144,7 @@ def detect_split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int
     if not overlaps:
         return None
     ok = writes[writes["outcome"] == "ok"]
-    # Select the transactions that were acknowledged within one of these spans, or were in flight when it ended.
+    # Select the transactions that were in flight at some point while there were two primaries.
     within = np.logical_or.reduce([(ok["intent_ns"] <= end) & (ok["done_ns"] >= begin) for begin, end in overlaps])
     rows = {str(node): collect_distinct_keys(group) for node, group in ok[within].groupby("node", observed=True)}
     return SplitBrain(

@@ -1,14 +1,15 @@
 """Detection of reads that violate session guarantees or miss acknowledged writes.
 
-A register holds a version that grows with every write. A version is *due* from the moment at which its write is
-acknowledged, or at which the session has read it. A read that starts at or after that moment and returns an older
-version has missed it. Overlapping operations impose nothing on each other, as either may have come first; nor does a
-write whose outcome is unknown.
+A *register* is a test row that holds a version number, which grows with every write. A version is *due* (a read must
+return it, or a newer one) once its write is acknowledged, or once the session has read it. A read that starts after
+that and returns an older version has missed it. Operations that overlap in time make nothing due for each other, as
+either may have come first. A write whose outcome is unknown makes nothing due either.
 
 The guarantees are those of D. B. Terry, A. J. Demers, K. Petersen, M. J. Spreitzer, M. M. Theimer, B. B. Welch,
 "Session Guarantees for Weakly Consistent Replicated Data", PDIS 1994, as a client sees them: read your writes, and
-monotonic reads. Causal consistency means that nobody sees a reply without its original. Each server guarantees it,
-but a client of several servers may read the reply on one and afterwards miss the original on another.
+monotonic reads. To test causal consistency, a session reads one register (the *original*) and then writes another (the
+*reply*). Nobody may see a reply without its original. Each server guarantees it, but a client of several servers may
+read the reply on one and afterwards miss the original on another.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ Mask = np.ndarray[Any, np.dtype[np.bool_]]
 
 @dataclass(frozen=True)
 class TimedVersions:
-    """Register versions with their times, as parallel arrays. `row` is the row number of each version's operation."""
+    """The version of a register that each of several operations wrote or read, and when, as parallel arrays."""
 
-    register: Int64Array  # an arbitrary id, equal for the same register and reader
+    register: Int64Array  # identifies the register, or the (session, register) pair in a per-session check
     at_ns: Int64Array
     version: Int64Array
     row: Int64Array
@@ -35,13 +36,13 @@ class TimedVersions:
 
 @dataclass(frozen=True)
 class StaleReads:
-    """The reads that returned an older version than one that was already acknowledged or read (a *due* version)."""
+    """The reads that returned an older version of a register than one that had already been acknowledged or read."""
 
     chances: int  # the number of reads that could have been stale
     reads: Int64Array  # the row numbers of the stale reads
-    first: Int64Array  # for each stale read, the row of the earliest operation that it missed
+    first: Int64Array  # for each stale read, the row of the earliest write or read whose version it missed
     versions: Int64Array  # for each stale read, the number of versions by which it was behind
-    for_ns: Int64Array  # for each stale read, the age of the earliest missed version when the read began
+    for_ns: Int64Array  # for each stale read, how long the earliest missed version had been due when it began
 
 
 class SessionOperations:
@@ -58,8 +59,12 @@ class SessionOperations:
         self.writes: Int64Array = np.flatnonzero(ok & self.is_write)  # the rows of acknowledged writes
 
     def compute_session_register_ids(self, rows: Int64Array, key: Int64Array | None = None) -> Int64Array:
-        """Return an id for each row's (session, register) pair. If given, `key` supplies the registers instead."""
-        registers = int(self.key.max(initial=0)) + 2  # leaves room for key -1, from a reply without an original
+        """Return a number for each of `rows` that identifies its (session, register) pair.
+
+        If `key` is given, it replaces the register keys of these rows.
+        """
+        # Add 2, not 1, because the key can be -1: a reply in register 0 has no register before it.
+        registers = int(self.key.max(initial=0)) + 2
         ids: Int64Array = self.session[rows] * registers + (self.key[rows] if key is None else key)
         return ids
 
@@ -68,7 +73,7 @@ class SessionOperations:
         return TimedVersions(self.compute_session_register_ids(rows), self.start_ns[rows], self.version[rows], rows)
 
     def find_write(self, key: int, version: int) -> list[int]:
-        """Return the row that wrote this version of a register, as a list; empty if it predates the recording."""
+        """Return `[row number]` of the write that created this version of a register; `[]` if it was not recorded."""
         return [int(row) for row in np.flatnonzero(self.is_write & (self.key == key) & (self.version == version))[:1]]
 
 
@@ -87,10 +92,11 @@ def find_non_monotonic_reads(ops: SessionOperations) -> StaleReads:
 
 
 def find_causality_violations(ops: SessionOperations) -> StaleReads:
-    """Check causal consistency: once a session has read a reply, it must be able to read the original.
+    """Check causal consistency: a session that has read a write must also see what that write's author had read.
 
-    A write with `reply_to` replies to that version of the preceding register. Reading the reply proves that it was
-    committed, whatever outcome its writer saw.
+    Before writing register k (the reply), a session reads register k - 1 (the original) and records the version that it
+    saw in `reply_to`. Whoever reads the reply must afterwards see at least that version of the original. Reading the
+    reply proves that it was committed, whatever outcome its writer saw.
     """
     writes = np.flatnonzero(ops.is_write & (ops.version > 0))  # Version 0 means that the write's version is unknown.
     original_by_reply = pd.Series(ops.reply_to[writes]).groupby([ops.key[writes], ops.version[writes]]).min()
@@ -115,7 +121,7 @@ def find_bounded_staleness_violations(ops: SessionOperations, bound_ns: int = 0)
 
 
 def find_stale_reads(due: TimedVersions, returned: TimedVersions) -> StaleReads:
-    """Find the reads that missed a version that was acknowledged or read before they began, in O(n log n)."""
+    """Find the reads in `returned` that got an older version than `due` required when they began, in O(n log n)."""
     register = _compute_dense_ranks(np.concatenate([due.register, returned.register]))
     versions, rank = np.unique(np.concatenate([due.version, returned.version]), return_inverse=True)
     rank, ranks = rank + 1, len(versions) + 1  # Rank 0 means that the read need not see any version.
@@ -140,5 +146,5 @@ def find_stale_reads(due: TimedVersions, returned: TimedVersions) -> StaleReads:
 
 
 def _compute_dense_ranks(numbers: Int64Array) -> Int64Array:
-    """Renumber values from 0 without gaps, so that their products stay small."""
+    """Replace each value by its rank among the distinct values, so that multiplying them cannot overflow."""
     return np.unique(numbers, return_inverse=True)[1]

@@ -18,18 +18,19 @@ class KeyFigure(StoredModel):
     measure: str  # the metric and its unit: `requests/s`, `p99, ms`
     value: int | float | None
     before: int | float | None = None  # the baseline's value
-    change: float | None = None  # value ÷ before − 1; `value`, `before` and `change` describe a typical round
-    low: float | None = None  # 95 % CI of the change if there is a `before`, else of the value
+    change: float | None = None  # the relative change, value / before - 1; all three describe a typical round
+    low: float | None = None  # `low` and `high` bound the 95 % CI of `change`, or of `value` if there is no `before`.
     high: float | None = None
     better: BetterDirection | None = None
     rounds: tuple[float, ...] = ()  # the change in each round
-    # If true, `change` and `rounds` come from an interleaved measurement, separate from `value` and `before`.
+    # If true, `change` and `rounds` come from a separate measurement that alternated between the arms in short time
+    # slices. `value` and `before` still come from the ordinary rounds.
     interleaved: bool = False
     remark: str = ""  # a short note, such as `0 of 5 trials`
 
     @property
     def shows(self) -> Literal["better", "worse", "nothing"]:
-        """The direction of the change according to its confidence interval; `nothing` if not significant."""
+        """Whether the confidence interval shows a change for the `better` or `worse`; `nothing` if not significant."""
         if self.before is None or self.low is None or self.high is None or not self.better:
             return "nothing"
         if self.low <= 0 <= self.high:
@@ -56,9 +57,10 @@ class FollowUp(StoredModel):
 class Answer(StoredModel):
     """The conclusion of a run. It states only what the 95 % confidence intervals support.
 
-    `says` answers the `question` in one sentence, `adds` may be a second one, and `short` is the answer in a few words.
-    `rows` are the figures behind it. `doubts` are warnings, the most serious first. `problems` say why the run is not
-    valid; a valid run has none. `next` holds follow-up questions with their answers.
+    `question` is what the experiment asks. The field `says` holds the answer in one sentence, `adds` an optional second
+    sentence, and `short` the answer in a few words. `rows` are the figures behind the answer. `doubts` are warnings,
+    the most serious first. `problems` say why the run is not valid; a valid run has none. `next` holds follow-up
+    questions with their answers.
     """
 
     question: str

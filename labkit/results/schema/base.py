@@ -33,7 +33,7 @@ VERDICT_DESCRIPTIONS: Mapping[Verdict, str] = {
     "false": "found lost or wrong rows",
     "unknown": "has no verdict",
 }
-"""The wording of each audit verdict. `false` is not worded as a failure: asynchronous commits may be lost."""
+"""The wording of each audit verdict. `false` is not called a failure, because asynchronous commits may be lost."""
 
 OUTCOMES = ("ok", "fail", "unknown")
 """A request's outcome for its client. unknown: the connection died or the deadline passed before the response."""
@@ -42,7 +42,7 @@ WRITE_OUTCOMES = ("ok", "ok-with-warning", "fail", "unknown")
 
 
 def _validate_replication_mode(text: str) -> str:
-    """Raise ValueError unless the mode is in the canonical spelling of `Replication`."""
+    """Return the mode. Raise ValueError unless it is spelled as `Replication` prints it, such as `ANY 1`."""
     try:
         canonical = str(Replication.parse(text))
     except BadInput as error:
@@ -56,7 +56,7 @@ ReplicationMode = Annotated[str, AfterValidator(_validate_replication_mode)]
 """The replicas that commits wait for: async, FIRST k or ANY k."""
 
 # The load generator's own SQLSTATEs use class LK, to distinguish them from those of servers.
-DROPPED = "LK002"  # an open-loop request that was not sent because of max_in_flight
+DROPPED = "LK002"  # an open-loop request was not sent, because `max_in_flight` requests were already pending
 SQLSTATE_WRONG_RESPONSE = "LK003"
 SQLSTATE_LABKIT_KILLED = "LK006"  # no outcome was recorded, because labkit was killed first
 UNEXPLAINED = "LK007"  # a generator without per-request records, such as k6, counted a failure without a reason

@@ -15,7 +15,7 @@ from labkit.results.layout import View
 from labkit.results.schema.base import ReplicationMode, StoredModel, Verdict
 
 SIGNIFICANT_CPU_SHARE = 0.1
-"""A host is disturbed if other programs use more than this share of its cores, and saturated if less is idle."""
+"""A share of a host's cores. The host is disturbed if other programs use more, and saturated if less is idle."""
 
 
 class HostCpu(StoredModel):
@@ -30,7 +30,7 @@ class HostCpu(StoredModel):
     stolen: float | None  # steal time of a virtual machine; None: included in `others`
     kernel: float | None = None  # kernel threads for disks and network; None: included in `others`
     service: float | None = None  # the HTTP service; None: it did not run on this machine
-    speed: float | None = None  # CPU speed, in fixed units of work per CPU second; None: not known
+    speed: float | None = None  # runs of a fixed test computation per CPU second; None: not known
 
     @property
     def disturbed(self) -> bool | None:
@@ -58,11 +58,11 @@ class Block(StoredModel):
 
     block: int  # the block's number, starting at 0
     host_cpu: HostCpu | None = None  # CPU usage during the measured part; None: not measured
-    disturbed: bool | None = None  # whether other programs took CPU, see HostCpu; None: not known
+    disturbed: bool | None = None  # whether other programs used enough CPU to affect the result; None: unknown
 
     @property
     def measured_ns(self) -> tuple[int, int] | None:
-        """The start and end of the measured part, in ns since the run's epoch; None if there is none."""
+        """The start and end of the measurement, without the warm-up, in ns since the run's epoch; None if absent."""
         return None
 
     @property
@@ -73,15 +73,18 @@ class Block(StoredModel):
 
     @property
     def cell(self) -> str:
-        """The combination of conditions that this block measures, as a key of `planned` in run.json.
+        """The conditions that this block measures, as a string such as "ANY 1/on kill".
 
-        Repeated rounds or trials have the same key.
+        Repeated rounds or trials have the same string. It is the block's key in `planned` in run.json.
         """
         return ""
 
     @property
     def is_wait_bound(self) -> bool:
-        """Whether timeouts, not CPU, determine the result. Other programs then matter only if they saturate the CPU."""
+        """Whether the result depends on timeouts rather than on CPU speed.
+
+        Other programs disturb such a block only if they leave the CPU saturated.
+        """
         return False
 
     @property
@@ -91,12 +94,12 @@ class Block(StoredModel):
 
     @property
     def has_figures(self) -> bool:
-        """Whether the block contributes to the results. An interrupted load does if it measured anything."""
+        """Whether the block contributes to the results, which an interrupted load can if it got past its warm-up."""
         return self.is_complete
 
 
 Intervention = Literal["nothing", "connections doubled", "users halved", "one load generator more", "CPU limit doubled"]
-"""The one setting that a short extra round changes to find the bottleneck; `nothing` in the control rounds."""
+"""The change made in a short diagnostic round that looks for the bottleneck; `nothing` in its control rounds."""
 
 
 class BlockSchedulePosition(StoredModel):
@@ -105,12 +108,12 @@ class BlockSchedulePosition(StoredModel):
     workload: str
     arm: str  # the configuration under test, such as the nodes that serve reads
     round: int  # numbered from 0; blocks of one round are compared with each other
-    budget: str = ""  # cpu-budget only: shared or limited
+    budget: str = ""  # cpu-budget only: `limited` if each node has a CPU quota, else `shared`
     node_cpus: float | None = None  # cpu-budget only: CPUs that each node may use; None: no limit
-    node_connections: int | None = None  # connections per node under a CPU quota; None: all arms have the same total
-    # The part of the experiment that the block belongs to. The values depend on the experiment: doubling, bisection or
-    # confirmation (max-throughput); pool size or policy (service); a condition's name (routing). A short round that
-    # changes one setting to find the bottleneck has the value intervention.
+    node_connections: int | None = None  # connections to each CPU-limited node; None: all arms have the same total
+    # The part of the experiment that the block belongs to. In max-throughput it is `doubling`, `bisection` or
+    # `confirmation`; in service, `pool size` or `policy`; in routing, the name of a condition. A short diagnostic round
+    # that changes one setting to find the bottleneck has the phase `intervention`.
     phase: str = ""
     intervention: Intervention | None = None  # the setting changed in a short diagnostic round
     pools: dict[str, int] = {}  # the HTTP service's connections to each node; empty: nodes were queried directly
@@ -123,14 +126,14 @@ class BlockSchedulePosition(StoredModel):
 
 
 class GeneratorSummary(StoredModel):
-    """The summary of a load generator that records no individual requests. Latencies are of successes, in ms."""
+    """The totals of a load generator that records no individual requests. Latencies cover successful requests."""
 
     measured_s: float
     requests: int  # completed requests, successful or not
     errors: int  # requests that the generator counts as failed
     mean_ms: float | None  # None: no request succeeded, or the mean was not reported
-    percentiles_ms: dict[str, float]  # percent -> latency; 0 is the minimum, 100 the maximum
-    turn_ms: float | None = None  # mean time from one request of a user to the next
+    percentiles_ms: dict[str, float]  # percentile -> latency; "0" is the minimum, "100" the maximum
+    turn_ms: float | None = None  # the mean time between two consecutive requests of one virtual user
 
     @property
     def successes(self) -> int:
@@ -138,7 +141,10 @@ class GeneratorSummary(StoredModel):
 
 
 class LoadStats(StoredModel):
-    """The statistics of one load generator, or of several combined. The measured part is [warm_until_ns, to_ns)."""
+    """The statistics of one load generator, or of several combined.
+
+    The *measured part* of a load is the time after its warm-up: [warm_until_ns, to_ns).
+    """
 
     from_ns: int  # the start of the load, in ns since the run's epoch
     warm_until_ns: int
@@ -148,13 +154,13 @@ class LoadStats(StoredModel):
     dropped: int = 0  # open loop only: requests that were never sent
     generator_cpu_percent: float  # % of one core while measuring; with several generators, the busiest
     pool_busy_fraction: float  # share of connection time with a request in flight, in the measured part
-    late_ns: int = 0  # open loop only: the longest delay in handling a scheduled arrival
+    late_ns: int = 0  # open loop only: the most that the generator fell behind its request schedule
     interrupted: bool = False
     sqlstates: dict[str, int] = {}  # requests that did not succeed, by SQLSTATE
     problems: dict[str, str] = {}  # the first error message for each SQLSTATE
     host: str = ""  # the generator's host, if it ran on another machine
     clock_offset_ns: int = 0  # how far that machine's clock is ahead; recorded times are already corrected
-    clock_bound_ns: int = 0  # the error bound of the offset
+    clock_bound_ns: int = 0  # the maximum error of `clock_offset_ns`
     reported: GeneratorSummary | None = None  # the totals from a generator, such as k6, that logs no single requests
 
     @property
@@ -183,9 +189,9 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     nodes: list[str]  # the nodes that served the load, directly or behind the service
     connections: dict[str, int]  # connections opened to each node, or to the service
     shards: list[LoadStats] = []  # the statistics of each process, if the load ran in several
-    replaced: bool = False  # discarded and rerun, because other programs disturbed it or its paired block
-    # Confidence intervals are widened by this factor. It corrects for rounds that are not independent (time windows of
-    # one recording), or for a run that may stop early.
+    replaced: bool = False  # discarded and rerun, as other programs disturbed it or the block it is compared with
+    # Confidence intervals are widened by this factor. It exceeds 1 if the rounds are not independent, because they are
+    # time windows of one imported recording, or if the run was allowed to stop early.
     widened_by: float = Field(default=1.0, ge=1, le=20)
     holds: bool = True  # max-throughput only: whether the rate was sustained
     reasons: list[str] = []  # max-throughput only: why the rate was not sustained
@@ -201,7 +207,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
 
     @property
     def sample_weight(self) -> float:
-        """The number of requests that each recorded request represents."""
+        """The number of real requests that each recorded one stands for: above 1 only for a sampled, imported log."""
         return 1.0
 
     @property
@@ -213,7 +219,10 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return True
 
     def explain_inconclusive_threshold(self, figure: str) -> str:
-        """Explain why a limit on `errors`, `latency` or `requests/s` cannot be checked for this block; "" if it can."""
+        """Explain why this block cannot be checked against a threshold on `figure`; "" if it can.
+
+        `figure` is `errors`, `latency` or `requests/s`.
+        """
         del figure
         return ""
 
@@ -223,12 +232,15 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return (done_ns >= self.warm_until_ns) & (done_ns < self.to_ns)
 
     def throughput_weights(self, start_ns: Any, latency_ns: Any) -> Any:
-        """Return each request's weight, 0 to 1, in the throughput of the measured part.
+        """Return how much of each request, from 0 to 1, counts towards the throughput of the measured part.
 
-        Closed-loop users start together, so their responses come in waves, and whether two or three waves fall into a
-        short measurement is chance. Each request therefore counts for the fraction of its duration that is inside the
-        measured part. An open loop has no waves, and its queued requests have not been served, so a request counts when
-        it completes. The same applies to an interrupted block, whose last responses are unknown.
+        In a closed loop, the users start together, so their responses come in waves. Whether two or three waves fall
+        into a short measurement is a matter of chance. Each request therefore counts for the fraction of its duration
+        that is inside the measured part.
+
+        In an open loop, a request counts fully if it completed in the measured part, and otherwise not at all: there
+        are no waves, and a request that is still queued has not been served. An interrupted block is counted in the
+        same way, because its last responses are unknown.
         """
         if self.vus is None or self.interrupted:
             return self.completed_mask(start_ns, latency_ns) * 1.0
@@ -238,8 +250,8 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     def due_mask(self, start_ns: Any, latency_ns: Any) -> Any:
         """Return a mask of the requests scheduled in the measured part. Latencies and errors are based on these.
 
-        Selecting by completion time would leave out the slowest requests. In an interrupted block, only requests that
-        completed in time count, because the others were abandoned.
+        Selecting the requests by completion time instead would leave out the slowest requests. In an interrupted block,
+        only requests that completed in time count, because the others were abandoned.
         """
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
         return due & self.completed_mask(start_ns, latency_ns) if self.interrupted else due
@@ -263,7 +275,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
 
 
 class StreamingReplicationBlock(Block):
-    """A streaming-replication block: the commits at one level of synchronous_commit. Observations are in the events."""
+    """A streaming-replication block: the commits at one synchronous_commit level. Their timings are in the events."""
 
     workload: str
     arm: SyncCommitLevel
@@ -290,7 +302,7 @@ class WriteStats(StoredModel):
 
     transactions: dict[str, int]  # outcome -> count, over the whole load
     rate_per_s: float  # acknowledged rows per second
-    commit_p50_ms: float | None  # from sending a transaction to its acknowledgement; None if there was none
+    commit_p50_ms: float | None  # from sending a transaction to its acknowledgement; None without any commit
     commit_p99_ms: float | None
 
 
@@ -314,7 +326,7 @@ class ReplicationFields(StoredModel):
 
 
 class QuorumCommitBlock(Block, ReplicationFields, WriteStats):
-    """A quorum-commit block: writers under one mode and level."""
+    """A quorum-commit block: a write load under one replication mode and one synchronous_commit level."""
 
     round: int
     sync_states: dict[str, str]  # replica -> sync_state on the primary, before the load
@@ -332,7 +344,10 @@ class QuorumCommitBlock(Block, ReplicationFields, WriteStats):
 
 
 class SurvivingNodeState(StoredModel):
-    """The state of a surviving node at the survey step of a failover. LSNs are integers, or None if it has none."""
+    """The state of a node that survived the primary's failure, before a candidate for promotion is chosen.
+
+    LSNs are integers, or None if the node reported none.
+    """
 
     name: str
     answers: bool
@@ -344,12 +359,14 @@ class SurvivingNodeState(StoredModel):
     role: str = "replica"  # older runs did not record the role
     on_disk: int | None = None  # the end of the WAL in its pg_wal, if the server reported no LSN
     delayed: bool = False  # whether the replica delays replay (recovery_min_apply_delay)
-    lacks: dict[str, int] = {}  # the required value of each setting that is lower than on the primary
+    # Settings such as max_connections that pause replay because they are lower than on the primary: name -> the value
+    # that is required.
+    lacks: dict[str, int] = {}
     stray: bool = False  # whether the node's WAL has diverged from the primary's history
 
 
 class CandidateRow(StoredModel):
-    """One row of the table from which a failover picks its candidate. LSNs are integers, or None if there is none."""
+    """One node in the table from which a failover picks the node to promote. LSNs are integers, or None if unknown."""
 
     node: str
     answers: bool
@@ -364,7 +381,7 @@ class CandidateRow(StoredModel):
 
 
 class AuditRowCounts(StoredModel):
-    """The number of rows in each audit class; see labkit.results.checkers.audit."""
+    """The number of written rows that were kept, lost and so on; labkit.results.checkers.audit defines the classes."""
 
     kept: int
     lost: int
@@ -382,14 +399,17 @@ class AuditRowCounts(StoredModel):
 
 
 class AuditedBlock(Block, ReplicationFields, Outage):
-    """The fields of every trial: writers, a fault, and the audit's verdict. Times are ns since the run's epoch."""
+    """The fields common to all failover trials: the write load, the injected fault, and the data-loss audit.
+
+    Times are ns since the run's epoch.
+    """
 
     fault: str
     seed: int
     old: str  # the primary at the time of the fault
-    new: str | None  # primary at the end; None: there was none
+    new: str | None  # the primary at the end of the trial; None: there was none
     fault_ns: int
-    signalled_ms: float | None = None  # time taken to signal all server processes; None: no signals, or unknown
+    signalled_ms: float | None = None  # how long it took to signal all of the server's processes, if known
     from_ns: int  # when the writers started
     to_ns: int  # when the writers stopped
     cut_off: int = 0  # transactions without an outcome, because their generator was killed
@@ -405,7 +425,7 @@ class AuditedBlock(Block, ReplicationFields, Outage):
 
     @property
     def measured_ns(self) -> tuple[int, int]:
-        """The time span before the fault. The CPU usage of killed processes cannot be read afterwards."""
+        """The time from the writers' start to the fault. It ends there, as a killed process has no CPU counters."""
         return self.from_ns, self.fault_ns
 
 
@@ -415,14 +435,14 @@ class TrialBlock(AuditedBlock):
     new: str  # the promoted node
     counts: AuditRowCounts
     decision: list[CandidateRow]
-    choices: dict[str, str | None]  # manager -> the node that its rule would promote; None if it would refuse
-    overridden: list[str]  # objections to the failover that were overridden with accept_data_loss
+    choices: dict[str, str | None]  # failover manager -> the node that it would promote; None: it would refuse
+    overridden: list[str]  # the safety checks that failed, and were overridden with accept_data_loss
     times: dict[str, int]  # the end time of each step, under the key `<step>_ns`
     promoted_ns: int
     lost_late: int | None = None  # lost rows that were acknowledged after labkit began to kill the primary
-    other_lost: int | None = None  # the rows that promoting the other replica would have lost
-    ghosts: int | None = None  # unreplicated rows on the old primary, if it was inspected
-    rejoined: str | None = None  # how the old primary came back: pg_rewind, pg_basebackup or a copy
+    other_lost: int | None = None  # how many rows would have been lost by promoting the other replica
+    ghosts: int | None = None  # the number of unreplicated rows on the old primary, if it was inspected
+    rejoined: str | None = None  # how the old primary became a replica: "pg_rewind", "pg_basebackup" or "a copy"
 
     @property
     def cell(self) -> str:
@@ -435,7 +455,7 @@ class PromotionAttempt(StoredModel):
     preflight: list[str] = []  # the warnings of the preflight check
     promoted: bool = False
     survived: bool = False  # the server was still running afterwards
-    client: str = ""  # what psql shows
+    client: str = ""  # the result of pg_promote(), or its error, as psql would show it
     log: list[str] = []  # the server's log lines
 
 
@@ -449,7 +469,7 @@ class PromotionAttemptBlock(Block, PromotionAttempt):
     cause: TamperingCause
     tried: bool
     reason: str | None = None  # why the promotion was not tried
-    repaired: str | None = None  # the server's role after the repair, if the first promotion failed
+    repaired: str | None = None  # after a failed promotion: the role once it was restarted and promoted again
 
     @model_validator(mode="after")
     def _has_required_fields(self) -> Self:

@@ -1,4 +1,7 @@
-"""Blocks of read-consistency: sessions under one read policy, their performance, and the anomalies that they saw."""
+"""Blocks of read-consistency: sessions under one read policy, their performance, and the anomalies that they saw.
+
+The sessions write and read *registers*: test rows that each hold a version number, which grows with every write.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ class ExampleOperation(StoredModel):
     who: str  # a session or an observer, such as "session 12"
     did: Literal["wrote", "read"]
     node: str
-    versions: dict[int, int]  # register -> the version written or read; 0: the register did not exist
+    versions: dict[int, int]  # register key -> the version written or read; 0: the register did not exist
     start_ns: int  # since the run's epoch
     end_ns: int
 
@@ -30,10 +33,10 @@ class AnomalySummary(StoredModel):
     anomaly: names.Anomaly
     chances: int  # the number of operations that could have shown the anomaly
     count: int  # the number of operations that showed the anomaly
-    versions: dict[int, int] = {}  # versions behind -> number of operations
-    ms: dict[float, int] = {}  # age of the missed version in ms -> number of operations
+    versions: dict[int, int] = {}  # how many versions a read was behind -> the number of such reads
+    ms: dict[float, int] = {}  # age in ms of the version that a read missed -> the number of such reads
     worst_ms: float | None = None  # the greatest age of a missed version; None: nothing was missed
-    witness: list[ExampleOperation] = []  # one example, in order of time
+    witness: list[ExampleOperation] = []  # the operations of one example of the anomaly, oldest first
 
 
 class ReadsAfterWrite(StoredModel):
@@ -47,7 +50,7 @@ class ReadsAfterWrite(StoredModel):
     reads: int
     missed: int  # reads that did not show the write
     pause_p50_ms: float  # from the commit's acknowledgement until the read began
-    both_p50_ms: float | None = None  # from sending the write until the read returned; None: not measured
+    both_p50_ms: float | None = None  # from sending a write until the following read returned; None: not measured
     both_p99_ms: float | None = None
 
 
@@ -75,9 +78,10 @@ class ConsistencyResult(StoredModel):
     commit_p99_ms: float | None
     on_primary: float | None  # share of the reads that the primary served; None: there were no reads
     found: list[AnomalySummary]
-    # The reads that directly follow a session's own write, over the whole block. Empty if none occurred or was counted.
+    # The reads that directly follow a session's own write, including the warm-up. Empty if there were none, or if the
+    # run did not record them.
     first_reads: list[ReadsAfterWrite] = []
-    served: list[ServingSpan]  # These spans cover the whole block, including the warm-up.
+    served: list[ServingSpan]  # when each node served reads and commits, including during the warm-up
 
 
 class Disturbance(StoredModel):
@@ -92,8 +96,8 @@ class Disturbance(StoredModel):
 class ConsistencyBlock(Block, ConsistencyResult):
     """A read-consistency block: sessions write registers and read them back, under one policy and scenario.
 
-    Observers read all shared registers on every node that the policy may read from. The rows are in the tables
-    `sessions` and `snapshots`. Times are ns since the run's epoch.
+    Observers (read-only sessions) read all shared registers in one query, on every node that the policy may read from.
+    The rows are in the tables `sessions` and `snapshots`. Times are ns since the run's epoch.
     """
 
     policy: names.ReadPolicy
@@ -107,7 +111,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
     promoted_ns: int | None = None  # when the promotion was complete
     sessions: int
     observers: int
-    registers: int  # shared registers, with keys 0, 1, …; the sessions' private ones follow
+    registers: int  # the number of shared registers (keys 0, 1, …); per-session registers have higher keys
     bound_ms: float  # the staleness bound: a read must see every write acknowledged longer ago than this
     from_ns: int  # the start of the load
     warm_until_ns: int

@@ -13,24 +13,29 @@ from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.results.schema.base import StoredModel
 
 CONTROL_ROWS = 20_000
-"""The number of rows that the control query counts. That query reads no table, so its time shows the CPU's speed."""
+"""The rows that the control query counts: a query that reads no table, so that its time shows the CPU's speed."""
 MIN_EXPLAIN_EXECUTIONS = 6
 """The minimum number of EXPLAIN executions on each server for a confidence interval."""
 
 
 class StatementTimings(StoredModel):
-    """A statement's EXPLAIN results on one server: each execution's time, and median page counts. No user data."""
+    """A statement's EXPLAIN ANALYZE results on one server: the time of each execution, and median page counts.
+
+    It contains none of the user's data.
+    """
 
     node: str
     plan: tuple[str, ...]  # the plan nodes from the top down, indented by depth
     took_ms: tuple[float, ...]
-    control_ms: tuple[float, ...]  # time per `CONTROL_ROWS` rows of a CPU-only query of similar duration
+    # The time of the CPU-only control query after each execution, per `CONTROL_ROWS` rows. The query is sized to run
+    # about as long as the statement.
+    control_ms: tuple[float, ...]
     hit: int  # pages found in shared_buffers
     read: int  # pages read from outside shared_buffers
-    temporary: int  # pages of temporary files
+    temporary: int  # pages read from or written to temporary files
     first_read: int  # pages that the warm-up execution read from outside shared_buffers
     all_visible_rows: int  # rows that sequential scans read from all-visible pages, according to pg_class
-    cancelled: int = 0  # executions cancelled by a recovery conflict; they have no time
+    cancelled: int = 0  # executions cancelled by a recovery conflict; they are not in `took_ms`
     round_trip_ms: float | None = None  # the shortest round trip of a no-op statement
 
 
@@ -40,7 +45,7 @@ class ServerLoadStats(StoredModel):
     node: str
     hit: int  # pages found in shared_buffers during the measured rounds, by any client of the database
     read: int  # pages read from outside shared_buffers
-    crowd_ms: tuple[float, ...] = ()  # the CPU-only query's mean time in concurrent sessions, per repetition
+    crowd_ms: tuple[float, ...] = ()  # the mean time of the CPU-only control query when many sessions run it at once
 
 
 class Event(StoredModel):
@@ -48,7 +53,7 @@ class Event(StoredModel):
 
     kind: str
     t_ns: int = 0  # when the event was recorded, since the run's epoch
-    text: ClassVar[str] = ""  # the description, as a format string over the fields
+    text: ClassVar[str] = ""  # the template of the description, such as "{node} is the primary"
 
     def describe(self) -> str:
         """Describe the event in one or more lines. Only the events of failover steps have a description."""
@@ -64,7 +69,7 @@ class Event(StoredModel):
 
 
 class ProbeFailed(Event):
-    """A metrics probe failed. It is retried at every tick."""
+    """A metrics probe failed. It is retried at every sample."""
 
     kind: str = "probe_failed"
     node: str
@@ -137,7 +142,10 @@ class FaultRemoved(TrialEvent):
 
 
 class ClusterHealthy(TrialEvent):
-    """The cluster is healthy: one primary, all others follow it, and the manager agrees. If not, `lacks` says why."""
+    """The wait for a healthy cluster has ended. `lacks` is empty on success, and otherwise says what is still wrong.
+
+    Healthy means that there is one primary, all other nodes follow it, and the failover manager agrees.
+    """
 
     kind: str = "whole"
     lacks: str = ""
@@ -182,7 +190,7 @@ class NodeSnapshot(Event):
     """A server's role and WAL position at the start or end of a streaming-replication run."""
 
     kind: str = "node"
-    when: str  # before or after
+    when: str  # `before` or `after` the run's load
     node: str
     role: str
     position: str
@@ -212,7 +220,7 @@ class LagSample(Event):
     """A replica's lag behind the end of the primary's WAL. Values that the primary does not report are None."""
 
     kind: str = "position"
-    second: float  # since sampling began
+    second: float  # seconds since sampling began
     node: str
     wal_bytes: int  # the end of the primary's WAL
     loaded: bool  # whether the write load was running
@@ -241,8 +249,8 @@ class CommitVisibilityDelays(Event):
     kind: str = "visibility"
     level: SyncCommitLevel
     node: str
-    stale_ms: list[float]  # upper bound: when the first response that had the row arrived
-    missed_ms: list[float]  # lower bound: when the last query that missed the row was sent
+    stale_ms: list[float]  # per commit, an upper bound: when the first query that saw the row returned
+    missed_ms: list[float]  # per commit, a lower bound: when the last query that missed the row was sent
     resolution_ms: float  # the polling interval
 
 
@@ -289,7 +297,7 @@ class ReplicaRebuilt(Event):
 # --- read-scaling with early stopping -------------------------------------------------------------------------------
 
 StopReason = Literal["within_percent", "time_limit_s", "rounds"]
-"""The parameter whose limit ended a run's rounds: the target precision, the time limit or the number of rounds."""
+"""Why a run stopped measuring: it reached the target precision, the time limit or the maximum number of rounds."""
 
 
 class RoundsEnded(Event):
@@ -316,7 +324,7 @@ class ExplainSkipped(Event):
     """EXPLAIN gave no timings for a statement, or was not run."""
 
     kind: str = "not_explained"
-    statement: str = ""  # empty: applies to all statements
+    statement: str = ""  # the statement that was skipped; empty if all were
     why: str
     is_conflict: bool = False  # a recovery conflict cancelled every execution on the replica
 
@@ -327,4 +335,4 @@ class ServersCompared(Event):
     kind: str = "servers_compared"
     primary: ServerLoadStats
     replica: ServerLoadStats
-    sessions: int = 0  # concurrent sessions that ran the CPU-only query that measures CPU speed
+    sessions: int = 0  # how many sessions ran the CPU-only control query at once

@@ -15,7 +15,7 @@ IMPORTED = "imported"
 
 
 class ImportedBlock(LoadBlock):
-    """The requests of one arm and workload that ended in one round. Times are ns since the first request began."""
+    """The imported requests of one workload, arm and round. Times are ns since the first request began."""
 
     generator_cpu_percent: float = math.nan
     pool_busy_fraction: float = math.nan
@@ -27,7 +27,7 @@ class ImportedBlock(LoadBlock):
     paced: bool = False  # whether the log shows that requests were sent at a target rate (open loop)
     waits_recorded: bool = False  # If false, the log has no wait times, and wait_ns is -1.
     errors_recorded: bool = True  # If false, the log does not record which requests failed.
-    undecided: dict[str, str] = {}  # errors, latency or requests/s -> why the log cannot prove a threshold on it
+    undecided: dict[str, str] = {}  # a figure, such as `latency` -> why this log cannot show if it meets a threshold
     doubts: list[str] = []  # warnings about the reliability of the log's measurements
     remarks: list[str] = []  # notes on how the log was parsed and what was left out
 
@@ -50,5 +50,5 @@ class ImportedBlock(LoadBlock):
         return self.completed_mask(start_ns, latency_ns) * self.one_in
 
     def due_mask(self, start_ns: Any, latency_ns: Any) -> Any:
-        """Select all requests: each belongs to the time window in which it ended."""
+        """Return a mask that selects every request, because the import has already assigned each to its block."""
         return np.ones_like(start_ns + latency_ns, dtype=bool)

@@ -13,12 +13,12 @@ _Positive = Annotated[float, Field(ge=1e-9, allow_inf_nan=False)]
 
 
 class ArmTimeSlices(StoredModel):
-    """One arm's time slices, summed into consecutive batches. The batches of all arms cover the same periods."""
+    """The results of one arm. Consecutive time slices are summed into batches, which span the same time in all arms."""
 
     nodes: list[str]  # the nodes that served the arm
     connections: int  # the total over all nodes
     responses: list[_Count] = Field(min_length=1)  # correct responses in each batch
-    seconds: list[_Positive]  # the measured duration of the arm's time slices, in each batch
+    seconds: list[_Positive]  # how long the arm was measured in each batch
     sqlstates: dict[str, _Count] = {}  # requests that failed, by SQLSTATE
     problems: dict[str, str] = {}  # the first error message for each SQLSTATE
 
@@ -39,7 +39,7 @@ class ArmTimeSlices(StoredModel):
 
 
 class InterleavedResult(StoredModel):
-    """One workload on several arms in alternating time slices, for throughput ratios. Single requests are not kept."""
+    """The throughput of one workload on several arms, which took turns in short time slices. Only totals are kept."""
 
     workload: str
     node_cpus: _Positive | None = None  # the CPU quota of each node; None: the nodes shared the machine's cores

@@ -17,11 +17,11 @@ class PhaseReached(StoredModel):
 
 
 class ManagerPreset(StoredModel):
-    """A manager and preset planned for a run, with the timings that the manager documents.
+    """A failover manager with one preset of its timing settings, and the failover times that its manual leads to.
 
-    `promises` maps a fault to the shortest and longest outage, in seconds, that `source` gives for these timings.
-    `phases` maps a fault and a phase to the same bounds for the time from the fault to the end of the phase. Both are
-    empty if nothing is documented.
+    `promises` maps a fault to the (shortest, longest) outage in seconds that is expected with these settings, according
+    to the document `source`. `phases` maps a fault and a failover phase to such a range for the time from the fault to
+    the end of that phase. Both are empty if nothing is documented.
     """
 
     manager: names.Manager
@@ -40,13 +40,13 @@ class FaultKind(StoredModel):
 
     fault: str
     does: str  # the fault's description, as a sentence without a full stop
-    serves: bool  # the old primary can keep serving clients, so a failover would be a false positive
+    serves: bool  # whether the primary can keep serving during this fault, so that a failover is a false positive
 
 
 class SkippedCase(StoredModel):
     """A requested part of the experiment that could not be run."""
 
-    what: str  # a manager, a preset, a fault or a mode, or several of them
+    what: str  # what was skipped: a manager, a preset, a fault or a mode, or a combination
     reason: str
 
 
@@ -56,7 +56,7 @@ class PrimaryClaim(StoredModel):
     node: str
     from_ns: int
     to_ns: int
-    committed_ns: int | None = None  # when it acknowledged a direct test write; None: it did not, or none was sent
+    committed_ns: int | None = None  # when it committed a test write sent directly to it; None if it did not
 
 
 class AcknowledgementSpan(StoredModel):
@@ -75,15 +75,15 @@ class SplitBrain(StoredModel):
     from_ns: int
     to_ns: int
     acknowledged: dict[str, int]  # the rows that each node acknowledged during the split brain
-    survived: dict[str, int] | None  # by node, how many of those rows the final primary has; None: not read back
+    survived: dict[str, int] | None  # node -> its acknowledged rows that the final primary has; None: not read back
 
 
 class ManagedFailoverBlock(AuditedBlock):
-    """One trial of a managed cluster.
+    """One trial on a cluster that a failover manager, such as Patroni, controls.
 
     `rto_ms` is the longest time after the fault in which no node acknowledged a row. This gap lasts from
-    `last_before_ns` to `first_after_ns`. The first is None if no row was acknowledged before the gap, and the second if
-    none was acknowledged after it.
+    `last_before_ns` to `first_after_ns`. `last_before_ns` is None if no row was acknowledged before the gap, and
+    `first_after_ns` is None if none was acknowledged after it.
     """
 
     manager: names.Manager
@@ -96,11 +96,11 @@ class ManagedFailoverBlock(AuditedBlock):
     acknowledged: list[AcknowledgementSpan] = []
     split_brain: SplitBrain | None = None  # None: two nodes never acknowledged rows at the same time
     false_failover: bool | None = None  # another node became primary although the old one could serve; None: not known
-    by_itself: bool | None = None  # the old primary rejoined as a replica without labkit's help; None: not awaited
+    by_itself: bool | None = None  # whether the old primary rejoined without labkit's help; None: not checked
 
     @property
     def is_wait_bound(self) -> bool:
-        """Always true: the trial measures the manager's timeouts, which other CPU load affects only at saturation."""
+        """Always true: the result depends on the manager's timeouts rather than on CPU speed."""
         return True
 
     @property

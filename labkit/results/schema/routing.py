@@ -1,4 +1,7 @@
-"""Blocks of the routing experiment: a load on one route to the replicas, in normal operation or during a fault."""
+"""Blocks of the routing experiment: a load on one route, in normal operation or during a fault.
+
+A *route* is a way of spreading reads over the replicas: a client-side policy, libpq, or a load balancer.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,9 @@ class FaultImpact(StoredModel):
     """The impact of a fault on one route's requests; see labkit.results.checkers.fault_impact. Times are seconds."""
 
     requests: int  # the requests scheduled between the fault and the end of the trial
-    errors: int  # the number of those requests that failed
+    errors: int  # how many of the `requests` failed
     hanging: int  # requests that took longer than a second, whether or not they succeeded
-    bad_s: float  # total length of the 0.1 s bins in which a failed or hanging request was due
+    bad_s: float  # the time with errors: 0.1 s for each 0.1 s interval in which a failed or hanging request was due
     longest_s: float
     misled: float | None
     """The share of misrouted requests; None if the fault never makes the node a wrong target.
@@ -24,7 +27,7 @@ class FaultImpact(StoredModel):
     A read is misrouted if the faulted node served it while that node should have served none. A write is misrouted if
     it reached a node that could not accept writes.
     """
-    even_s: float | None  # time from the node's return until it serves its share of reads; None: it never did
+    even_s: float | None  # from the node's return until it served half its fair share of reads; None: never
 
 
 class RouteBlock(LoadBlock):
@@ -51,7 +54,7 @@ class RouteBlock(LoadBlock):
 
     @property
     def is_wait_bound(self) -> bool:
-        """True for fault trials. They measure detection timeouts, which other CPU load affects only at saturation."""
+        """True for fault trials, whose results depend on detection timeouts rather than on CPU speed."""
         return self.trouble is not None
 
     @property

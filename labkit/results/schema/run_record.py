@@ -56,7 +56,7 @@ class Host(StoredModel):
     """The machine that executed a run, without identifying details."""
 
     cores: int
-    cores_given: float | None = None  # set if the user may use fewer cores than the machine has
+    cores_given: float | None = None  # the cores available to the user, if fewer than the machine has
     memory_bytes: int
     cpu: str
     os: str
@@ -90,7 +90,8 @@ class ServerConfiguration(StoredModel):
     version: str
     tls: bool  # whether labkit's connections are encrypted
     settings: dict[str, NonDefaultSetting]  # numeric, boolean and enum settings, and a few strings that hold no secret
-    indexes: dict[str, str] | None = None  # schema.name -> table and columns; None: a replica, or too many
+    # `schema.index` -> its table and columns. None on a replica, or if there are too many indexes to record.
+    indexes: dict[str, str] | None = None
 
 
 class RecordedDataset(StoredModel):
@@ -150,7 +151,7 @@ class SamplerOverhead(StoredModel):
 
     interval_s: float
     ticks: int
-    missed: int  # ticks that could not be taken in time
+    missed: int  # samples that were skipped because the sampler was late
     rows: int
     cpu_s: float
     cost_fraction: float  # the sampler's CPU usage, as a fraction of one core
@@ -165,8 +166,8 @@ class StoppedReplicaCommit(StoredModel):
     commit_ms: float | None  # None if the commit was still waiting at the deadline
     key: int
     later_on_replicas: list[str] = []  # the replicas that have the row once all are running again
-    cancelled: str | None = None  # the server's message, if the wait was cancelled
-    on_primary: bool | None = None  # whether the primary had the row at that point
+    cancelled: str | None = None  # the server's message, if labkit cancelled the commit's wait for replicas
+    on_primary: bool | None = None  # whether the row was visible on the primary after the wait was cancelled
 
 
 class SettingDifference(StoredModel):
@@ -226,7 +227,8 @@ class RunRecord(StoredModel, Generic[B]):
     label: str = ""  # the user's name for the run; repeats of one measurement share it
     note: str = ""  # the user's free-text note
     blocks: list[B] = []
-    planned: dict[str, int] | None = None  # planned blocks per set of conditions; None if adaptive or not recorded
+    # `Block.cell` -> the number of blocks planned. None if the run decides as it goes, or did not record a plan.
+    planned: dict[str, int] | None = None
     digests: dict[str, str] | None = None  # Parquet file -> its digest; None: the run predates digests
     events: LinesDigest | None = None  # the digest of events.jsonl; None: the run predates digests
     scripts: dict[str, str] = {}  # script name -> digest of its text, which is saved among the logs
@@ -241,15 +243,16 @@ class RunRecord(StoredModel, Generic[B]):
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
     dataset: SeedingStats | None = None
     comparisons: list[Comparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
-    interleaved: list[InterleavedResult] = []  # interleaved comparisons, from which throughput changes are computed
+    # Measurements that alternate between the arms in short time slices. Throughput changes are computed from these.
+    interleaved: list[InterleavedResult] = []
     replication: list[ReplicationStatRow] = []  # pg_stat_replication before the load
     replication_after: list[ReplicationStatRow] = []
     not_measured: dict[str, dict[str, str]] = {}  # node -> metric -> why there are no samples of it
     sampler: SamplerOverhead | None = None
     found_per_s: float | None = None  # max-throughput only: the highest sustained rate; None if there was none
-    demonstrations: list[StoppedReplicaCommit] = []  # quorum-commit only
+    demonstrations: list[StoppedReplicaCommit] = []  # quorum-commit only: commits with replicas stopped
     managers: list[ManagerPreset] = []  # managed-failover only: the planned managers
-    faults: list[FaultKind] = []  # managed-failover only
+    faults: list[FaultKind] = []  # managed-failover only: the planned faults
     left_out: list[SkippedCase] = []  # managed-failover only: the parts that could not be run
 
     @field_validator("digests", "scripts")
@@ -308,9 +311,9 @@ class Summary(StoredModel):
     valid: bool
     problems: list[str]  # why the run is not valid
     disturbed: bool | None = None  # other programs took CPU while it was measured; None: not known
-    headline: list[dict[str, Any]]  # rows of the experiment's headline table; unknown values are None
-    differences: list[dict[str, Any]]  # rows of its table of differences
-    verdicts: list[str]  # the sentences of the answer
+    headline: list[dict[str, Any]]  # the rows of the experiment's main results table; unknown values are None
+    differences: list[dict[str, Any]]  # the rows of the table that compares the arms
+    verdicts: list[str]  # the run's conclusion, as sentences
     answer: Answer | None = None  # None if the result is unknown, and in summaries of earlier releases
 
 
@@ -339,5 +342,5 @@ BLOCKS: dict[str, type[Block]] = {
 
 @functools.cache
 def get_run_record_class(experiment: str) -> type[RunRecord[Any]]:
-    """Return the RunRecord class for an experiment, parameterized with that experiment's block class."""
+    """Return the model of an experiment's run.json, such as `RunRecord[LoadBlock]` for read-scaling."""
     return cast(type[RunRecord[Any]], RunRecord[BLOCKS.get(experiment, Block)])  # type: ignore[misc]

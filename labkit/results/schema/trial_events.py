@@ -1,4 +1,7 @@
-"""The events recorded by the steps of a failover and of a trial. Each defines its own text, label and chart mark."""
+"""The events recorded by the steps of a failover and of a failover trial.
+
+Each class defines the event's description, and its labels in the timeline and in the outage chart.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,10 @@ from labkit.results.schema.events import TrialEvent
 class StepEvent(TrialEvent):
     """An event recorded by a step. labkit.results.failover_steps lists the events of each step."""
 
-    caption: ClassVar[str] = ""
+    caption: ClassVar[str] = ""  # the default result of `label()`
     mark: ClassVar[str] = ""  # the event's label in the outage chart; empty if the chart omits the event
-    fact: ClassVar[str] = ""  # for an event that is derived, not logged: the trial's field that holds its time
+    # Set only for an event that is not logged: the name of the trial block's field that holds the event's time.
+    fact: ClassVar[str] = ""
 
     def label(self) -> str:
         """Return the event's label in the failover's timeline; "" if it is not shown there."""
@@ -67,7 +71,7 @@ class FaultInjected(StepEvent):
     fault: str
     node: str
     at_ns: int  # the time just before the fault, since the run's epoch
-    signalled_ms: float | None = None  # from the first process's signal to the last one's
+    signalled_ms: float | None = None  # how long it took to signal all of the server's processes
     text = "{node} is lost: {fault}"
     caption = "the primary is lost"
     mark = "lost"
@@ -120,13 +124,13 @@ class WalPositionsRead(StepCompleted):
 
 
 class CandidateChosen(StepCompleted):
-    """The candidate was chosen. `table` is empty if an earlier failover attempt had already promoted it."""
+    """The node to promote was chosen. `table` lists the candidates; it is empty if that node was already promoted."""
 
     kind: str = "decide"
     chosen: str
     table: list[CandidateRow] = []
-    choices: dict[str, str | None] = {}  # manager -> the node that its rule would promote
-    refusals: list[str] = []  # objections to the failover that were overridden with accept_data_loss
+    choices: dict[str, str | None] = {}  # failover manager -> the node that it would promote
+    refusals: list[str] = []  # the safety checks that failed, and were overridden with accept_data_loss
     loss: str = ""  # describes the data that only the old primary has; empty if none, or unknown
     caption = "candidate chosen"
 
@@ -145,7 +149,7 @@ class PreflightChecked(StepCompleted):
 
     kind: str = "preflight"
     problems: list[str] = []
-    primary: str = ""  # the candidate, if it is already a primary and needs no check
+    primary: str = ""  # the candidate's name if it is already a primary, which needs no check; else empty
 
     def describe(self) -> str:
         if self.primary:
@@ -161,8 +165,8 @@ class OldPrimaryFenced(StepCompleted):
 
     kind: str = "fence"
     unfenced: list[str] = []  # why fencing failed, if the failover was forced to continue anyway
-    replica: str = ""  # the old primary, if it already runs as a replica
-    loss: str = ""  # the data loss, recomputed because the old primary ran until it was fenced
+    replica: str = ""  # the old primary's name if it already runs as a replica; else empty
+    loss: str = ""  # describes the data that only the old primary has, including what it wrote until it was fenced
     caption = "old primary fenced"
 
     def describe(self) -> str:
@@ -280,7 +284,7 @@ class RowsReadBack(StepEvent):
 
 
 class WritesAudited(StepEvent):
-    """The audit's verdict and the row count of each class. The counts are None if nothing was read back."""
+    """The data-loss audit has ended. The row counts (kept, lost, …) are None if no rows were read back."""
 
     kind: str = "audit"
     verdict: Verdict
