@@ -32,7 +32,7 @@ _CONTROL_QUERY = (
 _CONTROL_SETTINGS = "SET LOCAL work_mem = '4MB'; SET LOCAL jit = off"
 _MAX_CONTROL_MS = 200.0
 _CONCURRENT_SAMPLES, _CONCURRENT_SAMPLE_MS = 6, 250.0
-"""How often and how long a server's CPU speed is measured. A sample must outlast a container's 100 ms quota period."""
+"""The number and length of a server's CPU speed samples. Each must outlast a container's 100 ms CPU quota period."""
 # TIMING is off: reading the clock for every row would cost more than the differences to be measured.
 _JSON_OPTIONS = "ANALYZE, BUFFERS, TIMING OFF, VERBOSE, FORMAT JSON"
 _TEXT_OPTIONS = "ANALYZE, BUFFERS, TIMING OFF, COSTS OFF"
@@ -81,7 +81,7 @@ def explain_on_primary_and_replica(
     max_per_s: float = math.inf,
     overtime_s: float = 0.0,
 ) -> StatementExplained:
-    """Run EXPLAIN ANALYZE repeatedly on each server as the application user, in the order A B, B A, ….
+    """Run EXPLAIN ANALYZE repeatedly on each server as the application user, alternating which server is first.
 
     Stop after `seconds`, or up to `overtime_s` later while there are too few executions for a confidence interval. Each
     execution is a read-only transaction that is rolled back, and at most `max_per_s` run per second.
@@ -94,8 +94,8 @@ def explain_on_primary_and_replica(
         _open_session(primary, timeout_s) as on_primary,
         _open_session(replica, timeout_s, is_replica=True) as on_replica,
     ):
-        # Start on the replica, which rejects all writes. On the primary, EXPLAIN ANALYZE can create a table even in a
-        # read-only transaction.
+        # Run the statement on the replica first, so that a statement that writes is rejected before it reaches the
+        # primary. There, EXPLAIN ANALYZE can create a table even in a read-only transaction.
         sessions, is_warm, next_pair_at = [on_replica, on_primary], False, 0.0
         while on_replica.execution_count < MAX_EXECUTIONS_PER_SERVER:
             end = deadline + overtime_s * (0 < on_replica.execution_count < MIN_EXPLAIN_EXECUTIONS)
@@ -114,7 +114,8 @@ def explain_on_primary_and_replica(
                 order = sessions[:: -1 if on_replica.execution_count % 2 else 1]
                 measurements = [session.measure_execution(statement, repeats) for session in order]
             except ReplayConflict as error:
-                # Check that WAL replay is the cause: plain EXPLAIN fails if the table is also locked on the primary.
+                # Rule out a lock that is held on the primary too. In that case this plain EXPLAIN raises a lock
+                # timeout, and the error is not blamed on WAL replay.
                 on_primary.explain(statement, "COSTS OFF")
                 on_replica.cancelled += 1
                 if is_late and on_replica.cancelled >= _MIN_ATTEMPTS:
@@ -143,7 +144,9 @@ def time_concurrent_cpu_query(
             return statistics.fmean(threads.map(lambda session: session.time_control_query(repeats), group))
 
         repeats, times = 1, [list[float]() for _ in nodes]
-        for share in (0.2, 1.0):  # calibrate twice: the first run is too short for the sessions to overlap
+        # Choose `repeats` so that a sample lasts _CONCURRENT_SAMPLE_MS. This takes two steps, because the first trial
+        # is too short for the sessions to overlap.
+        for share in (0.2, 1.0):
             slowest_ms = max(measure_mean_ms(group, repeats) for group in groups)
             repeats = math.ceil(share * _CONCURRENT_SAMPLE_MS / slowest_ms)
         for sample in range(_CONCURRENT_SAMPLES):
@@ -271,7 +274,7 @@ class _ExplainSession:
 
     @contextlib.contextmanager
     def _read_only_transaction(self, *settings: str) -> Iterator[None]:
-        """Run the block in a read-only transaction. The session stays usable after an SQL error or a conflict."""
+        """Run the with-block in a read-only transaction. The session stays usable after an SQL error or a conflict."""
         try:
             statements = [*self._begin_statements, *settings, "SELECT pg_is_in_recovery()"]
             self._connection.pgconn.send_query("; ".join(statements).encode())

@@ -70,7 +70,7 @@ class DatasetSpec:
         return generate_ids(self)
 
     def ids_of(self, numbers: Sequence[int] | np.ndarray[Any, Any]) -> list[bytes]:
-        """Return the ids of the users with these numbers.
+        """Return the ids of the users with these numbers, where the first user has number 0.
 
         Fetching many at once avoids a CPU cache miss per id, which costs about 0.5 µs with a million users.
         """
@@ -213,7 +213,7 @@ def _build_word_pools(locale: str, seed: int) -> _WordPools:
 
 
 def _cache_faker_weights(fake: Faker) -> None:
-    """Patch Faker to cache each list's cumulative weights. The names stay the same, and sampling is 2 s faster."""
+    """Patch Faker to cache the cumulative weights of its name lists. It samples the same names, 2 s faster."""
     person = fake.provider("faker.providers.person")
     original, cache = person.random_element, {}
 

@@ -32,7 +32,8 @@ _ProgressFactory = Callable[[str, float, str], Progress]
 
 CATCHUP_DEADLINE_S = 600.0
 _LOCK_TIMEOUT = "30s"
-# Table and index bytes per user in the widest locale (ru_RU: 430). The WAL temporarily needs the same amount.
+# The bytes of table and indexes per user, rounded up from the locale with the longest rows (ru_RU: 430). Seeding
+# temporarily needs the same amount again for WAL.
 _BYTES_PER_USER = 450
 _RETAINED_WAL_BYTES = 4 * GIB
 
@@ -81,7 +82,10 @@ def seed(cluster: Cluster, spec: DatasetSpec, progress: _ProgressFactory = Progr
 
 
 def find(node: Node) -> SeedingStats | None:
-    """Describe the fully seeded users table on `node`; return None if there is none, or its fingerprint is outdated."""
+    """Return the size and spec of the users table on `node`.
+
+    Return None unless the table is fully seeded with the rows that the installed labkit, Faker and numpy generate.
+    """
     with node.session() as connection:
         fingerprint = _read_recorded_fingerprint(connection) or ""
         if match := re.match(r"users (\d+), locale (\w+), seed (\d+),", fingerprint):
@@ -167,7 +171,8 @@ def warm_caches(nodes: Iterable[Node], *, is_own: bool = False) -> None:
             )
             if is_own:
                 connection.execute("CHECKPOINT")
-                # A sequential scan of a large table recycles a small ring of buffers. A TID range scan does not.
+                # Use a TID range scan to fill shared_buffers: a sequential scan of a large table only recycles a small
+                # ring of buffers.
                 connection.execute("SET enable_seqscan = off")
                 connection.execute("SELECT count(biography) FROM users WHERE ctid >= '(0,0)'")
             else:
@@ -180,8 +185,8 @@ def warm_caches(nodes: Iterable[Node], *, is_own: bool = False) -> None:
 def remove(cluster: Cluster) -> dict[str, bool]:
     """Drop the tables that `seed` and the workload `insert` created, and no others.
 
-    Return a mapping from each such table that existed to whether it was dropped. Raises ClusterError if
-    a table is in use or a server reports an error.
+    Return, for each of these tables that exists, whether it was dropped: False means that labkit did not create it.
+    Raises ClusterError if a table is in use or a server reports an error.
     """
     primary = cluster.primary()
     dropped: dict[str, bool] = {}

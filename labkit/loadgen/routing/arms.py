@@ -1,4 +1,4 @@
-"""The arms of read experiments: which nodes serve reads, over how many connections. Imports no server code."""
+"""The arms of read experiments: which nodes serve reads, over how many connections. Imports no database driver."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class Arm(str):
 
     @property
     def min_replicas(self) -> int:
-        """The number of replicas that the arm requires. An arm of the primary and all replicas requires none."""
+        """The fewest replicas that a cluster needs for this arm. It is 0 if the arm reads from all nodes."""
         if self.more_connections:
-            return 2  # This arm multiplies its connections by the replica count, so one replica would add none.
+            return 2  # Connections are multiplied by the replica count, which adds none with a single replica.
         if self.replicas == "all":
             return 0 if self.primary else 1
         return self.replicas

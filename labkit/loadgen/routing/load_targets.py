@@ -1,4 +1,4 @@
-"""Load targets other than one fixed pool per node: watched replicas, libpq's host selection, and balancers."""
+"""Ways for a load to reach its nodes besides one fixed pool per node: by health check, libpq or a load balancer."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.routing import ServingNodes
 
 UNLIMITED_LIFETIME_S = 365 * 24 * 3600.0
-_CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_NS / 1e9  # Use the same connect timeout as a load with one pool per node.
+_CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_NS / 1e9  # the same as for the load generator's own per-node pools
 
 
 @dataclass(frozen=True)
 class HealthCheckedNodes(ServingNodes):
-    """Load targets limited to the nodes listed in the file `route`, which `watch_replicas` keeps up to date."""
+    """Nodes that get requests only while they are listed in the file `route`, which `watch_replicas` updates."""
 
     route: Path | None = None
 

@@ -1,4 +1,4 @@
-"""Client-side load balancing policies, which pick the node for the next operation. Imports no server code."""
+"""Client-side load balancing policies, which pick the node for the next operation. Imports no database driver."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def make_round_robin_picker(nodes: Sequence[object]) -> NodePicker:
 
 
 def _make_locked_round_robin_picker(nodes: Sequence[object]) -> NodePicker:
-    """Return a round-robin picker whose counter is guarded by a mutex, to compare with the lock-free one."""
+    """Return a round-robin picker that uses a mutex. It exists only to compare its cost with the lock-free one."""
     lock, count, next_index = threading.Lock(), len(nodes), 0
 
     def pick_node() -> int:

@@ -42,7 +42,7 @@ def select_eligible_replicas(
 def watch_replicas(
     nodes: Sequence[Node], replicas: Sequence[Node], path: Path, max_lag_bytes: int | None
 ) -> Iterator[None]:
-    """Keep a load's route file at `path` up to date during the with-block.
+    """During the with-block, keep the file at `path` listing the replicas that the load generator may use.
 
     A replica gets no requests while it has not responded for half a second, or lags by more than `max_lag_bytes`. None
     disables the lag check.

@@ -1,4 +1,7 @@
-"""The routes that the routing experiment compares: a client policy, libpq or a balancer. Imports no server code."""
+"""The routes that the routing experiment compares: a client-side policy, libpq or a load balancer.
+
+This module imports no database driver.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Session-aware read policies, which route a read by what the session wrote and read before. Imports no server code.
+"""Session-aware read policies, which route a read by what the session has written and read before.
+
+This module imports no database driver.
 
 A session carries a token: an LSN that a replica must have replayed before it may serve the session. PostgreSQL does not
 send such a token, so the application queries it and stores it (in a cookie, a header or a session column):
@@ -54,13 +56,13 @@ class SessionState:
     """The routing state of one session."""
 
     round_robin_counter: int = 0
-    """Each session starts at a different value, so that sessions do not pick nodes in lockstep."""
+    """The position in the round-robin order. Sessions start at different values, to avoid picking in lockstep."""
     token: int = 0
-    """The LSN that a replica must have replayed to show all that the session wrote, or read on a primary."""
+    """The LSN up to which a replica must replay to have everything that the session wrote or saw on a primary."""
     last_write_s: float = float("-inf")
     """The time at which the session's last write was acknowledged, on the monotonic clock."""
     last_replica: int | None = None
-    """The replica that served the session's last read."""
+    """The replica that the session last read from; None before its first such read, or to make it switch."""
     highest_replay_lsn: int = 0
     """The highest replay LSN that the session has seen on a replica."""
 
@@ -73,7 +75,7 @@ class SessionState:
         self.token = max(self.token, lsn)
 
     def record_read(self, node: int, lsn: int, *, on_primary: bool) -> None:
-        """Record that `node` served a read at `lsn`."""
+        """Record that `node` served a read. `lsn` is the node's WAL position at the time of the read."""
         if on_primary:
             self.token = lsn if self.token == UNKNOWN_LSN else max(self.token, lsn)
         else:
@@ -190,7 +192,7 @@ class _ReadPolicyRouters:
         return self._servers.primary
 
     async def pick_after_any_replica_replayed(self, session: SessionState) -> int:
-        """Read from all replicas as soon as any one has replayed the session's write. This is deliberately wrong.
+        """Use every replica as soon as one of them has replayed the session's write. This is deliberately wrong.
 
         GitLab's load balancer once had this bug (gitlab-org/gitlab, issue 413203).
         """

@@ -56,7 +56,7 @@ def main() -> int:
     # uvicorn warns about every bad request, and asyncpg about every connection attempt to a node that is down.
     for name in ("uvicorn", "asyncpg"):
         logging.getLogger(name).setLevel(logging.ERROR)
-    # After shutting down, uvicorn re-raises the signal for the previously installed handler.
+    # Install no-op handlers: after shutting down, uvicorn raises the signal again for the previous handler.
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, lambda *_: None)
     try:
@@ -65,7 +65,7 @@ def main() -> int:
             runner.run(_serve_requests(spec, listener, status_out, with_parent=len(sys.argv) == 1))
     except LabkitError as error:
         _print_status(status_out, {"error": error.as_dict()})
-        if len(sys.argv) > 1:  # otherwise the parent reports the error
+        if len(sys.argv) > 1:  # Without a FILE argument, the parent process reports the error.
             logging.getLogger("labkit.service").error("%s", error)
         return error.exit_code
     return 0
@@ -92,7 +92,8 @@ async def _serve_requests(spec: ServiceSpec, listener: socket.socket, status_out
             timeout_keep_alive=75,
             timeout_graceful_shutdown=DRAIN_S,
         )
-        # Requests create no reference cycles. With 1,000 in flight, the cycle collector used 6 % of the service's CPU.
+        # Run the garbage collector rarely, as requests create no reference cycles. With 1,000 requests in flight, it
+        # used 6 % of the service's CPU.
         gc.freeze()
         gc.set_threshold(200_000, 20, 100)
         server = _AnnouncingServer(config, status_out, f"http://{f'[{host}]' if ':' in host else host}:{port}")
@@ -112,7 +113,7 @@ def _load_spec(path: str) -> ServiceSpec:
 
 
 def _create_listening_socket(spec: ServiceSpec) -> socket.socket:
-    """Create the listening socket. Raises BadInput."""
+    """Listen on the spec's host and port. Raises BadInput if either cannot be used."""
     try:
         family = socket.getaddrinfo(spec.host, spec.port, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server((spec.host, spec.port), family=family, backlog=2048)

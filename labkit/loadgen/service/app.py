@@ -102,7 +102,6 @@ def _build_workload_sql(name: str) -> str:
 
 
 def _make_read_handler(nodes: NodePools, statement: str, endpoint: HttpEndpoint) -> _Handler:
-    """Return the request handler for a workload's endpoint."""
     validate = TypeAdapter(openapi.build_request_model(endpoint)).validate_python
     has_query = any(f"{{{name}}}" not in path for name in endpoint.parameters for path in endpoint.paths)
 
@@ -138,7 +137,6 @@ def _row_to_dict(row: Any) -> dict[str, Any]:
 
 
 def _build_error_response(request: Request, error: Exception) -> Response:
-    """Map an exception to an HTTP error response."""
     match error:
         case ValidationError():
             problems = [f"{problem['loc'][-1]}: {problem['msg']}" for problem in error.errors()]

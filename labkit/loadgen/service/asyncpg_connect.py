@@ -22,7 +22,7 @@ _ASYNCPG_KEYWORDS = {
 """The libpq keywords that asyncpg understands. It would send any other keyword to the server as a setting."""
 _MESSAGE_HEADER = struct.Struct("!ci")
 _SCRAM_STEPS = (10, 11, 12, 0)
-"""AuthenticationSASL, AuthenticationSASLContinue, AuthenticationSASLFinal, AuthenticationOk."""
+"""The server's message codes in a SCRAM login, in order: AuthenticationSASL, SASLContinue, SASLFinal and Ok."""
 _MAX_MESSAGE_BYTES = 30_000  # libpq applies the same size limit to messages before authentication.
 
 

@@ -17,7 +17,7 @@ MAX_HEADER_BYTES = 32_768
 
 
 class _HeadersTooLarge(Exception):
-    """The request line and headers exceed the size limit."""
+    """The request line and headers exceed MAX_HEADER_BYTES."""
 
 
 class _BufferedTransport:
@@ -82,7 +82,7 @@ def make_http_protocol_with_limits(spec: ServiceSpec) -> type[HttpToolsProtocol]
         def _abandon_response(self) -> None:
             """Mark the request in progress as disconnected.
 
-            uvicorn marks only the last pipelined request, so an earlier one would log a traceback.
+            uvicorn itself marks only the last of several pipelined requests, so an earlier one would log a traceback.
             """
             if self._active_cycle is not None:
                 self._active_cycle.disconnected = True
@@ -97,7 +97,7 @@ def make_http_protocol_with_limits(spec: ServiceSpec) -> type[HttpToolsProtocol]
             elif self._head_bytes > MAX_HEADER_BYTES:
                 self.send_400_response("")
                 return
-            # Any byte cancels uvicorn's keep-alive timer, even one that does not start a request.
+            # Start our own timer: any byte cancels uvicorn's keep-alive timer, even one that starts no request.
             if self._request_timer is None and (self._in_head or self.cycle.response_complete):
                 self._request_timer = self._start_abort_timer()
 

@@ -34,7 +34,10 @@ class DurationHistogram:
 
 
 class PerNodeHistogram(Collector):
-    """A lock-free histogram per node. Two of prometheus_client's locking histograms cost 5 % of a request's CPU."""
+    """A histogram per node that takes no lock.
+
+    prometheus_client's histograms take one. Updating two of them cost 5 % of a request's CPU time.
+    """
 
     def __init__(self, name: str, text: str, registry: CollectorRegistry) -> None:
         self._name, self._text = name, text

@@ -165,7 +165,6 @@ async def _is_host_resolvable(host: str) -> bool:
 
 
 def _combine_connection_errors(errors: dict[AsyncpgNodePool, BaseException]) -> ClusterError:
-    """Combine the nodes' connection errors into one ClusterError."""
     remedies = []
     if any(isinstance(error, asyncpg.UndefinedTableError) for error in errors.values()):
         remedies.append(make_text_remedy("seed the users first"))

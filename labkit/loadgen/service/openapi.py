@@ -38,7 +38,7 @@ def build_request_model(endpoint: HttpEndpoint) -> type[BaseModel]:
 
 
 def build_openapi_document() -> _Json:
-    """Build the OpenAPI 3.1 document."""
+    """Build the OpenAPI 3.1 document that describes all of the service's endpoints."""
     alive = _build_response("The service is alive.", {"type": "object"})
     ready = _build_response("At least one node is up. Lists the state of each node.", {"type": "object"})
     metrics = _build_response(
@@ -137,7 +137,8 @@ document.addEventListener("submit", async event => {
 def render_docs_page(document: dict[str, Any]) -> str:
     """Render the /docs page, which has a form for each endpoint. All operations of the document must be GET.
 
-    The page is self-contained. The usual pages load Swagger UI from a CDN, and stay blank in an offline lab.
+    The page is self-contained. Swagger UI is not used, because it loads from a CDN and would stay blank in an offline
+    lab.
     """
     info = document["info"]
     operations = "".join(_render_operation(path, item["get"]) for path, item in document["paths"].items())

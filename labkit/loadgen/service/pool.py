@@ -167,7 +167,7 @@ class AsyncpgNodePool:
             self._on_change()
 
     async def monitor(self) -> None:
-        """Probe the node when a request fails or connections are missing, and while it is down. Never returns."""
+        """Try a new connection whenever a request fails, the pool is not full, or the node is down. Never returns."""
         failures = 0
         while True:
             responses_before = self._response_count

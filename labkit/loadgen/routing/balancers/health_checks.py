@@ -42,7 +42,7 @@ def serve_health_checks(nodes: Mapping[int, str]) -> None:
 
 
 def _passes_health_check(poller: NodePoller, node: str, path: str) -> bool:
-    """Return whether the node has the role, and at most the lag, that the check's `path` requires."""
+    """Return whether the node passes the check at `path`, such as `/replica?lag=1024`: right role, lag in bounds."""
     if not poller.is_responding[node]:
         return False
     url, status = urllib.parse.urlsplit(path), poller.last_status[node]

@@ -40,7 +40,7 @@ _READY_TIMEOUT_S, _CONNECT_TIMEOUT_S = 30.0, 5.0
 
 
 class Balancer:
-    """Checks and starts, on this machine, the load balancer that a BalancerSpec describes."""
+    """A load balancer that is not running yet. It can check its installation, and start on this machine."""
 
     def __init__(self, spec: BalancerSpec) -> None:
         self.spec = spec
@@ -249,8 +249,8 @@ class _HasPatroniApi(Protocol):
 def _assign_health_ports(cluster: Cluster, taken: Sequence[int]) -> tuple[dict[str, int], dict[int, str]]:
     """Assign a health check port to each node.
 
-    Returns node -> port, and port -> connection string for the checks that the sidecar must serve. The second mapping
-    is empty if Patroni serves the checks.
+    Returns two mappings: each node's name to its port, and each port that the sidecar must serve to the connection
+    string of its node. The second is empty if Patroni serves the checks.
     """
     if isinstance(cluster, _HasPatroniApi):
         return {node.name: cluster.rest[node.name] for node in cluster.nodes}, {}

@@ -1,4 +1,4 @@
-"""The types that declare a load balancer and supply the inputs for its configuration files. Imports no server code."""
+"""The types that declare a load balancer and the inputs for its configuration files. Imports no database driver."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Literal
 
 READ, WRITE = "read", "write"
 ADMIN_SOCKET = "admin.sock"
-"""The name of the admin socket in a balancer's folder. Access to Envoy's admin socket is enough to shut Envoy down."""
+"""The name of the admin socket in a balancer's folder. It must stay private: any client of Envoy's can stop Envoy."""
 _ADMIN_TIMEOUT_S = 2.0
 
 
@@ -113,10 +113,11 @@ class UpstreamNode:
 
 @dataclass(frozen=True, kw_only=True)
 class BalancerConfig:
-    """The inputs for a balancer's configuration files, and the means to query the balancer once it runs.
+    """The values that go into a balancer's configuration files, and helpers to query the running balancer.
 
     `connections` is the client limit of each endpoint. `health` maps each node to the port of its health check.
-    `ask(*statements, **keywords)` returns the rows of each statement, using one admin connection to the first port.
+    `ask(*statements, **keywords)` connects to the read endpoint as the admin user, runs the statements, and returns the
+    rows of each. The `keywords` override connection keywords such as `dbname`.
     """
 
     version: str

@@ -151,7 +151,8 @@ def run_sidecar(directory: BalancerWorkdir, health: Mapping[int, str]) -> Iterat
         settings = {"folder": str(directory.folder), "ended_by": directory.balancer.stop_signal, "health": health}
         process.stdin.write(f"{json.dumps(settings)}\n".encode())
         process.stdin.flush()
-        # Without health checks there is no need to wait: the sidecar stops the balancer even if labkit exits first.
+        # Wait for the sidecar only if it serves health checks. Its other job, stopping the balancer, works even if
+        # labkit exits before the sidecar has started.
         if health:
             _wait_for_sidecar(process.stdout, directory)
         yield

@@ -36,7 +36,7 @@ def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
 
 
 def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:
-    """Read the backends from the admin API, "GET /clusters". Envoy listens only once it has checked all of them."""
+    """Read the backends from the admin API, "GET /clusters". They count as checked once Envoy reports LIVE."""
     with closing(http.client.HTTPConnection("envoy")) as connection:
         connection.auto_open = False
         connection.sock = config.connect_admin_socket()
@@ -114,7 +114,8 @@ def _build_cluster_config(endpoint: FrontendEndpoint, config: BalancerConfig) ->
                 "timeout": "1s",
                 "unhealthy_threshold": 2,
                 "healthy_threshold": 2,
-                # A status that is not listed as retriable would mark the node unhealthy after a single check.
+                # List every failure status as retriable. Envoy would otherwise mark a node unhealthy after one failed
+                # check.
                 "http_health_check": {
                     "path": endpoint.health_check_path,
                     "retriable_statuses": [{"start": 201, "end": 600}],

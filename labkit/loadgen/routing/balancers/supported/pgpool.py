@@ -21,17 +21,17 @@ _ADMIN_CONNECTIONS = 3
 """The number of extra child processes for connections that query Pgpool-II's status."""
 _CONFIG_FILE, _PASSWORD_FILE, _HBA_FILE, _PCP_FILE = "pgpool.conf", "pool_passwd", "pool_hba.conf", "pcp.conf"
 _WRITER_APP_NAME = "labkit-write"
-"""The application_name whose statements, reads included, all go to the primary. Reads and writes share one port."""
+"""Reads and writes share one port, so a client sets this application_name to have everything go to the primary."""
 
 
 def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
-    """Yield the Pgpool-II process. If a replica lags by more than `max_lag_bytes`, the primary serves its reads."""
+    """Yield the Pgpool-II process. The primary gets the reads of a replica that lags by over `max_lag_bytes`."""
     app, admin = config.nodes[0].app, config.nodes[0].admin
     text = _CONFIG_TEMPLATE.format(
         host=config.host,
         port=config.port,
         sockets="socket_dir" if config.version.startswith("4.3.") else "unix_socket_directories",
-        connections=2 * config.connections + _ADMIN_CONNECTIONS,  # reads and writes share one port
+        connections=2 * config.connections + _ADMIN_CONNECTIONS,  # twice the limit, as readers and writers share a port
         statement="on" if config.mode == "statement" else "off",
         database=app["dbname"],
         app=app["user"],
