@@ -76,7 +76,7 @@ class HostProbe(Probe):
         return [(self.node, metric, float(value)) for metric, value in values.items()]
 
     def _compute_cpu_metrics(self, times: Any) -> dict[str, float]:
-        """Return the CPU time counters and, except at the first reading, the utilisation since the last one."""
+        """Return the host's CPU time counters, and `cpu_percent` since the previous reading if there was one."""
         stolen = getattr(times, "steal", 0.0)
         idle = times.idle + getattr(times, "iowait", 0.0)
         # Sum the busy fields: total minus idle could decrease through rounding on an idle machine. Guest time is
@@ -142,7 +142,8 @@ class ProcessProbe(Probe):
                         child_s, child_memory = self._read_process_usage(child)
                         used_s, memory = used_s + child_s, memory + child_memory
                 memory_bytes.append(memory)
-                # Keep the counter monotonic: the CPU time of a child that has just exited is briefly missing.
+                # Never let the counter decrease. A child's CPU time is briefly missing between its exit and the moment
+                # at which it is added to the parent's.
                 self._cpu_s[pid] = max(used_s, self._cpu_s.get(pid, 0.0))
             except (psutil.NoSuchProcess, FileNotFoundError) as error:
                 exit_error = error
@@ -215,7 +216,7 @@ class KernelThreadProbe(Probe):
 
     @classmethod
     def is_available(cls) -> bool:
-        """Return whether kernel threads are visible. They are not in a container, or without /proc."""
+        """Return whether kernel threads are visible. They are hidden inside a container, and without /proc."""
         try:
             return procfs.AVAILABLE and procfs.read_stat(cls._KTHREADD_PID)[0] == "kthreadd"
         except OSError:

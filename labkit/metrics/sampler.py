@@ -52,10 +52,10 @@ FLUSH_INTERVAL_S = 60.0
 _PROBE_ERRORS = (ClusterError, psycopg.Error, psutil.Error, OSError)
 
 _ProbeResult = tuple[int, "list[Reading] | Exception"]
-"""The time of a read on the run's clock, and its readings or its error."""
+"""The result of reading a probe: (ns since the run's epoch, the readings or the error)."""
 
 _BEFORE_END_S = 0.1
-"""A block's last sample is taken up to this many seconds early, while the load's connections are still open."""
+"""A block's last sample is taken up to this many seconds before its end, while the load is still connected."""
 
 
 class TickSchedule:
@@ -79,7 +79,8 @@ class TickSchedule:
     def align(self, start: float, end: float) -> None:
         """Schedule samples at a block's start and end, and evenly in between at about the usual interval."""
         spans = max(1, round((end - start) / self._interval_s))
-        # Round to the nearest count, so that the last warm-up sample is not taken just before the block's first.
+        # Count the samples that fit into the warm-up. Rounding to the nearest integer keeps the last of them at least
+        # half an interval before the block's first sample.
         warmup_ticks = math.floor((start - self.next_due) / self._interval_s + 0.5)
         warmup = (self.next_due + tick * self._interval_s for tick in range(warmup_ticks))
         inner = (start + (end - start) * span / spans for span in range(spans))
@@ -87,7 +88,10 @@ class TickSchedule:
         self._block_start, self._regular = start, end + self._interval_s
 
     def advance(self, began: float, ended: float) -> None:
-        """Advance the schedule after a sample. Overdue samples are taken late within a block, and skipped outside."""
+        """Advance the schedule after a sample that lasted from `began` to `ended`.
+
+        A tick that became due meanwhile is taken late if it belongs to a block, and skipped otherwise.
+        """
         was_due, elapsed_ticks = self.next_due <= began, 0
         while self._in_block and self._in_block[0] <= began:
             self._in_block.popleft()
@@ -142,7 +146,8 @@ class Sampler:
             self._every_tick += [KernelThreadProbe()] if KernelThreadProbe.is_available() else []
         if proxies := find_docker_proxies({node.port for node in nodes}):
             self._every_tick.append(ProcessProbe(DOCKER_PROXY, proxies))
-        # Flag local servers whose CPU time is unknown, so that it is not mistaken for that of unrelated programs.
+        # Note whether a server runs on this machine but cannot be measured. Its CPU time would otherwise be mistaken
+        # for that of unrelated programs.
         self._has_unmeasured_servers = any(
             not isinstance(n.control, SupportsUsageMetrics) and is_local_host(n.host) for n in nodes
         )
@@ -219,7 +224,7 @@ class Sampler:
 
     @property
     def cost_fraction(self) -> float:
-        """Return the CPU time of the sampler's thread as a fraction of its elapsed time."""
+        """The CPU time of the sampler's thread, as a fraction of its elapsed time."""
         return self._cpu_s / self._duration_s if self._duration_s else 0.0
 
     def summary(self) -> SamplerOverhead:

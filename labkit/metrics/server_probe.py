@@ -18,8 +18,8 @@ from labkit.metrics.probe import Probe, Reading, TimestampedReadings
 
 APPLICATION_NAME = "labkit-sampler"
 
-# pg_current_wal_lsn() fails during recovery, so lag is read only on the primary. A replica may have cascading replicas,
-# but their lag behind it is not their lag behind the primary.
+# Lag is read only on the primary. pg_current_wal_lsn() fails during recovery, and on a replica pg_stat_replication
+# shows how far its cascading replicas lag behind that replica, not behind the primary.
 _QUERY = f"""
 WITH clients AS (
     SELECT state FROM pg_stat_activity
@@ -131,7 +131,7 @@ class ServerStatisticsProbe(Probe):
         readings: list[Reading] = [
             (self.node, f"connections_{state}", float(count)) for state, count in zip(_STATES, counts, strict=True)
         ]
-        # Other backends are starting up, are in a fast-path function call, or have track_activities off.
+        # `connections_other` counts backends that are starting, in a fast-path call, or have track_activities off.
         readings.append((self.node, "connections_other", float(clients - sum(counts))))
         readings.append((self.node, "in_recovery", float(in_recovery)))
         for lag in lags or ():

@@ -31,9 +31,9 @@ _RECONNECT_DELAY_S = 0.5  # Wait between logins, because each one costs the serv
 _ROWS_PER_WRITE = 4096
 _STATEMENT_NAME = b"labkit_positions"
 _PERMANENT_ERRORS = (b"42", b"0A")  # These SQLSTATE classes mean "access rule violation" and "feature not supported".
-# A promotion during this query is harmless: the replica functions also work on a primary, and a running server
-# never enters recovery.
-# Without pg_read_all_stats, a role sees only whether a WAL receiver exists.
+# A promotion during this query is harmless: the pg_last_wal_*() functions also work on a primary. The reverse cannot
+# happen, as a running primary never enters recovery. Without pg_read_all_stats, the WAL receiver's `status` is NULL,
+# and a receiver that exists counts as streaming.
 _POSITIONS_QUERY = b"""
 SELECT recovers,
        CASE WHEN recovers THEN CASE WHEN status = 'streaming' THEN to_hex(received_tli) END
@@ -82,7 +82,7 @@ class WalPositionRecorder:
             self._thread.start()
 
     def close(self) -> None:
-        """Stop recording and write the remaining rows, without waiting for a server. Raises OSError if that fails."""
+        """Stop recording, without waiting for a server, and write the remaining rows. Raises OSError."""
         self._stopping.set()
         if self._thread.ident is not None:
             self._thread.join()
