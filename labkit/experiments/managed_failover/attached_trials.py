@@ -1,6 +1,7 @@
-"""Failover trials on attached servers, for `manager=external`.
+"""Failover trials on the user's own servers (`manager=external`), which labkit attaches to but does not manage.
 
-labkit only writes and audits. The fault and the repair come from the operator or from the operator's shell commands.
+labkit only writes rows and checks afterwards which survived. The user causes and repairs the fault, either by hand or
+with the shell commands `fault_command` and `repair_command`.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
 
 
 def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
-    """Tell the operator to cause the fault, keep writing for `watched_s`, and record the trial."""
+    """Prompt the user to cause the fault by hand, keep writing for `watched_s` seconds, and record the trial."""
     p, old = observer.p, observer.old
     observer.keep_writing(p.before_s)
     observer.record_fault(old, SignalTiming(time.monotonic_ns()))
@@ -115,7 +116,10 @@ def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) 
 
 
 def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
-    """Run the user's commands and record the trial. Raises ClusterError if no further trial can run."""
+    """Run a trial with the user's fault and repair commands, and record it.
+
+    Raises ClusterError if the cluster was not repaired, so that no further trial can run.
+    """
     trial = UserCommandTrial(observer, cluster)
     trial.execute()
     block = _stop_and_audit(observer, cluster).changed(healed_ns=trial.healed_ns)
@@ -131,7 +135,7 @@ def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress)
 
 
 def _stop_and_audit(observer: TrialObserver, cluster: Cluster) -> ManagedFailoverBlock:
-    """Stop the writers, read their rows back, and return the audited trial."""
+    """Stop the writers, check which acknowledged rows the final primary has, and return the trial's record."""
     observer.stop_writers(observer.load)
     final_primary, why_no_primary = _wait_for_primary(cluster)
     for node in map(cluster.node, observer.claims.current_primaries()):
@@ -143,7 +147,7 @@ def _stop_and_audit(observer: TrialObserver, cluster: Cluster) -> ManagedFailove
 
 
 def _wait_for_primary(cluster: Cluster) -> tuple[Node | None, str]:
-    """Wait for a primary, and return the most recently promoted one, or None and the reason why there is none."""
+    """Wait for a primary. Return (the most recently promoted primary, ""), or (None, the reason) after a timeout."""
     try:
         primary = wait_until(
             lambda: find_newest_primary(cluster), _PRIMARY_TIMEOUT_S, "a server to be primary", interval_s=0.5
@@ -163,8 +167,11 @@ def list_user_commands(p: ManagedFailover) -> list[UserShellCommand]:
 class UserCommandTrial:
     """A trial on attached servers in which the user's shell commands cause and repair the fault.
 
-    `healed_ns` is when the repair began, and `back_ns` when the cluster was healthy again. `error` is the reason why no
-    further trial can run; this trial's rows are still audited.
+    `execute` sets these attributes:
+        healed_ns: when the repair command started.
+        back_ns: when the cluster was healthy again.
+        error: set if the repair failed or the cluster stayed unhealthy. The caller audits this trial's rows, and then
+            raises the error.
     """
 
     def __init__(self, observer: TrialObserver, cluster: Cluster) -> None:
@@ -177,7 +184,8 @@ class UserCommandTrial:
     def execute(self) -> None:
         """Run the fault command, wait, and repair. Once the fault command has started, the repair always runs.
 
-        Raises ClusterError or LoadError if there was no fault to evaluate.
+        Raises ClusterError or LoadError if the trial has no result, for example because the fault command failed or had
+        no visible effect.
         """
         observer, p = self._observer, self._p
         # Randomize the delay, or the fault would always occur at the same point of the manager's health check cycle.
@@ -192,7 +200,8 @@ class UserCommandTrial:
             try:
                 self._fault.run(self._build_command_environment(observer.old))
                 self._keep_writing_during_fault(tail)
-                observer.read_old_primary_if_split_brain()  # Do this first, because the repair may run pg_rewind.
+                # Read these rows now, because the repair command may run pg_rewind.
+                observer.read_old_primary_if_split_brain()
             except BaseException:
                 self._repair_after_abort()
                 raise
@@ -211,10 +220,11 @@ class UserCommandTrial:
         }
 
     def _keep_writing_during_fault(self, tail: client_write_log.LedgerTail) -> None:
-        """Keep writing while the fault lasts, which is `watch_s` if that is set.
+        """Keep the writers running until it is time to repair the fault.
 
-        Otherwise wait until the fault has had an effect and writes have then succeeded for `after_s`, but at most for
-        `outage_s`. Raises ClusterError if the fault has no visible effect.
+        If `watch_s` is set, wait that long. Otherwise wait for a sign of the fault (a write stalls or fails, or the
+        primary changes), and then until writes have succeeded for `after_s` seconds. Stop waiting `outage_s` seconds
+        after the first sign. Raises ClusterError if there is no sign within `command_s` seconds.
         """
         observer, p = self._observer, self._p
         if p.watch_s:
@@ -226,7 +236,8 @@ class UserCommandTrial:
         while (now := time.monotonic()) < deadline:
             now_ns = observer.run.now_ns()
             outcomes = [entry for entry in tail.read_new() if entry.kind != client_write_log.INTENT]
-            # Use the writers' timestamps, because a stall may have begun and ended while fault_command was running.
+            # Find stalls from the timestamps in the writers' log. This loop alone would miss a stall that began and
+            # ended while fault_command was still running.
             acknowledged_ns = sorted(
                 [acknowledged_ns[-1], *(entry.t_ns for entry in outcomes if entry.kind == client_write_log.OK)]
             )
@@ -261,7 +272,7 @@ class UserCommandTrial:
                 primary = None
                 try:
                     primary = find_newest_primary(self._cluster)
-                finally:  # Repair even if Ctrl-C interrupts the query, which takes seconds on a dead host.
+                finally:  # Repair even if Ctrl-C interrupts the query above, which takes seconds on a dead host.
                     self.healed_ns = observer.run.now_ns()
                     repair.run(self._build_command_environment(primary), finish=True)
             observer.run.note(events.FaultRemoved(block=observer.block, node=observer.old.name))

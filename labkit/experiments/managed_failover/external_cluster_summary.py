@@ -1,6 +1,7 @@
-"""The summary of a run that uses the user's own fault command or proxy.
+"""The summary of a run on the user's own cluster, with their `fault_command` or their proxy (`through`).
 
-It reports the full outage as the writers saw it, and recommends no manager.
+Unlike the standard summary, it includes in the outage the time that writers need to find the new primary, and it
+recommends no manager.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _MAX_BARS = 12
 
 
 def uses_fault_command_or_proxy(run: Run) -> bool:
-    """Return whether the user supplied a shell command that causes the fault, or a proxy to write `through`."""
+    """Return whether the run was given a `fault_command`, or a proxy for the writers (the parameter `through`)."""
     return bool(run.parameters.get("fault_command") or run.parameters.get("through"))
 
 
@@ -72,7 +73,8 @@ def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
     warnings, trial_count = [], format_quantity(result.trials, "trial")
     if count := int((~trials(run)["failed_over"]).sum()):
         warnings.append(Caveat(phrase=f"In {count} of {trial_count} no other server became primary", tag="no failover"))
-    # One entry per outage that ended after the repair command began. True means that it also began after that command.
+    # Look at the outages that ended after the repair command had started. Each entry is True if the whole outage came
+    # after that start, and False if the outage was already in progress.
     began_after_repair = [
         (block.last_before_ns or 0) > block.healed_ns
         for block in run.blocks_of(ManagedFailoverBlock)
@@ -93,7 +95,8 @@ def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
 def _build_longest_outage_follow_up(result: Any) -> FollowUp:
     text = "Unknown: no trial was timed."
     if result.timed:
-        # None of the n trials had a longer outage, so use the upper confidence bound for 0 events in n trials.
+        # Estimate how often an outage could exceed the longest one measured. That happened in 0 of the timed trials, so
+        # use the upper confidence bound for a count of 0.
         longer_share = formatting.format_percent(proportion_upper_bound(0, result.timed), math.ceil)
         text = f"The shortest outage took {format_outage(result.rto_min_ms)}."
         if math.isfinite(result.rto_max_ms):

@@ -45,11 +45,13 @@ _SEGMENT_COLOURS = dict(zip(PHASES, (VERMILLION, ORANGE, SKY), strict=True)) | {
 def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) -> Sheet:
     """Plot the outage of every manager and preset, with one panel per fault and the shortest outage first.
 
-    `trials` and `cells` come from `findings`. With `fatal`, show the faults that took the old primary down. Otherwise
-    show the faults that left it running but still stopped writes.
+    Pass `findings.trials(run)` as `trials`, and `findings.summarize_by_manager_and_fault(run)` as `cells`. With
+    `fatal=True`, show the faults that took the old primary down. With `fatal=False`, show the faults that left it
+    running but still stopped writes.
 
     Bars are median outages, split into the phases that the manager logged. Dots are single trials, and brackets show
-    the documented range. Trials in which the primary was restarted get their own bars. The built-in failover is last.
+    the range that the manager's documentation predicts. Trials in which the manager restarted the old primary get their
+    own bars. labkit's built-in failover is last.
     """
     shown = cells[(cells["fatal"] == fatal) & cells["stopped"] & (cells["timed"] > 0)]
     timed = trials[~trials["disturbed"] & trials["rto_ms"].notna()]
@@ -90,7 +92,6 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
 
 
 def _format_arm_label(row: Any) -> str:
-    """Return the axis label of a manager and preset."""
     return f"{row.arm}{' (lower bound)' * (row.manager == BUILTIN_MANAGER)}"
 
 
@@ -131,7 +132,10 @@ def _draw_bar_label(ax: Axes, text: str, x: float, y: float, gap_pt: int = 3, **
 
 
 def _compute_phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
-    """Return each phase's median end, in ms since the outage began. An unlogged phase is merged into the next."""
+    """Return when each failover phase ended (median over the trials), in ms since the outage began.
+
+    If the manager's log does not show the end of a phase, that phase is merged with the next one.
+    """
     rto = trials["rto_ms"]
     phase_ends = pd.DataFrame({name: trials[f"{name}_ms"] - trials["silent_ms"] for name in PHASES})
     phase_ends["it takes writes"] = rto - trials["client_ms"]
@@ -141,7 +145,7 @@ def _compute_phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
 
 
 def _draw_documented_ranges(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFrame, end_s: float) -> None:
-    """Draw the outage range that each arm's manager documents: a bracket, or an arrow if it exceeds the axis."""
+    """Mark the outage range that each manager's documentation predicts: a bracket, or an arrow if it is too long."""
     positions = {trials["arm"].iloc[0]: position for position, trials in enumerate(arms)}
     for row in iter_rows(cells[cells["promised_high_s"].notna()].drop_duplicates("arm")):
         y = positions[row.arm] + 0.4
@@ -154,9 +158,10 @@ def _draw_documented_ranges(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFr
 
 
 def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
-    """Plot each arm's outage next to its share of trials with a needless failover and with lost acknowledged rows.
+    """Plot three results per manager and preset: the outage, and the shares of needless failovers and lossy trials.
 
-    `arms` comes from `findings.summarize_by_manager_preset`. The arms are sorted by outage.
+    A failover is needless if the old primary could still serve. A trial is lossy if it lost acknowledged rows. Pass
+    `findings.summarize_by_manager_preset(run)` as `arms`. The shortest outage is at the top.
     """
     is_builtin = arms["manager"] == BUILTIN_MANAGER
     ordered = arms.assign(is_builtin=is_builtin).sort_values(["is_builtin", "net_p50_ms"], ignore_index=True)
@@ -249,7 +254,7 @@ def _draw_spans(
 def _get_seconds_since_fault(
     block: ManagedFailoverBlock, span: PrimaryClaim | AcknowledgementSpan | SplitBrain | ManagedFailoverBlock
 ) -> tuple[float, float]:
-    """Return the start and end of a span, in seconds since the fault."""
+    """Convert the `from_ns` and `to_ns` of `span` to seconds since the trial's fault."""
     return (span.from_ns - block.fault_ns) / 1e9, (span.to_ns - block.fault_ns) / 1e9
 
 

@@ -49,9 +49,9 @@ __all__ = [
 ]
 _GROUPING_COLUMNS = ["manager", "preset", "arm", "fault", "mode", "level"]
 _TOLERANCE_MS = 100.0
-"""Tolerance when a measured outage is compared with the range in a manager's documentation, given in whole seconds."""
+"""How far an outage may lie outside the manager's documented range, which is only given in whole seconds."""
 _MIN_OUTAGE_MS = 1000.0
-"""If the old primary survives the fault, a shorter pause between two rows does not count as an outage."""
+"""If the old primary survives the fault, writes must pause for longer than this to count as an outage."""
 _MILESTONES_SINCE_FAULT = ("silent", *PHASES, "writable", "written", "back")
 _RTO_COLUMNS = ("rto_p50_ms", "rto_low_ms", "rto_high_ms")
 _NET_COLUMNS = ("net_p50_ms", "net_low_ms", "net_high_ms")
@@ -67,38 +67,42 @@ _NOTABLE_DELAY_MS = 50.0
 def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
     """Return one row per manager, preset, fault, mode and level, in the order in which they were scheduled.
 
-    It has the columns of `labkit.analysis.frames.failover_trials.summarize_data_loss`, and the following.
+    The frame has the columns of `labkit.analysis.frames.failover_trials.summarize_data_loss`, and the following.
 
-    Flags:
+    Booleans:
         fatal: the fault left the old primary unable to serve.
         stopped: the fault was fatal, or the median pause in writes exceeded one second.
         able: the old primary could still acknowledge commits.
 
-    Numbers of trials ("x of y" names two columns: y counts the trials in which x could be determined):
-        disturbed: other programs used the CPU.
-        timed: undisturbed, with a known outage.
-        endless: timed, and writes never resumed.
+    Numbers of trials in which:
+        disturbed: other programs competed for the CPU.
+        timed: the outage is known, and no other program disturbed it.
+        endless: writes never resumed (timed trials only).
         divided: two nodes acknowledged rows at the same time (split brain).
-        claimed_by_two of claims: two nodes reported themselves as primary at the same time.
-        false_failovers of watched_over: another node became primary although the old one could serve.
-        returned of awaited: the old primary rejoined automatically.
-        failovers: the trial was audited, and another node became primary.
-        failovers_losing: failovers that lost rows. failovers_bound is the upper confidence bound of their share.
+        claimed_by_two: two nodes reported themselves as primary at the same time.
+        false_failovers: another node became primary although the old one could serve.
+        returned: the old primary rejoined automatically.
+        claims, watched_over, awaited: the three previous events, respectively, could have been observed.
+        failovers: another node became primary, and the audit of the rows was conclusive.
+        failovers_losing: such a failover lost rows. failovers_bound is the upper confidence bound of their share.
 
     Outage of the timed trials, inf if writes never resumed:
         rto_p50_ms, rto_min_ms, rto_max_ms: the median, shortest and longest outage.
         rto_low_ms, rto_high_ms: the median's 95 % confidence interval, NaN with fewer than six trials.
-        net_p50_ms, net_low_ms, net_high_ms, net_min_ms, net_max_ms: the same, minus the time that writers needed to
-            find the new primary (client_ms). With `through` nothing is subtracted: the user's proxy is being tested.
+        client_ms: the median time that writers needed to find the new primary.
+        net_p50_ms, net_low_ms, net_high_ms, net_min_ms, net_max_ms: like rto_…, but without the time to find the new
+            primary. If writers used a proxy (`through`), that time is included, because the proxy is under test.
         promised_low_s, promised_high_s: the outage range that the manager documents, NaN if there is none.
         shorter, longer: the numbers of trials whose net outage was outside that range.
 
-    Median times since the fault, NaN if unknown: silent_ms (writes stopped), detected_ms, elected_ms, promoted_ms,
-    writable_ms, written_ms (the first row afterwards), back_ms. If some trials had a promotion without a restart, only
-    those are used. client_ms is the median time that writers needed to find the new primary.
+    Median times since the fault, NaN if unknown. Trials with a plain promotion (no restart) are used, if there are any:
+        silent_ms, written_ms: writes stopped, and the first row was acknowledged again.
+        detected_ms, elected_ms, promoted_ms: the manager logged the end of that phase.
+        writable_ms, back_ms: a primary accepted writes, and the old primary was back as a replica.
 
-    Rows acknowledged during split brain: by_two counts them, and by_two_survived those that the final primary has (NaN
-    if they were not read back).
+    Rows acknowledged during split brain:
+        by_two: their number.
+        by_two_survived: how many of them the final primary has, NaN if they were not read back.
     """
     presets = get_manager_presets(run)
     return summarize_trials_by_settings(
@@ -162,15 +166,16 @@ def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str],
 def summarize_by_manager_preset(run: Run) -> pd.DataFrame:
     """Return one row per manager and preset, in schedule order, with its outage, needless failovers and losses.
 
-    manager and arm name the row. fault, mode, level, timed, rto_p50_ms, rto_low_ms, rto_high_ms, net_p50_ms, net_low_ms
-    and net_high_ms describe its worst case: the fault and mode with the longest net_p50_ms. Only fatal faults that
-    every manager and preset was tested with are considered. If there is none, these columns are empty, 0 or NaN.
-
-    Numbers of trials:
-        false_failovers of watched_over: needless failovers. Only faults that left the old primary able to serve, and
-            that all managers were tested with, are counted.
-        losing of judged: asynchronous trials that lost rows, out of those audited.
-        losing_waiting of judged_waiting: the same for synchronous trials.
+    Columns:
+        manager, arm: the manager, and the display name of the manager and preset.
+        fault, mode, level: the worst case, which is the one with the longest net_p50_ms. To keep the comparison fair,
+            it is chosen among the fatal faults that every manager and preset was tested with.
+        timed, rto_p50_ms, rto_low_ms, rto_high_ms, net_p50_ms, net_low_ms, net_high_ms: the outage in that worst case,
+            as in `summarize_by_manager_and_fault`. If the managers share no fatal fault, all are "", 0 or NaN.
+        watched_over: trials in which the old primary could still serve, of faults that all managers were tested with.
+        false_failovers: how many of those trials had a failover, which was therefore needless.
+        judged, losing: asynchronous trials with a conclusive audit, and how many of them lost rows.
+        judged_waiting, losing_waiting: the same for synchronous trials.
         failovers_waiting: synchronous trials in which a failover happened.
     """
     groups = [group for _, group in summarize_by_manager_and_fault(run).groupby(["manager", "preset"], sort=False)]
@@ -204,7 +209,10 @@ def _collect_tested_settings(group: pd.DataFrame) -> set[tuple[str, str, str]]:
 
 
 def _find_longest_outage_row(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
-    """Return the row with the longest median outage whose (fault, mode, level) is in `common`. NaN ranks longest."""
+    """Return the fault, mode, level and outage columns of the row with the longest median outage.
+
+    Only rows whose (fault, mode, level) is in `common` are considered. An unknown outage counts as the longest.
+    """
     candidates = [row for row in iter_rows(group) if (row.fault, row.mode, row.level) in common]
     if not candidates:
         unknown_outage = dict.fromkeys((*_RTO_COLUMNS, *_NET_COLUMNS), np.nan)
@@ -221,10 +229,14 @@ def classify_recovery_actions(rows: pd.DataFrame) -> list[str]:
 
 @cache_frame_per_run
 def summarize_primary_restarts(run: Run) -> pd.DataFrame:
-    """Return one row per outcome, for each arm and fault in which the manager restarted the old primary.
+    """Compare restarts of the old primary with promotions, for each arm and fault in which a restart occurred.
 
-    Columns: arm, fault, outcome; trials, judged and losing (numbers of trials); lost_max (rows); rto_min_ms and
-    rto_max_ms (undisturbed trials only).
+    Columns:
+        arm, fault: str. An arm is a manager and its preset.
+        outcome: what the manager did, such as `restart` or `promotion`. Each outcome has its own row.
+        trials, judged, losing: the number of all trials, of those with a conclusive audit, and of those that lost rows.
+        lost_max: the most rows lost in one trial.
+        rto_min_ms, rto_max_ms: the shortest and longest outage of the trials that no other program disturbed.
     """
     all_trials = trials(run)
     all_trials = all_trials.assign(
@@ -255,7 +267,7 @@ def worst_split_brain_trial(run: Run) -> ManagedFailoverBlock:
         rows_per_node = block.split_brain.acknowledged.values() if block.split_brain else ()
         return sum(rows_per_node), longest_dual_primary_ns(block.claims)
 
-    trials(run)
+    trials(run)  # This raises RunUnreadable if there is no trial.
     return max(run.blocks_of(ManagedFailoverBlock), key=rank_split_brain_severity)
 
 
@@ -275,7 +287,10 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def build_table_by_manager_and_fault(run: Run, format_row: Callable[[Any], dict[str, str]]) -> pd.DataFrame:
-    """Build a table with one row per manager, preset, fault and mode. `format_row` returns each row's columns."""
+    """Build a table with one row per manager, preset, fault and mode.
+
+    `format_row` turns a row of `summarize_by_manager_and_fault` into a dict from column title to text.
+    """
     rows = {
         (row.arm, row.fault, f"{row.mode}/{row.level}"): format_row(row)
         for row in iter_rows(summarize_by_manager_and_fault(run))
@@ -299,7 +314,7 @@ def format_outage(ms: float) -> str:
 
 
 def format_median_outage(row: Any) -> str:
-    """Format a result row's median outage, or return `disturbed` if other programs disturbed all its trials."""
+    """Format a row's median outage in seconds, or as `disturbed` if other programs took CPU from all its trials."""
     return "disturbed" if row.disturbed == row.trials else format_seconds(row.rto_p50_ms)
 
 
@@ -309,9 +324,9 @@ def format_count_of_total(hits: int, total: int) -> str:
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return one row per arm, fault and mode, with the standard columns workload, arm, requests_per_s and p99_ms.
+    """Return one row per manager, preset, fault and mode, with the columns that all experiments share.
 
-    An outage whose end was not seen is NaN.
+    These columns are workload, arm, requests_per_s and p99_ms. An outage is NaN if writes never resumed.
     """
     frame = summarize_by_manager_and_fault(run)
     labels = frame["arm"] + " " + frame["fault"] + " " + frame["mode"] + "/" + frame["level"]
@@ -325,7 +340,7 @@ def validity(run: Run) -> list[str]:
 
 @dataclass(frozen=True)
 class ManagerRecommendation:
-    """A goal, the managers and presets that are recommended for it, and the evidence."""
+    """The managers and presets recommended for a goal, such as the shortest outage, and the results that show why."""
 
     goal: str
     recommended: str
@@ -333,7 +348,10 @@ class ManagerRecommendation:
 
 
 def recommend_managers(arms: pd.DataFrame) -> list[ManagerRecommendation]:
-    """Recommend managers for each goal. `arms` has one row per manager and preset; at least two are needed."""
+    """Recommend managers for each goal, given the result of `summarize_by_manager_preset` as `arms`.
+
+    The list is empty if there are fewer than two managers or presets to compare.
+    """
     candidates = arms[~arms["manager"].isin(_NOT_RECOMMENDED)]
     if len(candidates) < 2:
         return []
@@ -345,7 +363,7 @@ def recommend_managers(arms: pd.DataFrame) -> list[ManagerRecommendation]:
 
 
 def _recommend_fastest(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
-    """Recommend the arms whose worst median outage is shortest, over the faults that all arms were tested with."""
+    """Recommend the managers and presets with the shortest outage, judging each by its own worst fault."""
     timed = list(iter_rows(candidates[candidates["timed"] > 0].sort_values("net_p50_ms", kind="stable")))
     if len(timed) < 2:
         return []
@@ -405,7 +423,11 @@ def _compute_proportion_lower_bound(hits: int, total: int) -> float:
 
 
 def _name_best_arms(tied: Sequence[Any], tested: Sequence[Any], candidates: pd.DataFrame) -> str:
-    """Name the arms that are not significantly worse than the best. Untested arms are never recommended."""
+    """Name the recommended arms, such as `A or B` or `any but C`. If all tested arms tie, return `inconclusive`.
+
+    `tied` holds the arms that are not significantly worse than the best one. `any but` is used only if all `candidates`
+    were tested, so that it never recommends an untested arm.
+    """
     if len(tied) == len(tested):
         return INCONCLUSIVE
     worse = [row for row in tested if row not in tied]

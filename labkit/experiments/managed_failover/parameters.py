@@ -39,7 +39,7 @@ AnyFault = Annotated[
 Preset = Annotated[str, one_of(*_PRESETS)]
 _NOT_FROM_FILE_HINT = "never read from a file or notebook cell"
 _URI = re.compile(r"postgres(ql)?://([^@/]*@)?[^@/?=\s]*(/[^@?=]*)?(\?[^@]*)?")
-"""Matches the URIs whose secrets `_strip_secrets` can remove. libpq fully validates the URI when the run begins."""
+"""The URI forms whose secrets `_strip_secrets` can remove. This is only a rough check; libpq parses the URI later."""
 
 
 def _strip_secrets(uri: str) -> str:
@@ -187,11 +187,11 @@ class ManagedFailover(ServerParameters):
 
     @property
     def watched_s(self) -> float:
-        """Seconds that a non-fatal fault lasts. With manager=external, seconds for which the cluster is observed."""
+        """`watch_s` or its default: how long a non-fatal fault lasts, or how long the user's cluster is observed."""
         return self.watch_s or (_EXTERNAL_WATCH_S if EXTERNAL_MANAGER in self.manager else _DEFAULT_WATCH_S)
 
     def drawn(self, number: int, cell: TrialCombination) -> tuple[float, int]:
-        """Return the random values of trial `number`: the seconds of writing before its fault, and its seed."""
+        """Return the random seconds of writing before the fault of trial `number`, and that trial's random seed."""
         rng = random.Random(f"{self.seed}:{number}")
         # Randomize the delay, or the fault would always occur at the same point of the manager's health check cycle.
         spread_s = max(self.before_s / 2, MANAGER_DECLARATIONS[cell.manager].presets[cell.preset].check_interval_s)
@@ -219,8 +219,8 @@ class ManagedFailover(ServerParameters):
             skipped += [
                 SkippedCase(what=f"{declaration.title} {preset}", reason="the manager has no preset of that name")
                 for preset in self.presets
-                # A manager with no `-fenced` variant of a preset always fences. Do not report that variant as skipped
-                # if the plain preset is tested.
+                # A manager that always fences has no separate preset such as `fastest-fenced`. If its `fastest` preset
+                # is tested, that covers both, so do not report `fastest-fenced` as skipped.
                 if preset not in declaration.presets
                 and preset.removesuffix(FENCED_SUFFIX) not in declaration.presets.keys() & set(self.presets)
             ]

@@ -1,6 +1,7 @@
 """The runner of `managed-failover`: it tests every manager, preset, fault and mode under write load, in rounds.
 
-With `at_once`, several clusters are tested in parallel. Each has a worker: a thread and a load generator.
+The parameter `at_once` sets how many clusters are tested in parallel. Each cluster is driven by a `TrialWorker`, which
+has its own thread and load generator.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from labkit.results.store import Run
 _MAX_ATTEMPTS = 3
 _CPU_SAMPLE_INTERVAL_S = 1.0
 _TRIAL_S, _BUILTIN_TRIAL_S = 50.0, 10.0
-"""Approximate duration of a trial with a manager's fastest preset, and with the built-in failover."""
+"""Estimated seconds per trial for the progress bar: with an HA manager, and with labkit's built-in failover."""
 RecreateCluster = Callable[[TrialCombination, str], ManagedCluster]
 ManagerAndPreset = tuple[Manager, str]
 """An arm of the experiment: a manager and its preset. Each cluster is created for one arm."""
@@ -195,9 +196,10 @@ def _describe_manager(manager: Manager, preset: str, version: str) -> ManagerPre
 class TrialQueue:
     """A queue that hands out the remaining trials to workers, in batches of one round and one arm.
 
-    If there is a worker for every arm (manager and preset), each worker keeps its arm and cluster across rounds. All
-    arms then run at the same time, so a slowdown of the machine affects them equally without interleaving. Recreating
-    clusters would only take CPU from the other workers' failovers.
+    An arm is a manager and its preset. Normally the trials are handed out round by round, so that a temporary slowdown
+    of the machine affects all arms equally. If there is a worker for every arm, all arms run at the same time anyway.
+    Each worker then keeps its arm and its cluster, because recreating clusters would take CPU from the other workers'
+    failovers.
     """
 
     def __init__(self, schedule: TrialSchedule, cells: int, lanes: int = 1) -> None:
@@ -209,7 +211,10 @@ class TrialQueue:
         self.closed = False
 
     def take_next_trials(self, arm: ManagerAndPreset | None) -> TrialSchedule:
-        """Return the next trials, preferring those of `arm`. Return none if the queue is empty or closed."""
+        """Return the next batch of trials, or an empty list if the queue is empty or closed.
+
+        Prefer a batch of `arm`, the manager and preset that the worker's cluster already runs.
+        """
         with self._lock:
             if self.closed or not self._remaining:
                 return []
@@ -221,7 +226,6 @@ class TrialQueue:
             )
 
     def close(self) -> None:
-        """Stop handing out trials."""
         self.closed = True
 
 
@@ -285,6 +289,7 @@ def run_trial_workers(workers: Sequence[TrialWorker], work: Callable[[TrialWorke
                     worker.ended = True
                     worker.generators.kill()
                 for worker in workers:
-                    with contextlib.suppress(ClusterError):  # A starting cluster is removed when the run ends.
+                    # This can fail for a cluster that is still starting. The run removes such a cluster when it ends.
+                    with contextlib.suppress(ClusterError):
                         providers.get_provider("embedded").down(worker.name, purge=True)
             raise

@@ -37,16 +37,16 @@ _PREFERRED_FAULT = "node-killed"
 _UNRESPONSIVE_FAULTS = ("host-silent", "primary-cut-off")
 """Faults after which the primary is unresponsive, so that writers wait for their own timeout."""
 _CLIENT_DELAY_MS = 500.0
-"""If writers take longer than this to find the new primary, the summary reports their delay: a timeout caused it."""
+"""Writers that need this long to find the new primary were waiting for a timeout, so the summary reports the delay."""
 _MAX_PAUSE_MS = 1000.0
 """Writes count as uninterrupted if no pause was longer than this."""
 _MAX_NAMED_ARMS, _MAX_ROWS = 3, 6
 
 
 def summarize_run(run: Run) -> Answer:
-    """Summarize the outage and lost rows for the run's main fault and replication mode.
+    """Summarize the outage and the lost rows for one fault and replication mode (see `_select_rows_of_main_fault`).
 
-    Lost rows are counted in all trials. Outage times exclude the trials that other programs disturbed.
+    Lost rows are counted in all trials. Outage times exclude the trials in which other programs competed for the CPU.
     """
     results = _apply_display_names(run, summarize_by_manager_and_fault(run))
     shown = _select_rows_of_main_fault(results)[0]
@@ -82,7 +82,10 @@ def _find_shared_preset(run: Run) -> str:
 
 
 def _apply_display_names(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
-    """Drop the timing preset from arm names if all arms use the same one: `Patroni fastest` reads as a ranking."""
+    """Shorten the `arm` column for display, from `Patroni fastest` to `Patroni`, if all managers ran that preset.
+
+    Readers could mistake the preset name `fastest` for a verdict.
+    """
     names = rows["arm"].str.removesuffix(f" {_find_shared_preset(run)}")
     return rows.assign(arm=names.mask(rows["manager"] == BUILTIN_MANAGER, "the built-in failover"))
 
@@ -94,10 +97,11 @@ def _exclude_builtin_failover(rows: pd.DataFrame) -> pd.DataFrame:
 
 
 def _select_rows_of_main_fault(results: pd.DataFrame) -> list[pd.DataFrame]:
-    """Return the result rows of the fault that the summary reports, as one DataFrame per replication mode.
+    """Choose the fault that the summary reports, and return its result rows as one DataFrame per replication mode.
 
-    The fault and mode with a measured outage for the most managers come first. Ties go to `node-killed` and to
-    synchronous replication. Rows are sorted by outage, with the built-in failover last.
+    The choice is the fault and mode for which the most managers have a measured outage, and that mode comes first in
+    the list. On a tie, prefer fatal faults, `node-killed`, and synchronous replication. Within each DataFrame the rows
+    are sorted by outage, with the built-in failover last.
     """
     is_builtin = results["manager"] == BUILTIN_MANAGER
 
@@ -124,7 +128,7 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
     if timed.empty:
         return "how long writes stopped is unknown", "outage unknown"
     if not timed["stopped"].any():
-        # `stopped` is based on the median, so single trials may still have had a long pause.
+        # The median pause was too short to count as an outage, but a single trial may still have had a long one.
         longest = float(timed["rto_max_ms"].max())
         continued = "writes mostly continued" if longest > _MAX_PAUSE_MS else "writes continued"
         return continued + f" (longest stop: {format_outage(longest)})" * (longest > _MAX_PAUSE_MS), continued
@@ -143,10 +147,10 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
 
 
 def _group_by_display_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.DataFrame]]:
-    """Group the result rows for the summary's heading, and return each group with its label.
+    """Group the result rows under the names that the summary's heading shows, and return (name, rows) pairs.
 
-    If all managers ran one common timing preset, keep only its rows. Label the rows by arm (manager and preset) if
-    there are few arms or one per manager, and otherwise by manager.
+    If all managers ran one common timing preset, drop the rows of other presets. Each manager and preset then forms a
+    group. If that gives too many names, merge the presets of each manager.
     """
     shared = rows[rows["preset"] == _find_shared_preset(run)]
     if shared["manager"].nunique() == rows["manager"].nunique():
@@ -162,7 +166,10 @@ def _format_duration_range(times: pd.Series[float]) -> str:
 
 
 def _describe_split_brain_or_loss(results: pd.DataFrame, shown: pd.DataFrame) -> str:
-    """Return a sentence on split brain or data loss, preferring the results that the summary displays (`shown`)."""
+    """Return one sentence on split brain or data loss.
+
+    Report on the rows that the summary displays (`shown`). If they had neither problem, report on all `results`.
+    """
     if split_brains := int(shown["divided"].sum()):
         return f"Two primaries took writes in {split_brains} of {format_quantity(int(shown['trials'].sum()), 'trial')}."
     if losing := int(shown["losing"].sum()):
@@ -224,7 +231,7 @@ def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
 
 
 def _name_worst_arm_and_fault(rows: pd.DataFrame, column: str) -> str:
-    """Name the arm and fault with the largest total in `column`."""
+    """Name the manager and fault with the largest total in `column`, such as `Patroni, node-killed`."""
     summed = rows[rows[column] > 0].groupby(["arm", "fault"], sort=False)[column].sum().reset_index()
     worst = summed.sort_values(column, ascending=False, kind="stable").iloc[0]
     return f"{worst['arm']}, {worst['fault']}" + ", and elsewhere" * (len(summed) > 1)
@@ -235,7 +242,7 @@ def _build_loss_follow_up(results: pd.DataFrame) -> FollowUp:
     for group, waiting in ((results[is_sync], "waited for a replica"), (results[~is_sync], "did not wait")):
         if audited := int(group["judged"].sum()):
             losing = int(group["losing"].sum())
-            # Name the arm and fault of a loss that synchronous replication should have prevented.
+            # Synchronous replication should lose no rows. If it did, name the manager and the fault.
             worst_case = (
                 f" ({_name_worst_arm_and_fault(group, 'losing')})" if losing and is_synchronous(group).all() else ""
             )
@@ -247,7 +254,10 @@ def _build_loss_follow_up(results: pd.DataFrame) -> FollowUp:
 
 
 def _describe_loss_bound(results: pd.DataFrame) -> str:
-    """State the upper confidence bound of the loss rate, which applies to each manager, fault and mode separately."""
+    """For a run that lost no rows, state what share of failovers could still lose some (upper confidence bound).
+
+    The bound is for one manager, fault and mode, so it uses the smallest number of failovers that any of them had.
+    """
     if not results["failovers"].any():
         return "No trial had a failover."
     min_failovers = int(results.loc[results["failovers"] > 0, "failovers"].min())
@@ -290,7 +300,8 @@ def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -
     notes = []
     if disturbed := int(results["disturbed"].sum()):
         notes.append(f"Times exclude the {format_quantity(disturbed, 'trial')} that other programs disturbed.")
-    # Note writers that were slow to find the new primary, unless a warning on the `shown` results already does.
+    # Mention that writers were slow to find the new primary. If that happened in the displayed rows (`shown`), the
+    # summary already has a warning about it.
     if results["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS:
         delay = formatting.format_duration(float(results["client_ms"].max()))
         notes.append(f"Writers found the new primary up to {delay} later (a median). The times here exclude that.")
@@ -311,7 +322,7 @@ def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Chart each manager's outage after the run's main fault, with one panel for each of up to two modes."""
+    """Chart each manager's outage after the fault that the summary reports, for up to two replication modes."""
     if external_cluster_summary.uses_fault_command_or_proxy(run):
         return external_cluster_summary.build_outage_per_trial_chart(run)
     results = _apply_display_names(run, summarize_by_manager_and_fault(run))

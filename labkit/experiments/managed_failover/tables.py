@@ -65,7 +65,7 @@ def tabulate_lost_rows(run: Run) -> pd.DataFrame:
 
 
 def tabulate_primary_restarts(run: Run) -> pd.DataFrame:
-    """Return restarts and promotions separately, for the cases in which a manager restarted the old primary."""
+    """Tabulate outage and lost rows separately for restarts and promotions, where a manager restarted the primary."""
     rows = {
         (row.arm, row.fault, row.outcome): {
             "trials": f"{row.trials}",
@@ -119,7 +119,7 @@ def tabulate_split_brains(run: Run) -> pd.DataFrame:
 
 
 def tabulate_needless_failovers_and_rejoins(run: Run) -> pd.DataFrame:
-    """Count needless failovers, and the trials in which the old primary came back by itself."""
+    """Count the failovers made while the old primary could still serve, and the old primary's automatic rejoins."""
     return build_table_by_manager_and_fault(
         run,
         lambda row: {

@@ -25,20 +25,21 @@ from labkit.loadgen.workloads.append_rows import AppendRows
 from labkit.metrics.sampler import Sampler
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.checkers import outages
-from labkit.results.schema import ManagedFailoverBlock, PhaseReached, events
-from labkit.results.schema import trial_events as happened
+from labkit.results.schema import ManagedFailoverBlock, PhaseReached, events, trial_events
 from labkit.results.store import Run
 
 _SETUP_TIMEOUT_S, _FIRST_WRITE_TIMEOUT_S = 60.0, 40.0
 _WAIT_SLICE_S, _RETRY_PAUSE_S = 5.0, 0.5
 _RECONNECT_S = 10.0
-"""The time within which a writer finds the primary, if there is one, after a transaction has timed out."""
+"""The time that a writer is given to find the new primary after its transaction has timed out."""
 
 
 class TrialObserver(readback.FailoverTrialRecorder):
-    """The write load, role monitoring and audit of a trial in which a manager or an operator performs the failover.
+    """Runs the writers of a trial, monitors the nodes' roles, and checks afterwards which rows survived.
 
-    Entering `run_writers` sets `old` (the primary before the fault), `load` and `claims` (a RoleMonitor).
+    It does not fail over: an HA manager or the user does that. `run_writers` sets three attributes: `old` (the primary
+    before the fault), `load` (the running writers) and `claims` (a RoleMonitor, which records when each node reports
+    being primary).
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
             )
             try:
                 self.load.wait_acknowledged(deadline_s=_FIRST_WRITE_TIMEOUT_S)
-                self.record_step(happened.WritersStarted, node=self.old.name, writers=p.writers)
+                self.record_step(trial_events.WritersStarted, node=self.old.name, writers=p.writers)
                 yield
             finally:
                 self.load.abandon()
@@ -90,7 +91,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
             time.sleep(min(left_s, 0.25))
 
     def read_rows_from_second_primary(self, node: Node) -> None:
-        """In a split brain, read the old primary's rows before its manager runs pg_rewind. Skip it if unreachable."""
+        """Read the rows of `node`, the losing primary of a split brain, for the audit. Skip it if it is unreachable."""
         with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
             self.views["old"] = (node.name, *readback.read_rows(connection, self._table))
 
@@ -101,9 +102,10 @@ class TrialObserver(readback.FailoverTrialRecorder):
             self.read_rows_from_second_primary(self.old)
 
     def read_back(self, final_primary: Node | None, why_no_primary: str, **extra_fields: Any) -> ManagedFailoverBlock:
-        """Audit the rows after `stop_writers`, and return the trial's block with the extra fields `extra_fields`.
+        """Check which acknowledged rows the final primary has, and return the trial's record.
 
-        If `final_primary` is None, `why_no_primary` gives the reason. Raises RunUnreadable.
+        Call this after `stop_writers`. If `final_primary` is None, `why_no_primary` gives the reason. `extra_fields`
+        are added to the record. Raises RunUnreadable.
         """
         read_ns = self.run.now_ns()
         if final_primary is not None:
@@ -122,9 +124,10 @@ class TrialObserver(readback.FailoverTrialRecorder):
 
 
 class ManagedTrial(TrialObserver):
-    """One trial on a healthy managed cluster. `healthy` says whether the cluster is healthy again at the end.
+    """One trial on a cluster that an HA manager controls. The cluster must be healthy at the start.
 
-    The trial can safely be restarted until its fault is injected, which sets `fault_timing`.
+    Afterwards, `healthy` says whether the cluster recovered. As long as `fault_timing` is unset, no fault has been
+    injected, so a failed trial can safely be retried.
     """
 
     def __init__(
@@ -135,9 +138,9 @@ class ManagedTrial(TrialObserver):
         self.cell, self.cluster, self.healthy = cell, cluster, False
 
     def execute(self, generators: GeneratorPool, sampler: Sampler) -> ManagedFailoverBlock:
-        """Run the trial and return its block.
+        """Run the trial and return its record.
 
-        Raises ClusterError or LoadError before the fault. After the fault, raises only LoadError, if the load ends.
+        Raises ClusterError only before the fault is injected. Raises LoadError whenever the writers fail.
         """
         cell, cluster, workload = self.cell, self.cluster, AppendRows()
         self.prepare_cluster(cluster, workload, _SETUP_TIMEOUT_S)
@@ -189,7 +192,8 @@ class ManagedTrial(TrialObserver):
     def _wait_for_writes(self, deadline_s: float) -> bool:
         """Wait until writes resume, and return whether they did.
 
-        Each writer may still receive one acknowledgement from before the fault, so wait for `writers` + 1 of them.
+        Each writer may still receive one acknowledgement for a write from before the fault. So wait for one more
+        acknowledgement than there are writers.
         """
         with contextlib.suppress(WaitTimeout):
             self.load.wait_acknowledged(self.p.writers + 1, deadline_s)
@@ -197,7 +201,10 @@ class ManagedTrial(TrialObserver):
         return False
 
     def _undo_fault(self, node: Node) -> tuple[str, int | None]:
-        """Undo the fault. Return the error text (empty on success), and when it was undone (None if it was not)."""
+        """Undo the fault, and return ("", the time in ns), or (the error message, None) if that failed.
+
+        Return ("", None) for `postgres-killed`, because restarting PostgreSQL is the manager's job.
+        """
         fault = self.cell.fault
         if fault.name == "postgres-killed":
             return "", None
@@ -209,7 +216,7 @@ class ManagedTrial(TrialObserver):
         return "", self.run.now_ns()
 
     def _wait_until_healthy(self, old: Node) -> str:
-        """Wait until the cluster is healthy without help. Return the remaining problem, or an empty string."""
+        """Wait for the manager to make the cluster healthy again. Return the remaining problem, or "" if none."""
         deadline = time.monotonic() + self.p.return_s
         while True:
             left_s = deadline - time.monotonic()
@@ -243,7 +250,7 @@ class ManagedTrial(TrialObserver):
             self.healthy = True
 
     def _find_final_primary(self) -> tuple[Node | None, str]:
-        """Return the final primary (the manager's leader if there are two), or None and the reason."""
+        """Return (the primary, ""), or (None, why there is none). In a split brain, return the manager's leader."""
         try:
             return self.cluster.primary(), ""
         except ClusterError as error:
