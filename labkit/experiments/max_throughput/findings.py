@@ -18,7 +18,7 @@ from labkit.results.store import Run
 
 
 def matches_offered_rate(offered_per_s: Any, rate: float) -> Any:
-    """Return a mask of the trials whose offered rate is `rate`. Older runs recorded it with a rounding error."""
+    """Return a mask of the values in `offered_per_s` that equal `rate`, allowing for rounding errors in older runs."""
     return np.isclose(offered_per_s, rate, rtol=1e-9, atol=0.0)
 
 

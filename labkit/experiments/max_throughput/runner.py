@@ -31,7 +31,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
         return open_recorded_run(p)
     halvings = math.log2(math.log(2) / math.log1p(p.precision))
     trials = math.log2(p.rate_high / p.rate_low) / 2 + halvings + p.confirm
-    # The warm-up lasts until the first responses arrive. At a sustainable rate they arrive within the limit.
+    # The warm-up must last until the first responses arrive. At a rate that passes, that takes at most `p99_limit_ms`.
     warmup_s = max(p.warmup_s, p.p99_limit_ms / 1e3)
     seconds = trials * (warmup_s + p.trial_s)
     activity = "raising the rate until trials fail"

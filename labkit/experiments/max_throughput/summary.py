@@ -23,7 +23,7 @@ _HIGHER_RATE_QUESTION = FollowUp(
     question="Would a higher rate pass?", answer="To find out, raise `rate_high`.", section=_TRIALS_SECTION
 )
 _DOMINANT_SHARE = 0.6
-"""Service time or queueing counts as the main cause of the latency if it exceeds this share of it."""
+"""The summary blames the latency on service time, or on queueing, if that part exceeds this share of the p99."""
 _TRIAL_SERIES: tuple[tuple[bool, str, Tone], ...] = ((True, "trial passed", "blue"), (False, "trial failed", "red"))
 
 
@@ -96,7 +96,7 @@ def _format_p99_limit(run: Run) -> str:
 
 
 def _get_confirmed_rate(run: Run) -> float | None:
-    """Return the rate that the search found; None if there is none, or if the run no longer has its trials."""
+    """Return the highest rate that passed, or None if none did or the trials at that rate are missing from the run."""
     return run.record.found_per_s if len(findings.headline(run)) else None
 
 
@@ -125,7 +125,10 @@ def _build_rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[Ke
 
 
 def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, failed: Any) -> tuple[str, str, str]:
-    """Return the summary's main sentence, second sentence and short form, for a search that confirmed a rate."""
+    """Return the summary's first sentence, second sentence and one-line version, for a search that found a rate.
+
+    `failed` is a trial at the lowest higher rate that failed, or None.
+    """
     rate_text, pass_count = formatting.format_number(rate), _describe_pass_count(_select_trials_at_rate(trials, rate))
     short = f"{rate_text}/s with a p99 within {_format_p99_limit(run)}"
     if failed is None:
@@ -140,7 +143,7 @@ def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, fai
 
 
 def _describe_unsuccessful_search(run: Run, trials: pd.DataFrame) -> tuple[str, str, str]:
-    """Return the summary's main sentence, second sentence and short form, for a search that confirmed no rate."""
+    """Return the summary's first sentence, second sentence and one-line version, for a search that found no rate."""
     passed_rates = trials.loc[trials["holds"], "offered_per_s"]
     if run.status not in ("measured", "complete"):
         progress = "no rate passed"
