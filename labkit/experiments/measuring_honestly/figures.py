@@ -40,14 +40,14 @@ def plot_latency_over_time(sides: dict[str, pd.DataFrame], stall: tuple[float, f
 
 
 def plot_self_comparisons(frame: pd.DataFrame) -> Sheet:
-    """Plot each comparison of the server with itself, with its 95 % CI. Intervals that exclude zero are red."""
+    """Plot the difference found by each A/A test, with its 95 % CI. False positives (the CI excludes 0) are red."""
     with new_figure(0.095 * len(frame) + 1.3) as sheet:
         ax = sheet.subplots()
-        for place, row in enumerate(iter_rows(frame)):
+        for index, row in enumerate(iter_rows(frame)):
             colour = VERMILLION if row.differs else BLUE
             low, high, middle = (100 * value for value in (row.relative_low, row.relative_high, row.relative))
-            ax.plot([low, high], [place, place], color=colour, linewidth=2.2 if row.differs else 1.2)
-            ax.plot(middle, place, "D" if row.differs else ".", color=colour, markersize=5)
+            ax.plot([low, high], [index, index], color=colour, linewidth=2.2 if row.differs else 1.2)
+            ax.plot(middle, index, "D" if row.differs else ".", color=colour, markersize=5)
         # Clip unusually wide intervals, which would otherwise compress all the others.
         ends = np.abs(frame[["relative_low", "relative_high"]].to_numpy()).max(axis=1)
         x_limit = 150 * percentile(ends, 90)

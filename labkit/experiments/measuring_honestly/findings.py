@@ -28,7 +28,7 @@ validity = frames.validity
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Tabulate throughput, latency and errors of every arm, except those that compare the server with itself."""
+    """Tabulate throughput, latency and errors of every load test in the run, except the A/A tests."""
     frame = headline(run)
     frame = frame[~frame["arm"].isin(SELF_COMPARISON)]
     columns = tables.figures(frame, "requests_per_s", "p50_ms", "p99_ms", "max_ms", "service_p99_ms", "errors")
@@ -128,12 +128,13 @@ def find_stall_interval(run: Run, arm: str = OPEN) -> tuple[float, float] | None
 
 
 def compare_server_with_itself(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
-    """Return one row per comparison of the server with itself, computed by `compare.paired`.
+    """Return one row per A/A test, in which `compare.paired` compares two identical loads on the same server.
 
     Columns:
-        comparison: its number. n: the number of paired rounds.
-        relative, relative_low, relative_high: the geometric mean of the pairs' ratios minus one, with its 95 % CI.
-        differs: whether the CI excludes zero. That is a false positive, because the arms are identical.
+        comparison: the number of the test. n: the number of paired rounds.
+        relative, relative_low, relative_high: the relative difference (0.05 means +5 %), with its 95 % CI. It is
+            computed from the geometric mean of the pairs' ratios.
+        differs: whether the CI excludes zero. That is a false positive, because the loads are identical.
     """
     blocks_by_arm = {arm: blocks for _, arm, blocks in group_blocks_by_workload_and_arm(run) if arm in SELF_COMPARISON}
     pairs = run.parameter("pairs", int)

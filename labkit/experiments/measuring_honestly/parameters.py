@@ -12,7 +12,7 @@ from labkit.experiments.parameters import DefaultAdjustment, param, param_with_n
 
 
 class MeasuringHonestly(SingleWorkloadParameters):
-    """Coordinated omission in a closed loop, and the false positive rate of a comparison."""
+    """Show how a load test misleads: coordinated omission in a closed loop, and false positives from noise."""
 
     experiment = "measuring-honestly"
 

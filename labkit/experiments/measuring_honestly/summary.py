@@ -27,7 +27,10 @@ _CHART_COLUMNS = 100
 
 
 def summarize_run(run: Run) -> Answer:
-    """Summarize how a server stall shows in the p99 of a closed and an open workload. Other results are follow-ups."""
+    """Summarize whether a server stall shows in the p99 of a closed loop, and in that of an open workload.
+
+    The other results of the run appear as follow-up questions.
+    """
     loads = _index_results_by_arm(run)
     stalls = {arm: stall for arm in loads if (stall := findings.find_stall_interval(run, arm))}
     noise_question, notes = _build_false_positive_follow_up(run)
@@ -93,7 +96,10 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 
 def _index_results_by_arm(run: Run) -> dict[str, Any]:
-    """Return the `frames.headline` rows of the closed and the open workload by arm, omitting any not measured."""
+    """Return the throughput and latency of the closed and the open workload, keyed by `CLOSED` and `OPEN`.
+
+    A key is missing if the run ended before that workload was measured.
+    """
     by_arm = {row.arm: row for row in iter_rows(frames.headline(run))}
     return {arm: by_arm[arm] for arm in _ARM_LABELS if arm in by_arm}
 
@@ -114,7 +120,7 @@ def _describe_stall_in_p99(closed_ms: float, open_ms: float, slow_ms: float) -> 
         return "Neither p99 shows the stall.", detail
     if closed_ms <= slow_ms:
         return f"A closed loop hides the stall: its p99 was {closed}.", f"At a constant rate the p99 was {open_value}."
-    if closed_ms < open_ms / 2:  # If the stall is short, even a normal p99 exceeds `slow_ms`.
+    if closed_ms < open_ms / 2:  # After a short stall, `slow_ms` is so low that even a normal p99 exceeds it.
         return f"A closed loop hides most of the stall: its p99 was {closed}.", f"At a constant rate: {open_value}."
     return f"The closed loop did not hide the stall: its p99 was {closed}.", f"At a constant rate: {open_value}."
 
@@ -137,7 +143,7 @@ def _build_averaged_p99_follow_ups(run: Run, loads: dict[str, Any]) -> list[Foll
 
 
 def _warn_of_littles_law_deviation(run: Run) -> tuple[Caveat, ...]:
-    """Warn if Little's law does not hold in the blocks that check it, whose arms are named like `16 users`."""
+    """Warn if Little's law is violated in the closed loops that were run to check it (`1 user`, `16 users`, …)."""
     checks = frames.littles_law(run)
     deviations = checks.loc[checks["arm"].str.fullmatch(r"[0-9,]+ users?") & ~checks["ok"], "deviation_percent"].abs()
     if deviations.empty:
@@ -148,7 +154,7 @@ def _warn_of_littles_law_deviation(run: Run) -> tuple[Caveat, ...]:
 
 
 def _build_false_positive_follow_up(run: Run) -> tuple[FollowUp, tuple[str, ...]]:
-    """Report how often the server seemed to differ from itself (false positives), and the detectable effect size."""
+    """Return a follow-up question on the A/A tests' false positives, and a note on the smallest detectable change."""
     comparisons, notes = findings.compare_server_with_itself(run), []
     false_positives, max_by_chance = int(comparisons["differs"].sum()), binomial_upper_quantile(len(comparisons))
     comparison_count = format_quantity(len(comparisons), "comparison")
