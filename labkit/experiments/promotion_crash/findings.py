@@ -20,11 +20,11 @@ CAUSE_DESCRIPTIONS: dict[TamperingCause, str] = {
     "foreign": "standby.signal belongs to another user, but the server's user owns the data directory",
 }
 REFERENCE_REPORT_ERROR = "terminating connection because of crash of another server process"
-"""The first line of the unexplained error in the homework report that labkit reproduces."""
+"""The error that pg_promote() gave in the 2023 homework report that labkit reproduces. Its author found no cause."""
 
 
 def list_tried_setups(run: Run) -> list[PromotionAttemptBlock]:
-    """Return the run's pg_promote() attempts, without those for which standby.signal could not be tampered with."""
+    """Return the run's pg_promote() attempts. Omit the set-ups that this machine or user was not allowed to create."""
     return [block for block in run.blocks_of(PromotionAttemptBlock) if block.tried]
 
 
@@ -34,7 +34,7 @@ def describe_outcome(block: PromotionAttemptBlock) -> str:
 
 
 def table(run: Run) -> pd.DataFrame:
-    """Tabulate each standby.signal state's pre-promotion check, pg_promote() result and node role after repair."""
+    """Tabulate, for each state of standby.signal, the preflight check, what pg_promote() did, and the final role."""
     rows = {}
     for block in run.blocks_of(PromotionAttemptBlock):
         if not block.tried:
@@ -71,9 +71,10 @@ def tabulate_preflight_warnings(run: Run) -> pd.DataFrame:
 
 
 def headline(run: Run) -> pd.DataFrame:
-    """Return one row: workload, arm, requests_per_s and p99_ms (NaN, as there is no load), and counts of set-ups.
+    """Return one row that counts the tested states of standby.signal, in the columns tried, crashes, warned, repaired.
 
-    The counts are tried, crashes, warned and repaired.
+    The row also has the columns that all experiments share: workload, arm, requests_per_s and p99_ms. The last two are
+    NaN, because this experiment runs no load.
     """
     blocks = list_tried_setups(run)
     row = {"workload": "pg_promote", "arm": "set-ups", "requests_per_s": float("nan"), "p99_ms": float("nan")}

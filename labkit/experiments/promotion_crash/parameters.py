@@ -16,7 +16,7 @@ CAUSES: tuple[TamperingCause, ...] = get_args(TamperingCause)
 
 
 class PromotionCrash(ServerParameters):
-    """Run pg_promote() in every set-up that makes it crash, and in two similar ones that do not."""
+    """Run pg_promote() with standby.signal in each state that crashes the server, and in two states that do not."""
 
     experiment = "promotion-crash"
 

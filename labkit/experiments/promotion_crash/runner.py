@@ -28,7 +28,7 @@ from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.store import Run
 
 _DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
-    # Each cause has a command that does the damage, and one that undoes it even if the server has crashed.
+    # Each value holds two shell commands. The first does the damage; the second undoes it, even after a server crash.
     "deleted": ("rm standby.signal", ""),
     "mounted": (
         "touch ../mounted.signal; chown {owner} ../mounted.signal; mount --bind ../mounted.signal standby.signal",
@@ -36,9 +36,9 @@ _DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
         "rm -f ../mounted.signal",
     ),
     "immutable": ("chattr +i standby.signal", "chattr -i standby.signal"),
-    # The directory must change owner too, because its owner may delete any file in it. PostgreSQL refuses to start in
-    # a directory of another user, but a running server continues. Grant the group access before the chown, or the
-    # startup process exits with "PANIC: could not open file pg_wal/…: Permission denied".
+    # Give the directory to root too, because a directory's owner may delete any file in it. PostgreSQL would not start
+    # in such a directory, but a running server continues. The chmod must come first, so that the server keeps access
+    # through its group. Otherwise it exits with "PANIC: could not open file pg_wal/…: Permission denied".
     "sticky": ("chmod 1770 .; chown 0 standby.signal .", "chown {owner} .; chmod 700 .; rm -f standby.signal"),
     "unwritable": ("chmod 500 .", "chmod 700 ."),
     "foreign": ("chown 0 standby.signal", ""),
@@ -46,9 +46,10 @@ _DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
 
 
 def promotion_crash(parameters: PromotionCrash) -> Run:
-    """Run pg_promote() on a new cluster for each state of standby.signal. Record why any state cannot be set up.
+    """Run pg_promote() on a new cluster for each state of standby.signal.
 
-    With `run_id`, return the recorded run instead. Raises LabkitError.
+    If a state cannot be created, for example without root, record the reason. With `run_id`, return the recorded run
+    instead. Raises LabkitError.
     """
     p = parameters
     if p.run_id:
@@ -69,7 +70,9 @@ def _test_crash_cause(number: int, cause: TamperingCause, cluster: Cluster) -> P
         with temporarily_damage_standby_signal(replica, cause):
             with replica.session() as connection:
                 warnings = [f"{replica.name}: {problem}" for problem in promotion.find_preflight_problems(connection)]
-            if not warnings:  # The check above repaired standby.signal, so damage it again.
+            # When the preflight check succeeds, it replaces standby.signal with an ordinary file. So damage the file
+            # again.
+            if not warnings:
                 damage_standby_signal(replica, cause)
             result = attempt_promotion(replica)
             alive = replica.control.running()
