@@ -19,12 +19,12 @@ def plot_commit_costs(costs: pd.DataFrame) -> Sheet:
     with new_figure(0.4 * len(costs) + 1.0) as sheet:
         axes = sheet.subplots(1, 2, sharey=True)
         for ax, (column, label) in zip(axes, columns.items(), strict=True):
-            for place, row in enumerate(iter_rows(costs)):
+            for index, row in enumerate(iter_rows(costs)):
                 value, low, high = (getattr(row, column + end) for end in ("", "_low", "_high"))
                 colour = replication_mode_colour(row.mode)
                 if not np.isnan(low):
-                    ax.plot([max(low, 0), high], [place, place], color=colour, linewidth=2.5, solid_capstyle="butt")
-                ax.plot(value, place, "o", color=colour, markersize=7)
+                    ax.plot([max(low, 0), high], [index, index], color=colour, linewidth=2.5, solid_capstyle="butt")
+                ax.plot(value, index, "o", color=colour, markersize=7)
             ax.set_xlabel(label)
             ax.set_xlim(0, None)
             ax.grid(visible=False, axis="y")

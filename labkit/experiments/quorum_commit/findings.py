@@ -18,8 +18,8 @@ from labkit.results.store import Run
 deprecation.support_legacy_names(__name__)
 
 _DATA_LOSS_BY_LEVEL: dict[SyncCommitLevel, tuple[str, str, str, str]] = {
-    # Whether each failure can lose commits at each level, assuming that the replica with the most WAL is promoted.
-    # Source: PostgreSQL's documentation of synchronous_commit, and its description of recovery.
+    # For each synchronous_commit level, whether each of the four `_FAILURES` can lose commits. A failover is assumed to
+    # promote the replica with the most WAL. Source: PostgreSQL's documentation of synchronous_commit and of recovery.
     "off": ("may lose", "may lose", "may lose", "may lose"),
     "local": ("safe", "may lose", "may lose", "may lose"),
     "remote_write": ("safe", "safe", "safe", "may lose"),
@@ -71,13 +71,16 @@ def summarize_commit_costs(run: Run) -> pd.DataFrame:
 
 
 def latency_cost_per_level(run: Run) -> pd.DataFrame:
-    """Return the latency cost of each step to a safer setting: before, after (labels), ratio, low and high.
+    """Return how much slower a commit gets from each replication setting to the next safer one.
 
-    The steps go from async/off to async/local, from there to each mode's first level, and then from level to level.
-    Each step changes one thing, because in async mode all remote levels behave like `local`. ratio is the geometric
-    mean, over paired rounds, of the ratio of median commit latencies; low and high are its 95 % confidence interval
-    (see `labkit.analysis.statistics.intervals`). All three are NaN with fewer than three rounds. For an interrupted
-    run, return the steps that were measured.
+    async/off is compared with async/local, async/local with the lowest level of each synchronous mode, and each further
+    level with the one below it. Going from async/local to a synchronous mode counts as a change of mode only, because
+    in async mode all remote levels behave like `local`. Settings that were not measured are left out.
+
+    Columns:
+        before, after: the two settings, such as `ANY 1/on` and `ANY 1/remote_apply`.
+        ratio: the median commit latency of `after` divided by that of `before`, as a geometric mean over rounds.
+        low, high: the ratio's 95 % confidence interval. These and the ratio are NaN with fewer than three rounds.
     """
     latencies, rows = latency_by_round(run), []
     for step in compare.comparisons(run):
@@ -88,7 +91,7 @@ def latency_cost_per_level(run: Run) -> pd.DataFrame:
 
 
 def latency_by_round(run: Run) -> pd.DataFrame:
-    """Return the median commit latency in ms, with a column per setting and a row per round that measured them all."""
+    """Return the median commit latency in ms, with a row per complete round and a column per mode and level."""
     results = load_round_results(run)
     return results.pivot_table(index="round", columns="label", values="commit_p50_ms", sort=False).dropna()
 
@@ -175,9 +178,10 @@ def headline(run: Run) -> pd.DataFrame:
 
 
 def compute_slowdown_confidence_limits(run: Run) -> tuple[float, float] | None:
-    """Return the lowest and highest confidence limit of the factor by which waiting for a replica slows a commit.
+    """Return a range for the factor by which waiting for a replica slows a commit, or None with too few rounds.
 
-    Return None if there are too few rounds.
+    Each synchronous mode has a 95 % confidence interval for its slowdown against async/local. The range covers all of
+    these intervals.
     """
     first_steps = [
         row for row in iter_rows(latency_cost_per_level(run)) if row.before == BASELINE_SETTING and row.low > 0

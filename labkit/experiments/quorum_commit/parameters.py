@@ -41,7 +41,7 @@ class QuorumCommit(ClusterParameters):
 
     @property
     def arms(self) -> list[Replication]:
-        """The settings to measure: async mode at the local levels, and the other modes at the remote levels."""
+        """The settings to measure: async with `off` and `local`, and each synchronous mode with the other levels."""
         return [
             mode.with_level(level)
             for mode in self.modes

@@ -28,7 +28,7 @@ from labkit.results.store import Run
 
 _DEADLINE_S = 60.0
 _BLOCK_OVERHEAD_S = 0.3
-"""Approximate duration of a block, excluding its load."""
+"""The estimated time to set up and evaluate one measurement, for the progress bar."""
 _INSERT_SQL = f"INSERT INTO {AppendRows.table} (key, payload) VALUES ({{key}}, 'lone')"
 
 
@@ -94,7 +94,10 @@ def _measure_block(
 
 
 def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[StoppedReplicaCommit]:
-    """Commit a row in each mode with no, one and all replicas stopped. Cancel the blocked commit under `ANY 1`."""
+    """Try a commit in each synchronous mode with zero, one and all replicas stopped, and return what happened.
+
+    Under `ANY 1` with all replicas stopped, also cancel the blocked commit and record the server's response.
+    """
     primary = cluster.primary()
     replicas = cluster.replicas()
     write_load.recreate_append_table(cluster, AppendRows(), _DEADLINE_S)

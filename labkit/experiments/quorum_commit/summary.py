@@ -64,9 +64,9 @@ def _compare_sync_settings_with_async(run: Run) -> list[KeyFigure]:
 
 
 def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
-    """Describe how much synchronous commits slow down: return the main sentence, a second one, and a short form.
+    """Describe how much longer synchronous commits take, as (first sentence, second sentence, one-line version).
 
-    A cost is quantified only if its confidence interval excludes zero.
+    The text gives a percentage only for the settings that are significantly slower.
     """
     if without_interval := [row for row in rows if row.low is None]:
         reason = paired_changes.explain_no_interval(len(without_interval[0].rounds))
@@ -85,9 +85,9 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
 
 
 def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
-    """Describe the commit latency of a run that did not measure both the baseline and a synchronous setting.
+    """Describe commit latency without a comparison, for a run that lacks async/local or any synchronous setting.
 
-    Return the main sentence, a second one, and a short form.
+    Return the summary's first sentence, second sentence and one-line version.
     """
     advice = f"The cost of waiting is unknown: measure {BASELINE_SETTING} and a setting that waits."
     if not (known := [row for row in rows if row.value is not None]):
@@ -101,7 +101,7 @@ def _format_latencies(rows: Sequence[KeyFigure]) -> str:
 
 
 def _select_summary_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
-    """Return all rows or, if there are too many, the fastest, the slowest, and those at the default level `on`."""
+    """Limit the rows (sorted by latency) to `MAX_SUMMARY_ROWS`. Keep the fastest, the slowest, and level `on`."""
     if len(rows) <= MAX_SUMMARY_ROWS:
         return tuple(rows)
     return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MAX_SUMMARY_ROWS - 2], rows[-1]
@@ -124,7 +124,7 @@ def _build_costliest_level_follow_up(run: Run) -> FollowUp:
 
 
 def _build_stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
-    """Return follow-up questions about the commits with stopped replicas; none if the run ended before them."""
+    """Return follow-up questions on what commits did while replicas were stopped, if the run got that far."""
     demonstrations, follow_ups = run.record.demonstrations, []
     if one_stopped := [commit for commit in demonstrations if len(commit.stopped) == 1]:
         deadline = formatting.format_duration(1000 * run.parameter("deadline_s", float))
@@ -156,7 +156,7 @@ def _build_prediction_note(run: Run) -> tuple[str, ...]:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Chart each setting's commit latency in a typical round, with its confidence interval."""
+    """Chart each setting's median commit latency (geometric mean over rounds), with its confidence interval."""
     latencies = findings.latency_by_round(run)
     change_by_setting = {row.label: row for row in _compare_sync_settings_with_async(run)}
     bars = []
