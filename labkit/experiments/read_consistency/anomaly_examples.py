@@ -15,10 +15,10 @@ from labkit.results.store import Run
 
 @dataclass(frozen=True)
 class AnomalyExample:
-    """The operations that demonstrate one anomaly in one block, in time order.
+    """The commits and reads that demonstrate one anomaly, in time order.
 
-    Commits are ordered by their start and reads by their end, so a read follows every commit that it saw, even if they
-    overlap.
+    A commit is placed at the time when it started, and a read at the time when it ended. So a read comes after every
+    commit that it saw, even if the two overlapped.
     """
 
     anomaly: Anomaly
@@ -34,15 +34,15 @@ class AnomalyExample:
 
     @property
     def commits(self) -> dict[int, tuple[str, int]]:
-        """Map each row in this example to a letter for its commit (A, B) and the newest version that was seen."""
+        """The commits involved, as row number -> (letter that names the commit, version written): {3: ("A", 17)}."""
         newest: dict[int, int] = {}
         for operation in self.operations:
             for register, version in operation.versions.items():
                 newest[register] = max(version, newest.get(register, 0))
-        return {register: (chr(ord("A") + place), newest[register]) for place, register in enumerate(newest)}
+        return {register: (chr(ord("A") + index), newest[register]) for index, register in enumerate(newest)}
 
     def commit_visibility(self, operation: ExampleOperation) -> dict[str, bool]:
-        """Return, by commit letter, whether the operation saw that commit. Only rows that it accessed are included."""
+        """Return whether the operation saw each commit to the rows that it accessed: {"A": True, "B": False}."""
         commits = self.commits
         return dict(sorted((commits[r][0], version >= commits[r][1]) for r, version in operation.versions.items()))
 
@@ -69,7 +69,7 @@ def find_worst_example(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = N
 
 
 def _determine_node_roles(block: ConsistencyBlock, operations: Sequence[ExampleOperation]) -> dict[str, str]:
-    """Return each node's role when its operations ended; "replica, then primary" if it was promoted between them."""
+    """Return the role of each node in the example: "primary", "old primary", "replica", or "replica, then primary"."""
     promoted_ns = math.inf if block.promoted_ns is None else block.promoted_ns
     after_promotion = any(operation.end_ns >= promoted_ns for operation in operations)
     roles: dict[str, dict[str, None]] = {}

@@ -27,9 +27,10 @@ _STANDBY_DELAY_SETTING = "max_standby_streaming_delay"
 
 @dataclass
 class FaultScenario:
-    """One fault scenario on a cluster.
+    """Injects one kind of fault into a cluster while the sessions are running, and repairs the cluster afterwards.
 
-    `now_ns` is the run's clock, and `follow` redirects the sessions to a new primary.
+    `now_ns()` returns the time on the run's clock. After a failover, `follow(node)` is called to redirect the sessions
+    to the new primary.
     """
 
     kind: ReadScenario
@@ -44,7 +45,10 @@ class FaultScenario:
     _replication: Replication | None = None
 
     def run(self, duration_s: float) -> None:
-        """Run for `duration_s` seconds, with the fault active in the middle half. Raises ClusterError, WaitTimeout."""
+        """Block for `duration_s` seconds, with the fault active from 25 % to 75 % of that time.
+
+        Raises ClusterError, WaitTimeout.
+        """
         if self.kind == "steady":
             time.sleep(duration_s)  # No fault is injected: just let the sessions run for the block's duration.
             return

@@ -56,11 +56,11 @@ _TITLES: dict[Anomaly, str] = {
 
 
 def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Sheet:
-    """Plot each policy's cost and anomaly rates in the first scenario, with the fastest policy first.
+    """Plot each policy's throughput, commit latency and anomaly rates in the run's first scenario (usually no fault).
 
-    `costs` and `anomalies` come from `findings`. Lines are 95 % confidence intervals. A hollow marker is the upper
-    bound on the rate of an anomaly that did not occur under that policy. Anomalies that occurred under no policy are
-    left out.
+    Pass `findings.compute_policy_costs(run)` as `costs`, and `findings.compute_anomaly_rates(run)` as `anomalies`. The
+    fastest policy is at the top, and lines are 95 % confidence intervals. If an anomaly did not occur under a policy, a
+    hollow marker shows the upper bound on its rate. Anomalies that never occurred in the run are left out.
     """
     costs = filter_first_scenario(costs).sort_values("reads_per_s", ascending=False)
     anomalies = filter_first_scenario(anomalies)
@@ -68,11 +68,11 @@ def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) ->
     with new_figure(0.42 * len(policies) + 1.5) as sheet:
         axes = sheet.subplots(1, 3, sharey=True, width_ratios=(2, 2, 5))
         for ax, column, text in zip(axes, ("reads_per_s", "commit_p50_ms"), ("reads/s", "commit, ms"), strict=False):
-            for place, row in enumerate(iter_rows(costs)):
+            for index, row in enumerate(iter_rows(costs)):
                 value, low, high = (getattr(row, column + end) for end in ("", "_low", "_high"))
                 if not np.isnan(low):
-                    ax.plot([low, high], [place, place], color=GREY, linewidth=2.5, solid_capstyle="butt")
-                ax.plot(value, place, "o", color=BLACK, markersize=5)
+                    ax.plot([low, high], [index, index], color=GREY, linewidth=2.5, solid_capstyle="butt")
+                ax.plot(value, index, "o", color=BLACK, markersize=5)
             ax.set_xlim(0, None)
             ax.set_xlabel(text)
         axes[0].xaxis.set_major_formatter(make_count_tick_formatter())
@@ -89,7 +89,8 @@ def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) ->
         steps = (1,) if len(x_values) and x_values.max() > 30 * x_values.min() else (1, 2, 5)
         set_log_axis(axes[2], "x", FuncFormatter(lambda value, _: f"{100 * value:g}"), steps)
         if len(x_values):
-            axes[2].set_xlim(x_values.min() / 5, None)  # Ignore lower CI limits, which may be close to zero.
+            # Fit the axis to the markers, because a confidence interval may reach almost zero on this log scale.
+            axes[2].set_xlim(x_values.min() / 5, None)
         axes[2].set_xlabel("% of operations with the anomaly")
         axes[0].set_yticks(range(len(policies)), policies)
         axes[0].set_ylim(len(policies) - 0.5, -0.5)
@@ -117,7 +118,7 @@ def _describe_commit_levels(anomalies: pd.DataFrame) -> str:
 
 
 def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
-    """Draw an example of an anomaly: a lane per node, operations from left to right, and the commits each read saw.
+    """Draw an example of an anomaly: a row per node, operations from left to right, and the commits each read saw.
 
     Each operation is labelled with its start and end, relative to the start of the first. Distances are not to scale.
     """
@@ -131,11 +132,11 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
         for lane, node in enumerate(nodes):
             colour = GREY if found.roles[node] == "replica" else SKY
             ax.axhspan(lane - 0.44, lane + 0.44, color=colour, alpha=0.13, linewidth=0)
-        for place, operation in enumerate(found.operations):
+        for index, operation in enumerate(found.operations):
             from_ms, to_ms = ((at_ns - origin_ns) / 1e6 for at_ns in (operation.start_ns, operation.end_ns))
             label = f"{operation.who}\n{from_ms:,.1f}–{to_ms:,.1f} ms"
             y, spacing = nodes.index(operation.node) - 0.25, 0.36 if max_registers == 1 else 0.25
-            _draw_operation(ax, place, y, label, _build_commit_labels(found, operation), spacing)
+            _draw_operation(ax, index, y, label, _build_commit_labels(found, operation), spacing)
         ax.set_xlim(-0.55, max(len(found.operations), 2) - 0.45)
         ax.set_ylim(len(nodes) - 0.5, -0.5)
         ax.set_yticks(range(len(nodes)), [f"{node}, {found.roles[node]}".replace(", ", "\n") for node in nodes])
@@ -184,9 +185,10 @@ def _describe_operation(example: AnomalyExample, operation: ExampleOperation) ->
 
 
 def plot_stalls(blocks: Sequence[ConsistencyBlock]) -> Sheet:
-    """Plot when reads and commits completed during each fault, with a lane per policy. Gaps are stalls.
+    """Plot when reads and commits completed during each fault, with a row per policy. Gaps are stalls.
 
-    `blocks` are the run's completed blocks. Each scenario gets a panel, which shows the first round of each policy.
+    Pass `findings.list_completed_blocks(run)` as `blocks`. Each fault gets a panel, which shows the first round of each
+    policy.
     """
     panels: dict[str, dict[str, ConsistencyBlock]] = {}
     for block in blocks:

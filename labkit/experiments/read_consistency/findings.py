@@ -60,7 +60,7 @@ def validity(run: Run) -> list[str]:
 
 
 def _list_unexpected_failures(run: Run) -> list[str]:
-    """Describe failures that no injected fault explains. An unavailable server is reported once, at its first block."""
+    """Describe the failures that no injected fault explains. Report each unavailable server only once."""
     first_block_by_node = {
         name: block for block in reversed(list_completed_blocks(run)) for name in list_unavailable_nodes(run, block)
     }

@@ -27,20 +27,23 @@ _SESSION_ANOMALIES: Set[Anomaly] = {"stale-own-write", "older-than-before", "rep
 _RULED_OUT_BY_POLICY: Mapping[ReadPolicy, Set[Anomaly]] = {
     PRIMARY_ONLY: frozenset(ANOMALIES),
     "round-robin": frozenset(),
-    # While a session's replica is up, the session never reads the primary, and replicas show commits in WAL order.
+    # A session reads only from its own replica, as long as that is up, and a replica shows commits in WAL order.
     "sticky-replica": {"older-than-before", "reply-before-original", "long-fork"},
     "primary-after-write": frozenset(),  # This policy assumes a maximum replica lag, which nothing enforces.
     "token-skip": _SESSION_ANOMALIES,
     "token-wait": _SESSION_ANOMALIES,
     "wait-for-lsn": _SESSION_ANOMALIES,
     "token-any": frozenset(),
-    "remote-apply": frozenset(),  # Depends on the replication mode: see `list_ruled_out_anomalies`.
+    "remote-apply": frozenset(),  # Its guarantees depend on the mode: see `list_ruled_out_anomalies`.
 }
 _RULED_OUT_BY_REMOTE_APPLY: Set[Anomaly] = {"stale-own-write", "unseen-write"}
 
 
 def list_ruled_out_anomalies(block: ConsistencyBlock) -> Set[Anomaly]:
-    """Return the anomalies that a block's policy rules out in its scenario; none if a failover may lose commits."""
+    """Return the anomalies that the block's read policy guarantees to prevent, given its fault and commit settings.
+
+    A failover that may lose commits voids all guarantees.
+    """
     commits_survive = all(Replication.parse(block.mode, level).guaranteed_replicas for level in block.levels)
     if block.scenario == "failover" and not commits_survive:
         return frozenset()
@@ -50,11 +53,11 @@ def list_ruled_out_anomalies(block: ConsistencyBlock) -> Set[Anomaly]:
         all_apply = Replication.parse(block.mode, "remote_apply").guaranteed_replicas == len(block.nodes) - 1
         return _RULED_OUT_BY_REMOTE_APPLY if all_apply else frozenset()
     ruled_out = _RULED_OUT_BY_POLICY[block.policy]
-    if block.on_primary:  # The primary may not yet show a commit that is already visible on a replica.
+    if block.on_primary:  # Some reads went to the primary, which may still hide a commit that a replica already shows.
         return {anomaly for anomaly in ruled_out if not is_allowed_after_fallback(block.policy, anomaly)}
     return ruled_out
 
 
 def is_allowed_after_fallback(policy: ReadPolicy, anomaly: Anomaly) -> bool:
-    """Return whether the policy rules out the anomaly only as long as no read falls back to the primary."""
+    """Return whether a read that falls back to the primary voids the policy's guarantee against this anomaly."""
     return _RULED_OUT_BY_POLICY[policy] is _SESSION_ANOMALIES and anomaly in _SESSION_ANOMALIES - {"stale-own-write"}

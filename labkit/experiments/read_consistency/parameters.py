@@ -26,7 +26,7 @@ _REQUIRED_CAPABILITY: dict[ReadScenario, type] = {
     "failover": SupportsOfflineFileAccess,
 }
 CONTROL_POLICY: ReadPolicy = PRIMARY_ONLY
-"""The control policy, which shows that the anomaly checkers report no false positives."""
+"""The control: reads from the primary alone have no anomalies, so any that are found under it are false positives."""
 
 
 class ReadConsistency(ScriptParameters):
@@ -155,8 +155,8 @@ class ReadConsistency(ScriptParameters):
     def to_each_node(self) -> int:
         """The maximum number of connections per node.
 
-        Each session has one for the registers (the rows that it writes and reads), and a second one if it runs
-        scripts. The observers add their own.
+        Each session has one for its test rows, and a second one if it runs the user's scripts. The observers, which are
+        extra readers that look for long forks, add their own.
         """
         return self.sessions * (2 if self.own else 1) + OBSERVER_CONNECTIONS
 

@@ -49,7 +49,10 @@ def list_unavailable_nodes(run: Run, block: ConsistencyBlock) -> list[str]:
 
 
 def describe_failures(block: ConsistencyBlock) -> str:
-    """Describe a block's failed or timed-out operations; empty if there were hardly any, or a fault was injected."""
+    """Describe the operations that failed or timed out in a block, in one sentence.
+
+    Return "" if there were hardly any, or if an injected fault explains them.
+    """
     if block.disturbances:
         return ""
     failed = sum(block.sqlstates.values())
@@ -67,7 +70,8 @@ def describe_failures(block: ConsistencyBlock) -> str:
 def _has_failures(run: Run, group: Iterable[ConsistencyBlock]) -> bool:
     """Return whether failed operations or an unavailable node make the blocks' anomaly counts meaningless.
 
-    If replicas are down, a policy reads from the primary and so hides its anomalies. primary-only is unaffected.
+    If replicas are down, a policy falls back to the primary, where its anomalies cannot occur. A missing replica does
+    not matter for the primary-only policy.
     """
     return any(
         describe_failures(block) or (block.policy != PRIMARY_ONLY and list_unavailable_nodes(run, block))
@@ -76,18 +80,18 @@ def _has_failures(run: Run, group: Iterable[ConsistencyBlock]) -> bool:
 
 
 def compute_anomaly_rates(run: Run) -> pd.DataFrame:
-    """Return one row per scenario, policy and anomaly, pooled over all rounds.
+    """Return how often each anomaly occurred, with one row per scenario, policy and anomaly, over all rounds.
 
     Columns:
         scenario, policy, anomaly: str.
-        levels: the writers' synchronous_commit, on which the rate depends, such as `on` or `on and off, mixed`.
+        levels: the writers' synchronous_commit, such as `on` or `on and off, mixed`. The rate depends on it.
         chances: the number of operations that could have shown the anomaly.
         count: the number of operations that showed it.
         share, low, high: the rate and its 95 % confidence interval over rounds.
         ruled_out: whether the policy guarantees that the anomaly cannot occur.
-        verdict: `seen`, `absent` (shown to be rarer than `ABSENT_BELOW_RATE`) or `unknown`.
-        more: the number of further operations needed for a verdict.
-        worst_ms: the age of the oldest missed commit; NaN if none was missed.
+        verdict: `seen`, `absent` (shown to be rarer than `ABSENT_BELOW_RATE`) or `unknown` (too few operations).
+        more: how many more operations it would take to turn `unknown` into `absent`.
+        worst_ms: the age of the oldest commit that a read missed; NaN if none was missed.
         spoiled: whether a server was unavailable or operations failed, in which case nothing is counted.
     """
     rows = []
@@ -117,7 +121,7 @@ def _describe_commit_levels(group: Iterable[ConsistencyBlock]) -> str:
 
 
 def filter_first_scenario(frame: pd.DataFrame) -> pd.DataFrame:
-    """Return the rows of the run's first fault scenario, which is `steady` (no fault) if that was requested."""
+    """Return the rows of the scenario that was measured first. By default that is `steady`, which has no fault."""
     first: pd.DataFrame = frame[frame["scenario"] == frame["scenario"].iloc[0]]
     return first
 
@@ -147,9 +151,10 @@ def stale_first_read_rates(run: Run) -> pd.DataFrame:
 def compute_anomaly_rate_ratio(
     pairs: Sequence[tuple[ConsistencyBlock, ConsistencyBlock]], anomaly: Anomaly
 ) -> tuple[float, ...]:
-    """Return the ratio of an anomaly's rate in the second to the first block of each pair, with its 95 % CI.
+    """Return how many times more frequent an anomaly is under a second policy, as (ratio, CI low, CI high).
 
-    Adds 0.5 to each count, so that a round without the anomaly also has a ratio.
+    Each pair holds one round's blocks of the first and the second policy. 0.5 is added to each count, so that a round
+    without the anomaly also has a ratio.
     """
     groups = (_collect_anomaly_counts_per_block(group, anomaly) for group in zip(*pairs, strict=True))
     before, after = ([(summary.count + 0.5) / (summary.chances + 1) for summary in group] for group in groups)
@@ -186,7 +191,7 @@ def staleness_per_policy(run: Run) -> pd.DataFrame:
     """
     rows = []
     for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
-        # The histograms of `unseen-write` cover every stale read, regardless of bound_ms.
+        # Only reads that are over bound_ms behind count as an `unseen-write`, but its histograms cover all stale reads.
         summary = pool_anomaly_counts(group, "unseen-write")
         reads = sum(span.operations for block in group for span in block.served if span.what == "reads")
         worst = np.nan if summary.worst_ms is None else summary.worst_ms
@@ -265,7 +270,10 @@ _OPERATION_KINDS: Sequence[Literal["reads", "commits"]] = ("reads", "commits")
 
 
 def find_stall_intervals(block: ConsistencyBlock, what: Literal["reads", "commits"]) -> list[TimeSpanNs]:
-    """Return the time spans longer than `PAUSE_NS` in which no node completed a session's read, or a commit."""
+    """Return the stalls in a block as (start_ns, end_ns), for either the sessions' reads or their commits.
+
+    A stall is a period longer than `PAUSE_NS` in which no such operation completed on any node.
+    """
     gaps, served_until_ns = [], block.from_ns
     for span in sorted((span for span in block.served if span.what == what), key=lambda span: span.from_ns):
         if span.from_ns - served_until_ns > PAUSE_NS:

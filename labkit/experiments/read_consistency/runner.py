@@ -42,16 +42,16 @@ _MIN_WAIT_FOR_LSN_VERSION = 19
 """The first version of PostgreSQL that has WAIT FOR LSN."""
 _APPLY_DELAY_SETTING = "recovery_min_apply_delay"
 _BLOCK_OVERHEAD_S = 0.6
-"""The estimated setup and checking time of a block, in addition to its load."""
+"""The estimated time to set up one measurement and check it for anomalies, for the progress bar."""
 _LOAD_RESULT_FIELDS = ("from_ns", "warm_until_ns", "to_ns", "sqlstates", "problems", "generator_cpu_percent")
 
 
 def read_consistency(parameters: ReadConsistency) -> Run:
-    """Measure every read policy in every scenario, and return the run.
+    """Measure every read policy in every fault scenario, and return the run.
 
-    Creates one table, `labkit_registers`, and drops it at the end. The scripts of `workload` run with each register
-    read, on the node that the policy chooses. With `run_id`, returns that recorded run and measures nothing. Raises
-    LabkitError; the run is then marked failed and keeps what was measured.
+    The sessions write and read the rows of one table, `labkit_registers`, which is dropped at the end. If `workload`
+    names scripts, they run with each read, on the node that the policy chooses. With `run_id`, returns that recorded
+    run and measures nothing. Raises LabkitError; the run is then marked failed and keeps what was measured.
     """
     p = parameters
     if p.run_id:
@@ -168,9 +168,9 @@ def _set_sync_replication(p: ReadConsistency, cluster: Cluster, policy: ReadPoli
 
 @contextlib.contextmanager
 def _drop_registers_on_exit(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
-    """On exit, drop the registers table and restore the synchronous replication setting.
+    """On exit, drop the table `labkit_registers`, and restore the synchronous replication setting.
 
-    On attached servers the table is dropped even if the run fails or is interrupted.
+    On attached servers, whose setting is never changed, the table is dropped even if the run fails or is interrupted.
     """
     if PROVIDER_DECLARATIONS[p.provider].owns_servers:
         with preserve_sync_replication(cluster):
@@ -181,7 +181,8 @@ def _drop_registers_on_exit(p: ReadConsistency, cluster: Cluster) -> Iterator[No
         try:
             yield
         except BaseException:
-            with interrupts.defer_sigterm(), contextlib.suppress(ClusterError):  # Raise the original error.
+            # If the drop fails too, keep the original error.
+            with interrupts.defer_sigterm(), contextlib.suppress(ClusterError):
                 registers.drop_table(cluster)
             raise
         registers.drop_table(cluster)
@@ -198,7 +199,7 @@ def _delay_replica_replay(p: ReadConsistency, cluster: Cluster) -> Iterator[None
     finally:
         with interrupts.defer_sigterm():
             for node in delayed_replicas:
-                with contextlib.suppress(ClusterError):  # The run already reports a node that is down.
+                with contextlib.suppress(ClusterError):  # Skip a node that is down: the run reports that anyway.
                     node.configure({_APPLY_DELAY_SETTING: None})
 
 
@@ -211,7 +212,8 @@ def _check_servers(p: ReadConsistency) -> None:
         )
         problems = _check_wait_for_lsn_version(p, version)
     else:
-        attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)  # This only connects.
+        # With attached servers, `up` starts nothing and only connects.
+        attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)
         problems = _check_wait_for_lsn_version(p, attached.version)
         registers.check_table_replaceable(attached)
         stall_diagnosis.check_sync_replicas(attached.primary())
@@ -229,7 +231,10 @@ def _check_servers(p: ReadConsistency) -> None:
 
 
 def _check_wait_for_lsn_version(p: ReadConsistency, version: str) -> list[str]:
-    """Return a problem if wait-for-lsn needs a newer PostgreSQL. `version` is empty if it is not known yet."""
+    """Return an error message if the wait-for-lsn policy is requested but PostgreSQL `version` is too old for it.
+
+    An empty `version` means that it is not known yet, and is accepted.
+    """
     major = version.split(".")[0]
     if "wait-for-lsn" not in p.policies or not major.isdigit() or int(major) >= _MIN_WAIT_FOR_LSN_VERSION:
         return []

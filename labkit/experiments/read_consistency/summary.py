@@ -49,9 +49,9 @@ _SCENARIO_PHRASES = {
 
 
 def summarize_run(run: Run) -> Answer:
-    """Summarize the read-your-writes violations in the first scenario.
+    """Summarize the read-your-writes violations in the run's first scenario (usually no fault).
 
-    The main sentence reports round-robin if that policy had any violations, and otherwise the worst policy.
+    The first sentence reports round-robin if that policy had any violations, and otherwise the worst policy.
     """
     all_anomalies = compute_anomaly_rates(run)
     rates = filter_first_scenario(all_anomalies)
@@ -85,7 +85,7 @@ def summarize_run(run: Run) -> Answer:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Chart each anomaly's rate under each read policy. Anomalies absent under all policies appear only as a count."""
+    """Chart each anomaly's rate under each read policy. A hint counts the anomalies that no policy showed."""
     rates = filter_first_scenario(compute_anomaly_rates(run))
     shown = [
         name
@@ -109,7 +109,7 @@ def _filter_anomaly(rows: pd.DataFrame, anomaly: Anomaly) -> pd.DataFrame:
 
 
 def _rank_rows_by_anomaly_rate(rows: pd.DataFrame, anomaly: Anomaly) -> list[Any]:
-    """Return the rows of one anomaly, sorted by descending rate, with the control policy last."""
+    """Return the rows of one anomaly, sorted by descending rate, with the primary-only policy last."""
     return sorted(
         iter_rows(_filter_anomaly(rows, anomaly)),
         key=lambda row: (row.policy == PRIMARY_ONLY, -row.count / max(row.chances, 1)),
@@ -127,7 +127,9 @@ def _build_summary_row(row: Any) -> KeyFigure:
     value, low, high = (
         formatting.finite_or_none(100 * share) if known else None for share in (row.share, row.low, row.high)
     )
-    if not row.count:  # Omit the upper bound: it assumes independent reads, and may be far too low.
+    # The anomaly never occurred. Show no upper bound on its rate: the bound assumes independent reads, but anomalies
+    # come in bursts, so it may be far too low.
+    if not row.count:
         low = high = None
     remark = "not counted" if row.spoiled else f"{row.count:,} of {row.chances:,}, level {row.levels}"
     return KeyFigure(
@@ -136,7 +138,7 @@ def _build_summary_row(row: Any) -> KeyFigure:
 
 
 def _describe_read_your_writes_result(run: Run, own_write_rows: Sequence[Any]) -> tuple[str, str, str]:
-    """Describe how often reads missed their own write: return the main sentence, a second one, and a short form."""
+    """Describe how often sessions missed their own writes, as (first sentence, second sentence, one-line version)."""
     rows = [row for row in own_write_rows if row.policy != PRIMARY_ONLY]
     violating, clean = ([row for row in rows if row.verdict == verdict] for verdict in ("seen", "absent"))
     if not rows:
@@ -227,7 +229,7 @@ def _build_long_fork_follow_up(forks: Sequence[Any], observers: int) -> FollowUp
 
 
 def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
-    """Build the follow-up question on the highest rate of missed writes and the longest stall during a fault."""
+    """Answer "What if a replica lags or fails?" with the worst rate of missed writes and the longest stall."""
     question = "What if a replica lags or fails?"
     own_write_rows = _rank_rows_by_anomaly_rate(all_anomalies[all_anomalies["scenario"] != "steady"], _STALE_OWN_WRITE)
     if not own_write_rows:
@@ -252,9 +254,9 @@ def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
 
 
 def _warn_of_violated_guarantees(all_anomalies: pd.DataFrame) -> list[Caveat]:
-    """Warn of each policy that showed an anomaly that it should rule out.
+    """Warn about each anomaly that occurred although the read policy guarantees to prevent it.
 
-    The control policy, primary-only, is left out: an anomaly under it makes the whole run invalid.
+    primary-only gets no such warning, because an anomaly under that policy makes the whole run invalid.
     """
     is_violated = all_anomalies["ruled_out"] & (all_anomalies["count"] > 0) & (all_anomalies["policy"] != PRIMARY_ONLY)
     return [
@@ -302,7 +304,7 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     verdict = "were rarer" if high < 1 else "were more frequent" if low > 1 else "were not significantly rarer"
     before, after = pairs[0]
     difference = f"{before.levels[0]} → {after.levels[0]}"
-    # Compare only k, because FIRST k and ANY k are equivalent when k includes all replicas.
+    # Compare only how many replicas a commit waits for (k). FIRST k and ANY k are the same if k covers all replicas.
     if Replication.parse(before.mode).k != Replication.parse(after.mode).k:
         difference = f"two things differ, {difference} and {before.mode} → {after.mode}"
     low_text, high_text = formatting.format_number(low, 2, math.floor), formatting.format_number(high, 2, math.ceil)

@@ -81,7 +81,7 @@ def tabulate_anomaly_rates(run: Run) -> pd.DataFrame:
 
 
 def stale_reads_by_commit_level(run: Run) -> pd.DataFrame:
-    """Tabulate, per synchronous_commit level, how soon the first read followed a write and how often it missed it."""
+    """Tabulate, per synchronous_commit level, how often the first read after a write was stale, and its delay."""
     rows = {
         (row.scenario, row.policy, row.level): {
             "first reads": format_integer(row.reads),
@@ -132,9 +132,11 @@ def tabulate_guarantee_violations(run: Run) -> pd.DataFrame:
 
 @dataclass(frozen=True)
 class AnomalyPrediction:
-    """The policies under which the user predicted an anomaly (an `expect_…` parameter), and where it occurred.
+    """The user's prediction for one anomaly (an `expect_…` parameter), next to what the run found.
 
-    Naming a policy that allows the anomaly is not wrong, even if the anomaly did not occur.
+    `what` is the anomaly's label. Of all `policies` in the run, the user named those in `expected`, and the anomaly
+    occurred under those in `found`. It is not a mistake to name a policy that permits the anomaly, even if the anomaly
+    did not occur in this run.
     """
 
     what: str
@@ -142,13 +144,13 @@ class AnomalyPrediction:
     expected: frozenset[str]
     found: frozenset[str]
     unknown: frozenset[str]
-    """Policies with too few operations for a verdict."""
+    """Policies that ran too few operations to tell whether the anomaly occurs."""
     ruled_out: frozenset[str]
     """Policies that guarantee that the anomaly cannot occur."""
 
     @property
     def is_known(self) -> bool:
-        """Whether the run has a verdict on this anomaly under at least one policy."""
+        """Whether at least one policy ran enough operations to tell if the anomaly occurs."""
         return len(self.unknown) < len(self.policies)
 
     @property
@@ -158,7 +160,7 @@ class AnomalyPrediction:
 
     @property
     def false(self) -> frozenset[str]:
-        """The policies for which the user wrongly predicted the anomaly: they rule it out, and it did not occur."""
+        """The policies that the user named by mistake: they guarantee to prevent the anomaly, and they did."""
         return (self.expected & self.ruled_out) - self.found
 
 
@@ -265,7 +267,8 @@ def _build_table_by_policy(
 ) -> pd.DataFrame:
     """Build a table with one row per policy, or per scenario and policy if it covers several scenarios.
 
-    `format_row` receives the policy's throughput and latency row, and its anomaly rate rows keyed by anomaly.
+    `format_row` returns the columns of one table row. It receives the policy's row of `compute_policy_costs`, and a
+    dict from each anomaly to the policy's row of `compute_anomaly_rates`.
     """
     rates, rows = compute_anomaly_rates(run), {}
     has_several_scenarios = only_scenario is None and rates["scenario"].nunique() > 1

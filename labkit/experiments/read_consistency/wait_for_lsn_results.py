@@ -16,7 +16,7 @@ from labkit.analysis.summaries import formatting
 
 RECORDED_BLOCKS_FILE = "wait_for_lsn_blocks.csv"
 FEW_SESSIONS, MANY_SESSIONS = 2, 16
-"""With `FEW_SESSIONS` no session queues behind another, while `MANY_SESSIONS` saturate the machine."""
+"""The two recorded load levels. With 2 sessions no request has to queue; 16 sessions saturate the machine."""
 POLICY_LABELS = {
     "primary-only": "the primary",
     "sticky-replica": "a replica, no wait",
@@ -33,7 +33,7 @@ def load_recorded_blocks(sessions: int, delay_s: float) -> pd.DataFrame:
 
 
 def estimate_with_interval(blocks: pd.DataFrame, policy: str, measure: str) -> tuple[float, float, float]:
-    """Return a policy's mean over rounds (for a p99, the median) and its 95 % confidence interval."""
+    """Return a policy's `measure` as (mean over rounds, 95 % CI low, CI high). For a p99, use the median instead."""
     estimate = intervals.median if "p99" in measure else intervals.mean
     middle, low, high = map(float, estimate(filter_rows(blocks, policy=policy)[measure]))
     return middle, low, high
@@ -47,7 +47,10 @@ def ratio_with_interval(blocks: pd.DataFrame, policy: str, against: str, measure
 
 
 def build_read_after_write_chart() -> Chart:
-    """Chart each policy's write-and-read-back latency and its read throughput. Policies that missed writes are red."""
+    """Chart each policy's time to write a row and read it back, and its reads per second.
+
+    A bar is red if sessions missed their own writes under that policy.
+    """
     rows = []
     for title, sessions, measure in (
         ("Write and read back, ms", FEW_SESSIONS, "write_read_p50_ms"),
