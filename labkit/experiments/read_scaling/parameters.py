@@ -79,11 +79,12 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
 
     @property
     def measured(self) -> tuple[Arm, ...]:
-        """The arms that are measured.
+        """The `arms` that are actually measured.
 
-        By default the arm with more connections is left out in three cases: with a single replica, where it would equal
-        the primary-only arm; on attached servers, whose applications need the connections; and if max_connections is
-        too low.
+        With the default `arms`, the one that gives the primary more connections is skipped in three cases:
+        - There is a single replica, so that it would equal the primary-only arm.
+        - The servers are attached, and their applications need the connections.
+        - max_connections is too low.
         """
         needed = self.connections * self.replicas + SPARE_CONNECTIONS
         owns_servers = PROVIDER_DECLARATIONS[self.provider].owns_servers

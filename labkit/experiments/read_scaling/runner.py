@@ -36,12 +36,12 @@ _PairedRates = tuple[list[float], list[float]]
 
 
 def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> Run:
-    """Measure read loads on the primary alone and on the replicas, in rounds and in short interleaved blocks.
+    """Measure read loads on the primary alone and on the replicas, first in rounds and then in short time slices.
 
-    Starts the cluster, seeds it, runs every block and restores the cluster's previous state (`keep_cluster` keeps it
-    running). With `run_id`, returns that recorded run and measures nothing. The load comes from `processes` on this
-    machine, or from as many workers of an `executor`. Raises LabkitError; the run is then marked failed and keeps what
-    was measured.
+    Starts and seeds the cluster, measures, and restores the cluster's previous state (`keep_cluster` keeps it running).
+    The load comes from `processes` generator processes, which run on this machine or, if given, on `executor`. With
+    `run_id`, returns that recorded run and measures nothing. Raises LabkitError; the run is then marked failed and
+    keeps what was measured.
     """
     p = parameters
     if p.run_id:
@@ -115,9 +115,10 @@ def _run_explain(
     p: ReadScaling,
     pages: tuple[explain_statements.BufferCounts, explain_statements.BufferCounts],
 ) -> None:
-    """Run EXPLAIN on the primary and on the slowest replica, if the load ran scripts on a replica.
+    """Run EXPLAIN on the primary and on the slowest replica, if the load ran the user's scripts on a replica.
 
-    On attached servers, EXPLAIN respects the given `rate`, and `interventions_s=0` disables it.
+    On attached servers, run at most `rate` statements per second, and none if `interventions_s` is 0. `pages` holds the
+    nodes' buffer counters from before and after the load.
     """
     run, owns_servers = reads.run, PROVIDER_DECLARATIONS[p.provider].owns_servers
     primary, *_ = (cluster.node(node.name) for node in run.record.nodes if node.role == "primary")
@@ -137,7 +138,8 @@ def _run_explain(
         "running EXPLAIN on the primary and on a replica", about_s=explain_statements.EXPLAIN_BUDGET_S
     ):
         explain_statements.record_explain_results(run, reads.own, primary, replica, p.timeout_s, max_rate)
-        # Run the concurrent CPU test on attached servers only if the load was not limited by `rate` or `think_s`.
+        # The test of the servers' CPU speed loads them fully. Skip it on attached servers if the user has limited the
+        # load with `rate` or `think_s`.
         run_cpu_test = owns_servers or not (p.rate or p.think_s)
         explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=run_cpu_test)
 
@@ -145,11 +147,11 @@ def _run_explain(
 def _yield_rounds_until_early_stop(
     reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: ReadScaling
 ) -> Iterator[Sequence[ScheduledBlock[TargetProvider]]]:
-    """Yield the plan one round at a time, until the change is known precisely enough or time runs out.
+    """Yield the blocks of one round at a time, until the change in throughput is precise enough or time runs out.
 
-    The caller must run each round before it requests the next. The progress lines show only the width of the
-    confidence interval, not its limits. Later rounds could overturn an early verdict, and a user who saw every interval
-    could stop at a favourable one.
+    The caller must run each round before it requests the next. After each round, print only the width of the confidence
+    interval, not its limits. Later rounds could overturn an early verdict, and a user who saw every interval could stop
+    at a favourable one.
     """
     run, began_s = reads.run, _get_elapsed_s(reads.run)
     rates: dict[str, _PairedRates] = {name: ([], []) for name in reads.loads}
@@ -173,7 +175,7 @@ def _yield_rounds_until_early_stop(
             run.note(RoundsEnded(why=stop_reason, rounds=rounds_done))
             reads.bar.add_to_total(reads.bar.done + p.interventions_s - reads.bar.total)
             return
-        if p.time_limit_s:  # Convert the remaining wall-clock time to seconds of load, which the bar counts.
+        if p.time_limit_s:  # The progress bar counts seconds of load, so convert the remaining wall-clock time.
             left_s = (p.time_limit_s - _get_elapsed_s(run)) * reads.bar.done / (_get_elapsed_s(run) - began_s)
             reads.bar.add_to_total(min(0.0, reads.bar.done + max(left_s, 0.0) - reads.bar.total))
 
@@ -192,7 +194,10 @@ def _find_reason_to_stop(
 
 
 def _add_round_rates(run: Run, number: int, rates: dict[str, _PairedRates]) -> Comparison | None:
-    """Append one round's throughputs to `rates`. Return the pair of arms that the run's summary compares, or None."""
+    """Append the throughputs of round `number` to `rates`, for the two arms that the summary will compare.
+
+    Return that comparison, or None if there is none.
+    """
     pairs = list_comparisons(run.experiment, run.blocks)
     pair = min(pairs, key=lambda pair: NODES not in [difference.thing for difference in pair.differs], default=None)
     for block in run.blocks_of(LoadBlock):

@@ -17,7 +17,7 @@ from labkit.results.store import Run
 
 REPORT_SECTION = "Why do your queries differ?"
 _REPLAY_CONFLICT_SQLSTATE = "40001"
-"""On a replica this SQLSTATE always means a recovery conflict, because no transaction writes or is serializable."""
+"""serialization_failure. On a replica it always means a recovery conflict, since replicas only run plain reads."""
 _MIN_MISS_RATIO_GAP, _MIN_PAGES = 0.1, 1000
 _MIN_CPU_SLOWDOWN = 1.15
 _MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE = 0.2, 0.1
@@ -33,7 +33,7 @@ _CAUSE_PHRASES: dict[Cause, str] = {
 
 @dataclass(frozen=True)
 class SlowdownCause:
-    """A cause that makes one server slower, with its evidence in one sentence."""
+    """A reason why one server is slower, such as `colder cache`, and a sentence with the measurements that show it."""
 
     cause: str
     is_replica_slower: bool
@@ -63,7 +63,7 @@ def build_speed_difference_follow_up(run: Run, *, replicas_lost: bool) -> Follow
 
 
 def has_slower_replica(run: Run) -> bool:
-    """Return whether any cause was found that slows a replica, even if the arms do not differ significantly."""
+    """Return whether anything was found that slows a replica down, even if overall throughput did not suffer."""
     return any(cause.is_replica_slower for cause in _find_all_causes(run))
 
 
@@ -111,7 +111,8 @@ def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
             causes.remove("replay conflicts")
             cancelled = f"{format_quantity(replica.cancelled, 'execution')} of {name} on {replica.node}"
             yield SlowdownCause("replay conflicts", True, f"Replay conflicts cancelled {cancelled}.")
-        # The replica can be slower on average even if its fastest executions beat the primary's.
+        # `ratio` compares the fastest executions. A replica that is short of CPU can match the primary in those and
+        # still be slower on average (`is_held_up`), so report that separately.
         if explained.is_held_up and not (differs and explained.ratio > 1):
             causes.remove("less CPU")
             sentence = f"{replica.node} gets less CPU: on average {name} takes longer there."
@@ -161,7 +162,7 @@ def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
     explained = run.events_of(StatementExplained)
     if not explained or explained[0].primary.round_trip_ms is None:
         return
-    first = explained[0]  # The first statement belongs to the most frequent script.
+    first = explained[0]  # Use the first statement, which belongs to the script that runs most often.
     near, far = sorted((first.primary, first.replica), key=lambda server: server.round_trip_ms or 0.0)
     near_ms, far_ms = near.round_trip_ms or 0.0, far.round_trip_ms or 0.0
     if far_ms - near_ms > max(_MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE * (near_ms + min(near.took_ms))):

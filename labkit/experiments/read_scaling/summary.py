@@ -33,7 +33,7 @@ _WHEN_REPLICAS_HELP = FollowUp(
 
 
 def summarize_run(run: Run) -> Answer:
-    """Summarize the first comparison whose arms use different nodes, or else the run's first comparison."""
+    """Summarize the run's main comparison, which is normally the replicas against the primary alone."""
     summary = _build_summary(run)
     # If many requests failed, the summary has no follow-up questions. Replay conflicts may explain the failures.
     if not summary.next and slowdown_causes.find_replay_conflicts(run):
@@ -47,7 +47,7 @@ def _build_summary(run: Run) -> Answer:
     pair = _select_main_comparison(run)
     if pair is None:
         return _summarize_without_comparison(run)
-    # The throughput of an open workload is fixed by the offered rate.
+    # At a fixed request rate all arms have the same throughput, so compare only their latency.
     metrics = ["p99_ms"] if frames.is_open(run) else ["requests_per_s", "p99_ms"]
     main_rows, *others = (
         paired_changes.build_arm_comparison_rows(run, pair.arm, pair.against, metric) for metric in metrics
@@ -58,7 +58,7 @@ def _build_summary(run: Run) -> Answer:
     arm, against = arm_label(pair.arm), format_arm_with_article(pair.against)
     verb = "Do" if arm.startswith(("replicas", "all")) or arm.endswith("replicas") else "Does"
     predicate = "serve reads faster" if frames.is_open(run) else "serve more reads"
-    # At a fixed request rate the result is a latency, which the throughput bottleneck does not explain.
+    # The bottleneck explains why throughput did not rise. It does not explain a latency at a fixed request rate.
     limit_explains_result = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [
@@ -95,16 +95,17 @@ def _build_summary(run: Run) -> Answer:
     )
     if run.record.interleaved and (pair.against, pair.arm) == (PRIMARY_ONLY, REPLICAS) and not frames.is_open(run):
         summary = _rewrite_heading_for_interleaved_run(run, summary, main_rows)
-    if skip_reason := _describe_skipped_quota(run):  # Show the reason in place of the CPU quota result.
+    if skip_reason := _describe_skipped_quota(run):  # The heading has no CPU quota result, so say why.
         summary = summary.model_copy(update={"adds": f"{summary.adds} {skip_reason}".strip()})
     return summary
 
 
 def _rewrite_heading_for_interleaved_run(run: Run, summary: Answer, throughput: list[KeyFigure]) -> Answer:
-    """Rewrite the heading to report the primary's CPU, throughput on shared cores, and throughput under a quota.
+    """Replace the summary's heading with up to three results, for a run whose arms alternated in short time slices.
 
-    The primary's CPU is the most certain result and normally comes first. A large change of throughput matters more,
-    and takes its place.
+    The results are the drop in the primary's CPU use, the change in throughput, and the change in throughput with a CPU
+    quota per node. CPU use normally comes first, because it is the most certain. A large change in throughput matters
+    more, and then comes first instead.
     """
     results = [_describe_primary_cpu(run), _describe_throughput(run, throughput)]
     if any(map(_is_large_change, throughput)):
@@ -126,7 +127,7 @@ def _rewrite_heading_for_interleaved_run(run: Run, summary: Answer, throughput: 
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Chart each change with its confidence interval and its individual rounds."""
+    """Chart the relative change of each compared metric, with its confidence interval and its value in each round."""
     summary = summarize_run(run)
     if not summary.sides[0]:
         return read_load_summary.build_throughput_bar_chart(summary.rows)
@@ -136,9 +137,9 @@ def build_summary_chart(run: Run) -> Chart | None:
 def _add_speed_difference_follow_up(
     run: Run, pair: Comparison, rows: list[KeyFigure], follow_ups: list[FollowUp]
 ) -> tuple[FollowUp, ...]:
-    """Add the explanation of a difference between primary and replicas to the follow-up questions.
+    """Return `follow_ups` plus one on why the replicas were slower or faster, or else on when replicas help.
 
-    If the difference is significant, the explanation comes first, because a terminal shows only the first question.
+    If the difference is significant, its explanation comes first, because a terminal shows only the first question.
     """
     primaries = {node.name for node in run.record.nodes if node.role == "primary"}
     is_primary_only = {block.arm: set(block.nodes) <= primaries for block in list_result_blocks(run)}
@@ -157,7 +158,10 @@ def _add_speed_difference_follow_up(
 
 
 def _select_main_comparison(run: Run) -> Comparison | None:
-    """Return the first measured comparison whose arms use different nodes, or else the first measured one."""
+    """Return the pair of arms to summarize, or None if no pair was measured.
+
+    Prefer a pair that reads from different nodes over one that differs only in its number of connections.
+    """
     measured = set(compare.arms(run)[["arm", "against"]].itertuples(index=False, name=None))
     pairs = [pair for pair in compare.comparisons(run) if (pair.arm, pair.against) in measured]
     return min(pairs, key=lambda pair: NODES not in [difference.thing for difference in pair.differs], default=None)
@@ -291,7 +295,7 @@ def _is_large_change(row: KeyFigure) -> bool:
 
 
 def _warn_of_cpu_limit(run: Run) -> list[Caveat]:
-    """Warn if the main comparison ran on nodes that already had a small CPU limit."""
+    """Warn if the nodes were limited to less than one core throughout the run, which overstates the replicas' gain."""
     cpus = _get_main_comparison_cpu_limit(run)
     phrase = "Gains are overstated: nodes had a CPU limit, and the primary had more connections than each replica"
     return [Caveat(phrase=f"{phrase}; use cpu-budget", tag="CPU limit")] if cpus and cpus < 1 else []
@@ -306,7 +310,10 @@ def _describe_skipped_quota(run: Run) -> str:
 
 
 def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
-    """Return the interleaved comparison made under a CPU quota (`quota_cpus`), whose workload appears in no block."""
+    """Return the extra comparison that `quota_cpus` requests, or None.
+
+    It is recognized by its workload label, which none of the run's regular blocks has.
+    """
     workloads = {block.workload for block in list_result_blocks(run)}
     return next(
         (result for result in run.record.interleaved if result.node_cpus and result.workload not in workloads), None
@@ -314,7 +321,7 @@ def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
 
 
 def _get_main_comparison_cpu_limit(run: Run) -> float | None:
-    """Return the CPU limit that the nodes had in the main comparison."""
+    """Return the nodes' CPU limit in cores, or None. The temporary limit of `quota_cpus` is not counted."""
     workloads = {block.workload for block in list_result_blocks(run)}
     return next((result.node_cpus for result in run.record.interleaved if result.workload in workloads), None)
 
