@@ -31,32 +31,32 @@ _FAILURE_LABELS: Mapping[str, str] = {
 
 
 def is_write_trial(kind: str) -> bool:
-    """Return whether a kind of failure trial measures the writes during the failure, rather than the reads."""
+    """Return whether `kind`, a value of the `trouble` column, labels the writes during a failure and not the reads."""
     return kind.endswith(WRITES_SUFFIX)
 
 
 def describe_failure(kind: str) -> str:
-    """Return the phrase that reports use for a kind of injected failure."""
+    """Return the phrase that reports use for a kind of failure, such as `a replica hangs` for `paused`."""
     return _FAILURE_LABELS[kind.removesuffix(WRITES_SUFFIX)]
 
 
 def format_failure_title(kind: str) -> str:
-    """Return the description of a kind of failure, with ", writes" appended if the kind refers to writes."""
+    """Return a title such as `built-in failover`, or `built-in failover, writes` for the results of writes."""
     return describe_failure(kind) + ", writes" * is_write_trial(kind)
 
 
 @cache_frame_per_run
 def summarize_failure_trials(run: Run) -> pd.DataFrame:
-    """Return one row per kind of failure and route, over all trials.
+    """Return how each route fared in each kind of failure, with one row for each pair, over all trials.
 
     Columns:
         trouble (the kind of failure), route: str. trials: int.
-        errors, hanging: the mean number of failed and of hanging requests per trial.
+        errors, hanging: the mean number per trial of requests that failed, and that took longer than a second.
         bad_s: the mean number of seconds per trial in which requests failed or hung.
         longest_s: the highest latency of a request in any trial.
         misled: the mean share of requests that reached a wrong node, such as a lagging replica.
-        even_s: the median time until the load was balanced again, inf if in most trials it never was.
-        watched: the number of trials in which rebalancing could be observed.
+        even_s: the median time until the recovered replica got its share of reads again; inf if it mostly never did.
+        watched: the number of trials in which this rebalancing could be observed.
         never: the number of those trials in which the load was not rebalanced.
     """
     rows = []
@@ -75,9 +75,9 @@ def summarize_failure_trials(run: Run) -> pd.DataFrame:
 
 @cache_frame_per_run
 def error_timeline(run: Run) -> pd.DataFrame:
-    """Return one row per kind of failure, route and 0.1 s bin in which requests were due, over all trials.
+    """Return the share of disrupted requests over time, with one row per kind of failure, route and 0.1 s bin.
 
-    Columns:
+    Requests are binned by the time at which they were due, and all trials are pooled. Columns:
         trouble (the kind of failure), route: str. requests: int.
         second: the start of the bin, relative to the start of the failure.
         bad: the share of the requests that failed or took longer than a second.
@@ -101,7 +101,10 @@ def error_timeline(run: Run) -> pd.DataFrame:
 
 
 def sum_disrupted_seconds_per_route(run: Run) -> dict[str, float]:
-    """Return each route's seconds with failed or hanging reads: the mean per kind of failure, summed over kinds."""
+    """Return each route's total seconds of failed or hanging reads, if each kind of failure happens once.
+
+    For each kind of failure, the mean of its trials is used.
+    """
     summary = summarize_failure_trials(run)
     reads = summary[~summary["trouble"].map(is_write_trial).astype(bool)]
     return {str(route): float(seconds) for route, seconds in reads.groupby("route", sort=False)["bad_s"].sum().items()}
@@ -113,9 +116,8 @@ def route_tradeoffs(run: Run) -> pd.DataFrame:
 
     Columns:
         route: str.
-        cpu_us: the total CPU per request of the first workload, with all replicas alike.
-        bad_s: the seconds with failed or hanging reads, as in `sum_disrupted_seconds_per_route`.
-            NaN without trials.
+        cpu_us: the total CPU per request of the first workload, while no replica is slowed or lagging.
+        bad_s: the result of `sum_disrupted_seconds_per_route`; NaN if no failure was injected.
     """
     costs = cost_per_route(run)
     alike = costs[(costs["condition"] == "alike") & (costs["workload"] == costs["workload"].iloc[0])]
@@ -125,7 +127,7 @@ def route_tradeoffs(run: Run) -> pd.DataFrame:
 
 @dataclass(frozen=True)
 class RouteRecommendation:
-    """A goal, the routes that meet it best, and the evidence."""
+    """The routes recommended for a goal, such as no stale reads, and the results that show why."""
 
     goal: str
     routes: str

@@ -55,9 +55,10 @@ _READ_ONLY_SQLSTATE = "25006"
 
 @dataclass
 class InjectedFault:
-    """The node and timing of an injected fault, in ns since the run's epoch.
+    """The node and timing of an injected fault, in ns on the run's clock.
 
-    `ineligible_ns` is the period in which the node was ineligible for reads, because it lagged or had been promoted.
+    `ineligible_ns` is the (start, end) of the period in which no read should have gone to the node, because it lagged
+    or had become the primary.
     """
 
     node: str = ""
@@ -140,7 +141,8 @@ def _attempt_trial(
         block.changed(through=_measure_fault_impact(run, block, fault, len(active.replicas)).as_json())
         for block in load_blocks
     ]
-    run.note_block(*checked_blocks)  # Record them together, because each call rewrites all blocks of the run.
+    # Record all blocks in one call, because each call rewrites the run's whole list of blocks.
+    run.note_block(*checked_blocks)
     record_host_cpu(run, reads.sampler)
     reads.bar.update(reads.bar.done + p.trial_s(failure))
 
@@ -214,9 +216,9 @@ def _inject_lag(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[
 
 @contextlib.contextmanager
 def _inject_failover(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[InjectedFault]:
-    """Kill the primary and have the cluster's HA manager, or else the built-in failover, promote a replica.
+    """Kill the primary and have a replica promoted, by the cluster's HA manager or else by the built-in failover.
 
-    From then on the new primary should serve no reads. Afterwards the old primary rejoins as a replica.
+    The routes should then stop sending reads to the new primary. On exit the old primary rejoins as a replica.
     """
     del node
     old = cluster.primary()

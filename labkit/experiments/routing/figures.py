@@ -114,10 +114,10 @@ def plot_failure_timeline(run: Run) -> Sheet:
 
 def _plot_workload(ax: Axes, rows: pd.DataFrame, routes: list[str]) -> None:
     conditions = [name for name in _CONDITIONS if name in set(rows["condition"])]
-    for place, name in enumerate(conditions):
+    for index, name in enumerate(conditions):
         colour, label = _CONDITIONS[name]
         points = list(iter_rows(rows[rows["condition"] == name]))
-        lanes = [routes.index(row.route) + 0.24 * (place - (len(conditions) - 1) / 2) for row in points]
+        lanes = [routes.index(row.route) + 0.24 * (index - (len(conditions) - 1) / 2) for row in points]
         ax.plot([1 + row.relative for row in points], lanes, "o", color=colour, markersize=4, label=label)
         for lane, row in zip(lanes, points, strict=True):
             if not np.isnan(row.relative_low):

@@ -48,7 +48,7 @@ def table(run: Run) -> pd.DataFrame:
 
 
 def failure_trials_table(run: Run) -> pd.DataFrame:
-    """Return the means per failure trial, formatted for display, with a row per kind of failure and route."""
+    """Tabulate the errors, hanging requests and recovery time of each route in each kind of failure."""
     rows = {
         (format_failure_title(row.trouble), row.route): {
             "trials": f"{row.trials}",

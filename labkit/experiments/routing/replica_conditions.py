@@ -21,7 +21,7 @@ _CATCHUP_TIMEOUT_S = 60.0
 
 @contextlib.contextmanager
 def apply_replica_condition(name: ReplicaCondition, cluster: Cluster, node: Node, max_lag_bytes: int) -> Iterator[None]:
-    """Keep a replica in the named condition during the with-block. Raises ClusterError."""
+    """Keep a replica `slowed` or `behind` during the with-block; `alike` changes nothing. Raises ClusterError."""
     if name == "slowed":
         with throttle_replica(node):
             yield

@@ -29,7 +29,7 @@ from labkit.results.store import Run
 
 
 def find_usable_routes(routes: Sequence[ReadRoute]) -> tuple[dict[ReadRoute, str], list[SkippedCase]]:
-    """Return the usable routes with their balancer's version, and the routes whose balancer is unavailable."""
+    """Return a dict from each usable route to its balancer's version, and the routes whose balancer is missing."""
     versions: dict[ReadRoute, str] = {}
     missing = []
     for route in routes:
@@ -42,7 +42,11 @@ def find_usable_routes(routes: Sequence[ReadRoute]) -> tuple[dict[ReadRoute, str
 
 
 class OpenRoutes:
-    """The routes (ways to reach a replica, such as a balancer) in use. `replicas` is fixed when they are opened."""
+    """Builds the load generator's connection targets for each route, while the routes' balancers are running.
+
+    A route is a way to reach a replica, such as through HAProxy. `replicas` lists the nodes that were replicas when the
+    balancers started, and is not updated after a failover.
+    """
 
     def __init__(self, cluster: Cluster, running: Mapping[ReadRoute, RunningBalancer], route_file: Path) -> None:
         self.cluster, self.replicas = cluster, cluster.replicas()
@@ -82,10 +86,10 @@ _ROUTE_FILE_NUMBERS = itertools.count()
 def open_routes(
     run: Run, cluster: Cluster, routes: Sequence[ReadRoute], p: Routing, connections: int, pids: list[int]
 ) -> Iterator[OpenRoutes]:
-    """Run the balancers and the replica watcher that the routes need during the with-block.
+    """Run the balancers and the replica health checker that the routes need, during the with-block.
 
-    Meanwhile `pids` holds the balancers' process IDs for the sampler. Raises ClusterError with the balancer's own
-    message if one fails to start.
+    While the balancers run, their process IDs are added to `pids`, so that their CPU use is sampled. Raises
+    ClusterError with the balancer's own message if one fails to start.
     """
     logs = layout.log_path(run.path, "balancer").parent
     route_file = layout.writer_route_path(run.path, next(_ROUTE_FILE_NUMBERS))
@@ -100,7 +104,7 @@ def open_routes(
                 )
                 running[route] = stack.enter_context(started)
                 pids.extend(started.pids)
-                stack.callback(_remove_pids, pids, started.pids)  # Stop sampling them before they exit.
+                stack.callback(_remove_pids, pids, started.pids)  # Stop sampling a balancer before it exits.
         if any(route.watched for route in routes):
             stack.enter_context(watch_replicas(cluster.nodes, replicas, route_file, p.max_lag_bytes))
         yield OpenRoutes(cluster, running, route_file)

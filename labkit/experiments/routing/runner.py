@@ -40,8 +40,8 @@ from labkit.results.store import Run
 def check_patroni_requirements(p: Routing) -> list[SkippedCase]:
     """Return the reason to skip the Patroni trials, or an empty list if they can run.
 
-    They are skipped if Patroni is not installed, if the second cluster would lack the tables for the user's queries, or
-    if its name belongs to one of the user's clusters.
+    These trials need a second cluster. They are skipped if Patroni is not installed, if labkit cannot create the tables
+    for the user's queries on that cluster, or if the user already has a cluster of the same name.
     """
     reason, name = "", _get_patroni_cluster_name(p)
     if not p.makes_tables and not (p.own and p.own.is_built_in):
@@ -66,9 +66,10 @@ def _get_patroni_cluster_name(p: Routing) -> str:
 def start_patroni_cluster(
     p: Routing, reads: ReadLoad, pids: Sequence[int]
 ) -> Iterator[tuple[ManagedCluster, ReadLoad]]:
-    """Start a Patroni cluster with the fastest timing preset and the same data. Yield it with the ReadLoad for it.
+    """Start a second cluster under Patroni, with its shortest timeouts and the same data as the first cluster.
 
-    The cluster is removed on exit. `pids` are the balancers' process IDs. Raises ClusterError, WaitTimeout.
+    Yield the cluster, and a copy of `reads` that samples its CPU use. The cluster is removed on exit. `pids` are the
+    balancers' process IDs. Raises ClusterError, WaitTimeout.
     """
     run, name = reads.run, _get_patroni_cluster_name(p)
     provider = providers.get_provider(p.provider)
@@ -133,7 +134,10 @@ def routing(parameters: Routing) -> Run:
 def _run_failover_trials(
     reads: ReadLoad, cluster: Cluster, routes: Sequence[ReadRoute], failure: RouteFault, pids: list[int], p: Routing
 ) -> None:
-    """Run all trials of one kind of failover. Reopen the routes each time: some balancers learn roles only at start."""
+    """Run all trials of one kind of failover.
+
+    Restart the balancers for each trial, because some of them detect the nodes' roles only when they start.
+    """
     for number in range(p.trials):
         with open_routes(reads.run, cluster, routes, p, p.pool, pids) as active:
             run_trial(reads, routes, active, failure, number, p)
@@ -148,6 +152,6 @@ def _check_reads_only(reads: ReadLoad) -> None:
 
 
 def _estimate_run_duration_s(p: Routing, routes: int) -> float:
-    """Return the maximum duration of all rounds and trials, not counting repeated rounds."""
+    """Estimate the run's seconds of load, assuming that no round is skipped or has to be repeated."""
     normal_s = routes * len(p.asked) * len(p.conditions) * p.rounds * (p.warmup_s + p.block_s)
     return normal_s + p.trials * sum(map(p.trial_s, p.troubles))

@@ -24,7 +24,7 @@ from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema import BlockSchedulePosition, LoadBlock
 
 LAG_DETECTION_S = 1.5
-"""The time that balancers and the replica watcher get to detect lag. They check every few tenths of a second."""
+"""How long to wait until the health checks have noticed a lagging replica. They run every few tenths of a second."""
 MIN_ROUNDS = 10
 """The minimum number of rounds before the measurement of a route may stop early."""
 _CONDITION_LABELS: Mapping[ReplicaCondition, str] = {
@@ -35,14 +35,15 @@ _CONDITION_LABELS: Mapping[ReplicaCondition, str] = {
 
 
 def format_workload_label(load: str, state: ReplicaCondition) -> str:
-    """Return a workload's name in tables and charts, including the condition of one replica (slowed or lagging)."""
+    """Return a workload's name with the state of the replicas, such as `get-user, one slowed`."""
     return f"{load}, {_CONDITION_LABELS[state]}"
 
 
 def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRoutes, p: Routing) -> None:
     """Measure each workload on every route for at most `rounds` rounds, stopping early once `precision` is reached.
 
-    The last replica is the one that is slowed or lagging. Raises ClusterError, LoadError, LoadInterrupted.
+    The conditions `slowed` and `behind` are applied to the last replica. Raises ClusterError, LoadError,
+    LoadInterrupted.
     """
     targets = {route: active.build_read_target(route, p.connections) for route in routes}
     pending = {(state, load): targets for state in p.conditions for load in reads.loads.values()}
@@ -78,9 +79,9 @@ def _schedule_round(
     round_index: int,
     p: Routing,
 ) -> list[ScheduledBlock[TargetProvider]]:
-    """Schedule one round of a workload, with the routes in alternating order.
+    """Schedule one round of a workload on all routes. Every other round runs the routes in reverse order.
 
-    The round gets the next unused number, because repeated rounds have used up numbers too.
+    The recorded round number can exceed `round_index`, because a disturbed round is repeated under a new number.
     """
     name = format_workload_label(load.name, state)
     number = 1 + max((block.round for block in _select_workload_blocks(reads, name)), default=-1)
@@ -122,10 +123,11 @@ def _find_routes_needing_more_rounds(
 
 
 def is_precise_enough(pairs: Sequence[tuple[float, float]], precision: float) -> bool:
-    """Return whether the ratio of the paired rates has a confidence interval within ± `precision` of its estimate.
+    """Return whether a route's throughput relative to round-robin is known to within the fraction ± `precision`.
 
-    Always False before `MIN_ROUNDS` rounds, because a few rounds may agree by chance. With this minimum, 95 % intervals
-    that are checked after every round have 93 to 95 % coverage. Checking from the third round would give 91 to 94 %.
+    `pairs` holds the requests/s of round-robin and of the route in each round. The result is always False before
+    `MIN_ROUNDS` rounds, because a few rounds may agree by chance. With this minimum, a 95 % confidence interval that is
+    checked after every round still has 93 to 95 % coverage. With a minimum of 3 it would have 91 to 94 %.
     """
     if len(pairs) < MIN_ROUNDS:
         return False

@@ -40,7 +40,7 @@ def summarize_run(run: Run) -> Answer:
     load = f" ({workloads[0].rpartition(', ')[0]})" if len(workloads) > 1 else ""
     subject = compared[0].label if len(compared) == 1 else "balancers" if balancers else "other routes"
     throughput_text = _describe_throughput(compared)
-    # If the routes' results differ, `throughput_text` already names the routes.
+    # Append the routes' names, unless `throughput_text` has them already because their results differ.
     route_names = format_names_or_count([row.label for row in compared], "route")
     route_suffix = "" if " with " in throughput_text else f" with {route_names}"
     return Answer(
@@ -65,7 +65,10 @@ def summarize_run(run: Run) -> Answer:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Plot each route's CPU per request against its disrupted seconds in failures, or else its change in requests/s."""
+    """Plot each route's CPU per request against the seconds for which failures disrupted its reads.
+
+    If either is unknown, chart each route's change in requests/s against round-robin instead.
+    """
     tradeoffs = route_tradeoffs(run).dropna()
     if tradeoffs.empty:
         summary = summarize_run(run)
@@ -123,13 +126,13 @@ def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
         return "No failure was injected."
     span = formatting.format_min_to_max(durations, formatting.format_two_significant_digits)
     baseline = _format_seconds(disrupted_s[ROUND_ROBIN])
-    return f"{_describe_trials(run)}, reads failed or hung for {span} s instead of {baseline}."
+    return f"{_describe_failure_count(run)}, reads failed or hung for {span} s instead of {baseline}."
 
 
-def _describe_trials(run: Run) -> str:
-    """Return the words that introduce the seconds of disruption, such as `In one failure` or `Across 3 failures`.
+def _describe_failure_count(run: Run) -> str:
+    """Return the start of a sentence on disruption times, such as `In one failure` or `Across 3 failures`.
 
-    The reported seconds are the mean for each kind of failure, summed over all kinds.
+    The wording must match those times, which add up the mean of each kind of failure.
     """
     summary = summarize_failure_trials(run)
     reads = summary[~summary["trouble"].map(is_write_trial)]
@@ -179,7 +182,7 @@ def _build_disruption_follow_up(run: Run) -> list[FollowUp]:
     extremes = _describe_best_and_worst_routes(
         {route: (value, _format_seconds(value)) for route, value in disrupted_s.items()}
     )
-    text = f"{_describe_trials(run)}, reads failed or hung for {extremes}."
+    text = f"{_describe_failure_count(run)}, reads failed or hung for {extremes}."
     return [FollowUp(question="Which route was disrupted least?", answer=text, section=_FAILURE_SECTION)]
 
 
@@ -196,9 +199,9 @@ def _build_stale_reads_follow_up(run: Run) -> list[FollowUp]:
 
 
 def _describe_best_and_worst_routes(figures: dict[str, tuple[float, str]]) -> str:
-    """Name the routes with the lowest and the highest value, given each route's (value, formatted value).
+    """Name the routes with the lowest and the highest value, such as `0.1 s with libpq, 2 s with round-robin`.
 
-    Routes with the same formatted value are named together.
+    `figures` maps each route to (value, formatted value). Routes with the same formatted value are named together.
     """
     extremes = dict.fromkeys(pick(figures.values())[1] for pick in (min, max))
     return ", ".join(
