@@ -32,7 +32,7 @@ _MIN_LABELLED_SHARE = 0.1
 """A segment shorter than this share of the longest bar is too small for a label."""
 
 Bar = tuple[str, Mapping[str, tuple[float, str]]]
-"""A bar's label, and the length and text of each of its segments."""
+"""A stacked bar, as (label, {segment name: (length, text in the segment)})."""
 
 
 def plot_latency_breakdown(run: Run) -> Sheet:
@@ -52,7 +52,10 @@ def plot_latency_breakdown(run: Run) -> Sheet:
 
 
 def plot_cpu_per_request(run: Run) -> Sheet:
-    """Plot the CPU per request of servers, service and load generator, through the service and directly."""
+    """Plot the CPU that a request uses in PostgreSQL, the HTTP service and the load generator, as stacked bars.
+
+    Each workload has one bar for requests through the service, and one for direct database connections.
+    """
     rows = with_workload_labels(run, request_breakdown.compute_cpu_breakdown(run))
     bars: list[Bar] = [
         (
@@ -84,10 +87,10 @@ def _plot_bars(ax: Axes, bars: Sequence[Bar], colours: Mapping[str, str]) -> Non
         lengths = [parts[name][0] if name in parts else 0.0 for _, parts in bars]
         ax.barh(range(len(bars)), lengths, left=starts, color=colour, height=0.62, label=name)
         text_colour = BLACK if colour in (SKY, ORANGE) else "white"  # White text is unreadable on these light colours.
-        for place, (start, length) in enumerate(zip(starts, lengths, strict=True)):
+        for index, (start, length) in enumerate(zip(starts, lengths, strict=True)):
             if length >= _MIN_LABELLED_SHARE * longest:
-                middle, text = start + length / 2, bars[place][1][name][1]
-                ax.text(middle, place, text, ha="center", va="center", color=text_colour, fontsize=SMALL_FONT_PT)
+                middle, text = start + length / 2, bars[index][1][name][1]
+                ax.text(middle, index, text, ha="center", va="center", color=text_colour, fontsize=SMALL_FONT_PT)
         starts = [start + length for start, length in zip(starts, lengths, strict=True)]
     ax.set_yticks(range(len(bars)), [label for label, _ in bars])
     ax.invert_yaxis()

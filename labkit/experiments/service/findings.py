@@ -48,7 +48,7 @@ def compare_replicas_with_primary(run: Run) -> pd.DataFrame:
 
 
 def tabulate_multi_process_gain(run: Run) -> pd.DataFrame:
-    """Return a table of the change in requests/s from several service processes, and from replicas behind them."""
+    """Tabulate how requests/s change when the service runs several processes, and when these also use replicas."""
     rows: dict[str, dict[str, str]] = {}
     for column, (arm, against) in _PROCESS_COMPARISONS.items():
         for row in iter_rows(filter_rows(compare.arms(run, ["requests_per_s"]), arm=arm, against=against)):
@@ -65,7 +65,7 @@ def tabulate_multi_process_gain(run: Run) -> pd.DataFrame:
 
 
 def format_process_count(run: Run) -> str:
-    """Return the process count of the multi-process arms as text, such as `4 processes`."""
+    """Return the `service_processes` parameter as text, such as `4 processes`."""
     return f"{run.parameter('service_processes', int)} processes"
 
 

@@ -1,6 +1,7 @@
-"""Checks whether a mutex in the round-robin balancer can explain the throughput loss in the reference report.
+"""Checks whether a mutex in a round-robin balancer can explain the throughput loss in the reference report.
 
-The reference report is the 2023 homework report that labkit reproduces. A pick is the balancer's choice of a replica.
+That report is the 2023 homework report that labkit reproduces. It found replicas slower than the primary alone, and
+blamed the mutex that its code takes to pick a replica for each request.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ LOCKED_POLICY: Policy = "round-robin-locked"
 
 @dataclass(frozen=True)
 class ReferenceReportRates:
-    """The get-user requests/s in the 2023 report that labkit reproduces.
+    """The requests/s of the `get-user` workload in the 2023 report that labkit reproduces.
 
     `before_per_s` was measured on the primary, and `after_per_s` on replicas behind a balancer that uses a mutex.
     """

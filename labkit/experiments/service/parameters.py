@@ -82,12 +82,12 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
 
     @property
     def goes_past(self) -> bool:
-        """Whether the run also reads from the nodes directly, bypassing the HTTP service. k6 speaks only HTTP."""
+        """Whether the run also reads directly from the nodes, for comparison. k6 cannot, as it speaks only HTTP."""
         return self.generator != "k6"
 
     @property
     def tries_several(self) -> bool:
-        """Whether a multi-process service is also measured."""
+        """Whether the run also measures the HTTP service with several processes (`service_processes`)."""
         return self.service_processes > 1 and not self._explain_multi_process_unavailable()
 
     def _explain_multi_process_unavailable(self) -> str:
@@ -113,7 +113,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
     def connections_at_once(self) -> int:
         """Return the peak number of connections to any one node. Idle services keep their pools open."""
         per_replica = math.ceil(self.connections / max(1, self.replicas))
-        # Each running service holds `connections` connections, and so does the load generator.
+        # The single-process service, the direct reads and the multi-process service (if any) each hold `connections`.
         peaks = [(2 + self.tries_several) * self.connections]
         if self.step_s:
             peaks += [per_replica + sum(self.pool_sizes), per_replica * len(self.policies)]

@@ -29,12 +29,12 @@ from labkit.results.store import Run
 MIN_GAIN = 0.10
 """The relative gain in throughput that justifies a larger pool."""
 NORMAL_LOAD_SHARE = 0.5
-"""The share of peak throughput for which waiting times are predicted, as a typical production load."""
+"""Waits for a connection are predicted at this share of peak throughput, which stands for a typical production load."""
 
 
 @dataclass(frozen=True)
 class SufficientPoolSize:
-    """The smallest pool size per node that no other measured size beats by more than 10 % in requests/s."""
+    """An estimate of how many connections per node are enough: no other size gives over 10 % more requests/s."""
 
     shown: int | None
     """The smallest size that is sufficient with 95 % confidence. None if no size below the largest is."""
@@ -68,14 +68,14 @@ def tabulate_throughput_by_round_and_size(run: Run) -> pd.DataFrame:
 
 
 def find_sufficient_size(per_s: pd.DataFrame) -> SufficientPoolSize:
-    """Find the smallest sufficient pool size. `per_s` has a row per round and a column per size (at least one).
+    """Find the smallest pool size that is enough. `per_s` holds requests/s, with a row per round and a column per size.
 
-    Each size is compared with all others in paired rounds. A size is sufficient if every confidence interval rules out
-    a gain above `MIN_GAIN`, and too small if any interval shows such a gain.
+    Each size is compared with every other size, round by round. A size is sufficient if all confidence intervals show
+    that the others gain at most `MIN_GAIN`. It is too small if one interval shows a larger gain.
 
-    "Sufficient" must hold against all other sizes, so it needs no correction for multiple comparisons. "Too small"
-    follows from a single comparison, so it uses simultaneous intervals. See R. L. Berger, "Multiparameter hypothesis
-    testing and acceptance sampling", Technometrics 24 (1982).
+    The first test needs no correction for multiple comparisons, because all of its comparisons must pass. The second
+    test does, because one comparison decides it, so it uses simultaneous intervals. See R. L. Berger, "Multiparameter
+    hypothesis testing and acceptance sampling", Technometrics 24 (1982).
     """
     tried = [int(connections) for connections in per_s.columns]
     sufficient, possibly_sufficient = [], []
@@ -106,7 +106,7 @@ def compute_stats_by_pool_size(run: Run) -> pd.DataFrame:
 
 @dataclass(frozen=True)
 class QueueingModel:
-    """A queueing model of the pool, fitted to the sweep. See `queueing.PoolModel`."""
+    """A queueing model of the connection pool, fitted to the throughput at each pool size. See `queueing.PoolModel`."""
 
     pool: queueing.PoolModel
     nodes: int
@@ -114,7 +114,7 @@ class QueueingModel:
 
     @property
     def fits_data(self) -> bool:
-        """Whether the model fits the measured throughput. False if the rounds vary by more than the allowed error."""
+        """Whether the model matches the measured throughput. False if the measurements are too noisy to tell."""
         return self.pool.fits and self.pool.scatter <= MISFIT_TOLERANCE
 
     def per_s(self, connections: int) -> float:
@@ -134,10 +134,13 @@ class QueueingModel:
 
 @cache_per_run
 def fit_queueing_model(run: Run) -> QueueingModel | None:
-    """Fit the queueing model to the sweep. Return None with too few sizes, or a block without correct responses."""
+    """Fit the queueing model to the measured pool sizes.
+
+    Return None if too few sizes were measured, or if a measurement has no correct responses.
+    """
     sweep = list_pool_size_blocks(run)
     users = round(min((block.facts.vus or 0 for block in sweep), default=0))
-    # With more connections than users, some are never in use.
+    # Each user needs only one connection, so any connections beyond the number of users stay idle.
     in_use = [min(sum(block.facts.pools.values()), users) for block in sweep]
     if len(set(in_use)) < queueing.MIN_POOL_SIZES or not all(block.successful_requests for block in sweep):
         return None

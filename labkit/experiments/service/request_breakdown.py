@@ -23,7 +23,7 @@ from labkit.analysis.summaries import formatting
 from labkit.results.store import Run
 
 SUM_TOLERANCE = 0.02
-"""The share by which the sum of the parts may differ from the mean latency, as only some requests are timed."""
+"""How far the latency parts may add up to more or less than the mean latency. They come from a sample of requests."""
 PART_LABELS: dict[http_service.LatencyPart, str] = {
     "way_in": "until the service begins",
     "handler": "HTTP framework",
@@ -31,21 +31,23 @@ PART_LABELS: dict[http_service.LatencyPart, str] = {
     "query": "query",
     "way_out": "way back",
 }
-"""The label of each part of the latency. The first and last parts are time in the network and the event loops.
+"""The label of each part of a request's latency, in chronological order.
 
-The first would also include waiting for an HTTP connection, but every virtual user has its own.
+`way_in` and `way_out` are time in the network and in the event loops. `way_in` also covers the wait for an HTTP
+connection, but that is zero because every virtual user has its own.
 """
 _PROCESSES = {"servers_us": "servers", "service_us": "service", "generator_us": "load generator"}
 
 
 def compute_latency_breakdown(run: Run) -> pd.DataFrame:
-    """Return one row per workload, service arm and latency part, with the parts in chronological order.
+    """Return where the time of a request goes, with one row per workload, arm and part (see `PART_LABELS`).
 
     Columns:
         workload, arm, part: str.
         ms: the mean duration of the part over all rounds.
-        share, low, high: its share of the sum of parts, as the mean of the rounds with a 95 % confidence interval.
-        latency_ms: the mean latency of all requests. added_up: the sum of the parts as a share of that latency.
+        share, low, high: the part's share of the total, as the mean of the rounds with a 95 % confidence interval.
+        latency_ms: the mean latency of all requests, not only of the sample whose parts were timed.
+        added_up: the sum of the parts divided by latency_ms. It is close to 1 if the sample is representative.
 
     The frame is empty if the service reported no timings.
     """
@@ -95,10 +97,12 @@ def format_change(row: Any) -> str:
 
 
 def compute_cpu_breakdown(run: Run) -> pd.DataFrame:
-    """Return the CPU microseconds per request for each workload, path and process, averaged over rounds and arms.
+    """Return the CPU microseconds per request that each process uses, averaged over rounds and arms.
 
     Columns:
-        workload, process: str. through: True through the service, False for direct connections.
+        workload: str.
+        through: True for requests through the HTTP service, False for direct database connections.
+        process: `servers`, `service` or `load generator`.
         us, low, high: the mean with its 95 % confidence interval.
     """
     usage, rows = http_service.cpu_per_request(run), []

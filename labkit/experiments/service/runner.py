@@ -37,15 +37,15 @@ from labkit.results.store import Run
 
 _PROGRESS_LABEL = "reading through the service and directly, interleaved"
 _STEP_WARMUP_S = 0.5
-"""The maximum warm-up in the pool size and policy sweeps, whose blocks are compared only with each other."""
+"""The maximum warm-up when pool sizes or policies are compared. It can be short, as all of them get the same."""
 
 
 def through_a_service(parameters: ThroughAService, executor: Executor | None = None) -> Run:
-    """Measure read loads through an HTTP service, and the same loads sent directly to its nodes.
+    """Measure read loads through an HTTP service, and the same loads sent directly to the database nodes.
 
-    Each service configuration has its own process, which idles with open pools while others are measured. Restarting it
-    for every block would measure it cold. The CPU use of idle services shows in the direct blocks. Raises LabkitError;
-    the run is then marked failed and keeps its measurements.
+    Each configuration of the service has its own process, which stays up with its pools open while the others are
+    measured. Restarting it for every measurement would measure a cold service. The direct reads show how much CPU these
+    idle processes use. Raises LabkitError; the run is then marked failed and keeps its measurements.
     """
     p = parameters
     if p.run_id:
@@ -94,7 +94,10 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
 def _plan_pool_size_and_policy_sweeps(
     p: ThroughAService, replicas: ServingNodes
 ) -> dict[str, dict[str, tuple[ServingNodes, Policy]]]:
-    """Return the arms that vary the pool size or the routing policy, as phase -> arm -> (replicas, policy)."""
+    """Return the service configurations to compare in the two sweeps, `pool size` and `policy`.
+
+    Each sweep maps the name of a configuration to its replicas (with their connection count) and its routing policy.
+    """
     pools = {size: dataclasses.replace(replicas, connections=size * len(replicas.nodes)) for size in p.pool_sizes}
     return {
         "pool size": {pool_size_arm_name(size): (pool, p.policies[0]) for size, pool in pools.items()},
@@ -125,7 +128,7 @@ def _estimate_run_duration_s(p: ThroughAService) -> float:
 
 @dataclasses.dataclass(frozen=True)
 class _RunningService:
-    """A running service: its processes, their combined connections to each node, and their routing policy."""
+    """A running HTTP service. `pools` maps each database node to its connections from all processes together."""
 
     processes: tuple[ServiceEndpoint, ...]
     pools: Mapping[str, int]
@@ -142,7 +145,7 @@ class _RunningService:
 
 
 class _ServiceLauncher:
-    """The services of a run. One at a time receives load and is sampled, while the others idle."""
+    """Starts a run's HTTP services and schedules their load. Only the service under load has its pools sampled."""
 
     def __init__(self, run: Run, p: ThroughAService) -> None:
         self._run, self._p = run, p
@@ -201,7 +204,10 @@ class _ServiceLauncher:
         block_s: float,
         phase: str = "",
     ) -> Iterator[ScheduledBlock[_RunningService | ServingNodes]]:
-        """Plan the rounds of a workload for `targets`, keyed by arm name. Every other round runs in reverse order."""
+        """Yield a workload's blocks: one per round for each of `targets`, a dict from arm name to service or nodes.
+
+        Every other round runs in reverse order.
+        """
         for r in range(rounds):
             for arm, target in order_in_round(r, targets.items()):
                 cell = BlockSchedulePosition(workload=load.name, arm=arm, round=r, phase=phase)

@@ -32,7 +32,7 @@ _PART_STYLES: dict[http_service.LatencyPart, tuple[str, Tone]] = {
 
 @read_load_summary.mark_inconclusive_on_failure
 def summarize_run(run: Run) -> Answer:
-    """Summarize the single-process service. Further rows show the multi-process service."""
+    """Summarize whether replicas raise the throughput of a single-process service. Extra rows cover more processes."""
     rates = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, _RATE)
     gain = paired_changes.assess_gain(rates, "requests")
     multi_process = [
@@ -42,7 +42,8 @@ def summarize_run(run: Run) -> Answer:
         )
     ]
     has_intervals = bool(rates) and all(row.low is not None for row in rates)
-    # If only some workloads changed, the summary needs its second sentence for the others, not for the latency parts.
+    # The second sentence normally names the largest part of the latency. If replicas changed only some workloads, that
+    # sentence is needed to describe the other workloads instead.
     breakdown = (
         _describe_largest_latency_part(run) if has_intervals and gain.shown not in ("some gain", "some loss") else ""
     )
@@ -95,7 +96,7 @@ def _build_bar_segment(row: Any) -> Segment:
 
 
 def _describe_largest_latency_part(run: Run) -> str:
-    """Describe the largest part of the latency and its share across workloads and arms. Return "" if unknown."""
+    """Return a sentence such as `A request spends 60 to 70 % of its time in the query.`, or "" if that is unknown."""
     parts = request_breakdown.compute_latency_breakdown(run)
     if parts.empty or _warn_of_inconsistent_breakdown(run):
         return ""
@@ -118,9 +119,10 @@ def _warn_of_inconsistent_breakdown(run: Run) -> list[Caveat]:
 
 
 def _build_bottleneck_follow_up(run: Run) -> FollowUp:
-    """Report whether the single service process was the bottleneck. It was if several processes serve more requests.
+    """Report whether the single service process was the bottleneck, by checking if several processes serve more.
 
-    Higher throughput without the service would not prove this, because the nodes then also get the service's CPU.
+    Higher throughput with direct reads would not prove a bottleneck, because PostgreSQL then also gets the CPU that the
+    service used.
     """
     multi_process = paired_changes.build_arm_comparison_rows(run, multiprocess_arm_name(PRIMARY), PRIMARY, _RATE)
     gain = paired_changes.assess_gain(multi_process, "requests")
