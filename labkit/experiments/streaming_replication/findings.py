@@ -56,14 +56,13 @@ def differences(run: Run) -> pd.DataFrame:
 
     Columns:
         level, node: str. commits: int.
-        synchronous: whether commits may wait for this replica.
-        visible_share: the share of rows that no read missed after the acknowledgement. For these rows a client would
-            have read its own write.
-        p50_ms, p95_ms, p99_ms, max_ms: over all rows, the time from the acknowledgement to the start of the last read
-            that missed the row (0 if none did).
-        resolution_ms: the time between two reads. The times above may be too low by this much.
-        answered_p50_ms: the time to the first response that contained the row. It is an upper bound, because it
-            includes the round trip and the pause before it.
+        synchronous: whether this is the synchronous replica.
+        visible_share: the share of rows that were visible as soon as their commit was acknowledged. For these rows a
+            client would have read its own write.
+        p50_ms, p95_ms, p99_ms, max_ms: how long a row stayed invisible, as defined by `invisible_duration_ms`.
+        resolution_ms: the time between two reads of the replica. The times above may be too low by this much.
+        answered_p50_ms: the median time until a response contained the row. This overestimates the delay, because it
+            includes the read's round trip and the wait for that read to start.
     """
     synchronous = {commits.level: commits.synchronous for commits in require_events(run, CommitLatencies)}
     rows = []
@@ -81,10 +80,11 @@ def differences(run: Run) -> pd.DataFrame:
 
 
 def invisible_duration_ms(visibility: CommitVisibilityDelays) -> npt.NDArray[np.float64]:
-    """Return how long after its commit each row was still missed by a read, or 0 if no later read missed it.
+    """Return, for each row, the time from its commit's acknowledgement to the start of the last read that missed it.
 
-    This differs from `stale_ms`, the time of the first response that contained the row. Reads take time and run one
-    after another, so `stale_ms` is positive even where no read can miss the row.
+    The time is 0 if no read after the acknowledgement missed the row. `visibility.stale_ms` is not used, because it
+    ends at the first response that contained the row. Reads take time, so it is positive even if the row was visible at
+    once.
     """
     return np.asarray(visibility.missed_ms, dtype=np.float64).clip(0)
 

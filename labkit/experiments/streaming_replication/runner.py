@@ -192,10 +192,10 @@ def _measure_row_visibility_delay(
 
 
 class _VisibilityPoller:
-    """A thread that polls one replica as fast as possible, to bound the time at which each row became visible.
+    """A thread that polls one replica as fast as possible, to find out when each row became visible.
 
-    `first_seen_ns` maps a row to the arrival of the first response that contained it. `last_missed_ns` maps a row to
-    the start of the last query that did not return it.
+    Row i became visible between `last_missed_ns[i]`, when the last query that missed it was sent, and
+    `first_seen_ns[i]`, when the first response that contained it arrived.
     """
 
     def __init__(self, node: Node, row_count: int) -> None:
@@ -258,8 +258,9 @@ def _provoke_recovery_conflict(run: Run, cluster: Cluster) -> None:
         )
         reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         reader.execute("SELECT count(*) FROM replication_lesson")
-        # Keep a statement in flight. A conflict would terminate an idle transaction's session instead, and the
-        # server's reason can be lost if the client writes to the closed socket before it reads.
+        # Keep a statement running, so that the conflict cancels only that statement. If the transaction were idle, the
+        # server would close the connection instead, and the client's next write to the socket could discard the
+        # server's error message.
         reader.pgconn.send_query(f"SELECT pg_sleep({DEADLINE_S})".encode())
         writer.execute("DELETE FROM replication_lesson")
         begun = time.monotonic()

@@ -41,7 +41,7 @@ _AXIS_START_MS = 0.01
 
 @dataclass(frozen=True)
 class _ReadsAtCommitLevel:
-    """The reads at one synchronous_commit level. `missed_ms` has one entry per committed row and replica."""
+    """The results at one synchronous_commit level. `missed_ms` is how long each row was invisible on each replica."""
 
     name: str
     commit_ms: float
@@ -125,7 +125,7 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 
 def _read_events(run: Run, kind: type[E]) -> Sequence[E]:
-    """Return the events of one kind. They may be missing from an interrupted run, but not from a complete one."""
+    """Return the events of one kind. Raises RunDamaged if a complete run has none; an interrupted run may lack them."""
     return require_events(run, kind) if run.status == "complete" else run.events_of(kind)
 
 
