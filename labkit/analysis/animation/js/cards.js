@@ -1,24 +1,24 @@
-// A server's card: its role, its rows and its buttons.
+// The card of one server: its role, a bar that shows which rows it has, and its action buttons (`server.offers`).
 
-const CELLS = 20;
+const BAR_CELLS = 20;
 
-/** The bar cells for a row count: one each up to four rows, then logarithmic so that thousands fit. */
-const cellsFor = (rows) => Math.min(CELLS - 1, rows <= 4 ? rows : Math.round(4 + 1.3 * Math.log2(rows / 4)));
+/** Returns the number of bar cells for `rows`: one per row up to four, then logarithmic so that thousands fit. */
+const countBarCells = (rows) => Math.min(BAR_CELLS - 1, rows <= 4 ? rows : Math.round(4 + 1.3 * Math.log2(rows / 4)));
 
-/** The servers to draw in the primary column: the live primaries, or else the most recent primary. */
-function leaders(servers) {
+/** Returns the servers for the primary column: the primaries that are up or frozen, or else the most recent one. */
+function findPrimaries(servers) {
   const primaries = servers.filter((server) => server.role === "primary");
-  const living = primaries.filter((server) => server.state === "up" || server.state === "frozen");
-  if (living.length) return living;
-  const followed = (server) => servers.filter((other) => other.follows === server.name).length;
-  const newest = (a, b) => (b.timeline ?? 0) - (a.timeline ?? 0) || followed(b) - followed(a);
-  return (primaries.length ? primaries : servers.filter(followed)).sort(newest).slice(0, 1);
+  const alive = primaries.filter((server) => server.state === "up" || server.state === "frozen");
+  if (alive.length) return alive;
+  const countFollowers = (server) => servers.filter((other) => other.follows === server.name).length;
+  const newest = (a, b) => (b.timeline ?? 0) - (a.timeline ?? 0) || countFollowers(b) - countFollowers(a);
+  return (primaries.length ? primaries : servers.filter(countFollowers)).sort(newest).slice(0, 1);
 }
 
 function newCard(name) {
   const parts = {
     caption: make("span.caption"),
-    bar: make("div.bar", { "aria-hidden": true }, ...Array.from({ length: CELLS }, () => make("i"))),
+    bar: make("div.bar", { "aria-hidden": true }, ...Array.from({ length: BAR_CELLS }, () => make("i"))),
     holds: make("p.holds"),
     detail: make("p.detail"),
     forecast: make("p.forecast"),
@@ -34,15 +34,15 @@ function newCard(name) {
     ...Object.values(lines),
   );
   parts.more.addEventListener("click", () => {
-    card.unfolded = !card.unfolded;
+    card.expanded = !card.expanded;
     drawOffers(card, card.drawn);
   });
   return Object.assign(card, { parts });
 }
 
-function drawCard(card, server, { leads, rivals, busy }) {
+function drawCard(card, server, { inPrimaryColumn, splitBrain, busy }) {
   const { caption, bar, holds, detail, forecast } = card.parts;
-  const role = server.role === "primary" && leads ? (rivals ? "rival" : "primary") : "copy";
+  const role = server.role === "primary" && inPrimaryColumn ? (splitBrain ? "rival" : "primary") : "copy";
   set(card, {
     "data-state": server.state,
     "data-role": role,
@@ -51,52 +51,55 @@ function drawCard(card, server, { leads, rivals, busy }) {
   });
   if (card.drawn === server) return;
   card.drawn = server;
-  write(caption, server.caption);
+  setText(caption, server.caption);
   drawBar(bar, server);
-  say(holds, server.holds);
+  setRichText(holds, server.holds);
   set(bar, { "data-late": server.holds.some((piece) => piece.tone === "late") || null });
-  write(detail, details(server));
+  setText(detail, formatDetails(server));
   show(forecast, server.forecast.length);
-  say(forecast, server.forecast);
+  setRichText(forecast, server.forecast);
   drawOffers(card, server);
 }
 
 function drawOffers(card, server) {
   const { offers, more } = card.parts;
-  if (!show(more, server.offers.some(isSpare))) card.unfolded = false;
-  set(more, { "aria-expanded": Boolean(card.unfolded) });
-  write(more, card.unfolded ? "fewer" : "more …");
+  if (!show(more, server.offers.some(isSpare))) card.expanded = false;
+  set(more, { "aria-expanded": Boolean(card.expanded) });
+  setText(more, card.expanded ? "fewer" : "more …");
   show(offers, server.offers.length);
-  each(
+  syncChildren(
     offers,
-    paired(server.offers.filter((offer) => card.unfolded || !isSpare(offer))),
+    sortPromoteFirst(server.offers.filter((offer) => card.expanded || !isSpare(offer))),
     (offer) => offer.verb,
     (offer) => newOffer(offer, server.name),
     drawOffer,
   );
 }
 
+// A spare button is hidden until the user clicks "more".
 const isSpare = (offer) => offer.spare;
 
-/** Sorts "promote without fencing" directly below the normal promote button, whose potential loss it shares. */
-function paired(offers) {
+/** Puts the promote button first and "promote without fencing" next, because they risk the same rows. */
+function sortPromoteFirst(offers) {
   const rank = (offer) => (offer.sign === "crown" ? 0 : offer.sign === "fence" ? 1 : 2);
   return [...offers].sort((a, b) => rank(a) - rank(b));
 }
 
+/** Colours the bar: replicated rows, then rows that only this server has (`alone`), then rows that it lacks. */
 function drawBar(bar, server) {
-  const alone = cellsFor(server.alone);
-  const lacking = Math.min(cellsFor(server.lacks ?? 0), alone ? 6 : CELLS);
-  const there = CELLS - lacking;
+  const alone = countBarCells(server.alone);
+  const lacking = Math.min(countBarCells(server.lacks ?? 0), alone ? 6 : BAR_CELLS);
+  const present = BAR_CELLS - lacking;
   const known = server.has !== null || server.lacks !== null;
-  const kind = (at) =>
-    !known ? "unknown" : at >= there ? "lacking" : at >= Math.max(2, there - alone) && alone ? "alone" : null;
-  [...bar.children].forEach((cell, at) => set(cell, { class: kind(at) }));
+  const cellClass = (i) =>
+    !known ? "unknown" : i >= present ? "lacking" : i >= Math.max(2, present - alone) && alone ? "alone" : null;
+  [...bar.children].forEach((cell, i) => set(cell, { class: cellClass(i) }));
 }
 
-function details(server) {
+function formatDetails(server) {
   const bytes = server.unreplayed_bytes;
-  const size = bytes < 1e3 ? `${bytes} B` : bytes < 1e6 ? `${figure(bytes / 1e3)} kB` : `${figure(bytes / 1e6)} MB`;
+  const size =
+    bytes < 1e3 ? `${bytes} B` : bytes < 1e6 ? `${formatCount(bytes / 1e3)} kB` : `${formatCount(bytes / 1e6)} MB`;
   return [
     server.wal_lsn && `WAL ${server.wal_lsn}`,
     server.timeline && `timeline ${server.timeline}`,
@@ -109,7 +112,7 @@ function details(server) {
 }
 
 function newOffer(offer, name) {
-  const words = make("span.words", {}, newSign(), make("span"));
+  const words = make("span.words", {}, newIcon(), make("span"));
   return make(
     "button.offer",
     { type: "button", "data-verb": offer.verb, "data-argument": name },
@@ -131,8 +134,8 @@ function drawOffer(button, offer) {
     "aria-description": [offer.note, offer.explanation].filter(Boolean).join(". ") || null,
     title: offer.explanation || null,
   });
-  sign(words.firstChild, offer.wide || offer.sign === "plug" || offer.sign === "crown" ? offer.sign : "");
-  write(words.lastChild, offer.words);
+  setIcon(words.firstChild, offer.wide || offer.sign === "plug" || offer.sign === "crown" ? offer.sign : "");
+  setText(words.lastChild, offer.words);
   show(note, offer.note);
-  write(note, offer.note);
+  setText(note, offer.note);
 }

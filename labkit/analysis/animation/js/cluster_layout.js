@@ -1,106 +1,110 @@
 // The layout of the cluster: server cards, clients and the links between them.
 
-const GLIDE_MS = 450;
+const SLIDE_MS = 450;
 
 class Scene {
-  constructor(watch) {
-    this.watch = watch;
+  constructor(resizeObserver) {
+    this.resizeObserver = resizeObserver;
     this.cards = new Map();
     this.wires = new Wires();
     this.writers = newClients("writers", "Writers");
     this.readers = newClients("readers", "Readers");
     this.lease = newLease();
-    this.leading = make("div.cards");
-    this.copies = make("div.cards.copies");
+    this.primaryColumn = make("div.cards");
+    this.replicaColumn = make("div.cards.copies");
     this.above = make("div.audit.above");
     this.below = make("div.audit.below");
-    const middle = make("div.middle", {}, this.leading, this.lease);
+    const middle = make("div.middle", {}, this.primaryColumn, this.lease);
     this.node = make(
       "div.scene",
       {},
       this.wires.node,
       this.writers,
       middle,
-      this.copies,
+      this.replicaColumn,
       this.readers,
       this.above,
       this.below,
     );
-    for (const node of [this.node, this.writers, this.readers, middle]) watch.observe(node);
+    for (const node of [this.node, this.writers, this.readers, middle]) resizeObserver.observe(node);
   }
 
-  /** Draws a frame. Returns a string that changes whenever a card or a button moves. */
-  draw(frame, glide) {
+  // Draws a frame. With `animate`, cards slide to their new places. Returns a key that changes whenever a card or
+  // a button moves, so that the caller knows when to measure the layout again.
+  draw(frame, animate) {
     const { servers, audit } = frame;
-    const leading = leaders(servers);
-    const copies = servers.filter((server) => !leading.includes(server));
-    const seats = JSON.stringify([leading, copies].map((column) => column.map((server) => server.name)));
+    const primaries = findPrimaries(servers);
+    const replicas = servers.filter((server) => !primaries.includes(server));
+    const placement = JSON.stringify([primaries, replicas].map((column) => column.map((server) => server.name)));
     set(this.node, {
       "data-empty": !servers.length || null,
-      "data-leaders": leading.length,
-      "data-copies": copies.length > 2 ? "many" : copies.length,
+      "data-leaders": primaries.length,
+      "data-copies": replicas.length > 2 ? "many" : replicas.length,
       "data-readers": Boolean(frame.readers),
-      "data-split": (leading.length > 1 && copies.length < 2) || null,
+      "data-split": (primaries.length > 1 && replicas.length < 2) || null,
     });
-    const stood =
-      glide && seats !== this.seats ? [...this.cards.values()].map((card) => [card, boxOf(card, this.node)]) : [];
-    if (seats !== this.seats) this.seat(leading, copies);
-    this.seats = seats;
+    const oldBoxes =
+      animate && placement !== this.placement
+        ? [...this.cards.values()].map((card) => [card, boxOf(card, this.node)])
+        : [];
+    if (placement !== this.placement) this.placeCards(primaries, replicas);
+    this.placement = placement;
     for (const server of servers) {
       const busy = frame.doing?.server === server.name && !frame.doing.refused;
       drawCard(this.cards.get(server.name), server, {
-        leads: leading.includes(server),
-        rivals: leading.length > 1,
+        inPrimaryColumn: primaries.includes(server),
+        splitBrain: primaries.length > 1,
         busy,
       });
     }
     drawWriters(this.writers, frame);
     drawReaders(this.readers, frame);
     drawLease(this.lease, frame);
-    const high = audit.length > 1 ? 1 : 0;
-    drawListings(this.above, audit.slice(0, high));
-    drawListings(this.below, audit.slice(high));
-    for (const [card, old] of stood) this.glide(card, old);
-    return `${seats} ${audit.length} ${servers.map((server) => server.offers.map((offer) => offer.verb + offer.words)).join(";")}`;
+    const listsAbove = audit.length > 1 ? 1 : 0;
+    drawAuditLists(this.above, audit.slice(0, listsAbove));
+    drawAuditLists(this.below, audit.slice(listsAbove));
+    for (const [card, old] of oldBoxes) this.slideCard(card, old);
+    return `${placement} ${audit.length} ${servers.map((server) => server.offers.map((offer) => offer.verb + offer.words)).join(";")}`;
   }
 
-  seat(leading, copies) {
+  placeCards(primaries, replicas) {
     const before = this.cards;
-    this.cards = new Map([...leading, ...copies].map(({ name }) => [name, before.get(name) ?? newCard(name)]));
+    this.cards = new Map([...primaries, ...replicas].map(({ name }) => [name, before.get(name) ?? newCard(name)]));
     for (const [name, card] of before) {
       if (this.cards.has(name)) continue;
-      this.watch.unobserve(card);
+      this.resizeObserver.unobserve(card);
       card.remove();
     }
-    for (const card of this.cards.values()) this.watch.observe(card);
-    arrange(
-      this.leading,
-      leading.map(({ name }) => this.cards.get(name)),
+    for (const card of this.cards.values()) this.resizeObserver.observe(card);
+    orderChildren(
+      this.primaryColumn,
+      primaries.map(({ name }) => this.cards.get(name)),
     );
-    arrange(
-      this.copies,
-      copies.map(({ name }) => this.cards.get(name)),
+    orderChildren(
+      this.replicaColumn,
+      replicas.map(({ name }) => this.cards.get(name)),
     );
   }
 
-  glide(card, old) {
+  slideCard(card, old) {
     const now = boxOf(card, this.node);
     const from = `translate(${old.left - now.left}px, ${old.top - now.top}px)`;
-    card.animate({ transform: [from, "none"] }, { duration: GLIDE_MS, easing: "ease-in-out" });
+    card.animate({ transform: [from, "none"] }, { duration: SLIDE_MS, easing: "ease-in-out" });
   }
 
-  /** Keeps the scene from shrinking, so that the time slider and the page below it do not jump. */
-  keepHeight(size) {
+  /** Keeps the scene from shrinking until `layoutKey` changes, so that the time slider and the page do not jump. */
+  keepHeight(layoutKey) {
     const { style } = this.node;
-    if (size !== this.size) style.minHeight = "";
-    this.size = size;
-    if (size && this.node.offsetHeight) style.minHeight = `${this.node.offsetHeight}px`;
+    if (layoutKey !== this.layoutKey) style.minHeight = "";
+    this.layoutKey = layoutKey;
+    if (layoutKey && this.node.offsetHeight) style.minHeight = `${this.node.offsetHeight}px`;
   }
 
-  measure(em, upright) {
+  /** Gives the wires the current positions of the cards and clients. `em` is the font size in pixels. */
+  measure(em, vertical) {
     const nodes = [...this.cards, [WRITERS, this.writers], [READERS, this.readers]].filter(
       ([, node]) => node.offsetWidth,
     );
-    this.wires.place(new Map(nodes.map(([name, node]) => [name, boxOf(node, this.node)])), em, upright);
+    this.wires.setBoxes(new Map(nodes.map(([name, node]) => [name, boxOf(node, this.node)])), em, vertical);
   }
 }

@@ -1,18 +1,18 @@
 // DOM helpers. Elements are created once and updated in place, so focus, selection and clicks survive a redraw.
 
-const SVG = "http://www.w3.org/2000/svg";
+const SVG_NS = "http://www.w3.org/2000/svg";
 
 /** Creates an element: `make("div.card", {role: "group"}, child, "text")`. SVG tag names start with "svg:". */
-function make(what, attributes = {}, ...children) {
-  const [name, ...classes] = what.split(".");
-  const node = name.startsWith("svg:") ? document.createElementNS(SVG, name.slice(4)) : document.createElement(name);
+function make(tag, attributes = {}, ...children) {
+  const [name, ...classes] = tag.split(".");
+  const node = name.startsWith("svg:") ? document.createElementNS(SVG_NS, name.slice(4)) : document.createElement(name);
   node.classList.add(...classes);
   set(node, attributes);
   node.append(...children);
   return node;
 }
 
-/** Sets attributes; null removes one. */
+/** Sets an element's attributes. A value of null or undefined removes the attribute. */
 function set(node, attributes) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value === null || value === undefined) node.removeAttribute(name);
@@ -20,68 +20,71 @@ function set(node, attributes) {
   }
 }
 
+/** Shows or hides an element, and returns whether it is shown. */
 function show(node, shown) {
   node.toggleAttribute("hidden", !shown);
   return Boolean(shown);
 }
 
-function write(node, text) {
+function setText(node, text) {
   if (node.textContent === text) return;
   if (node.childNodes.length === 1) node.firstChild.data = text;
   else node.textContent = text;
 }
 
-/** Gives `parent` one child for each item. A child is reused as long as its key is present. */
-function each(parent, items, key, create, update) {
-  const before = parent.kept ?? new Map();
-  const now = (parent.kept = new Map());
-  items.forEach((item, at) => {
-    const name = key(item, at);
+// Gives `parent` one child element per item, in order. `create(item)` makes a child, `update(child, item)` fills it.
+// A child is reused across calls as long as an item has the same `key(item, index)`.
+function syncChildren(parent, items, key, create, update) {
+  const before = parent.childrenByKey ?? new Map();
+  const now = (parent.childrenByKey = new Map());
+  items.forEach((item, i) => {
+    const name = key(item, i);
     if (!now.has(name)) now.set(name, [before.get(name)?.[0] ?? create(item), item]);
   });
   for (const [name, [child]] of before) if (!now.has(name)) child.remove();
   const entries = [...now.values()];
-  arrange(
+  orderChildren(
     parent,
     entries.map(([child]) => child),
   );
   for (const [child, item] of entries) update(child, item);
 }
 
-function arrange(parent, children) {
-  children.forEach((child, at) => {
-    if (parent.children[at] !== child) parent.insertBefore(child, parent.children[at] ?? null);
+function orderChildren(parent, children) {
+  children.forEach((child, i) => {
+    if (parent.children[i] !== child) parent.insertBefore(child, parent.children[i] ?? null);
   });
 }
 
+// Rich text is a list of pieces, each a string or {text, tone}. The tone is a CSS class such as "bad".
 const textOf = (piece) => piece.text ?? piece;
-const spoken = (phrase) => phrase.map(textOf).join("");
+const plainText = (richText) => richText.map(textOf).join("");
 
-function say(node, phrase) {
-  if (node.said === phrase) return;
-  node.said = phrase;
-  each(
+function setRichText(node, richText) {
+  if (node.drawnText === richText) return;
+  node.drawnText = richText;
+  syncChildren(
     node,
-    phrase,
-    (_, at) => at,
+    richText,
+    (_, i) => i,
     () => make("span"),
     (span, piece) => {
       set(span, { class: piece.tone });
-      write(span, textOf(piece));
+      setText(span, textOf(piece));
     },
   );
 }
 
-const NUMBERS = new Intl.NumberFormat("en-US");
-const figure = (number) => NUMBERS.format(Math.round(number));
-const within = (low, value, high) => Math.max(low, Math.min(value, high));
+const NUMBER_FORMAT = new Intl.NumberFormat("en-US");
+const formatCount = (number) => NUMBER_FORMAT.format(Math.round(number));
+const clamp = (low, value, high) => Math.max(low, Math.min(value, high));
 
 /** Returns an element's box relative to `outer`, ignoring scrolling and running animations. */
 function boxOf(node, outer) {
   let [left, top] = [0, 0];
-  for (let at = node; at && at !== outer; at = at.offsetParent) {
-    left += at.offsetLeft;
-    top += at.offsetTop;
+  for (let ancestor = node; ancestor && ancestor !== outer; ancestor = ancestor.offsetParent) {
+    left += ancestor.offsetLeft;
+    top += ancestor.offsetTop;
   }
   const [width, height] = [node.offsetWidth, node.offsetHeight];
   return {
@@ -96,8 +99,9 @@ function boxOf(node, outer) {
   };
 }
 
-// Icons are SVG paths, because not every font has these symbols. Paths that start with "F" are filled.
-const SIGNS = {
+// Icons are SVG paths, because not every font has these symbols. A leading "F" marks a path that is filled.
+// Frames and the style sheet call an icon a `sign`.
+const ICONS = {
   plug: "FM14 1 4 14h6l-1 9 11-14h-7z",
   kill: "M5 5l14 14M19 5 5 19",
   freeze: "M12 2v20M3.3 7l17.4 10M3.3 17 20.7 7",
@@ -117,11 +121,11 @@ const SIGNS = {
   done: "M4 13l5 6L20 5",
 };
 
-const newSign = (name = "") =>
-  sign(make("svg:svg.sign", { viewBox: "0 0 24 24", "aria-hidden": true }, make("svg:path")), name);
+const newIcon = (name = "") =>
+  setIcon(make("svg:svg.sign", { viewBox: "0 0 24 24", "aria-hidden": true }, make("svg:path")), name);
 
-function sign(node, name) {
-  const path = SIGNS[name] ?? "";
+function setIcon(node, name) {
+  const path = ICONS[name] ?? "";
   show(node, path);
   set(node.firstChild, { d: path.replace("F", ""), class: path.startsWith("F") ? "filled" : null });
   return node;

@@ -1,32 +1,33 @@
-// The frame buffer. Consecutive frames share unchanged objects, and a live buffer drops its oldest frames.
+// The frames received so far. To save memory, consecutive frames share their unchanged objects.
 
-const KEPT_S = 300;
-const KEPT_FRAMES = 4000;
+const MAX_HISTORY_S = 300;
+const MAX_FRAMES = 4000;
 
-const isRecord = (value) => value !== null && typeof value === "object";
+const isObject = (value) => value !== null && typeof value === "object";
 
-/** Applies a difference produced by `_diff` in component.py. */
-function patched(old, changes) {
-  if (!isRecord(old) || !isRecord(changes) || Array.isArray(changes)) return changes;
-  const made = Array.isArray(old) ? [...old] : { ...old };
-  for (const key of Object.keys(changes)) made[key] = patched(old[key], changes[key]);
-  return made;
+/** Returns a copy of `old` with `changes` applied. `_diff` in component.py produces the changes. */
+function applyDiff(old, changes) {
+  if (!isObject(old) || !isObject(changes) || Array.isArray(changes)) return changes;
+  const result = Array.isArray(old) ? [...old] : { ...old };
+  for (const key of Object.keys(changes)) result[key] = applyDiff(old[key], changes[key]);
+  return result;
 }
 
 /** Returns a value equal to `fresh` that reuses the unchanged parts of `old`. */
-function shared(old, fresh) {
-  if (old === fresh || !isRecord(old) || !isRecord(fresh)) return fresh;
-  const made = Array.isArray(fresh) ? [...fresh] : { ...fresh };
+function reuseUnchanged(old, fresh) {
+  if (old === fresh || !isObject(old) || !isObject(fresh)) return fresh;
+  const result = Array.isArray(fresh) ? [...fresh] : { ...fresh };
   const keys = Object.keys(fresh);
   let same = keys.length === Object.keys(old).length;
   for (const key of keys) {
-    made[key] = shared(old[key], fresh[key]);
-    same &&= made[key] === old[key];
+    result[key] = reuseUnchanged(old[key], fresh[key]);
+    same &&= result[key] === old[key];
   }
-  return same ? old : made;
+  return same ? old : result;
 }
 
-class Film {
+class FrameBuffer {
+  /** A `bounded` buffer, as a live playground uses, drops its oldest frames. `marks` are the time slider's events. */
   constructor(bounded) {
     this.bounded = bounded;
     this.frames = [];
@@ -41,18 +42,19 @@ class Film {
     return this.frames.at(-1);
   }
 
-  add(packed) {
+  /** Appends the output of `frames_to_json` in component.py, skipping frames that are not newer than the last one. */
+  add(diffs) {
     let frame = null;
-    for (const changes of typeof packed === "string" ? JSON.parse(packed) : packed) {
-      frame = patched(frame, changes);
+    for (const changes of typeof diffs === "string" ? JSON.parse(diffs) : diffs) {
+      frame = applyDiff(frame, changes);
       if (this.last && frame.time_s <= this.last.time_s) continue;
       // Drop the startup frames, which have no servers and are not worth rewinding to.
       if (this.first && !this.first.servers.length && this.bounded) this.frames.length = 0;
-      this.frames.push((frame = shared(this.last, frame)));
+      this.frames.push((frame = reuseUnchanged(this.last, frame)));
       for (const mark of frame.marks) this.marks.set(`${mark.time_s} ${mark.words}`, mark);
     }
     if (!this.bounded || !this.last) return;
-    this.frames.splice(0, Math.max(this.indexAt(this.last.time_s - KEPT_S), this.frames.length - KEPT_FRAMES));
+    this.frames.splice(0, Math.max(this.indexAt(this.last.time_s - MAX_HISTORY_S), this.frames.length - MAX_FRAMES));
     for (const [key, mark] of this.marks) if (mark.time_s < this.first.time_s) this.marks.delete(key);
   }
 
@@ -71,8 +73,8 @@ class Film {
     return this.frames[this.indexAt(moment)];
   }
 
-  /** Returns the frames of the `seconds` up to and including `moment`. */
-  before(moment, seconds) {
+  /** Returns the frames from `seconds` before `moment` up to and including `moment`. */
+  framesUpTo(moment, seconds) {
     return this.frames.slice(this.indexAt(moment - seconds), this.indexAt(moment) + 1);
   }
 }

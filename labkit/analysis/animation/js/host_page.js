@@ -1,52 +1,54 @@
 // Adaptation to the host page: its theme, its size, and printing.
 
-const DARK = matchMedia("(prefers-color-scheme: dark)");
-const CALM = matchMedia("(prefers-reduced-motion: reduce)");
-const PAPER_PX = 680;
+const PREFERS_DARK = matchMedia("(prefers-color-scheme: dark)");
+const REDUCED_MOTION = matchMedia("(prefers-reduced-motion: reduce)");
+const PRINT_WIDTH_PX = 680;
 
-/** JupyterLab, VS Code and the site have their own theme setting, which overrides the system's. */
+/** Returns whether the page is dark. The theme of JupyterLab, VS Code or labkit's site overrides the system's. */
 function isDark() {
   const { jpThemeLight, vscodeThemeKind, theme } = document.body?.dataset ?? {};
   if (jpThemeLight) return jpThemeLight === "false";
   if (vscodeThemeKind) return !vscodeThemeKind.endsWith("light");
-  return theme === "dark" || (theme !== "light" && DARK.matches);
+  return theme === "dark" || (theme !== "light" && PREFERS_DARK.matches);
 }
 
-/** Chooses the layout and font size for a width, and for a height if the diagram must fit one. */
-function fitting(width, height, readers) {
+// Chooses the layout and the font size (`em`) for a width in pixels. `height` is 0 unless the diagram must fit it.
+// `readers` says whether the readers' panel is shown, which needs extra width.
+function chooseLayout(width, height, readers) {
   const wide = readers ? 80 : 64;
   if (width >= 13.2 * wide)
     return {
       layout: "wide",
-      em: height ? within(13, Math.min(width / wide, height / 52), 48) : Math.min(width / wide, 15),
+      em: height ? clamp(13, Math.min(width / wide, height / 52), 48) : Math.min(width / wide, 15),
     };
-  if (width >= (readers ? 700 : 560)) return { layout: "medium", em: within(11.5, width / (readers ? 63 : 52), 13.5) };
-  return { layout: "narrow", em: within(12, width / 29, 15) };
+  if (width >= (readers ? 700 : 560)) return { layout: "medium", em: clamp(11.5, width / (readers ? 63 : 52), 13.5) };
+  return { layout: "narrow", em: clamp(12, width / 29, 15) };
 }
 
-// Weak references, because a notebook removes an output without notification.
+// All diagrams on the page. The references are weak, because a notebook removes an output without notification.
 const pictures = new Set();
 
-function everyPicture(call) {
-  for (const held of pictures) {
-    const picture = held.deref();
+function forEachPicture(call) {
+  for (const ref of pictures) {
+    const picture = ref.deref();
     if (picture) call(picture);
-    else pictures.delete(held);
+    else pictures.delete(ref);
   }
 }
 
+/** Redraws `picture` whenever the page's theme or size changes, or the page is printed. */
 function watchPage(picture) {
-  if (!watchPage.begun) {
-    watchPage.begun = true;
-    const redraw = () => everyPicture((one) => one.redraw(true));
+  if (!watchPage.started) {
+    watchPage.started = true;
+    const redraw = () => forEachPicture((each) => each.redraw(true));
     new MutationObserver(redraw).observe(document.body, {
       attributeFilter: ["data-jp-theme-light", "data-vscode-theme-kind", "data-theme"],
     });
-    for (const query of [DARK, CALM]) query.addEventListener("change", redraw);
+    for (const query of [PREFERS_DARK, REDUCED_MOTION]) query.addEventListener("change", redraw);
     addEventListener("resize", redraw);
-    // Scripts do not run after the print layout, so route the links beforehand, at a width that fits the paper.
-    addEventListener("beforeprint", () => everyPicture((one) => one.onPaper(true)));
-    addEventListener("afterprint", () => everyPicture((one) => one.onPaper(false)));
+    // No script runs after the browser has laid out the page for printing, so redraw at the paper's width beforehand.
+    addEventListener("beforeprint", () => forEachPicture((each) => each.setPrinting(true)));
+    addEventListener("afterprint", () => forEachPicture((each) => each.setPrinting(false)));
   }
   pictures.add(new WeakRef(picture));
 }

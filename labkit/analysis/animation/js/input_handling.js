@@ -1,88 +1,94 @@
 // Click handling, focus and screen reader announcements for a layout that changes while it is in use.
 
-const SETTLING_MS = 500; // a user cannot abort a click faster than this
+// How long a button ignores clicks after moving into another button's place: the time a user needs to abort a click.
+const CLICK_GUARD_MS = 500;
 const LONGEST_PRESS_MS = 3000;
-const VERBS = "button[data-verb]";
+const ACTION_BUTTONS = "button[data-verb]";
 
 const overlap = (a, b) =>
   Math.min(a.right, b.right) - Math.max(a.left, b.left) > 8 &&
   Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 8;
 
-class Hands {
-  /** `picture` has press(verb, argument), note(words) and redraw(). */
+class InputHandler {
+  /** Handles the buttons inside the element `body`. `picture` is the Picture (player.js) that performs the actions. */
   constructor(body, picture) {
     Object.assign(this, { body, picture });
-    this.places = [];
-    this.left = [];
+    this.boxes = [];
+    this.formerBoxes = [];
     this.pressedUntil = 0;
-    this.hindrance = "";
+    this.blockedReason = "";
     body.addEventListener("pointerdown", (event) => {
       const button = event.target.closest("button");
       if (!button || event.button) return;
-      this.hold(LONGEST_PRESS_MS);
-      this.pressedUnsettled = this.unsettled(button);
+      this.suspendRedraw(LONGEST_PRESS_MS);
+      this.pressedTooSoon = this.hasJustMoved(button);
     });
-    // On a touch screen the click fires shortly after the finger is lifted.
+    // Keep redrawing suspended a little longer: on a touch screen the click fires after the finger is lifted.
     for (const name of ["pointerup", "pointercancel", "pointerleave"])
-      body.addEventListener(name, () => this.pressing && this.hold(100));
+      body.addEventListener(name, () => this.isPressed && this.suspendRedraw(100));
     body.addEventListener("click", (event) => this.click(event));
   }
 
-  /** Whether a button is held down. Redrawing is suspended meanwhile. */
-  get pressing() {
+  /** Whether a button is held down. Nothing is redrawn meanwhile, so that the button stays under the pointer. */
+  get isPressed() {
     return performance.now() < this.pressedUntil;
   }
 
-  hold(ms) {
+  suspendRedraw(ms) {
     this.pressedUntil = performance.now() + ms;
     clearTimeout(this.timer);
     this.timer = setTimeout(() => this.picture.redraw(), ms + 5);
   }
 
-  unsettled(button) {
-    return performance.now() < (button.settledAt ?? 0);
+  hasJustMoved(button) {
+    return performance.now() < (button.clickableAt ?? 0);
   }
 
   click(event) {
-    const button = event.target.closest(VERBS);
+    const button = event.target.closest(ACTION_BUTTONS);
     const byPointer = event.detail > 0;
-    this.hold(0);
+    this.suspendRedraw(0);
     if (!button || button.getAttribute("aria-pressed") === "true" || button.closest("[data-off]")) return;
-    if (this.hindrance) this.picture.note(this.hindrance);
-    else if (byPointer && this.pressedUnsettled)
+    if (this.blockedReason) this.picture.note(this.blockedReason);
+    else if (byPointer && this.pressedTooSoon)
       this.picture.note("The buttons have just changed. Look again, then click.");
     else this.picture.press(button.dataset.verb, button.dataset.argument);
   }
 
-  /** Call after a layout change. A button that has moved into another button's place briefly ignores clicks. */
+  /** Records the buttons' boxes after a layout change. One that has taken another's place briefly ignores clicks. */
   measure() {
     const now = performance.now();
-    const places = [...this.body.querySelectorAll(VERBS)].map((button) => ({ button, ...boxOf(button, this.body) }));
-    this.left = [
-      ...this.left.filter((place) => place.until > now),
-      ...this.places.map((place) => ({ ...place, until: now + SETTLING_MS })),
+    const boxes = [...this.body.querySelectorAll(ACTION_BUTTONS)].map((button) => ({
+      button,
+      ...boxOf(button, this.body),
+    }));
+    this.formerBoxes = [
+      ...this.formerBoxes.filter((box) => box.until > now),
+      ...this.boxes.map((box) => ({ ...box, until: now + CLICK_GUARD_MS })),
     ];
-    this.places = places;
-    for (const place of places) {
-      const others = this.left.filter((old) => old.button !== place.button && overlap(old, place));
+    this.boxes = boxes;
+    for (const box of boxes) {
+      const others = this.formerBoxes.filter((old) => old.button !== box.button && overlap(old, box));
       if (!others.length) continue;
-      place.button.settledAt = Math.max(...others.map((old) => old.until));
-      setTimeout(() => this.picture.redraw(), place.button.settledAt - now + 5);
+      box.button.clickableAt = Math.max(...others.map((old) => old.until));
+      setTimeout(() => this.picture.redraw(), box.button.clickableAt - now + 5);
     }
   }
 
-  /** `hindrance` is the reason why actions are unavailable. Buttons are never `disabled`, which would drop focus. */
-  draw(hindrance) {
-    this.hindrance = hindrance;
-    for (const { button } of this.places) {
+  // Marks the buttons that cannot be used now. A non-empty `blockedReason` blocks all of them, and is shown on a click.
+  // This sets aria-disabled, because a button with the `disabled` attribute would lose the keyboard focus.
+  draw(blockedReason) {
+    this.blockedReason = blockedReason;
+    for (const { button } of this.boxes) {
       set(button, {
-        "aria-disabled": Boolean(hindrance || this.unsettled(button) || button.closest("[data-off]")) || null,
+        "aria-disabled": Boolean(blockedReason || this.hasJustMoved(button) || button.closest("[data-off]")) || null,
       });
     }
   }
 
-  /** Runs `change` and keeps the focus. If the focused element is removed, its group gets it, never another button. */
-  keepingFocus(change) {
+  // Runs `change` and restores the keyboard focus. If the focused element is gone, its enclosing group gets the focus.
+  // Another button never does, because the next key press would trigger an action that the user did not choose.
+  preserveFocus(change) {
     const root = this.body.getRootNode();
     const focused = root.activeElement;
     const group = focused?.closest("[tabindex='-1']");
@@ -94,23 +100,24 @@ class Hands {
   }
 }
 
-const STEADY_MS = 900;
+const ANNOUNCE_DELAY_MS = 900;
 
-/** The aria-live region. It announces the headline once that is stable, but not when only its numbers change. */
-class Voice {
+/** The aria-live region, whose text a screen reader speaks. */
+class Announcer {
   constructor() {
     this.story = make("p");
     this.news = make("p");
     this.node = make("div.voice", { "aria-live": "polite" }, this.story, this.news);
   }
 
-  tell(words) {
-    const gist = words.replace(/(?<![\w.,])\d[\d.,]*/g, "");
+  /** Announces the headline once it has stopped changing. A change in its numbers alone is not announced. */
+  announceHeadline(words) {
+    const withoutNumbers = words.replace(/(?<![\w.,])\d[\d.,]*/g, "");
     this.words = words;
-    if (gist === this.gist) return;
-    this.gist = gist;
+    if (withoutNumbers === this.withoutNumbers) return;
+    this.withoutNumbers = withoutNumbers;
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => write(this.story, this.words), STEADY_MS);
+    this.timer = setTimeout(() => setText(this.story, this.words), ANNOUNCE_DELAY_MS);
   }
 
   announce(words) {

@@ -10,34 +10,35 @@ function mount(element, options = {}) {
 }
 
 function startReplay(element) {
-  const reels = [...element.querySelectorAll("script[type='application/json']")];
-  if (!reels.length) return; // an earlier copy of this script has started it
-  const place = make("div");
-  element.replaceChildren(place);
+  const clips = [...element.querySelectorAll("script[type='application/json']")];
+  // Without clips, an earlier copy of this script has already started the replay.
+  if (!clips.length) return;
+  const container = make("div");
+  element.replaceChildren(container);
   let picture;
   const open = (chosen) => {
     const { label, note, startS } = chosen.dataset;
     picture?.destroy();
-    picture = new Picture(place, { live: false, label: `Replay: ${label}` });
+    picture = new Picture(container, { live: false, label: `Replay: ${label}` });
     picture.add(chosen.textContent);
     picture.seek(Number(startS));
     if (note) picture.body.append(make("p.source", {}, note));
-    const buttons = reels.map((reel) =>
-      make("button", { type: "button", "aria-pressed": reel === chosen }, reel.dataset.label),
+    const buttons = clips.map((clip) =>
+      make("button", { type: "button", "aria-pressed": clip === chosen }, clip.dataset.label),
     );
-    buttons.forEach((button, at) =>
-      button.addEventListener("click", () => open(reels[at])[at].focus({ preventScroll: true })),
+    buttons.forEach((button, i) =>
+      button.addEventListener("click", () => open(clips[i])[i].focus({ preventScroll: true })),
     );
-    if (reels.length > 1)
+    if (clips.length > 1)
       picture.body.prepend(make("div.reels", { role: "group", "aria-label": "Replays" }, ...buttons));
     picture.draw();
     return buttons;
   };
-  open(reels[0]);
+  open(clips[0]);
 }
 
 globalThis.labkitPicture = { mount };
-// VS Code keeps each output in a shadow root of its own.
+// Search this script's own root as well as the document, because VS Code keeps each output in a shadow root.
 for (const root of new Set([document, document.currentScript?.getRootNode() ?? document])) {
   root.querySelectorAll("[data-labkit-replay]").forEach(startReplay);
 }

@@ -1,7 +1,8 @@
-// The panels around the servers: writers, readers, audit lists, the HA manager's lease, switches and quests.
+// The panels around the servers: writers, readers, lists of lost rows, the HA manager's leader lease, switches for
+// settings, and quests (goals for the user to reach).
 
 function newClients(kind, label) {
-  const parts = { icon: newSign(), number: make("b.number"), words: make("span.what"), trouble: make("b.trouble") };
+  const parts = { icon: newIcon(), number: make("b.number"), words: make("span.what"), trouble: make("b.trouble") };
   const text = make("p", {}, parts.words, " ", parts.trouble);
   return Object.assign(
     make(`div.clients.${kind}`, { role: "group", "aria-label": label }, parts.icon, parts.number, text),
@@ -13,30 +14,34 @@ function drawWriters(node, { writers, noun }) {
   if (!show(node, writers)) return;
   const { icon, number, words, trouble } = node.parts;
   const { per_s, latency_ms, waiting } = writers;
-  const took =
-    latency_ms === null || !per_s ? "" : latency_ms < 1 ? `${latency_ms.toFixed(1)} ms` : `${figure(latency_ms)} ms`;
-  const who = noun === "order" ? "customer" : "writer";
-  sign(icon, noun);
-  write(number, per_s === null ? "?" : figure(per_s));
+  const latency =
+    latency_ms === null || !per_s
+      ? ""
+      : latency_ms < 1
+        ? `${latency_ms.toFixed(1)} ms`
+        : `${formatCount(latency_ms)} ms`;
+  const client = noun === "order" ? "customer" : "writer";
+  setIcon(icon, noun);
+  setText(number, per_s === null ? "?" : formatCount(per_s));
   set(number, { "data-tone": per_s === 0 ? "bad" : null });
-  write(words, `${noun}s a second\nacknowledged${took && ` (${took.replace(" ", "\u00a0")})`}`);
-  write(trouble, waiting ? `${figure(waiting)} ${who}${waiting === 1 ? " waits" : "s wait"}` : "");
+  setText(words, `${noun}s a second\nacknowledged${latency && ` (${latency.replace(" ", "\u00a0")})`}`);
+  setText(trouble, waiting ? `${formatCount(waiting)} ${client}${waiting === 1 ? " waits" : "s wait"}` : "");
 }
 
 function drawReaders(node, { readers, noun }) {
   if (!show(node, readers)) return;
   const { icon, number, words } = node.parts;
   const share = readers.stale_share;
-  sign(icon, "eye");
-  write(number, share === null ? "–" : `${share > 0 && share < 0.005 ? "<1" : figure(100 * share)}\u00a0%`);
+  setIcon(icon, "eye");
+  setText(number, share === null ? "–" : `${share > 0 && share < 0.005 ? "<1" : formatCount(100 * share)}\u00a0%`);
   set(number, { "data-tone": share === null ? "bad" : share ? "late" : "good" });
-  write(words, share === null ? "no read succeeds" : `of readers miss the newest ${noun}`);
+  setText(words, share === null ? "no read succeeds" : `of readers miss the newest ${noun}`);
 }
 
-function drawListings(node, listings) {
+function drawAuditLists(node, listings) {
   const create = () => make("div.listing", { role: "group" }, make("b"), make("ul", { tabindex: 0 }));
   show(node, listings.length);
-  each(
+  syncChildren(
     node,
     listings,
     (listing) => listing.title,
@@ -45,17 +50,17 @@ function drawListings(node, listings) {
       if (box.drawn === listing) return;
       box.drawn = listing;
       const more = listing.count - listing.rows.length;
-      const rows = more > 0 && listing.rows.length ? [...listing.rows, `and ${figure(more)} more`] : listing.rows;
+      const rows = more > 0 && listing.rows.length ? [...listing.rows, `and ${formatCount(more)} more`] : listing.rows;
       set(box, { "data-tone": listing.tone });
-      write(box.firstChild, `${listing.title}: ${figure(listing.count)}`);
+      setText(box.firstChild, `${listing.title}: ${formatCount(listing.count)}`);
       set(box.lastChild, { "aria-label": listing.title });
       show(box.lastChild, rows.length);
-      each(
+      syncChildren(
         box.lastChild,
         rows,
-        (_, at) => at,
+        (_, i) => i,
         () => make("li"),
-        write,
+        setText,
       );
     },
   );
@@ -70,9 +75,9 @@ function drawLease(node, { lease, servers }) {
   const holder = servers.find((server) => server.name === lease.holder);
   const held = lease.holder !== null && lease.left_s > 0;
   set(node, { "data-tone": held && holder?.state === "up" && !holder.cut_off ? "good" : "bad" });
-  write(words, held ? `${lease.manager}'s lease for ${lease.holder}` : `${lease.manager}'s lease`);
-  write(left, held ? `${lease.left_s.toFixed(1)} s left` : "has expired");
-  node.lastChild.firstChild.style.width = `${held ? within(0, (100 * lease.left_s) / lease.ttl_s, 100) : 0}%`;
+  setText(words, held ? `${lease.manager}'s lease for ${lease.holder}` : `${lease.manager}'s lease`);
+  setText(left, held ? `${lease.left_s.toFixed(1)} s left` : "has expired");
+  node.lastChild.firstChild.style.width = `${held ? clamp(0, (100 * lease.left_s) / lease.ttl_s, 100) : 0}%`;
 }
 
 function drawSwitches(node, switches) {
@@ -81,29 +86,30 @@ function drawSwitches(node, switches) {
   const create = () =>
     make("div.switch", { role: "group", tabindex: -1 }, make("span", { "aria-hidden": true }), make("div.notches"));
   show(node, switches.length);
-  each(
+  syncChildren(
     node,
     switches,
-    (one) => one.name,
+    (selector) => selector.name,
     create,
-    (group, one) => {
-      const button = (notch) => make("button", { type: "button", "data-verb": one.name, "data-argument": notch.value });
-      set(group, { "aria-label": one.words, "data-off": !one.enabled || null });
-      write(group.firstChild, one.words);
-      each(
+    (group, selector) => {
+      const button = (option) =>
+        make("button", { type: "button", "data-verb": selector.name, "data-argument": option.value });
+      set(group, { "aria-label": selector.words, "data-off": !selector.enabled || null });
+      setText(group.firstChild, selector.words);
+      syncChildren(
         group.lastChild,
-        one.notches,
-        (notch) => notch.value,
+        selector.notches,
+        (option) => option.value,
         button,
-        (child, notch) => {
-          const chosen = notch.value === one.value;
-          set(child, { "aria-label": `${one.words} ${notch.words}` });
+        (child, option) => {
+          const chosen = option.value === selector.value;
+          set(child, { "aria-label": `${selector.words} ${option.words}` });
           set(child, {
             "aria-pressed": chosen,
-            "data-urged": (notch.urged && !chosen) || null,
-            title: notch.explanation || null,
+            "data-urged": (option.urged && !chosen) || null,
+            title: option.explanation || null,
           });
-          write(child, notch.words);
+          setText(child, option.words);
         },
       );
     },
@@ -121,17 +127,17 @@ class Quests {
     this.list = make("span.list");
     this.words = make("span");
     this.link = make("a", { target: "_blank", rel: "noopener noreferrer" });
-    this.moral = make("p.moral", {}, this.words, " ", this.link);
+    this.explanation = make("p.moral", {}, this.words, " ", this.link);
     this.node = make(
       "div.quests",
       { role: "group", "aria-label": "Quests" },
       make("div.chips", {}, this.count, this.list),
-      this.moral,
+      this.explanation,
     );
   }
 
   /** Returns the quests completed since the last call. */
-  notice(quests) {
+  takeCompleted(quests) {
     const fresh = quests.filter((quest) => quest.done && !this.done.has(quest.name));
     for (const quest of fresh) this.done.add((this.chosen = quest.name));
     return fresh;
@@ -140,29 +146,29 @@ class Quests {
   draw(quests) {
     if (!show(this.node, quests.length)) return;
     const done = quests.filter((quest) => quest.done);
-    const told = done.find((quest) => quest.name === this.chosen) ?? done.at(-1);
-    if (this.drawn === quests && this.told === told) return;
-    [this.drawn, this.told] = [quests, told];
-    write(this.count, `Quests: ${done.length} of ${quests.length}`);
-    each(
+    const explained = done.find((quest) => quest.name === this.chosen) ?? done.at(-1);
+    if (this.drawn === quests && this.explained === explained) return;
+    [this.drawn, this.explained] = [quests, explained];
+    setText(this.count, `Quests: ${done.length} of ${quests.length}`);
+    syncChildren(
       this.list,
       quests,
       (quest) => `${quest.name} ${quest.done}`,
       (quest) => this.newChip(quest),
       (chip, quest) => {
-        write(chip.lastChild, quest.words);
+        setText(chip.lastChild, quest.words);
         set(chip, { "aria-current": quest === quests.find((one) => !one.done) ? "step" : null });
-        if (quest.done) set(chip, { "aria-pressed": quest === told, "aria-label": `Done: ${quest.words}` });
+        if (quest.done) set(chip, { "aria-pressed": quest === explained, "aria-label": `Done: ${quest.words}` });
       },
     );
-    set(this.moral, { "data-told": told ? told.name : null });
-    write(this.words, told?.explanation ?? "");
-    write(this.link, told?.lesson ?? "");
-    set(this.link, { href: told?.link ? this.address(told.link) : null });
+    set(this.explanation, { "data-told": explained ? explained.name : null });
+    setText(this.words, explained?.explanation ?? "");
+    setText(this.link, explained?.lesson ?? "");
+    set(this.link, { href: explained?.link ? this.safeHref(explained.link) : null });
   }
 
   newChip(quest) {
-    const parts = [{ "data-quest": quest.name }, newSign(quest.done ? "done" : "open"), make("span")];
+    const parts = [{ "data-quest": quest.name }, newIcon(quest.done ? "done" : "open"), make("span")];
     if (!quest.done) return make("span.quest", ...parts);
     const chip = make("button.quest.done", ...parts);
     chip.addEventListener("click", () => {
@@ -172,7 +178,8 @@ class Quests {
     return chip;
   }
 
-  address(link) {
+  /** Returns the URL of a lesson, or null unless it is relative or uses HTTP. This rules out `javascript:` links. */
+  safeHref(link) {
     const href = this.lessonHref(link);
     return href && (/^https?:/i.test(href) || !/^[^/?#]*:/.test(href)) ? href : null;
   }

@@ -1,13 +1,14 @@
 // The time slider. It charts the write rate above its baseline, and the rows that a promotion would lose below it.
 
 const COLUMNS = 400;
-const SHORTEST_LIVE_S = 30;
-const LINE = 60; // y of the baseline, in a viewBox 100 high
+const MIN_LIVE_SPAN_S = 30;
+// The chart's viewBox is COLUMNS wide and 100 high.
+const BASELINE_Y = 60;
 
-class Strip {
-  /** `player` has seek(moment), toggle(), and goLive() or slower(). */
-  constructor(film, live, player) {
-    Object.assign(this, { film, live, player });
+class TimeSlider {
+  /** `buffer` holds the frames, `live` is false for a replay, and `player` is the Picture that the slider controls. */
+  constructor(buffer, live, player) {
+    Object.assign(this, { buffer, live, player });
     this.areas = [make("svg:path.rate"), make("svg:path.risk")];
     this.peaks = [make("span.peak.rate"), make("span.peak.risk")];
     this.marks = make("div.marks");
@@ -20,9 +21,9 @@ class Strip {
     this.track = make("div.track", { ...slider, ...keys }, chart, ...this.peaks, this.marks, this.cursor);
     this.clock = make("b.clock");
     this.legends = [make("span.legend.rate"), make("span.legend.risk")];
-    this.play = make("button.play", { type: "button" }, newSign(), make("span"));
-    this.other = live
-      ? make("button.live", { type: "button" }, newSign("dot"), make("span"))
+    this.play = make("button.play", { type: "button" }, newIcon(), make("span"));
+    this.modeButton = live
+      ? make("button.live", { type: "button" }, newIcon("dot"), make("span"))
       : make("button.slow", { type: "button" }, "Slow motion");
     const head = make(
       "div.head",
@@ -30,38 +31,38 @@ class Strip {
       this.clock,
       ...(live ? [] : [make("b.invitation", {}, "Drag to move in time.")]),
       make("span.legends", {}, ...this.legends),
-      make("span.buttons", {}, this.play, this.other),
+      make("span.buttons", {}, this.play, this.modeButton),
     );
     this.node = make("div.strip", {}, head, this.track);
-    this.play.addEventListener("click", () => player.toggle());
-    this.other.addEventListener("click", () => (live ? player.goLive() : player.slower()));
+    this.play.addEventListener("click", () => player.togglePlay());
+    this.modeButton.addEventListener("click", () => (live ? player.goLive() : player.toggleSlowMotion()));
     this.listen();
   }
 
   listen() {
     const { track } = this;
-    const follow = (event) => {
+    const seekToPointer = (event) => {
       const { left, width } = track.getBoundingClientRect();
-      const share = within(0, (event.clientX - left) / width, 1);
-      this.player.seek(share === 1 ? Infinity : this.begin + share * this.span);
+      const fraction = clamp(0, (event.clientX - left) / width, 1);
+      this.player.seek(fraction === 1 ? Infinity : this.startS + fraction * this.spanS);
     };
     track.addEventListener("pointerdown", (event) => {
       if (event.button) return;
       track.setPointerCapture(event.pointerId);
-      this.held = true;
-      follow(event);
+      this.dragging = true;
+      seekToPointer(event);
     });
-    track.addEventListener("pointermove", (event) => this.held && follow(event));
-    track.addEventListener("lostpointercapture", () => (this.held = false));
-    track.addEventListener("keydown", (event) => this.key(event));
+    track.addEventListener("pointermove", (event) => this.dragging && seekToPointer(event));
+    track.addEventListener("lostpointercapture", () => (this.dragging = false));
+    track.addEventListener("keydown", (event) => this.onKey(event));
   }
 
-  key(event) {
+  onKey(event) {
     if (event.altKey || event.ctrlKey || event.metaKey) return;
-    const { film, moment } = this;
-    const step = (this.live ? 0.5 : this.span / 100) * (event.shiftKey ? 10 : 1);
-    const times = [...film.marks.values()].map((mark) => this.shownFrom(mark));
-    const goals = {
+    const { buffer, moment } = this;
+    const step = (this.live ? 0.5 : this.spanS / 100) * (event.shiftKey ? 10 : 1);
+    const times = [...buffer.marks.values()].map((mark) => this.firstShownAt(mark));
+    const targets = {
       ArrowLeft: moment - step,
       ArrowDown: moment - step,
       ArrowRight: moment + step,
@@ -71,100 +72,104 @@ class Strip {
       Home: -Infinity,
       End: Infinity,
     };
-    if (event.key === " ") this.player.toggle();
-    else if (event.key in goals) this.player.seek(goals[event.key]);
+    if (event.key === " ") this.player.togglePlay();
+    else if (event.key in targets) this.player.seek(targets[event.key]);
     else return;
     event.preventDefault();
     event.stopPropagation();
   }
 
   /** Returns the time of the first frame that shows the marked event. */
-  shownFrom(mark) {
-    const at = this.film.indexAt(mark.time_s);
+  firstShownAt(mark) {
+    const i = this.buffer.indexAt(mark.time_s);
     return Math.max(
       mark.time_s,
-      this.film.frames[at].time_s < mark.time_s ? (this.film.frames[at + 1]?.time_s ?? 0) : 0,
+      this.buffer.frames[i].time_s < mark.time_s ? (this.buffer.frames[i + 1]?.time_s ?? 0) : 0,
     );
   }
 
-  draw(frame, { moment, following, playing, slow, connected }) {
-    const { first, last } = this.film;
+  draw(frame, { moment, atLiveEdge, playing, slow, connected }) {
+    const { first, last } = this.buffer;
     this.moment = moment;
     // Do not rescale the chart during a drag, or it would slide away under the pointer.
-    const stale = this.drawnTo === undefined || last.time_s - this.drawnTo >= (connected ? this.span / COLUMNS : 1e-9);
-    if (stale && !this.held) this.drawChart();
-    const share = within(0, (moment - this.begin) / this.span, 1);
-    this.cursor.style.left = `${(100 * share).toFixed(2)}%`;
-    const near = [...this.film.marks.values()].findLast(
-      (mark) => mark.time_s <= moment && moment - mark.time_s < this.span / 40,
+    const stale =
+      this.chartEndS === undefined || last.time_s - this.chartEndS >= (connected ? this.spanS / COLUMNS : 1e-9);
+    if (stale && !this.dragging) this.drawChart();
+    const fraction = clamp(0, (moment - this.startS) / this.spanS, 1);
+    this.cursor.style.left = `${(100 * fraction).toFixed(2)}%`;
+    const nearMark = [...this.buffer.marks.values()].findLast(
+      (mark) => mark.time_s <= moment && moment - mark.time_s < this.spanS / 40,
     );
     const time = this.live
       ? `${(last.time_s - moment).toFixed(1)} s ${connected ? "ago" : "before the end"}`
       : `${moment.toFixed(2)} s`;
-    write(this.clock, following ? "Drag to go back in time." : time);
-    set(this.track, { title: near?.words });
-    write(this.legends[0], `${frame.noun}s a second`);
-    write(this.legends[1], `${frame.noun}s that would be lost if the best replica took over`);
-    show(this.play, connected || !following);
-    sign(this.play.firstChild, playing || following ? "pause" : "play");
-    write(this.play.lastChild, playing || following ? "Pause" : "Play");
-    if (this.live) write(this.other.lastChild, !connected ? "End" : following ? "Live" : "Back to live");
-    set(this.other, { "aria-pressed": this.live ? following : slow, "data-ended": (this.live && !connected) || null });
-    // A screen reader announces every new value, so update it only when the user seeks.
-    const told = following ? "live" : playing ? "playing" : moment;
-    if (told === this.told) return;
-    this.told = told;
-    const text = following
+    setText(this.clock, atLiveEdge ? "Drag to go back in time." : time);
+    set(this.track, { title: nearMark?.words });
+    setText(this.legends[0], `${frame.noun}s a second`);
+    setText(this.legends[1], `${frame.noun}s that would be lost if the best replica took over`);
+    show(this.play, connected || !atLiveEdge);
+    setIcon(this.play.firstChild, playing || atLiveEdge ? "pause" : "play");
+    setText(this.play.lastChild, playing || atLiveEdge ? "Pause" : "Play");
+    if (this.live) setText(this.modeButton.lastChild, !connected ? "End" : atLiveEdge ? "Live" : "Back to live");
+    set(this.modeButton, {
+      "aria-pressed": this.live ? atLiveEdge : slow,
+      "data-ended": (this.live && !connected) || null,
+    });
+    // A screen reader announces every new slider value, so do not update the value while time runs by itself.
+    const announced = atLiveEdge ? "live" : playing ? "playing" : moment;
+    if (announced === this.announced) return;
+    this.announced = announced;
+    const text = atLiveEdge
       ? "now"
       : playing
         ? "playing"
-        : `${time}. ${near ? `${near.words}. ` : ""}${spoken(frame.story)}`;
-    const percent = following ? 100 : (100 * (moment - first.time_s)) / (last.time_s - first.time_s || 1);
+        : `${time}. ${nearMark ? `${nearMark.words}. ` : ""}${plainText(frame.story)}`;
+    const percent = atLiveEdge ? 100 : (100 * (moment - first.time_s)) / (last.time_s - first.time_s || 1);
     set(this.track, { "aria-valuenow": percent.toFixed(1), "aria-valuetext": text });
   }
 
   drawChart() {
-    const { frames, first, last, marks } = this.film;
-    this.drawnTo = last.time_s;
-    this.begin = first.time_s;
-    this.span = Math.max(last.time_s - first.time_s, this.live ? SHORTEST_LIVE_S : 0.001);
-    const rates = this.columns(frames, (frame) => frame.writers?.per_s ?? 0);
-    const risks = this.columns(frames, (frame) => frame.at_risk);
+    const { frames, first, last, marks } = this.buffer;
+    this.chartEndS = last.time_s;
+    this.startS = first.time_s;
+    this.spanS = Math.max(last.time_s - first.time_s, this.live ? MIN_LIVE_SPAN_S : 0.001);
+    const rates = this.columnMaxima(frames, (frame) => frame.writers?.per_s ?? 0);
+    const risks = this.columnMaxima(frames, (frame) => frame.at_risk);
     const [rate, risk] = [Math.max(...rates), Math.max(...risks)];
     // A square-root scale keeps twenty rows visible next to two thousand.
-    set(this.areas[0], { d: area(rates, (value) => (-value / (rate || 1)) * 34) });
-    set(this.areas[1], { d: area(risks, (value) => Math.sqrt(value / Math.max(risk, 80)) * 36) });
-    write(this.peaks[0], rate ? `up to ${figure(rate)}` : "");
-    write(this.peaks[1], risk ? `up to ${figure(risk)}` : "");
+    set(this.areas[0], { d: areaPath(rates, (value) => (-value / (rate || 1)) * 34) });
+    set(this.areas[1], { d: areaPath(risks, (value) => Math.sqrt(value / Math.max(risk, 80)) * 36) });
+    setText(this.peaks[0], rate ? `up to ${formatCount(rate)}` : "");
+    setText(this.peaks[1], risk ? `up to ${formatCount(risk)}` : "");
     const create = ([, mark]) =>
-      make("span.mark", { title: mark.words, "data-sign": mark.sign }, newSign(mark.sign || "dot"));
-    each(
+      make("span.mark", { title: mark.words, "data-sign": mark.sign }, newIcon(mark.sign || "dot"));
+    syncChildren(
       this.marks,
       [...marks],
       ([key]) => key,
       create,
       (node, [, mark]) => {
-        node.style.left = `${within(0.6, (100 * (mark.time_s - this.begin)) / this.span, 99.4).toFixed(2)}%`;
+        node.style.left = `${clamp(0.6, (100 * (mark.time_s - this.startS)) / this.spanS, 99.4).toFixed(2)}%`;
       },
     );
   }
 
-  /** Returns the maximum of each chart column. A frame's value lasts until the next frame, as in the diagram. */
-  columns(frames, value) {
-    const column = (frame) => Math.min(COLUMNS - 1, Math.floor(((frame.time_s - this.begin) / this.span) * COLUMNS));
+  /** Returns the highest `value(frame)` in each column of the chart. A frame's value lasts until the next frame. */
+  columnMaxima(frames, value) {
+    const column = (frame) => Math.min(COLUMNS - 1, Math.floor(((frame.time_s - this.startS) / this.spanS) * COLUMNS));
     const highest = new Array(column(frames.at(-1)) + 1).fill(0);
-    frames.forEach((frame, at) => {
+    frames.forEach((frame, i) => {
       const from = column(frame);
-      const to = Math.max(from + 1, column(frames[at + 1] ?? frame));
+      const to = Math.max(from + 1, column(frames[i + 1] ?? frame));
       for (let x = from; x < to; x++) highest[x] = Math.max(highest[x], value(frame));
     });
     return highest;
   }
 }
 
-function area(values, height) {
+function areaPath(values, height) {
   const steps = values.map((value, x) =>
-    x && value === values[x - 1] ? "" : `H${x}V${(LINE + height(value)).toFixed(1)}`,
+    x && value === values[x - 1] ? "" : `H${x}V${(BASELINE_Y + height(value)).toFixed(1)}`,
   );
-  return `M0 ${LINE}${steps.join("")}H${values.length}V${LINE}z`;
+  return `M0 ${BASELINE_Y}${steps.join("")}H${values.length}V${BASELINE_Y}z`;
 }
