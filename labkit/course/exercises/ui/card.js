@@ -1,5 +1,7 @@
-// Renders a CardView (view.py), and sends clicks. All text goes into text nodes.
+// The exercise card: renders a CardView (view.py), and sends the user's clicks to the kernel.
+// All text goes into text nodes, so none of it is parsed as HTML.
 
+// Creates an element: `h("p.hint", {onclick}, child, "text")`. It skips false attributes and falsy children.
 function h(name, attributes, ...content) {
   const [kind, ...classes] = name.split(".");
   const element = document.createElement(kind);
@@ -12,31 +14,31 @@ function h(name, attributes, ...content) {
   return element;
 }
 
-const prose = (text) => text.split("`").map((part, n) => (n % 2 ? h("code", {}, part) : part));
-const isFigure = (text) => /^[+−-]?[\d,.]+( %)?( … .*)?$|^$/.test(text);
+const withInlineCode = (text) => text.split("`").map((part, n) => (n % 2 ? h("code", {}, part) : part));
+const isNumeric = (text) => /^[+−-]?[\d,.]+( %)?( … .*)?$|^$/.test(text);
 
 function render({ model, el }) {
-  const typed = {}; // input by exercise and field, kept across redraws
+  const inputs = {}; // exercise -> field -> the user's input, kept across redraws
   const root = h("div.lk-ex", { "data-lm-suppress-shortcuts": "true" });
   const body = h("div", {});
-  const spoken = h("div.spoken", { role: "status" });
+  const liveRegion = h("div.spoken", { role: "status" });
   let view, focused;
-  root.append(body, spoken);
+  root.append(body, liveRegion);
   el.append(root);
 
-  const filled = () => (typed[view.name] ??= {});
-  const send = (verb, target = "") => model.send({ verb, target, filled: filled() });
+  const currentInputs = () => (inputs[view.name] ??= {});
+  const send = (verb, target = "") => model.send({ verb, target, filled: currentInputs() });
 
-  // Not `disabled`: a disabled button would lose the keyboard focus.
-  function button(look, words, verb, target = "", more = {}) {
-    const isOff = view.is_busy && verb !== "hint" && verb !== "stop";
-    const onclick = () => isOff || send(verb, target);
-    return h(`button.${look}`, { "data-key": `${verb} ${target}`, "aria-disabled": `${isOff}`, onclick, ...more }, words);
+  // A blocked button gets aria-disabled, because with `disabled` it would lose the keyboard focus.
+  function button(className, label, verb, target = "", attributes = {}) {
+    const isBlocked = view.is_busy && verb !== "hint" && verb !== "stop";
+    const onclick = () => isBlocked || send(verb, target);
+    return h(`button.${className}`, { "data-key": `${verb} ${target}`, "aria-disabled": `${isBlocked}`, onclick, ...attributes }, label);
   }
-  const offered = (look, verb) => view.offers[verb] && button(look, view.offers[verb], verb);
+  const buttonIfOffered = (className, verb) => view.offers[verb] && button(className, view.offers[verb], verb);
 
-  function field(entry, verb) {
-    const values = filled();
+  function textField(entry, verb) {
+    const values = currentInputs();
     values[entry.name] ??= entry.first;
     const isText = entry.kind === "text";
     const input = h(isText ? "textarea" : "input", {
@@ -46,18 +48,18 @@ function render({ model, el }) {
       autocomplete: "off",
       oninput() {
         values[entry.name] = input.value;
-        fit();
+        fitHeight();
       },
       onkeydown: (event) => event.key === "Enter" && !isText && !view.is_busy && send(verb),
     });
-    const fit = () => isText && (input.rows = Math.min(12, Math.max(2, input.value.split("\n").length)));
+    const fitHeight = () => isText && (input.rows = Math.min(12, Math.max(2, input.value.split("\n").length)));
     input.value = values[entry.name];
-    fit();
+    fitHeight();
     return h(`label.entry.${entry.kind}`, {}, h("span", {}, entry.label), input);
   }
 
-  function choice(entry) {
-    const values = filled();
+  function choiceField(entry) {
+    const values = currentInputs();
     const chosen = (values[entry.name] ?? "").split(",").filter((word) => entry.choices.includes(word));
     values[entry.name] = chosen.join(",");
     const options = entry.choices.map((word) => {
@@ -73,7 +75,7 @@ function render({ model, el }) {
     return h(`div.entry.${entry.kind}`, group, h("span", {}, entry.label), h("div.row", {}, options));
   }
 
-  const entries = (some, verb) => some.map((entry) => (entry.choices.length ? choice(entry) : field(entry, verb)));
+  const inputFields = (entries, verb) => entries.map((entry) => (entry.choices.length ? choiceField(entry) : textField(entry, verb)));
 
   function tabs() {
     const tab = (each) =>
@@ -90,7 +92,7 @@ function render({ model, el }) {
     return h("div.tabs", {}, h("span.heading", {}, "Exercises"), view.tabs.map(tab), h("span.tally", {}, view.tally));
   }
 
-  function servers() {
+  function sqlConsole() {
     const server = (each) =>
       h(
         "div.server",
@@ -102,33 +104,33 @@ function render({ model, el }) {
     return h(
       "div.console",
       {},
-      field({ name: "sql", label: "SQL, as in psql", kind: "text", first: view.first_sql }),
+      textField({ name: "sql", label: "SQL, as in psql", kind: "text", first: view.first_sql }),
       h("div.row.top", {}, button("plain", "Run on all", "sql"), view.servers.map(server)),
       view.printed.length > 0 && h("div.printed", {}, view.printed.map(printout)),
     );
   }
 
   function worksheet({ caption, heads, rows }) {
-    const looks = heads.map((_, n) => (rows.every((row) => isFigure(row[n])) ? "figure" : "words"));
-    const line = (kind, cells) => h("tr", {}, cells.map((cell, n) => h(`${kind}.${looks[n]}`, {}, cell)));
+    const columnClasses = heads.map((_, n) => (rows.every((row) => isNumeric(row[n])) ? "figure" : "words"));
+    const line = (kind, cells) => h("tr", {}, cells.map((cell, n) => h(`${kind}.${columnClasses[n]}`, {}, cell)));
     const table = h("table", {}, h("thead", {}, line("th", heads)), h("tbody", {}, rows.map((row) => line("td", row))));
     return [h("p.faint", {}, caption), h("div.sheet", { tabindex: 0 }, table)];
   }
 
-  function reward(given) {
-    let next = h("b", {}, given.next_words);
-    if (given.next_lesson) next = lessonLink(given);
-    else if (given.next_name) next = button("main", given.next_words, "open", given.next_name, { "data-key": "next" });
-    const said = [
-      h("p", {}, prose(given.explanation)),
-      given.caution && h("p", {}, h("b", {}, "Note: "), prose(given.caution)),
+  function solvedPanel(solved) {
+    let next = h("b", {}, solved.next_words);
+    if (solved.next_lesson) next = lessonLink(solved);
+    else if (solved.next_name) next = button("main", solved.next_words, "open", solved.next_name, { "data-key": "next" });
+    const explanation = [
+      h("p", {}, withInlineCode(solved.explanation)),
+      solved.caution && h("p", {}, h("b", {}, "Note: "), withInlineCode(solved.caution)),
       h("p.faint", {}, "A model solution"),
-      given.solution_is_code ? h("pre.solution", {}, given.solution) : h("p", {}, prose(given.solution)),
+      solved.solution_is_code ? h("pre.solution", {}, solved.solution) : h("p", {}, withInlineCode(solved.solution)),
     ];
-    if (view.remarks.length) return h("div.reward", {}, h("p.won", {}, "✓ Solved"), said, h("div.row", {}, next));
-    const values = filled();
+    if (view.remarks.length) return h("div.reward", {}, h("p.won", {}, "✓ Solved"), explanation, h("div.row", {}, next));
+    const values = currentInputs();
     const remember = { open: values.unfolded === "yes", ontoggle: (event) => (values.unfolded = event.target.open ? "yes" : "") };
-    const earlier = h("details", remember, h("summary", {}, "You have solved this one. Show the explanation"), said);
+    const earlier = h("details", remember, h("summary", {}, "You have solved this one. Show the explanation"), explanation);
     return h("div.reward", {}, earlier, h("div.row", {}, next));
   }
 
@@ -145,40 +147,40 @@ function render({ model, el }) {
     view = model.get("view");
     const active = document.activeElement;
     focused = root.contains(active) ? [active.dataset.key, active.selectionStart, active.selectionEnd] : [];
-    const isRunFirst = !view.answers.length && view.offers.make;
-    const isWon = view.reward && view.remarks.length > 0;
-    const first = isRunFirst ? "make" : view.offers.check ? "check" : "start";
+    const startsWithRun = !view.answers.length && view.offers.make;
+    const isJustSolved = view.reward && view.remarks.length > 0;
+    const first = startsWithRun ? "make" : view.offers.check ? "check" : "start";
     const rest = ["stop", "check", "make", "sample"].filter((verb) => verb !== first);
     const parts = [
-      h("p.task", {}, prose(view.task)),
-      view.servers.length > 0 && servers(),
+      h("p.task", {}, withInlineCode(view.task)),
+      view.servers.length > 0 && sqlConsole(),
       view.worksheet && worksheet(view.worksheet),
       view.about && h("p.faint.about", {}, view.about),
-      view.blanks.length > 0 && h("div.row.entries", {}, entries(view.blanks, "make")),
-      view.answers.length > 0 && h("div.row.entries", {}, entries(view.answers, "check")),
+      view.blanks.length > 0 && h("div.row.entries", {}, inputFields(view.blanks, "make")),
+      view.answers.length > 0 && h("div.row.entries", {}, inputFields(view.answers, "check")),
       h(
         "div.row",
         {},
-        offered(isWon ? "plain" : "main", first),
-        rest.map((verb) => offered("plain", verb)),
-        !isWon && button("plain", "Hint", "hint"),
-        view.offers.end && h("span.aside", {}, offered("link", "start"), offered("link", "end")),
+        buttonIfOffered(isJustSolved ? "plain" : "main", first),
+        rest.map((verb) => buttonIfOffered("plain", verb)),
+        !isJustSolved && button("plain", "Hint", "hint"),
+        view.offers.end && h("span.aside", {}, buttonIfOffered("link", "start"), buttonIfOffered("link", "end")),
       ),
       view.waiting && h("p.waiting", {}, `${view.waiting} …`),
       view.problem && h("p.problem", {}, view.problem),
-      view.remarks.map((each) => h(each.is_right ? "p.remark.right" : "p.remark.not-yet", {}, prose(each.words))),
-      view.hints.map((hint) => h("p.hint", {}, h("b", {}, "Hint: "), prose(hint))),
-      view.reward && reward(view.reward),
+      view.remarks.map((each) => h(each.is_right ? "p.remark.right" : "p.remark.not-yet", {}, withInlineCode(each.words))),
+      view.hints.map((hint) => h("p.hint", {}, h("b", {}, "Hint: "), withInlineCode(hint))),
+      view.reward && solvedPanel(view.reward),
     ];
     body.replaceChildren(tabs(), h("div.body", {}, parts));
-    const news = [view.waiting, view.problem, ...view.remarks.map((each) => each.words), ...view.hints].join(" ");
-    if (spoken.textContent !== news) spoken.textContent = news;
-    const again = [...root.querySelectorAll("[data-key]")].find((each) => each.dataset.key === focused[0]);
-    again?.focus({ preventScroll: true });
-    again?.setSelectionRange?.(focused[1], focused[2]);
+    const announcement = [view.waiting, view.problem, ...view.remarks.map((each) => each.words), ...view.hints].join(" ");
+    if (liveRegion.textContent !== announcement) liveRegion.textContent = announcement;
+    const toFocus = [...root.querySelectorAll("[data-key]")].find((each) => each.dataset.key === focused[0]);
+    toFocus?.focus({ preventScroll: true });
+    toFocus?.setSelectionRange?.(focused[1], focused[2]);
   }
 
-  // A redraw between pressing and releasing the mouse would swallow the click.
+  // Postpone redraws while the mouse button is down: replacing the pressed element would swallow the click.
   let isPressed = false;
   let isStale = false;
   const redraw = () => (isPressed ? (isStale = true) : draw());

@@ -3,9 +3,9 @@ const HEARTBEAT_MS = 5000;
 const CLICK_TIMEOUT_MS = 4000;
 const PING_MS = 1000;
 
-// VS Code resolves a relative link against the notebook's directory. JupyterLab does so only in plain outputs, so
-// forward the click to the matching hidden link in the next output.
-function openInLab(event, element) {
+// Open a lesson's link. VS Code resolves a relative link against the notebook's directory. JupyterLab does so only
+// outside widgets, so forward the click to a hidden copy of the link that widget.py puts in the next output.
+function openLessonInJupyterLab(event, element) {
   const lesson = event.composedPath().find((each) => each.matches?.("a[href]"))?.getAttribute("href");
   const hiddenLinks = element.closest(".jp-OutputArea")?.querySelectorAll("a.labkit-lesson") ?? [];
   const hiddenLink = [...hiddenLinks].find((each) => each.title === lesson);
@@ -15,15 +15,15 @@ function openInLab(event, element) {
 }
 
 function render({ model, el }) {
-  const view = Math.random().toString(36).slice(2);
+  const viewId = Math.random().toString(36).slice(2);
   const pendingClicks = new Map();
-  let clicks = 0;
+  let clickCount = 0;
   let heartbeatAt = 0;
   let hasHistory = false;
 
   const act = (verb, argument) =>
     new Promise((resolve) => {
-      const click = `${view}-${++clicks}`;
+      const click = `${viewId}-${++clickCount}`;
       pendingClicks.set(click, resolve);
       model.send({ kind: "act", click, verb, argument });
       setTimeout(() => {
@@ -37,25 +37,27 @@ function render({ model, el }) {
   let watchdog = null;
   function resetWatchdog() {
     clearTimeout(watchdog);
-    const gone = "The kernel is not responding. Run this cell again to play on.";
-    if (!model.get("ended")) watchdog = setTimeout(() => picture.status("lost", gone), 2 * HEARTBEAT_MS);
+    const notResponding = "The kernel is not responding. Run this cell again to play on.";
+    if (!model.get("ended")) watchdog = setTimeout(() => picture.status("lost", notResponding), 2 * HEARTBEAT_MS);
   }
 
-  function showEnd() {
+  function showSavedState() {
     picture.add(model.get("still"));
     if (model.get("ended")) picture.status("ended", model.get("ended"));
     resetWatchdog();
   }
 
-  // Ping until the first message arrives. The kernel replaces a widget whose view does not receive its replies.
-  const pinging = setInterval(() => model.get("ended") || model.send({ kind: "ping", view }), PING_MS);
+  // Ping until the first message arrives. If the pings continue, the kernel knows that its replies do not reach this
+  // view, and replaces the widget.
+  const pingTimer = setInterval(() => model.get("ended") || model.send({ kind: "ping", view: viewId }), PING_MS);
 
   function receive(message) {
-    clearInterval(pinging);
+    clearInterval(pingTimer);
     if (message.kind === "pong") return;
     if (message.kind === "answer") return pendingClicks.get(message.click)?.(message.refusal);
-    // The animation accepts frames only in time order, so ignore live frames until the history has arrived.
-    hasHistory ||= message.view === view;
+    // The history (all earlier frames) comes in a message addressed to this view. Ignore newer frames until then,
+    // because the animation accepts frames only in time order.
+    hasHistory ||= message.view === viewId;
     if (model.get("ended")) return;
     resetWatchdog();
     // Send the heartbeat from here and not from a timer, because browsers throttle timers in background tabs.
@@ -65,24 +67,25 @@ function render({ model, el }) {
     picture.status("live");
   }
 
-  // Keep requesting the history until it arrives: a message sent just after a reload may be lost.
+  // "watch" requests the history, and "here" only reports that the view is still open. "watch" is repeated until the
+  // history arrives, because a message sent just after a reload may be lost.
   function sendHeartbeat() {
     heartbeatAt = performance.now();
-    model.send({ kind: hasHistory ? "here" : "watch", view });
+    model.send({ kind: hasHistory ? "here" : "watch", view: viewId });
   }
 
-  el.addEventListener("click", (event) => openInLab(event, el));
-  // Otherwise JupyterLab treats the animation's keys as notebook shortcuts.
+  el.addEventListener("click", (event) => openLessonInJupyterLab(event, el));
+  // Keep JupyterLab from treating the animation's keys as notebook shortcuts.
   el.dataset.lmSuppressShortcuts = "true";
   model.on("msg:custom", receive);
-  model.on("change:ended", showEnd);
-  showEnd();
+  model.on("change:ended", showSavedState);
+  showSavedState();
   if (!model.get("ended")) sendHeartbeat();
   return () => {
     clearTimeout(watchdog);
-    clearInterval(pinging);
+    clearInterval(pingTimer);
     model.off("msg:custom", receive);
-    model.off("change:ended", showEnd);
+    model.off("change:ended", showSavedState);
     picture.destroy();
   };
 }

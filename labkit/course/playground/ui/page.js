@@ -1,5 +1,6 @@
 // The playground's standalone page. Frames arrive as server-sent events, and each click is a POST request.
 const GIVE_UP_MS = 15000;
+// The page's query string holds the access token, which every request needs.
 const withToken = (path) => path + location.search;
 
 async function act(verb, argument) {
@@ -16,24 +17,25 @@ const picture = labkitPicture.mount(document.querySelector("main"), {
 
 // The browser reconnects automatically, and sends the last frame's number as Last-Event-ID.
 const events = new EventSource(withToken("/events"));
-let givingUp = null;
+let giveUpTimer = null;
 
-function end(words) {
-  clearTimeout(givingUp);
+function end(message) {
+  clearTimeout(giveUpTimer);
   events.close();
-  picture.status("ended", words);
+  picture.status("ended", message);
 }
 
 events.onmessage = (event) => picture.add(event.data);
 events.addEventListener("ended", (event) => end(JSON.parse(event.data)));
 events.onopen = () => {
-  clearTimeout(givingUp);
-  givingUp = null;
+  clearTimeout(giveUpTimer);
+  giveUpTimer = null;
   picture.status("live");
 };
 events.onerror = () => {
-  const gone = "This playground has ended. The command labkit playground starts a new one.";
-  if (events.readyState === EventSource.CLOSED) return end(gone); // another program has the port now
+  const endedMessage = "This playground has ended. The command labkit playground starts a new one.";
+  // The browser stops reconnecting after an invalid response, which means that another program has the port now.
+  if (events.readyState === EventSource.CLOSED) return end(endedMessage);
   picture.status("lost");
-  givingUp ??= setTimeout(() => picture.status("ended", gone), GIVE_UP_MS);
+  giveUpTimer ??= setTimeout(() => picture.status("ended", endedMessage), GIVE_UP_MS);
 };

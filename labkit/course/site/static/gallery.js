@@ -1,11 +1,12 @@
-// The run gallery: filters, a comparison of two runs, and a dot plot across machines. Makes no network requests.
+// The gallery of recorded runs: filters, a comparison of two runs, and a dot plot of one metric across machines.
+// It makes no network requests.
 "use strict";
 const runs = JSON.parse(document.getElementById("recorded").textContent);
 const cards = [...document.querySelectorAll(".card")];
 const comparable = cards.filter((card) => card.querySelector(".choose")); // unreadable runs have no checkbox
 const filters = document.getElementById("filters");
-const spread = document.getElementById("spread");
-const labels = Object.fromEntries([...spread.elements.figure.options].map((each) => [each.value, each.text]));
+const dotPlotForm = document.getElementById("spread");
+const metricLabels = Object.fromEntries([...dotPlotForm.elements.figure.options].map((each) => [each.value, each.text]));
 
 // Create an element. String children become text nodes, so a run's data cannot inject HTML.
 function createNode(name, attributes = {}, ...children) {
@@ -20,7 +21,7 @@ function formatNumber(value) {
   return value >= 1000 ? Math.round(value).toLocaleString("en-US") : String(Number(value.toPrecision(3)));
 }
 
-function filter() {
+function applyFilters() {
   const wanted = filters.elements;
   let shown = 0;
   for (const card of cards) {
@@ -35,7 +36,7 @@ function filter() {
   document.getElementById("count").textContent = `${shown} of ${runs.length} runs`;
 }
 
-function table(caption, head, rows, kind = "numbers") {
+function createTable(caption, head, rows, kind = "numbers") {
   const cells = (name, texts) => texts.map((text) => createNode(name, {}, text));
   const body = rows.map(([name, ...texts]) => createNode("tr", {}, createNode("th", { scope: "row" }, name), ...cells("td", texts)));
   const top = createNode("thead", {}, createNode("tr", {}, ...cells("th", head)));
@@ -46,23 +47,23 @@ function table(caption, head, rows, kind = "numbers") {
 // Build the rows that compare runs a and b: label (workload, arm and metric), both values, and the ratio b / a.
 function comparisonRows(a, b) {
   const rows = [];
-  for (const of of new Set([...a.headline, ...b.headline].map((row) => row.of))) {
-    const [left, right] = [a, b].map((run) => run.headline.find((row) => row.of === of) || {});
-    for (const name of Object.keys(labels)) {
+  for (const label of new Set([...a.headline, ...b.headline].map((row) => row.of))) {
+    const [left, right] = [a, b].map((run) => run.headline.find((row) => row.of === label) || {});
+    for (const name of Object.keys(metricLabels)) {
       if (left[name] === undefined && right[name] === undefined) continue;
       const ratio = formatNumber(right[name] / left[name]);
-      rows.push([`${of}: ${labels[name]}`, formatNumber(left[name]), formatNumber(right[name]), ratio === "–" ? ratio : `× ${ratio}`]);
+      rows.push([`${label}: ${metricLabels[name]}`, formatNumber(left[name]), formatNumber(right[name]), ratio === "–" ? ratio : `× ${ratio}`]);
     }
   }
   return rows;
 }
 
-function compare() {
+function showComparison() {
   const chosen = comparable.filter((card) => card.querySelector(".choose input").checked).map((card) => runs[card.dataset.run]);
   for (const card of comparable) {
     const box = card.querySelector(".choose input");
-    const other = chosen.length > 0 && runs[card.dataset.run].experiment !== chosen[0].experiment;
-    box.disabled = !box.checked && (chosen.length >= 2 || other);
+    const isOtherExperiment = chosen.length > 0 && runs[card.dataset.run].experiment !== chosen[0].experiment;
+    box.disabled = !box.checked && (chosen.length >= 2 || isOtherExperiment);
   }
   const status = document.getElementById("chosen");
   status.replaceChildren();
@@ -82,9 +83,9 @@ function compare() {
   const parameters = differing.map((name) => [name, text(a, name), text(b, name)]);
   document.getElementById("compared").replaceChildren(
     createNode("div", { class: "sides" }, ...sides),
-    table("Metrics", ["", "first", "second", "second ÷ first"], comparisonRows(a, b)),
+    createTable("Metrics", ["", "first", "second", "second ÷ first"], comparisonRows(a, b)),
     differing.length
-      ? table("Parameters that differ", ["", "first", "second"], parameters, "words")
+      ? createTable("Parameters that differ", ["", "first", "second"], parameters, "words")
       : createNode("p", {}, "No parameter differs."),
   );
 }
@@ -95,8 +96,9 @@ function median(values) {
   return sorted.length % 2 ? sorted[Math.floor(middle)] : (sorted[middle - 1] + sorted[middle]) / 2;
 }
 
+// Draw the chosen metric with one row per workload and arm, and one dot per run. The chosen machine is highlighted.
 function drawDotPlot() {
-  const { experiment, figure, own } = spread.elements;
+  const { experiment, figure, own } = dotPlotForm.elements;
   const rows = new Map();
   for (const run of runs.filter((each) => each.experiment === experiment.value)) {
     for (const row of run.headline) {
@@ -106,21 +108,21 @@ function drawDotPlot() {
     }
   }
   const axisMax = Math.max(...[...rows.values()].flat().map((dot) => dot.value)) || 1;
-  const strips = [...rows].map(([of, dots]) => {
+  const strips = [...rows].map(([label, dots]) => {
     const track = createNode("div", { class: "track" });
     for (const { run, value } of dots.sort((a, b) => a.value - b.value)) {
-      const marked = run.machine === own.value;
+      const isHighlighted = run.machine === own.value;
       const tooltip = `${run.machine}: ${formatNumber(value)} (${run.short})`;
-      const dot = createNode("a", { class: marked ? "dot own" : "dot", title: tooltip, "aria-label": tooltip });
+      const dot = createNode("a", { class: isHighlighted ? "dot own" : "dot", title: tooltip, "aria-label": tooltip });
       if (run.page) dot.href = run.page;
       dot.style.left = `${(100 * value) / axisMax}%`;
       track.append(dot);
     }
     const machines = new Set(dots.map((dot) => dot.run.machine)).size;
-    const mine = dots.filter((dot) => dot.run.machine === own.value).map((dot) => formatNumber(dot.value));
-    const words = `${dots.length} run${dots.length > 1 ? "s" : ""} on ${machines} machine${machines > 1 ? "s" : ""}, median `
-      + formatNumber(median(dots.map((dot) => dot.value))) + (mine.length ? `; ${own.value}: ${mine.join(", ")}` : "");
-    return createNode("div", { class: "strip" }, createNode("p", {}, createNode("strong", {}, of), ` ${words}`), track);
+    const highlighted = dots.filter((dot) => dot.run.machine === own.value).map((dot) => formatNumber(dot.value));
+    const summary = `${dots.length} run${dots.length > 1 ? "s" : ""} on ${machines} machine${machines > 1 ? "s" : ""}, median `
+      + formatNumber(median(dots.map((dot) => dot.value))) + (highlighted.length ? `; ${own.value}: ${highlighted.join(", ")}` : "");
+    return createNode("div", { class: "strip" }, createNode("p", {}, createNode("strong", {}, label), ` ${summary}`), track);
   });
   const axis = createNode("p", { class: "axis" }, createNode("span", {}, "0"), createNode("span", {}, formatNumber(axisMax)));
   document.getElementById("strips").replaceChildren(
@@ -128,11 +130,11 @@ function drawDotPlot() {
   );
 }
 
-for (const element of [filters, spread, ...document.querySelectorAll(".choose")]) element.hidden = false;
-for (const form of [filters, spread]) form.addEventListener("submit", (event) => event.preventDefault());
-filters.addEventListener("input", filter);
-spread.addEventListener("input", drawDotPlot);
-for (const box of document.querySelectorAll(".choose input")) box.addEventListener("change", compare);
-filter();
-compare();
+for (const element of [filters, dotPlotForm, ...document.querySelectorAll(".choose")]) element.hidden = false;
+for (const form of [filters, dotPlotForm]) form.addEventListener("submit", (event) => event.preventDefault());
+filters.addEventListener("input", applyFilters);
+dotPlotForm.addEventListener("input", drawDotPlot);
+for (const box of document.querySelectorAll(".choose input")) box.addEventListener("change", showComparison);
+applyFilters();
+showComparison();
 drawDotPlot();
